@@ -36,7 +36,7 @@ async def running(*services: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
         raise block_error
 
 
-async def together(*jobs: Coroutine[Any, Any, object]) -> None:
+async def run_concurrently(*jobs: Coroutine[Any, Any, object]) -> None:
     """Run `jobs` concurrently and wait for all of them.
 
     If a job fails, cancel the others and raise its error unwrapped.
@@ -66,7 +66,7 @@ async def all_of(jobs: Iterable[Awaitable[Any]]) -> None:
             raise outcome
 
 
-def begin_in(group: asyncio.TaskGroup, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def start_in_group(group: asyncio.TaskGroup, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start `work` as a task in `group`.
 
     Raise `CancelledError` if the group is already shutting down, which can happen when one of its tasks starts more

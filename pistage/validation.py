@@ -78,7 +78,7 @@ class AfterValidator(Frozen, kw_only=False):
     convert: _Reader
 
 
-class FirstOf(Frozen, kw_only=False):
+class AlternativeKeys(Frozen, kw_only=False):
     """`Annotated` metadata that lists alternative input keys for a field. The first key that is present is used."""
 
     keys: tuple[str, ...]
@@ -310,7 +310,9 @@ def _readers_of(kind: Any) -> list[tuple[str, tuple[str, ...], _Reader, bool]]:
     """Return a tuple for each field of a model: its name, its input keys, its reader, and whether it is required."""
     readers = []
     for one in fields(kind):
-        keys = next((note.keys for note in _notes_of(one.type) if isinstance(note, FirstOf)), (one.encode_name,))
+        keys = next(
+            (note.keys for note in _notes_of(one.type) if isinstance(note, AlternativeKeys)), (one.encode_name,)
+        )
         readers.append((one.name, keys, _reader(one.type, kind.is_lax), one.required))
     return readers
 

@@ -15,7 +15,7 @@ from pistage.core.model import AgentInfo, Feature
 from pistage.core.runtimes import WITH_IMAGES
 
 
-def described(
+def describe_agent(
     settings: AgentConfig, runtime: Runtime, gpus: Sequence[Gpu], *, agent_id: str, name: str, incarnation: str
 ) -> AgentInfo:
     """Return the description that the agent sends to the masters when it registers."""

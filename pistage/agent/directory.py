@@ -65,13 +65,13 @@ def replace_file(file: Path, text: str, *, mode: int) -> None:
             stream.flush()
             os.fsync(stream.fileno())
         draft.replace(file)
-        sync_names(file.parent)
+        fsync_directory(file.parent)
     except OSError as error:
         hint = "free space there, or choose another data_dir"
         raise PistageError(Code.STORAGE, f"cannot write {file}: {error.strerror}", hint=hint) from None
 
 
-def sync_names(directory: Path) -> None:
+def fsync_directory(directory: Path) -> None:
     """Fsync a directory, so that files created or renamed in it survive a crash."""
     names = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -80,7 +80,7 @@ def sync_names(directory: Path) -> None:
         os.close(names)
 
 
-def has_locked(descriptor: int) -> bool:
+def try_lock(descriptor: int) -> bool:
     """Try to lock an open file or directory until it is closed. Return False if it is already locked."""
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -16,7 +16,7 @@ _UUID = re.compile(r"^GPU UUID:\s*(GPU-[0-9a-fA-F-]{8,64})\s*$", re.MULTILINE)
 _RENDER_NODE = re.compile(r"^drm_render_minor\s+([1-9]\d*)\s*$", re.MULTILINE)
 KFD = "/dev/kfd"
 #: The prefix of NVIDIA GPU names in CDI (Container Device Interface).
-DESCRIBED = "nvidia.com/gpu="
+CDI_GPU_PREFIX = "nvidia.com/gpu="
 
 
 class Gpu(Mutable, not_compared="engine_name"):
@@ -33,7 +33,7 @@ class Gpu(Mutable, not_compared="engine_name"):
     engine_name: str = ""
 
 
-def found_below(root: Path = Path("/")) -> tuple[Gpu, ...]:
+def detect_gpus(root: Path = Path("/")) -> tuple[Gpu, ...]:
     """Detect the GPUs whose drivers are loaded. Return the NVIDIA GPUs if there are any, otherwise the AMD GPUs."""
     return _of_nvidia(root) or _of_amd(root)
 
@@ -76,22 +76,22 @@ def with_cdi_name(gpu: Gpu, described: Collection[str]) -> Gpu:
 def device_request(gpus: Sequence[Gpu]) -> dict[str, Any]:
     """Build the Docker `DeviceRequests` entry that gives a container these NVIDIA GPUs."""
     ids = [gpu.engine_name or gpu.id for gpu in gpus]
-    driver = {"Driver": "cdi"} if ids[0].startswith(DESCRIBED) else {}
+    driver = {"Driver": "cdi"} if ids[0].startswith(CDI_GPU_PREFIX) else {}
     return {**driver, "DeviceIDs": ids, "Capabilities": [["gpu"]]}
 
 
 def _cdi_names(gpu: Gpu) -> tuple[str, str]:
-    return f"{DESCRIBED}{gpu.id}", f"{DESCRIBED}{gpu.index}"
+    return f"{CDI_GPU_PREFIX}{gpu.id}", f"{CDI_GPU_PREFIX}{gpu.index}"
 
 
-def offered(found: Sequence[Gpu], wanted: int | None) -> tuple[Gpu, ...]:
+def gpus_to_offer(found: Sequence[Gpu], wanted: int | None) -> tuple[Gpu, ...]:
     """Return the first `wanted` detected GPUs, or all if it is None.
 
     If fewer were detected, the missing GPUs are assumed to be NVIDIA devices.
     """
     if wanted is None:
         return tuple(found)
-    prefix = DESCRIBED if found and found[0].engine_name.startswith(DESCRIBED) else ""
+    prefix = CDI_GPU_PREFIX if found and found[0].engine_name.startswith(CDI_GPU_PREFIX) else ""
     unseen = (
         Gpu(vendor="nvidia", id=str(index), index=index, engine_name=f"{prefix}{index}")
         for index in range(len(found), wanted)

@@ -17,7 +17,7 @@ _ALONE_MIN_S: Final = 60.0
 _CHECK_EVERY_S: Final = 1.0
 
 
-def alone_max_s(limit_s: float | None) -> float:
+def disconnected_timeout_s(limit_s: float | None) -> float:
     """Return how long an idle agent waits for a master before exiting. `limit_s` is `exit_when_idle`."""
     return math.inf if limit_s is None else max(limit_s, _ALONE_MIN_S)
 
@@ -43,9 +43,9 @@ class Idleness:
         return is_due and not self._has_work()
 
     async def until_alone(self, is_needed: Callable[[], bool]) -> None:
-        """Wait until the agent has had no work, and `is_needed` has been false, for `alone_max_s` seconds."""
+        """Wait until the agent has had no work, and `is_needed` has been false, for `disconnected_timeout_s`."""
         needed_at = time.monotonic()
-        while time.monotonic() - needed_at < alone_max_s(self._limit_s):
+        while time.monotonic() - needed_at < disconnected_timeout_s(self._limit_s):
             await asyncio.sleep(_CHECK_EVERY_S)
             if self._has_work() or is_needed():
                 needed_at = time.monotonic()

@@ -16,7 +16,7 @@ from pistage.wire.restores import RESTORE_PATH
 _ASK_AGAIN_S: Final = 60.0
 
 
-class RunsHere:
+class LocalRuns:
     """The runs that have attempts, networks or volumes on this machine.
 
     `held` returns the attempts that the agent still holds. Resources are never removed based on information from a

@@ -14,29 +14,29 @@ from pistage.agent.admission import Admission
 from pistage.agent.attempt.runner import Runner
 from pistage.agent.attempt.secrets import login_fetcher, secret_fetcher
 from pistage.agent.checkout.checkouts import Checkouts
-from pistage.agent.description import described
+from pistage.agent.description import describe_agent
 from pistage.agent.directory import lock_directory, renew_id
 from pistage.agent.disk_space import Housekeeper
 from pistage.agent.files.transfers import FileTransfers
-from pistage.agent.gpus import Gpu, GpuPool, offered
+from pistage.agent.gpus import Gpu, GpuPool, gpus_to_offer
 from pistage.agent.housekeeping import log_errors
 from pistage.agent.idleness import Idleness
 from pistage.agent.journal.entries import Journal, JournalEntry, JournalError, journal_error_in
 from pistage.agent.journal.pending_assignments import PendingAssignment, PendingAssignments
 from pistage.agent.logs.outbox import Outbox
 from pistage.agent.orphans import OrphanSweeper
-from pistage.agent.runs import RunsHere
+from pistage.agent.runs import LocalRuns
 from pistage.agent.runtimes.common import devices
 from pistage.agent.runtimes.common.contract import Runtime
 from pistage.agent.runtimes.common.disk_caches import CachingRuntime, DiskCache
-from pistage.agent.runtimes.common.image_ids import ImageAnswers
+from pistage.agent.runtimes.common.image_ids import ImageQueryResponder
 from pistage.agent.session.authentication import MasterAccess
 from pistage.agent.session.connection import MasterSession, Send
 from pistage.agent.session.lease import Expiry, Lease
 from pistage.agent.session.reports import Reports
 from pistage.agent.session.shell_sockets import serve_shell
-from pistage.background import begin_in
-from pistage.client.shells.connection import ShellLine
+from pistage.background import start_in_group
+from pistage.client.shells.connection import ShellConnection
 from pistage.config.services import AgentConfig
 from pistage.core import ids
 from pistage.core.attempt_events import Finished
@@ -104,8 +104,8 @@ class AgentService:
         self._runners: dict[str, Runner] = {}
         self._entries: dict[str, JournalEntry] = {}
         self._pending = PendingAssignments()
-        self._admission, self._images = Admission(), ImageAnswers(self._runtime)
-        self._runs = RunsHere(self._runtime, self._held, self._run_in_background, self._session.calls)
+        self._admission, self._images = Admission(), ImageQueryResponder(self._runtime)
+        self._runs = LocalRuns(self._runtime, self._held, self._run_in_background, self._session.calls)
         self._housekeeper = Housekeeper(
             settings.data_dir, settings.disk_free_min, self._admission, lambda: self.attempt_count > 0
         )
@@ -234,7 +234,7 @@ class AgentService:
                 self._lease = Lease(self._settings.data_dir / "lease", self._fence)
                 self._lease.resume()
                 session = await self._open_runtime(group)
-                self._offer(offered(await self._runtime.gpus(), self._settings.gpus))
+                self._offer(gpus_to_offer(await self._runtime.gpus(), self._settings.gpus))
                 for entry in self._entries.values():
                     devices.claim(self._gpus, entry.attempt_id, entry, entry.contexts_left())
                 group.create_task(self._lease.watch())
@@ -301,7 +301,7 @@ class AgentService:
 
     def hello(self) -> Hello:
         """Build the hello message, with the agent's description and all journaled or pending attempts."""
-        info = described(
+        info = describe_agent(
             self._settings,
             self._runtime,
             self._offered,
@@ -423,7 +423,7 @@ class AgentService:
         work = serve_shell(self._access, self._session.known_masters()[0], asked, self._serve_shell)
         self._run_in_background(log_errors(work, f"a shell of attempt={asked.attempt_id}"))
 
-    async def _serve_shell(self, asked: OpenShell, line: ShellLine) -> ShellFrame:
+    async def _serve_shell(self, asked: OpenShell, line: ShellConnection) -> ShellFrame:
         if not self._settings.allow_shells:
             raise PistageError(Code.FORBIDDEN, f"the agent {self._name} has `allow_shells: false`")
         if (runner := self._runners.get(asked.attempt_id)) is None:
@@ -602,4 +602,4 @@ class AgentService:
     def _run_in_background(self, job: Coroutine[Any, Any, None]) -> None:
         assert self._background is not None, "background tasks start with the agent"
         with suppress(asyncio.CancelledError):  # the agent is shutting down; its next process does this job
-            begin_in(self._background, job)
+            start_in_group(self._background, job)

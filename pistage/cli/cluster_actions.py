@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from pistage.cli.connection import find
 from pistage.cli.screen import stdio
 from pistage.client import Client
-from pistage.client.blocking import done
+from pistage.client.blocking import run_blocking
 from pistage.client.sockets import SocketNetwork
 from pistage.errors import Code, PistageError
 
@@ -22,14 +22,14 @@ T = TypeVar("T")
 _PATIENCE_S: Final = 1.0  # short, so that an unreachable cluster does not delay checking a file
 
 
-def also_in_cluster(config: Config[ClientConfig], here: Catalogue) -> Catalogue:
+def with_cluster_actions(config: Config[ClientConfig], here: Catalogue) -> Catalogue:
     """Return a catalogue that looks actions up in the configured or running cluster first, then in `here`.
 
     If a request to the cluster fails, one warning is printed and only `here` is used from then on.
     """
     from pistage.core.definition import Catalogue
 
-    found = done(find(config))
+    found = run_blocking(find(config))
     if found is None:
         return here
     cluster = _Cluster(found, config.settings.project)
@@ -65,11 +65,11 @@ class _Cluster:
         if self._is_silent:
             return None
         try:
-            return done(self._answer(question))
+            return run_blocking(self._answer(question))
         except PistageError as error:
             if error.code is not Code.NOT_FOUND:
                 self._is_silent = True
-                stdio.say(f"cannot fetch the cluster's actions: {error}", fg="yellow")
+                stdio.print_message(f"cannot fetch the cluster's actions: {error}", fg="yellow")
             return None
 
     async def _answer(self, question: Callable[[Client], Awaitable[T]]) -> T:

@@ -14,13 +14,13 @@ from urllib.parse import urlsplit
 from pistage.cli.screen import stdio
 from pistage.client import Client
 from pistage.client.sockets import SocketNetwork
-from pistage.client.workers import Tell, Workers
+from pistage.client.workers import SendResult, Workers
 from pistage.config.addresses import is_loopback
 from pistage.core import limits
 from pistage.errors import Code, PistageError
 
 #: The warning for masters without TLS, and the remedy.
-IN_CLEAR: Final = "the token, parameters, secrets and logs cross the network unencrypted"
+UNENCRYPTED_WARNING: Final = "the token, parameters, secrets and logs cross the network unencrypted"
 SET_TLS: Final = "set `tls` on the masters (docs/operations/tls.md)"
 _PATIENCE_S: Final = 3.0  # timeout per master; a master that misses it is shown as unreachable
 _ID_CHARS: Final = 8
@@ -104,7 +104,7 @@ def columns(masters: Sequence[Mapping[str, Any]]) -> dict[str, stdio.Cell]:
     }
 
 
-def outlook(status: Mapping[str, Any]) -> str:
+def health_summary(status: Mapping[str, Any]) -> str:
     """Summarize in one line how many masters may fail, or how many must come back, followed by any warnings."""
     voters, may_fail = status["voters"], status["may_fail"]
     silent = [master["url"] or master["id"] for master in status["masters"] if master["error"] is not None]
@@ -119,7 +119,7 @@ def outlook(status: Mapping[str, Any]) -> str:
         f"; the disk of {one['url'] or one['id']} is full" for one in status["masters"] if one["is_disk_full"]
     )
     led = "" if status["leader"] else "no leader; "
-    clocks += f"; {IN_CLEAR}: {SET_TLS}" if is_in_clear(status["masters"]) else ""
+    clocks += f"; {UNENCRYPTED_WARNING}: {SET_TLS}" if is_unencrypted(status["masters"]) else ""
     if voters == 1 and may_fail == 0:
         return f"{led}a single master, without failover{away}{clocks}"
     if may_fail >= 0:
@@ -134,7 +134,7 @@ def restore_note(restore: Mapping[str, Any]) -> str:
     return f"restored from the state at {restore['state_at']}: nothing old is deleted until `pistage cluster confirm`"
 
 
-def is_in_clear(masters: Iterable[Mapping[str, Any]]) -> bool:
+def is_unencrypted(masters: Iterable[Mapping[str, Any]]) -> bool:
     """Return whether any master is reachable over a network without TLS, judging by its URL or its own report."""
     return any(one.get("is_open_without_tls") or _is_plain_and_remote(one.get("url")) for one in masters)
 
@@ -194,7 +194,7 @@ def _fetch_all(client: Client, urls: Mapping[str, str]) -> dict[str, Cluster | P
     return answers
 
 
-async def _fetch(name: str, url: str, client: Client, tell: Tell) -> None:
+async def _fetch(name: str, url: str, client: Client, tell: SendResult) -> None:
     try:
         async with client.at(url) as master:
             tell((name, await master.fetch_cluster()))

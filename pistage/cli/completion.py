@@ -11,7 +11,7 @@ from click import Context, Parameter
 from click.shell_completion import CompletionItem
 
 from pistage.cli.arguments import options
-from pistage.client.blocking import done
+from pistage.client.blocking import run_blocking
 from pistage.errors import PistageError
 
 if TYPE_CHECKING:
@@ -98,5 +98,5 @@ def _fetch_items(fetch: Fetch) -> list[dict[str, Any]]:
             return listed if isinstance(listed, list) else list(listed["items"])
 
     with suppress(PistageError, OSError):
-        return done(ask())
+        return run_blocking(ask())
     return []

@@ -15,10 +15,10 @@ from contextlib import AsyncExitStack, ExitStack, aclosing, asynccontextmanager,
 from typing import TYPE_CHECKING, Any, Concatenate, Final, NamedTuple, TypeVar
 
 from pistage.cli.arguments.options import client_options
-from pistage.cli.local.home import POLL_S, Home
+from pistage.cli.local.home import POLL_S, LocalDataDir
 from pistage.cli.process import signals
 from pistage.cli.screen.approvals import awaited_approvals
-from pistage.cli.screen.stdio import say
+from pistage.cli.screen.stdio import print_message
 from pistage.cli.screen.terminal import one_line
 from pistage.client import Client
 from pistage.client.blocking import pause
@@ -72,22 +72,22 @@ def connected(
 ) -> Callable[[Callable[Concatenate[Client, ...], Awaitable[T]]], Callable[..., T]]:
     """Decorate `async def command(client, ...)`: add the connection options, and call it with a connected client.
 
-    Use `ask` instead for a command that first validates options or reads input, or that may print more than a pipe
-    holds. A usage error must not require a cluster, and neither a prompt nor a pager may keep the data directory
+    Use `call_cluster` instead for a command that first validates options or reads input, or that may print more than a
+    pipe holds. A usage error must not require a cluster, and neither a prompt nor a pager may keep the data directory
     locked.
     """
 
     def decorate(verb: Callable[Concatenate[Client, ...], Awaitable[T]]) -> Callable[..., T]:
         @functools.wraps(verb)
         def run(*, config: Config[ClientConfig], **given: Any) -> T:
-            return ask(config, lambda client: verb(client, **given), may_found=may_found)
+            return call_cluster(config, lambda client: verb(client, **given), may_found=may_found)
 
         return client_options(run)
 
     return decorate
 
 
-def ask(
+def call_cluster(
     config: Config[ClientConfig],
     question: Callable[[Client], Awaitable[T]],
     *,
@@ -133,7 +133,7 @@ async def connect(
         ) as client:
             yield Connection(client=client)
         return
-    home = Home(settings.data_dir)
+    home = LocalDataDir(settings.data_dir)
     if not (may_found or home.is_used()):
         raise PistageError(
             Code.UNAVAILABLE,
@@ -166,7 +166,7 @@ def client_of(servers: Sequence[str], token: str | None, authorities: str = "", 
         servers,
         token,
         network=SocketNetwork(authorities),
-        tell=lambda message: say(f"note: {message}"),
+        tell=lambda message: print_message(f"note: {message}"),
         tls_ca=authorities,
         project=project,
     )
@@ -185,14 +185,14 @@ async def find(config: Config[ClientConfig]) -> Target | None:
     settings = config.settings
     if settings.server:
         return Target(settings.server, read_token(settings), read_authority(settings))
-    home = Home(settings.data_dir)
+    home = LocalDataDir(settings.data_dir)
     endpoint = await home.endpoint(needs_agent=False) if home.is_used() else None
     return Target((endpoint.url,), _read(endpoint.token_file) or settings.token) if endpoint else None
 
 
 async def _owned(
     stack: AsyncExitStack,
-    home: Home,
+    home: LocalDataDir,
     project: str | None,
     *,
     needs_agent: bool,
@@ -205,7 +205,7 @@ async def _owned(
         import asyncio
 
         from pistage.cli.local import embedded
-        from pistage.cli.process.background import beside
+        from pistage.cli.process.background import run_service_in_thread
         from pistage.cli.process.diagnostics import start_logging
 
         embedded.load_services(needs_agent=needs_agent)
@@ -215,9 +215,9 @@ async def _owned(
     leaving = stack.enter_context(ExitStack())
     choice = asyncio.run(embedded.choose_runtime(runtime, open_paths=open_paths, home=home)) if needs_agent else None
     if choice is not None and choice.note:
-        say(f"note: {choice.note}", fg="yellow", bold=True)
+        print_message(f"note: {choice.note}", fg="yellow", bold=True)
     network = SocketNetwork()
-    cluster = stack.enter_context(beside(embedded.cluster(home, choice=choice), when_failed=network.cut))
+    cluster = stack.enter_context(run_service_in_thread(embedded.cluster(home, choice=choice), when_failed=network.cut))
     client = await stack.enter_async_context(Client((cluster.url,), cluster.token, network=network, project=project))
 
     async def leave(kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
@@ -244,12 +244,14 @@ async def _finish_runs(client: Client) -> None:
         runs = [run for run in unfinished if not _only_awaits_approval(run)]
         if not runs:
             for run in unfinished:
-                say(one_line(f"{run['name']}#{run['number']} {awaited_approvals(run)}: see pistage approve"))
+                print_message(one_line(f"{run['name']}#{run['number']} {awaited_approvals(run)}: see pistage approve"))
             return
         for run in runs:
             if run["id"] not in told:
                 told.add(run["id"])
-                say(f"waiting for {run['name']}#{run['number']}, which also runs in this cluster (Ctrl-C: do not wait)")
+                print_message(
+                    f"waiting for {run['name']}#{run['number']}, which also runs in this cluster (Ctrl-C: do not wait)"
+                )
         await _until_no_work_is_left(client, runs[0]["id"])
 
 
@@ -268,20 +270,20 @@ def _only_awaits_approval(run: RunHead) -> bool:
     return bool(run.get("awaits_approval")) and run["task_counts"].keys().isdisjoint({"queued", "running"})
 
 
-async def _wait_for_guests(leaving: ExitStack, home: Home) -> None:
+async def _wait_for_guests(leaving: ExitStack, home: LocalDataDir) -> None:
     """Wait until the guest processes have disconnected, and lock out new guests."""
     is_told = False
     deadline = time.monotonic() + _QUIET_S
     while (fd := home.try_leave()) is None:
         if not is_told and time.monotonic() > deadline:
             is_told = True
-            say("waiting for another pistage process that uses this cluster (Ctrl-C: do not wait)")
+            print_message("waiting for another pistage process that uses this cluster (Ctrl-C: do not wait)")
         await pause(POLL_S)
     leaving.callback(os.close, fd)
 
 
 @contextmanager
-def _watched_owner(home: Home, endpoint: Endpoint, guest: ExitStack, connection: Connection) -> Iterator[None]:
+def _watched_owner(home: LocalDataDir, endpoint: Endpoint, guest: ExitStack, connection: Connection) -> Iterator[None]:
     """Watch the cluster's owner in a thread, and release the guest lock if it exits, so a new owner need not wait.
 
     The connection is then marked as orphaned, unless the owner was `pistage dev`, which may be restarted.

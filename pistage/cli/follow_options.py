@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from pistage.cli.arguments.parsed import Parsed
+from pistage.cli.arguments.parsed import ParsedParamType
 from pistage.cli.screen import stdio
 from pistage.core.limits import HOLD_MAX_S
 from pistage.core.runtimes import RUNTIMES
@@ -81,7 +81,7 @@ def hold_option(function: Callable[..., Any]) -> Callable[..., Any]:
         "Pause on failure: keep the container of a failed step this long, such as 30m, for `debug` and `resume`;"
         f" at most {HOLD_MAX_S // 3600}h."
     )
-    return click.option("--hold", "hold_s", metavar="DURATION", type=Parsed(_hold_s_of), help=text)(function)
+    return click.option("--hold", "hold_s", metavar="DURATION", type=ParsedParamType(_hold_s_of), help=text)(function)
 
 
 def fresh_option(function: Callable[..., Any]) -> Callable[..., Any]:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from pistage.cli import run_follower
 from pistage.cli.screen import stdio, terminal
-from pistage.cli.screen.progress import cleaning, cleanup_left_s
+from pistage.cli.screen.progress import cleanup_left_s, format_cleanup
 from pistage.client.workers import Workers
 from pistage.errors import Code, PistageError
 
@@ -31,9 +31,9 @@ async def follow_or_detach(connection: Connection, run: Run, follow: FollowOptio
     title = f"{run['name']}#{run['number']}"
     if follow.is_detached:
         _report(run, follow, text=run["id"])
-        stdio.say(f"to follow it: pistage watch {shlex.quote(title)}{follow.server_hint}")
+        stdio.print_message(f"to follow it: pistage watch {shlex.quote(title)}{follow.server_hint}")
         return 0
-    stdio.say(f"run {title} {run['id']}")
+    stdio.print_message(f"run {title} {run['id']}")
     ended = await follow_to_end(connection, run, follow)
     if follow.is_quiet or follow.report is not None:
         _report(ended, follow, text=f"{title} {ended['state']}")
@@ -58,14 +58,14 @@ async def follow_to_end(connection: Connection, run: Run, follow: FollowOptions)
             if (orphaned := connection.orphaned) is not None:
                 workers.start(lambda client, _: _end_orphaned(client, orphaned, title))
             if follow.is_quiet or follow.report is not None:
-                return await run_follower.wait_until_over(
+                return await run_follower.wait_until_finished(
                     workers,
                     run,
                     is_alone=connection.is_embedded,
                     waits_for_agents=not follow.is_quiet,
                     server_hint=follow.server_hint,
                 )
-            return await run_follower.show_until_over(
+            return await run_follower.show_until_finished(
                 workers,
                 run,
                 is_plain=follow.is_plain,
@@ -79,12 +79,12 @@ async def follow_to_end(connection: Connection, run: Run, follow: FollowOptions)
         raise
     except KeyboardInterrupt:
         if connection.is_embedded:
-            stdio.say(
+            stdio.print_message(
                 f"interrupted: cancelling {title}, because the embedded cluster stops (Ctrl-C again exits at once)"
             )
             await _cancel(connection.client, run)
         else:
-            stdio.say(f"detached: the run continues; to follow it again: pistage watch '{title}'")
+            stdio.print_message(f"detached: the run continues; to follow it again: pistage watch '{title}'")
         raise
 
 
@@ -102,8 +102,8 @@ async def _cancel(client: Client, run: Run) -> None:
     """Cancel the run and wait until it has finished."""
     with suppress(PistageError, TimeoutError), Workers(client) as workers:
         cancelled = await client.cancel_run(run["id"])
-        if going_on := cleaning(cancelled, ending="Ctrl-C again exits at once"):
-            stdio.say(f"{cancelled['name']}#{cancelled['number']} is being cancelled{going_on}")
+        if going_on := format_cleanup(cancelled, ending="Ctrl-C again exits at once"):
+            stdio.print_message(f"{cancelled['name']}#{cancelled['number']} is being cancelled{going_on}")
         patience_s = cleanup_left_s(cancelled.get("tasks") or []) + _CANCEL_S
-        ended = await run_follower.wait_until_over(workers, cancelled, timeout_s=patience_s)
-        stdio.say(f"{ended['name']}#{ended['number']} is {ended['state']}")
+        ended = await run_follower.wait_until_finished(workers, cancelled, timeout_s=patience_s)
+        stdio.print_message(f"{ended['name']}#{ended['number']} is {ended['state']}")

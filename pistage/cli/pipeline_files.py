@@ -92,7 +92,7 @@ def mount(text: str) -> dict[str, object]:
 
 
 @contextmanager
-def named(target: str, *, is_file: bool = True) -> Iterator[None]:
+def naming_file_in_errors(target: str, *, is_file: bool = True) -> Iterator[None]:
     """Add the file name to any PistageError raised in the block, because the master does not know the name."""
     try:
         yield
@@ -123,13 +123,13 @@ def parameters(pairs: Sequence[str], files: Sequence[Path]) -> dict[str, Any]:
 
     given: dict[str, Any] = {}
     for file in files:
-        node = read_mapping(file, what="--with-file", warn=functools.partial(stdio.say, fg="yellow"))
+        node = read_mapping(file, what="--with-file", warn=functools.partial(stdio.print_message, fg="yellow"))
         # An empty file is probably the output of a failed command, and the run would silently use the defaults.
         if node is None:
             hint = "write 'name: value' lines, or {} for no parameters"
             raise PistageError(Code.USAGE, f"{display_name(file, '--with-file')}: the file is empty", hint=hint)
         given |= value_of(node)
-    return given | {name: _stored_secret(text) or value_of_flag(text) for name, text in texts(pairs).items()}
+    return given | {name: _stored_secret(text) or value_of_flag(text) for name, text in parse_pairs(pairs).items()}
 
 
 def _stored_secret(text: str) -> dict[str, str] | None:
@@ -143,7 +143,7 @@ def _stored_secret(text: str) -> dict[str, str] | None:
     return {"from_secret": found[3]} if found else None
 
 
-def texts(pairs: Sequence[str], *, flag: str = "--with") -> dict[str, str]:
+def parse_pairs(pairs: Sequence[str], *, flag: str = "--with") -> dict[str, str]:
     """Parse the NAME=VALUE pairs of a flag."""
     given: dict[str, str] = {}
     for pair in pairs:
@@ -182,7 +182,7 @@ def local_actions(directory: Path | None) -> Catalogue:
         found = texts.get(name)
         if found is None:
             while unreadable:
-                stdio.say(f"ignored {unreadable.pop()}", fg="yellow")
+                stdio.print_message(f"ignored {unreadable.pop()}", fg="yellow")
             return None
         text, is_predefined = found
         sha256 = hashlib.sha256(text.encode()).hexdigest()

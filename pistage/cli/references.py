@@ -65,7 +65,7 @@ def _only_candidate(error: PistageError, reference: str, *, is_reading: bool) ->
     title = terminal.one_line(candidates[0]["title"])
     is_numbered = bool(_LAST_NUMBER.search(reference))
     if is_reading:
-        stdio.say(f"note: using {title}" if is_numbered else f"note: using the newest run, {title}")
+        stdio.print_message(f"note: using {title}" if is_numbered else f"note: using the newest run, {title}")
     elif not (is_numbered and terminal.is_interactive() and terminal.confirms(f"Do you mean {title}?")):
         raise error
     return candidates[0]["id"]
@@ -76,11 +76,11 @@ async def find_task(client: Client, what: str, *, is_reading: bool = False) -> t
     run, task = await find_run(client, what, is_reading=is_reading)
     known = [one["name"] for one in run.get("tasks") or []]
     if task and task not in known:
-        raise unknown("task", task, known)
+        raise unknown_name_error("task", task, known)
     return run, task or None
 
 
-def unknown(kind: str, name: str, known: Iterable[str]) -> PistageError:
+def unknown_name_error(kind: str, name: str, known: Iterable[str]) -> PistageError:
     """Build the error for an unknown task or step, with a hint that lists the existing ones."""
     some = [terminal.one_line(one) for one in known]
     more = ", …" if len(some) > _NAMED_MAX else ""

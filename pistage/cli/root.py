@@ -37,7 +37,7 @@ EXIT_CODES: Final = {
 }
 
 
-class Verb(NamedTuple):
+class CommandEntry(NamedTuple):
     """An entry in the command table: the command's module, and its summary and section in `pistage --help`.
 
     The table lets `--help` list all commands without importing them.
@@ -60,64 +60,66 @@ _ACCESS: Final = "Users and access"
 _CLUSTER: Final = "Operate a cluster"
 _SETUP: Final = "Set up this machine"
 
-VERBS: Final[dict[str, Verb]] = {
-    "init": Verb("examples", "Create a starter pipeline file.", _START),
-    "run": Verb("runs.run", "Run a pipeline file or an action, and follow the run.", _START),
-    "ps": Verb("runs.control", "List runs, newest first.", _START),
-    "logs": Verb("runs.logs", "Print or search the logs of a run, task or step.", _START),
-    "dev": Verb("cluster.dev", "Start a local server with an agent and the web console.", _START),
-    "open": Verb("open", "Open the web console in a browser.", _START),
-    "import": Verb("imports", "Convert GitHub Actions, GitLab CI and cron files.", _WRITE),
-    "lint": Verb("definitions", "Check pipeline files without a server.", _WRITE),
-    "plan": Verb("definitions", "Preview the tasks, steps, images and commands of a run.", _WRITE),
-    "example": Verb("examples", "List, show and copy example pipelines.", _WRITE),
-    "action": Verb("actions", "Manage actions (reusable pipelines).", _WRITE),
-    "script": Verb("runs.script", "Run a Python, Node or shell script without a pipeline file.", _WRITE),
-    "schema": Verb("definitions", "Print the JSON Schema of pipeline files, for editors.", _WRITE),
-    "show": Verb("runs.control", "Show the tasks, attempts and steps of a run.", _INSPECT),
-    "why": Verb("runs.why", "Explain why a task is waiting, retried or skipped.", _INSPECT),
-    "watch": Verb("runs.watch", "Follow a run until it finishes.", _INSPECT),
-    "wait": Verb("runs.watch", "Wait for a run to finish and exit with its result.", _INSPECT),
-    "debug": Verb("runs.debug", "Open a shell in a running or paused step.", _INSPECT),
-    "stats": Verb("runs.stats", "Show success rates, durations and flaky tests.", _INSPECT),
-    "cancel": Verb("runs.control", "Cancel a run or one of its tasks.", _CONTROL),
-    "retry": Verb("runs.retry", "Rerun a finished run, or only its failed tasks.", _CONTROL),
-    "resume": Verb("runs.resume", "Rerun the failed step of a paused task and continue.", _CONTROL),
-    "approve": Verb("runs.approvals", "Approve or reject a task that needs manual approval.", _CONTROL),
-    "priority": Verb("runs.control", "Change the priority of a waiting run.", _CONTROL),
-    "rm": Verb("runs.retention", "Delete finished runs and their logs.", _CONTROL),
-    "forge": Verb("repositories.forges", "Connect a Git provider: GitHub, GitLab, Gitea or Forgejo.", _AUTOMATE),
-    "repo": Verb("repositories.repos", "Run a repository's pipelines on pushes and pull requests.", _AUTOMATE),
-    "environment": Verb("repositories.environments", "Show what is deployed, and roll back.", _AUTOMATE),
-    "schedule": Verb("triggers.schedules", "Run pipelines on a cron schedule.", _AUTOMATE, "cron"),
-    "webhook": Verb("triggers.webhooks", "Start runs from HTTP requests.", _AUTOMATE),
-    "after": Verb("triggers.afters", "Manage pipelines that run after other pipelines.", _AUTOMATE),
-    "notification": Verb("triggers.notices", "Send notifications about runs.", _AUTOMATE, "notice"),
-    "secret": Verb("secrets", "Manage encrypted secrets.", _DATA),
-    "registry": Verb("registries", "Manage credentials for container registries.", _DATA),
-    "artifact": Verb("runs.artifacts", "List, download and delete artifacts.", _DATA),
-    "cache": Verb("runs.caches", "List and delete pipeline caches.", _DATA),
-    "retention": Verb("runs.retention", "Set how long logs are kept.", _DATA),
-    "pin": Verb("runs.retention", "Exempt the logs of a run from retention.", _DATA),
-    "unpin": Verb("runs.retention", "Apply retention to a pinned run again.", _DATA),
-    "login": Verb("access.login", "Log in to a cluster and save a personal token.", _ACCESS),
-    "logout": Verb("access.login", "Revoke and delete the saved token.", _ACCESS),
-    "whoami": Verb("access.whoami", "Show the current user and their roles.", _ACCESS),
-    "user": Verb("access.users", "Manage users and service accounts.", _ACCESS),
-    "project": Verb("cluster.projects", "Manage projects and their quotas.", _ACCESS),
-    "member": Verb("access.members", "Manage the members and roles of a project.", _ACCESS),
-    "token": Verb("access.tokens", "Create, list and revoke API tokens.", _ACCESS),
-    "audit": Verb("access.audit", "Show the audit log.", _ACCESS),
-    "serve": Verb("cluster.serve", "Start a master or an agent.", _CLUSTER),
-    "cluster": Verb("cluster.masters", "Set up, inspect, back up and restore the masters.", _CLUSTER),
-    "agent": Verb("cluster.agents", "Manage agents and create join tokens.", _CLUSTER),
-    "invitation": Verb("cluster.invitations", "List and revoke the join tokens of agents.", _CLUSTER),
-    "queue": Verb("cluster.queues", "List and configure queues.", _CLUSTER),
-    "doctor": Verb("doctor", "Check this machine for problems and suggest fixes.", _SETUP),
-    "config": Verb("setup", "Show configuration values and where they come from.", _SETUP),
-    "completion": Verb("setup", "Print the completion script for a shell.", _SETUP),
-    "systemd": Verb("setup", "Print the systemd unit of a master or an agent.", _SETUP),
-    "version": Verb("setup", "Print the version.", _SETUP),
+COMMAND_TABLE: Final[dict[str, CommandEntry]] = {
+    "init": CommandEntry("examples", "Create a starter pipeline file.", _START),
+    "run": CommandEntry("runs.run", "Run a pipeline file or an action, and follow the run.", _START),
+    "ps": CommandEntry("runs.control", "List runs, newest first.", _START),
+    "logs": CommandEntry("runs.logs", "Print or search the logs of a run, task or step.", _START),
+    "dev": CommandEntry("cluster.dev", "Start a local server with an agent and the web console.", _START),
+    "open": CommandEntry("open", "Open the web console in a browser.", _START),
+    "import": CommandEntry("imports", "Convert GitHub Actions, GitLab CI and cron files.", _WRITE),
+    "lint": CommandEntry("definitions", "Check pipeline files without a server.", _WRITE),
+    "plan": CommandEntry("definitions", "Preview the tasks, steps, images and commands of a run.", _WRITE),
+    "example": CommandEntry("examples", "List, show and copy example pipelines.", _WRITE),
+    "action": CommandEntry("actions", "Manage actions (reusable pipelines).", _WRITE),
+    "script": CommandEntry("runs.script", "Run a Python, Node or shell script without a pipeline file.", _WRITE),
+    "schema": CommandEntry("definitions", "Print the JSON Schema of pipeline files, for editors.", _WRITE),
+    "show": CommandEntry("runs.control", "Show the tasks, attempts and steps of a run.", _INSPECT),
+    "why": CommandEntry("runs.why", "Explain why a task is waiting, retried or skipped.", _INSPECT),
+    "watch": CommandEntry("runs.watch", "Follow a run until it finishes.", _INSPECT),
+    "wait": CommandEntry("runs.watch", "Wait for a run to finish and exit with its result.", _INSPECT),
+    "debug": CommandEntry("runs.debug", "Open a shell in a running or paused step.", _INSPECT),
+    "stats": CommandEntry("runs.stats", "Show success rates, durations and flaky tests.", _INSPECT),
+    "cancel": CommandEntry("runs.control", "Cancel a run or one of its tasks.", _CONTROL),
+    "retry": CommandEntry("runs.retry", "Rerun a finished run, or only its failed tasks.", _CONTROL),
+    "resume": CommandEntry("runs.resume", "Rerun the failed step of a paused task and continue.", _CONTROL),
+    "approve": CommandEntry("runs.approvals", "Approve or reject a task that needs manual approval.", _CONTROL),
+    "priority": CommandEntry("runs.control", "Change the priority of a waiting run.", _CONTROL),
+    "rm": CommandEntry("runs.retention", "Delete finished runs and their logs.", _CONTROL),
+    "forge": CommandEntry(
+        "repositories.forges", "Connect a Git provider: GitHub, GitLab, Gitea or Forgejo.", _AUTOMATE
+    ),
+    "repo": CommandEntry("repositories.repos", "Run a repository's pipelines on pushes and pull requests.", _AUTOMATE),
+    "environment": CommandEntry("repositories.environments", "Show what is deployed, and roll back.", _AUTOMATE),
+    "schedule": CommandEntry("triggers.schedules", "Run pipelines on a cron schedule.", _AUTOMATE, "cron"),
+    "webhook": CommandEntry("triggers.webhooks", "Start runs from HTTP requests.", _AUTOMATE),
+    "after": CommandEntry("triggers.afters", "Manage pipelines that run after other pipelines.", _AUTOMATE),
+    "notification": CommandEntry("triggers.notices", "Send notifications about runs.", _AUTOMATE, "notice"),
+    "secret": CommandEntry("secrets", "Manage encrypted secrets.", _DATA),
+    "registry": CommandEntry("registries", "Manage credentials for container registries.", _DATA),
+    "artifact": CommandEntry("runs.artifacts", "List, download and delete artifacts.", _DATA),
+    "cache": CommandEntry("runs.caches", "List and delete pipeline caches.", _DATA),
+    "retention": CommandEntry("runs.retention", "Set how long logs are kept.", _DATA),
+    "pin": CommandEntry("runs.retention", "Exempt the logs of a run from retention.", _DATA),
+    "unpin": CommandEntry("runs.retention", "Apply retention to a pinned run again.", _DATA),
+    "login": CommandEntry("access.login", "Log in to a cluster and save a personal token.", _ACCESS),
+    "logout": CommandEntry("access.login", "Revoke and delete the saved token.", _ACCESS),
+    "whoami": CommandEntry("access.whoami", "Show the current user and their roles.", _ACCESS),
+    "user": CommandEntry("access.users", "Manage users and service accounts.", _ACCESS),
+    "project": CommandEntry("cluster.projects", "Manage projects and their quotas.", _ACCESS),
+    "member": CommandEntry("access.members", "Manage the members and roles of a project.", _ACCESS),
+    "token": CommandEntry("access.tokens", "Create, list and revoke API tokens.", _ACCESS),
+    "audit": CommandEntry("access.audit", "Show the audit log.", _ACCESS),
+    "serve": CommandEntry("cluster.serve", "Start a master or an agent.", _CLUSTER),
+    "cluster": CommandEntry("cluster.masters", "Set up, inspect, back up and restore the masters.", _CLUSTER),
+    "agent": CommandEntry("cluster.agents", "Manage agents and create join tokens.", _CLUSTER),
+    "invitation": CommandEntry("cluster.invitations", "List and revoke the join tokens of agents.", _CLUSTER),
+    "queue": CommandEntry("cluster.queues", "List and configure queues.", _CLUSTER),
+    "doctor": CommandEntry("doctor", "Check this machine for problems and suggest fixes.", _SETUP),
+    "config": CommandEntry("setup", "Show configuration values and where they come from.", _SETUP),
+    "completion": CommandEntry("setup", "Print the completion script for a shell.", _SETUP),
+    "systemd": CommandEntry("setup", "Print the systemd unit of a master or an agent.", _SETUP),
+    "version": CommandEntry("setup", "Print the version.", _SETUP),
 }
 #: Help for the options of `options.client_options`, repeated here so that `pistage --help` need not import the
 #: configuration modules.
@@ -150,11 +152,11 @@ class LazyGroup(CommandGroup):
     """The root command. It imports a command's module only on use, so that `pistage --help` is instant."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return list(VERBS)
+        return list(COMMAND_TABLE)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         name = self.aliases.get(cmd_name, cmd_name)
-        return declared(name) if name in VERBS else None
+        return load_command(name) if name in COMMAND_TABLE else None
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         self.format_commands(ctx, formatter)
@@ -163,12 +165,12 @@ class LazyGroup(CommandGroup):
         click.Command.format_options(self, ctx, formatter)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        for family in dict.fromkeys(verb.family for verb in VERBS.values()):
-            summaries = {name: verb.summary for name, verb in VERBS.items() if verb.family == family}
+        for family in dict.fromkeys(verb.family for verb in COMMAND_TABLE.values()):
+            summaries = {name: verb.summary for name, verb in COMMAND_TABLE.items() if verb.family == family}
             self._write_section(formatter, family, summaries)
 
     def _summaries(self) -> dict[str, str]:
-        return {name: verb.summary for name, verb in VERBS.items()}
+        return {name: verb.summary for name, verb in COMMAND_TABLE.items()}
 
     def _nearest(self, name: str) -> str | None:
         elsewhere = (verb for verb, aliases in _ALIASES_ELSEWHERE.items() if name in aliases)
@@ -177,7 +179,7 @@ class LazyGroup(CommandGroup):
 
 @click.group(
     cls=LazyGroup,
-    aliases={verb.first_name: name for name, verb in VERBS.items() if verb.first_name},
+    aliases={verb.first_name: name for name, verb in COMMAND_TABLE.items() if verb.first_name},
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
     help="""Run CI pipelines in containers, on one machine or on a cluster.
 
@@ -189,11 +191,11 @@ def cli() -> None:
     gc.enable()  # the command has been imported and is called next
 
 
-def declared(name: str) -> click.Command:
+def load_command(name: str) -> click.Command:
     """Import the module of the named command and return its click command."""
-    module = importlib.import_module(f"pistage.cli.commands.{VERBS[name].module}")
-    command: click.Command = getattr(module, f"{VERBS[name].first_name or name}_verb")
-    command.short_help = VERBS[name].summary  # shown by shell completion
+    module = importlib.import_module(f"pistage.cli.commands.{COMMAND_TABLE[name].module}")
+    command: click.Command = getattr(module, f"{COMMAND_TABLE[name].first_name or name}_verb")
+    command.short_help = COMMAND_TABLE[name].summary  # shown by shell completion
     return command
 
 
@@ -206,12 +208,12 @@ def main(argv: Sequence[str] | None = None) -> None:
     try:
         sys.stdout.flush()
     except BrokenPipeError:
-        leave_pipe()
+        discard_stdout()
     except OSError as error:
         # A full disk may show up only on this final flush. Some Python versions keep the buffer and would fail again at
         # exit.
         code = code or _report_error(error)
-        leave_pipe()
+        discard_stdout()
     gc.freeze()  # skip garbage collection at exit
     sys.exit(code)
 
@@ -236,7 +238,7 @@ def execute(argv: Sequence[str] | None = None) -> int:
     except click.exceptions.Exit as end:  # after --help and --version
         return end.exit_code
     except BrokenPipeError:  # normal for `pistage logs … | head`
-        leave_pipe()
+        discard_stdout()
         return CLOSED_PIPE
     except (Exception, KeyboardInterrupt) as error:
         return _report_error(error)
@@ -288,6 +290,6 @@ def _show(error: PistageError) -> None:
         terminal.echo(f"{terminal.styled('hint', fg='cyan')}: {terminal.clean(error.hint)}", err=True)
 
 
-def leave_pipe() -> None:
+def discard_stdout() -> None:
     """Redirect a closed or full stdout to /dev/null, so that the interpreter's flush at exit reports no error."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

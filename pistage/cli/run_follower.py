@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, Self
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.screen.approvals import request_lines
 from pistage.cli.screen.holds import command_lines
-from pistage.cli.screen.log_lines import sentence
-from pistage.cli.screen.plain import PlainScreen, say_waiting
+from pistage.cli.screen.log_lines import gap_marker
+from pistage.cli.screen.plain import PlainScreen, print_waiting
 from pistage.cli.screen.progress import RunProgress
 from pistage.client import Chunk, Event, Gap, Selection
 from pistage.core.backoff import Backoff
@@ -21,7 +21,7 @@ from pistage.errors import Code, PistageError
 if TYPE_CHECKING:
     from pistage.cli.screen.script import ScriptScreen
     from pistage.client import Client, Run
-    from pistage.client.workers import Tell, Workers
+    from pistage.client.workers import SendResult, Workers
 
 #: After a run has finished, the live view waits this long for its last log lines.
 _LAST_LINES_S: Final = 1.0
@@ -65,7 +65,7 @@ class Screen(Protocol):
         """Finish the display. Called once the run has finished and all its events and logs have been shown."""
 
 
-async def show_until_over(
+async def show_until_finished(
     workers: Workers,
     run: Run,
     *,
@@ -110,14 +110,14 @@ async def _print_last_words(client: Client, run: Run) -> None:
             shown = []
             async with aclosing(lines):
                 async for line in lines:
-                    shown.append(sentence(line) if isinstance(line, Gap) else terminal.clean(line.text))
+                    shown.append(gap_marker(line) if isinstance(line, Gap) else terminal.clean(line.text))
             if shown:
                 place = f"{run['name']}#{run['number']}/{task['name']}/{step['id']}"
-                stdio.say(f"last {len(shown)} lines of {place}:", bold=True)
+                stdio.print_message(f"last {len(shown)} lines of {place}:", bold=True)
                 terminal.echo("\n".join(shown))
 
 
-async def wait_until_over(
+async def wait_until_finished(
     workers: Workers,
     run: Run,
     *,
@@ -131,7 +131,7 @@ async def wait_until_over(
     Raises TimeoutError after `timeout_s`. Raises PistageError `unplaceable` as soon as no existing agent can ever run a
     waiting task. With `is_alone`, the only agent is in this process, and it gets slightly longer to register.
 
-    With `waits_for_agents`, print why a task is waiting instead, and give up only when `show_until_over` would.
+    With `waits_for_agents`, print why a task is waiting instead, and give up only when `show_until_finished` would.
     """
     events = workers.start(lambda client, tell: _tell_events(client, run["id"], tell))
     if waits_for_agents:
@@ -142,13 +142,13 @@ async def wait_until_over(
         if isinstance(told, Event):
             _say_request(run, told, server_hint)
         elif isinstance(told, WaitingReason):
-            say_waiting(told.task, told.reason)
+            print_waiting(told.task, told.reason)
     if not events.is_over:
         raise TimeoutError
     return await workers.client.fetch_run(run["id"])
 
 
-async def say_requests(client: Client, run: Run) -> None:
+async def report_pending_actions(client: Client, run: Run) -> None:
     """Report approval requests and paused steps until the run finishes."""
     async with aclosing(client.follow_events(run["id"])) as events:
         async for event in events:
@@ -160,11 +160,11 @@ def _say_request(run: Run, event: Event, server_hint: str = "") -> None:
     task = event.fields.get("task")
     if event.kind == "approval_asked" and not _is_decided(run, event):
         for line in request_lines(event.fields):
-            stdio.say(line, fg="yellow")
+            stdio.print_message(line, fg="yellow")
     elif event.kind == "step_held" and not _is_past(run, event):
-        stdio.say(terminal.one_line(f"task {task}: held: {event.fields['reason']}"), fg="yellow")
+        stdio.print_message(terminal.one_line(f"task {task}: held: {event.fields['reason']}"), fg="yellow")
         for line in command_lines(f"{run['name']}#{run['number']}", str(task), server_hint):
-            stdio.say(f"  {line}", fg="yellow")
+            stdio.print_message(f"  {line}", fg="yellow")
 
 
 def _is_decided(run: Run, asked: Event) -> bool:
@@ -238,8 +238,8 @@ def print_result(run: Run, *, server_hint: str = "") -> int:
     title = f"{run['name']}#{run['number']}"
     if run["state"] != "succeeded":
         for line in _failures(run):
-            stdio.say(line, fg="red")
-    stdio.say(f"details: pistage show {_quoted(title)}, pistage logs {_quoted(title)}{server_hint}")
+            stdio.print_message(line, fg="red")
+    stdio.print_message(f"details: pistage show {_quoted(title)}, pistage logs {_quoted(title)}{server_hint}")
     return exit_code(run)
 
 
@@ -274,7 +274,7 @@ def _screen(progress: RunProgress, *, is_live: bool) -> Screen:
     return LiveScreen(progress)
 
 
-async def _poll_waiting(client: Client, run_id: str, tell: Tell, *, is_alone: bool) -> None:
+async def _poll_waiting(client: Client, run_id: str, tell: SendResult, *, is_alone: bool) -> None:
     said: dict[str, str] = {}
     unplaceable_s = 0.0
     while True:
@@ -304,13 +304,13 @@ async def _poll_waiting(client: Client, run_id: str, tell: Tell, *, is_alone: bo
             )
 
 
-async def _tell_events(client: Client, run_id: str, tell: Tell) -> None:
+async def _tell_events(client: Client, run_id: str, tell: SendResult) -> None:
     async with aclosing(client.follow_events(run_id)) as events:
         async for event in events:
             tell(event)
 
 
-async def _tell_output(client: Client, run_id: str, tell: Tell) -> None:
+async def _tell_output(client: Client, run_id: str, tell: SendResult) -> None:
     async with aclosing(client.follow_chunks(run_id, Selection(has_kept=False))) as chunks:
         async for chunk in chunks:
             tell(chunk)

@@ -6,7 +6,7 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from pistage.cli.local.home import Home
+from pistage.cli.local.home import LocalDataDir
 from pistage.cli.local.working_tree import for_file, read_tree, reason_to_leave_out, with_name
 from pistage.cli.screen import stdio, terminal
 from pistage.config.client import ClientConfig
@@ -32,7 +32,7 @@ def chosen_files(top: Path, named: str | None, config: Config[ClientConfig], *, 
     single file (`has_options`).
     """
     here = _of_this_machine(config)
-    tree = with_name(read_tree(top, named), Home(here.settings.data_dir).agent_dir)
+    tree = with_name(read_tree(top, named), LocalDataDir(here.settings.data_dir).agent_dir)
     commits = {shown_path(top, file): for_file(tree, file) for file in ([named] if named else tree.pipelines)}
     _say(_about(tree, config))
     for file, commit in () if named else list(commits.items()):
@@ -78,4 +78,4 @@ def _about(tree: Commit, config: Config[ClientConfig]) -> str:
 
 
 def _say(text: str) -> None:
-    stdio.say(terminal.clean(text))
+    stdio.print_message(terminal.clean(text))

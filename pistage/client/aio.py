@@ -10,9 +10,9 @@ from typing import Any, TypeVar
 import aiohttp
 from yarl import URL
 
-from pistage.client.network import CONNECT_S, BrokenError, untrusted
+from pistage.client.network import CONNECT_S, BrokenError, untrusted_certificate_error
 from pistage.client.proxies import proxy_for
-from pistage.client.tls import trusting
+from pistage.client.tls import cluster_tls_context
 
 T = TypeVar("T")
 _FAILURES = (aiohttp.ClientError, ConnectionError)
@@ -30,10 +30,10 @@ class AioNetwork:
 
     async def send(
         self, method: str, url: str, headers: Mapping[str, str], body: bytes | None, *, silence_s: float
-    ) -> AioAnswer:
+    ) -> AioResponse:
         """Send a request, and return the response once its headers have arrived. See `HttpNetwork.send`."""
         if self._session is None:
-            connector = aiohttp.TCPConnector(ssl=trusting(self._authorities)) if self._authorities else None
+            connector = aiohttp.TCPConnector(ssl=cluster_tls_context(self._authorities)) if self._authorities else None
             self._session = aiohttp.ClientSession(connector=connector, middlewares=[through_proxy])
         try:
             response = await self._session.request(
@@ -48,10 +48,10 @@ class AioNetwork:
             raise
         except aiohttp.ClientConnectorCertificateError as error:
             known = error.certificate_error
-            raise untrusted(error.host, getattr(known, "verify_message", "") or str(known)) from error
+            raise untrusted_certificate_error(error.host, getattr(known, "verify_message", "") or str(known)) from error
         except _FAILURES as error:
             raise BrokenError(_reason(error)) from error
-        return AioAnswer(response)
+        return AioResponse(response)
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -70,7 +70,7 @@ class AioNetwork:
             await self._session.close()
 
 
-class AioAnswer:
+class AioResponse:
     """A `Response` that wraps an aiohttp response, and converts its connection errors to `BrokenError`."""
 
     def __init__(self, response: aiohttp.ClientResponse) -> None:

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from pistage.client.network import BROKEN
-from pistage.client.safe_extraction import PlacedFiles
+from pistage.client.network import CONNECTION_ERRORS
+from pistage.client.safe_extraction import ArtifactExtractor
 from pistage.client.transport import Request, Transport
 from pistage.client.value_base import ClientValue
 from pistage.errors import Code, PistageError
@@ -36,7 +36,7 @@ async def save_artifact(transport: Transport, path: str, into: Path) -> SavedArt
     """
     tries = 0
     while True:
-        placed = PlacedFiles(into)
+        placed = ArtifactExtractor(into)
         try:
             return await _save_once(transport, path, placed)
         except PistageError as error:
@@ -47,7 +47,7 @@ async def save_artifact(transport: Transport, path: str, into: Path) -> SavedArt
             placed.close()
 
 
-async def _save_once(transport: Transport, path: str, placed: PlacedFiles) -> SavedArtifact:
+async def _save_once(transport: Transport, path: str, placed: ArtifactExtractor) -> SavedArtifact:
     cursor, start, files, sha256 = "0.0", 0, 0, ""
     while cursor:
         page = await transport.fetch_json(Request(method="GET", path=path, parameters={"cursor": cursor}))
@@ -76,7 +76,7 @@ async def _content(
                 async for piece in answer.pieces():
                     start += len(piece)
                     yield piece
-        except BROKEN as error:
+        except CONNECTION_ERRORS as error:
             if start > begin:
                 patience = transport.patience()
             elif patience.is_over():

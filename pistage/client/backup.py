@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import BinaryIO, Final, TypeVar
 
 from pistage.client.calls import API, Calls
-from pistage.client.network import BROKEN, BrokenError
+from pistage.client.network import CONNECTION_ERRORS, BrokenError
 from pistage.client.transport import Request, Transport
 from pistage.errors import Code, PistageError
 
@@ -78,7 +78,7 @@ async def _unbroken(transport: Transport, fetch: Callable[[], Awaitable[T]], wha
     while True:
         try:
             return await fetch()
-        except BROKEN as error:  # start over, because the next response may have other content
+        except CONNECTION_ERRORS as error:  # start over, because the next response may have other content
             if patience.is_over():
                 raise PistageError(
                     Code.UNAVAILABLE, f"{what} was interrupted: {error or type(error).__name__}", hint="try again"
@@ -99,7 +99,7 @@ async def _save_once(transport: Transport, request: Request, path: Path) -> int:
                 file.close()
             fresh.replace(path)
         except OSError as error:
-            if isinstance(error, BROKEN):
+            if isinstance(error, CONNECTION_ERRORS):
                 raise
             raise PistageError(Code.STORAGE, f"cannot write {path}: {error.strerror}") from None
         finally:

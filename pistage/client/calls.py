@@ -132,7 +132,7 @@ def quoted(text: str) -> str:
     return quote(text, safe="", errors="surrogateescape")  # a command-line argument may not be valid UTF-8
 
 
-def fresh_key() -> str:
+def new_idempotency_key() -> str:
     """Return a random idempotency key. The id generator in `wire` is not used because it is slow to import."""
     return os.urandom(16).hex()
 

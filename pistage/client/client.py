@@ -10,7 +10,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, cast
 
 from pistage.client import transport
-from pistage.client.calls import API, fresh_key, quoted
+from pistage.client.calls import API, new_idempotency_key, quoted
 from pistage.client.subjects.accounts import AccountCalls
 from pistage.client.subjects.approvals import ApprovalCalls
 from pistage.client.subjects.audit import AuditCalls
@@ -57,7 +57,7 @@ class Client(
         `request_key` is an idempotency key: repeating a request with the same key returns the same run. By default a
         random key is used, which makes the client's own retries safe.
         """
-        headers = {"Idempotency-Key": request_key or fresh_key()}
+        headers = {"Idempotency-Key": request_key or new_idempotency_key()}
         return cast("Run", await self._post("/runs", body, headers=headers, parameters={"now": "1"}))
 
     async def submit(
@@ -67,7 +67,7 @@ class Client(
 
         Unless `may_replace`, a change to existing triggers raises PistageError `conflict` with `details["changes"]`.
         """
-        headers = {"Idempotency-Key": request_key or fresh_key()}
+        headers = {"Idempotency-Key": request_key or new_idempotency_key()}
         made = await self._post("/runs", body, headers=headers, parameters={} if may_replace else {"create_only": "1"})
         if "schedules" not in made:
             return cast("Run", made)
@@ -81,7 +81,7 @@ class Client(
         `body` is {"definition": text} or {"action": name}, plus `runs`, a list of {`with`, `start_node`}. `request_key`
         is one idempotency key for the whole batch; see `submit_run`.
         """
-        headers = {"Idempotency-Key": request_key or fresh_key()}
+        headers = {"Idempotency-Key": request_key or new_idempotency_key()}
         return cast(dict[str, Any], await self._post("/runs/batch", body, headers=headers))
 
     async def submit_script(self, body: Mapping[str, Any], *, request_key: str | None = None) -> Run:
@@ -90,7 +90,7 @@ class Client(
         `body` is {"script": code} plus the keys that accompany `script` in a pipeline file. For `request_key`, see
         `submit_run`.
         """
-        headers = {"Idempotency-Key": request_key or fresh_key()}
+        headers = {"Idempotency-Key": request_key or new_idempotency_key()}
         return cast("Run", await self._post("/scripts", body, headers=headers))
 
     async def run_schedule(
@@ -107,7 +107,7 @@ class Client(
         `submit_run`.
         """
         body = {key: value for key, value in (("at", at), ("with", parameters)) if value is not None}
-        headers = {"Idempotency-Key": request_key or fresh_key()}
+        headers = {"Idempotency-Key": request_key or new_idempotency_key()}
         return cast("Run", await self._post(f"/schedules/{quoted(name)}/run", body, headers=headers))
 
     async def run_pipeline(self, repository: str, body: Mapping[str, Any], *, request_key: str | None = None) -> Run:
@@ -116,7 +116,7 @@ class Client(
         `body` is {"pipeline": name}, with optional `branch`, `tag`, `commit` and `with`. For `request_key`, see
         `submit_run`.
         """
-        headers = {"Idempotency-Key": request_key or fresh_key()}
+        headers = {"Idempotency-Key": request_key or new_idempotency_key()}
         return cast("Run", await self._post(f"/repositories/{quoted(repository)}/runs", body, headers=headers))
 
     async def fetch_run(self, run: str) -> Run:
@@ -173,7 +173,7 @@ class Client(
         """
         body: dict[str, Any] = {"failed": True} if is_failed_only else {}
         body |= {"hold_s": hold_s} if hold_s else {}
-        headers = {"Idempotency-Key": request_key or fresh_key()}
+        headers = {"Idempotency-Key": request_key or new_idempotency_key()}
         given = body if start is None else body | {"from": start}
         return cast("Run", await self._post(f"{_run_path(run)}/retry", given, headers=headers))
 
@@ -185,7 +185,7 @@ class Client(
         Raises PistageError `conflict` if no step is paused. For `request_key`, see `submit_run`.
         """
         body = {"task": task, "step": step, "fail": is_failed}
-        headers = {"Idempotency-Key": request_key or fresh_key()}
+        headers = {"Idempotency-Key": request_key or new_idempotency_key()}
         return cast("Run", await self._post(f"{_run_path(run)}/resume", body, headers=headers))
 
     async def cancel_run(self, run: str, *, task: str | None = None, is_now: bool = False) -> Run:

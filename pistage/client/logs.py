@@ -11,7 +11,7 @@ from contextlib import aclosing
 from typing import Any, Protocol
 
 from pistage.client import streams
-from pistage.client.network import BROKEN
+from pistage.client.network import CONNECTION_ERRORS
 from pistage.client.positions import BytePosition, LinePosition, PiecePosition, bytes_of
 from pistage.client.transport import Request, Transport
 from pistage.client.values import Chunk, Gap, Line, Pattern, Searched, Selection, Unread
@@ -57,7 +57,7 @@ class Output:
         Yields at most `limit` lines.
         """
         place = await self._byte_position(selection, offset, tail, limit)
-        resumption = streams.Resumption(self._transport)
+        resumption = streams.StreamReconnector(self._transport)
         while not place.is_done:
             is_new = False
             place.begin()
@@ -73,7 +73,7 @@ class Output:
                     return
                 if not is_new:
                     await resumption.pause()
-            except BROKEN as error:
+            except CONNECTION_ERRORS as error:
                 await resumption.pause(error)
 
     async def follow_pieces(
@@ -154,7 +154,7 @@ class Output:
     async def _follow(
         self, selection: Selection, place: _Position, more: Mapping[str, str], *, is_followed: bool
     ) -> AsyncGenerator[dict[str, Any], None]:
-        resumption = streams.Resumption(self._transport)
+        resumption = streams.StreamReconnector(self._transport)
         while not place.is_done:
             is_new = False
             place.begin()
@@ -174,7 +174,7 @@ class Output:
                     return
                 if not is_new:
                     await resumption.pause()
-            except BROKEN as error:
+            except CONNECTION_ERRORS as error:
                 await resumption.pause(error)
 
     def _request(
@@ -221,7 +221,7 @@ def _json_lines(path: str, parameters: Mapping[str, str]) -> Request:
 
 async def _searched(transport: Transport, request: Request) -> AsyncGenerator[dict[str, Any], None]:
     """Yield the objects of one search response, repeating the request without duplicates if it is interrupted."""
-    resumption = streams.Resumption(transport)
+    resumption = streams.StreamReconnector(transport)
     place = LinePosition(come_again=True)
     refused: set[object] = set()
     while True:
@@ -241,7 +241,7 @@ async def _searched(transport: Transport, request: Request) -> AsyncGenerator[di
                             refused.add(value["run"])
                             yield value
             await resumption.pause()  # the response was truncated: it had no "end" object
-        except BROKEN as error:
+        except CONNECTION_ERRORS as error:
             await resumption.pause(error)
 
 
@@ -269,7 +269,7 @@ def line_of(value: Mapping[str, Any]) -> Line | Gap:
     )
 
 
-def found_of(value: Mapping[str, Any]) -> Line | Unread | Searched:
+def search_result_of(value: Mapping[str, Any]) -> Line | Unread | Searched:
     """Convert a log search result: a matching line, a run that could not be searched, or the end marker."""
     if value.get("kind") == "end":
         return Searched(runs=int(value.get("runs") or 0), next=value.get("next") or None)

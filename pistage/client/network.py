@@ -25,7 +25,7 @@ class BrokenError(ConnectionError):
         self.hint = hint
 
 
-def untrusted(host: str, reason: str, advice: str = _SET_AUTHORITY) -> BrokenError:
+def untrusted_certificate_error(host: str, reason: str, advice: str = _SET_AUTHORITY) -> BrokenError:
     """Build the error for a master's rejected TLS certificate. `advice` is the hint for an unknown CA."""
     if "expired" in reason or "not yet valid" in reason:
         advice = "compare the clocks of this machine and the master; then restart the master, or renew its tls_cert"
@@ -33,11 +33,11 @@ def untrusted(host: str, reason: str, advice: str = _SET_AUTHORITY) -> BrokenErr
 
 
 #: The exceptions that a failed or interrupted connection raises.
-BROKEN: Final = (BrokenError, TimeoutError)
+CONNECTION_ERRORS: Final = (BrokenError, TimeoutError)
 
 
 class Response(Protocol):
-    """An HTTP response whose body has not been read yet. Reading may raise one of the `BROKEN` exceptions."""
+    """An HTTP response whose body has not been read yet. Reading may raise one of `CONNECTION_ERRORS`."""
 
     status: int
     reason: str
@@ -63,7 +63,7 @@ class HttpNetwork(Protocol):
     ) -> Response:
         """Send a request, and return the response once its headers have arrived.
 
-        Raises one of `BROKEN` if no response starts, or if nothing arrives for `silence_s` seconds.
+        Raises one of `CONNECTION_ERRORS` if no response starts, or if nothing arrives for `silence_s` seconds.
         """
 
     async def sleep(self, seconds: float) -> None:

@@ -22,7 +22,7 @@ _PERMISSIONS: Final = 0o777  # never apply setuid, setgid or sticky bits from an
 Entry = Mapping[str, Any]
 
 
-class PlacedFiles:
+class ArtifactExtractor:
     """Writes the files of an artifact under the directory `root`.
 
     Call `expect` with each page of entries, in order, and `take` with their content. Then call `finish`, and always

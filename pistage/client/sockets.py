@@ -18,10 +18,10 @@ from http.client import HTTPResponse
 from typing import Any, BinaryIO, Final, TypeVar, cast
 from urllib.parse import urlsplit
 
-from pistage.client.network import CONNECT_S, BrokenError, untrusted
+from pistage.client.network import CONNECT_S, BrokenError, untrusted_certificate_error
 from pistage.client.proxies import Proxy, proxy_for
 from pistage.client.responses import read_body, read_head
-from pistage.client.tls import trusting
+from pistage.client.tls import cluster_tls_context
 
 T = TypeVar("T")
 #: Delay before also trying a host's next address (Happy Eyeballs, RFC 8305).
@@ -36,7 +36,7 @@ class SocketNetwork:
 
     It belongs to one thread, but any thread may call `cut`. If `meanwhile` is set, it is called once after the next
     request has been sent, so that its work overlaps with the wait for the master. `authorities` has the CA certificates
-    for `tls.trusting`. If it is empty, the system's CAs are trusted.
+    for `tls.cluster_tls_context`. If it is empty, the system's CAs are trusted.
     """
 
     def __init__(self, authorities: str = "") -> None:
@@ -51,7 +51,7 @@ class SocketNetwork:
 
     async def send(
         self, method: str, url: str, headers: Mapping[str, str], body: bytes | None, *, silence_s: float
-    ) -> SocketAnswer:
+    ) -> SocketResponse:
         """Send a request, and return the response once its headers have arrived. See `HttpNetwork.send`."""
         parts = urlsplit(url)
         origin = f"{parts.scheme}://{parts.netloc}"
@@ -109,7 +109,10 @@ class SocketNetwork:
 
     @contextmanager
     def explained(self) -> Iterator[None]:
-        """Convert socket errors in the block to one of `network.BROKEN`. After `cut`, raise that error instead."""
+        """Convert socket errors in the block to one of `network.CONNECTION_ERRORS`.
+
+        After `cut`, raise that error instead.
+        """
         try:
             yield
         except (BrokenError, TimeoutError) as error:
@@ -119,7 +122,7 @@ class SocketNetwork:
         if self._cut is not None:
             raise self._cut
 
-    def _ask(self, connection: _Connection, request: bytes, silence_s: float) -> SocketAnswer:
+    def _ask(self, connection: _Connection, request: bytes, silence_s: float) -> SocketResponse:
         self._used.add(connection)
         try:
             if self._cut is not None:  # checked after registering the connection, so that no `cut` is missed
@@ -128,7 +131,7 @@ class SocketNetwork:
             meanwhile, self.meanwhile = self.meanwhile, None
             if meanwhile is not None:
                 meanwhile()
-            return SocketAnswer(self, connection, connection.read_head())
+            return SocketResponse(self, connection, connection.read_head())
         except BaseException:
             self.release(connection, is_reusable=False)
             raise
@@ -142,7 +145,7 @@ class SocketNetwork:
         if parts.scheme == "http":
             return _Connection(origin, _dial(*address, self._is_cut))
         if self._tls is None:
-            self._tls = trusting(self._authorities) if self._authorities else ssl.create_default_context()
+            self._tls = cluster_tls_context(self._authorities) if self._authorities else ssl.create_default_context()
         bare = _dial(*address, self._is_cut)
         try:
             if proxy is not None:
@@ -150,13 +153,13 @@ class SocketNetwork:
             return _Connection(origin, self._tls.wrap_socket(bare, server_hostname=host))
         except ssl.SSLError as error:
             if isinstance(error, ssl.SSLCertVerificationError):
-                raise untrusted(host, error.verify_message) from None
+                raise untrusted_certificate_error(host, error.verify_message) from None
             raise BrokenError(f"no secure connection to {host}: {error.reason or error}") from None
         finally:
             bare.close()  # the TLS socket has taken over the descriptor
 
 
-class SocketAnswer:
+class SocketResponse:
     """A `Response` that is read from a blocking socket."""
 
     def __init__(self, network: SocketNetwork, connection: _Connection, response: HTTPResponse) -> None:

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
 
-from pistage.client.network import BROKEN
+from pistage.client.network import CONNECTION_ERRORS
 from pistage.client.transport import Request, Transport
 from pistage.client.values import Event
 from pistage.errors import Code, PistageError
@@ -21,7 +21,7 @@ _LINE_BYTES_MAX: Final = 16 * 1024 * 1024
 
 async def follow_events(transport: Transport, path: str, after: str = "") -> AsyncGenerator[Event, None]:
     """Yield the events of the run at `path` that follow the event id `after`, until the run finishes."""
-    resumption = Resumption(transport)
+    resumption = StreamReconnector(transport)
     is_finished = False
     while True:
         headers = {"Accept": "text/event-stream"} | ({"Last-Event-ID": after} if after else {})
@@ -35,7 +35,7 @@ async def follow_events(transport: Transport, path: str, after: str = "") -> Asy
             if is_finished or await is_over(transport, path):
                 return
             await resumption.pause()
-        except BROKEN as error:
+        except CONNECTION_ERRORS as error:
             if is_finished:
                 return
             await resumption.pause(error)
@@ -47,7 +47,7 @@ async def is_over(transport: Transport, path: str) -> bool:
     return bool(run.get("finished_at"))
 
 
-class Resumption:
+class StreamReconnector:
     """Reopens a stream after each disconnect, with backoff. The retry deadline is reset after any progress."""
 
     def __init__(self, transport: Transport) -> None:

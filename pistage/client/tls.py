@@ -19,7 +19,7 @@ MASTERS_NAME: Final = "masters.pistage.internal"
 _BEGIN, _END = "-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----"
 
 
-def trusting(authorities: str) -> ssl.SSLContext:
+def cluster_tls_context(authorities: str) -> ssl.SSLContext:
     """Return a TLS context that trusts only masters whose certificate is signed by one of the CAs in `authorities`.
 
     `authorities` has certificates in PEM, or in base64 separated by whitespace. Anything else raises PistageError

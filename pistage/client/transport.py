@@ -15,7 +15,7 @@ from typing import Any, Final, Self
 from urllib.parse import urlencode, urljoin, urlsplit
 
 from pistage import __version__
-from pistage.client.network import BROKEN, HttpNetwork, Response
+from pistage.client.network import CONNECTION_ERRORS, HttpNetwork, Response
 from pistage.client.proxies import proxy_for
 from pistage.client.value_base import ClientValue
 from pistage.core.backoff import Backoff
@@ -51,7 +51,7 @@ class Request(ClientValue):
     is_slow: bool = False  # The master waits for another server, so a slow response is no reason to fail over.
 
 
-class Patience:
+class RetryDeadline:
     """The retry deadline of a request, with exponential backoff between its attempts."""
 
     def __init__(self, seconds: float, sleep: Callable[[float], Any]) -> None:
@@ -153,7 +153,7 @@ class Transport:
                 silence_s = SILENCE_S if request.is_slow else silence_s
                 async with self.open(request, patience=patience, silence_s=silence_s) as answer:
                     return (await answer.read()).decode("utf-8")
-            except BROKEN as error:  # the connection broke while the body was being read
+            except CONNECTION_ERRORS as error:  # the connection broke while the body was being read
                 self._rotate()
                 if patience.is_over():
                     raise self._unreachable(error) from None
@@ -167,23 +167,26 @@ class Transport:
         if told_at is None or now - told_at > _TELL_AGAIN_S:
             self._tell("lost the connection to the master; reconnecting")
 
-    def patience(self, seconds: float | None = None) -> Patience:
+    def patience(self, seconds: float | None = None) -> RetryDeadline:
         """Return a new retry deadline, by default short until a master has responded once and long afterwards."""
         usual_s = self._patience_s if self._has_answered else self._first_patience_s
-        return Patience(seconds or usual_s, self.network.sleep)
+        return RetryDeadline(seconds or usual_s, self.network.sleep)
 
     @asynccontextmanager
     async def open(
-        self, request: Request, *, patience: Patience | None = None, silence_s: float = SILENCE_S
+        self, request: Request, *, patience: RetryDeadline | None = None, silence_s: float = SILENCE_S
     ) -> AsyncIterator[Response]:
-        """Send a request with retries, and yield the successful response unread. Reading may raise one of `BROKEN`."""
+        """Send a request with retries, and yield the successful response unread.
+
+        Reading may raise one of `CONNECTION_ERRORS`.
+        """
         answer = await self._answered(request, patience or self.patience(), silence_s)
         try:
             yield answer
         finally:
             answer.close()
 
-    async def _answered(self, request: Request, patience: Patience, silence_s: float) -> Response:
+    async def _answered(self, request: Request, patience: RetryDeadline, silence_s: float) -> Response:
         # Prefer the leader only if its URL is a known one, since others may be unreachable from here. Do so only for
         # the first try, since the leader may be down.
         if request.is_for_leader and self._leader in self._servers:
@@ -193,7 +196,7 @@ class Transport:
             asked_s, tries = 0.0, tries + 1
             try:
                 answer = await self._send(request, silence_s)
-            except BROKEN as error:
+            except CONNECTION_ERRORS as error:
                 failure = self._unreachable(error)
             else:
                 if answer.status < 300:
@@ -261,7 +264,7 @@ class Transport:
         """Convert an error response to a PistageError, by its HTTP status if it came from a proxy or other server."""
         try:
             text = (await answer.read()).decode("utf-8", "replace")
-        except BROKEN:
+        except CONNECTION_ERRORS:
             text = ""
         finally:
             answer.close()

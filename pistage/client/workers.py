@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, Final, Self
 
-from pistage.client.blocking import done
+from pistage.client.blocking import run_blocking
 from pistage.client.client import Client
 from pistage.client.sockets import SocketNetwork
 
@@ -22,11 +22,11 @@ _LEAVING_S: Final = 1.0
 #: runs the handler only afterwards.
 _SIGNAL_S: Final = 0.25
 
-Tell = Callable[[object], None]
-Work = Callable[[Client, Tell], Coroutine[Any, Any, None]]
+SendResult = Callable[[object], None]
+Work = Callable[[Client, SendResult], Coroutine[Any, Any, None]]
 
 
-class LeftError(Exception):
+class WorkerStoppedError(Exception):
     """Raised in a worker thread to stop it, because its results are no longer needed."""
 
 
@@ -48,11 +48,11 @@ class Worker:
         self._is_left = True
         network = self._client.network
         assert isinstance(network, SocketNetwork), "threads need a blocking network"
-        network.cut(LeftError())
+        network.cut(WorkerStoppedError())
 
     def _run(self) -> None:
         try:
-            done(self._at_work())
+            run_blocking(self._at_work())
         except BaseException as error:  # re-raised by `told_until`
             self.error = error
         self._told.put((self, self))
@@ -63,7 +63,7 @@ class Worker:
 
     def _tell(self, told: object) -> None:
         if self._is_left:
-            raise LeftError
+            raise WorkerStoppedError
         self._told.put((self, told))
 
 

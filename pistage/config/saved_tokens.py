@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from pistage.config.client import ClientConfig
 
 
-class KeptLogin(NamedTuple):
+class SavedLogin(NamedTuple):
     """A saved login: a user's token for one cluster, with the URLs and CA certificates of its masters."""
 
     servers: Sequence[str]  # URLs without a trailing slash
@@ -57,19 +57,19 @@ def origin_of_login(file: Path) -> str:
     return f"login {file}"
 
 
-def login_for(servers: Sequence[str], logins: Sequence[KeptLogin]) -> KeptLogin | None:
+def login_for(servers: Sequence[str], logins: Sequence[SavedLogin]) -> SavedLogin | None:
     """Return the newest saved login that covers all of `servers`, or None."""
     asked = {server.rstrip("/") for server in servers}
     return next((one for one in logins if asked <= set(one.servers)), None)
 
 
-def read_logins(file: Path) -> list[KeptLogin]:
+def read_logins(file: Path) -> list[SavedLogin]:
     """Read the saved logins, newest first. Raise PistageError `usage` if the file is damaged."""
     if not os.access(file, os.F_OK):
         return []
     text = read_text(file, what="the logins", code=Code.USAGE)
     try:
-        logins = [KeptLogin(*(one[key] for key in KeptLogin._fields)) for one in json.loads(text)]
+        logins = [SavedLogin(*(one[key] for key in SavedLogin._fields)) for one in json.loads(text)]
         json.dumps(logins, ensure_ascii=False).encode()  # reject lone surrogates, which cannot be sent in a request
     except (ValueError, TypeError, KeyError, RecursionError):
         raise _damaged(file) from None
@@ -79,7 +79,7 @@ def read_logins(file: Path) -> list[KeptLogin]:
     return logins
 
 
-def write_logins(file: Path, logins: Sequence[KeptLogin]) -> None:
+def write_logins(file: Path, logins: Sequence[SavedLogin]) -> None:
     """Atomically replace the logins file, readable only by the user. Raise PistageError `storage` on failure."""
     import tempfile
 

@@ -108,7 +108,7 @@ class Project(Frozen):
     is_strict: bool = False
 
 
-def refuse_bad_project_name(name: str) -> None:
+def check_project_name(name: str) -> None:
     """Raise an `invalid` error unless `name` is valid for a new project.
 
     Valid names are safe in paths, URLs and commands.
@@ -126,7 +126,7 @@ def is_user_name(name: str) -> bool:
     return name not in RESERVED_NAMES and _USER_NAME.fullmatch(name) is not None
 
 
-def refuse_bad_user_name(name: str) -> None:
+def check_user_name(name: str) -> None:
     """Raise an `invalid` error unless `name` is a valid user name.
 
     Only lowercase ASCII is allowed, to prevent lookalikes.

@@ -8,7 +8,7 @@ from enum import StrEnum
 from typing import Final
 
 from pistage.core import limits
-from pistage.core.access import CLUSTER, DEFAULT_PROJECT, LOCAL, Account, Role, UserKind, refuse_bad_user_name
+from pistage.core.access import CLUSTER, DEFAULT_PROJECT, LOCAL, Account, Role, UserKind, check_user_name
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen
 
@@ -99,11 +99,11 @@ def refusal_of(
     """
     if (has_people or who.name not in {CLUSTER, LOCAL}) and (refusal := _refusal_by_definition(who, terms)) is not None:
         return refusal
-    unmet = next((name for name, by in demands.items() if not meets_demand(who, terms, by)), None)
+    unmet = next((name for name, by in demands.items() if not satisfies_approved_by(who, terms, by)), None)
     if unmet is None:
         return None
     hint = "ask one of them" if has_people else "the cluster has no users yet; add one with pistage user add NAME"
-    return PistageError(Code.FORBIDDEN, demand_text(unmet, demands[unmet]), hint=hint)
+    return PistageError(Code.FORBIDDEN, describe_secret_requirement(unmet, demands[unmet]), hint=hint)
 
 
 def _refusal_by_definition(who: Approver, terms: ApprovalTerms) -> PistageError | None:
@@ -126,7 +126,7 @@ def _refusal_by_definition(who: Approver, terms: ApprovalTerms) -> PistageError 
     return PistageError(Code.FORBIDDEN, message, hint=hint)
 
 
-def meets_demand(who: Approver, terms: ApprovalTerms, approved_by: Sequence[str]) -> bool:
+def satisfies_approved_by(who: Approver, terms: ApprovalTerms, approved_by: Sequence[str]) -> bool:
     """Return whether an approval by `who` satisfies a secret's `approved_by` list.
 
     The keys `by` and `self` in the pipeline file have no effect on this check.
@@ -139,13 +139,16 @@ def needs_second_person(terms: ApprovalTerms, demands: Mapping[str, Sequence[str
     return bool(demands) or not terms.allows_self
 
 
-def demand_text(secret: str, approved_by: Sequence[str]) -> str:
+def describe_secret_requirement(secret: str, approved_by: Sequence[str]) -> str:
     """Describe the approval that a secret requires."""
     return f"the secret {secret!r} requires approval by {_one_of(approved_by)}, excluding users who started the run"
 
 
 def _stored_demand_text(secret: str, approved_by: Sequence[str]) -> str:
-    """Return the wording of `demand_text` that the state machine stores. It must be identical on all masters."""
+    """Return the wording of `describe_secret_requirement` that the state machine stores.
+
+    It must be identical on all masters.
+    """
     return f"the secret {secret!r} demands an approval by {_one_of(approved_by)}, other than who started the run"
 
 
@@ -170,7 +173,7 @@ def is_approver(text: str) -> bool:
         group = text.removeprefix(_GROUP)
         return 0 < len(group) <= limits.NAME_CHARS_MAX and group.isprintable() and group == group.strip()
     try:
-        refuse_bad_user_name(text)
+        check_user_name(text)
     except PistageError:
         return False
     return True

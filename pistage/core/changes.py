@@ -11,9 +11,9 @@ from pistage.value import Frozen
 
 #: Identifies a task by its run ID and its position in the run.
 TaskId = tuple[str, int]
-Placing = Literal["spread", "pack"]
+PlacementStrategy = Literal["spread", "pack"]
 #: The state of a single-task agent: "fresh" before its first assignment, "spent" after it.
-Once = Literal["fresh", "spent"]
+SingleTaskState = Literal["fresh", "spent"]
 
 
 class WaitingTask(Frozen):
@@ -70,7 +70,7 @@ class RunReprioritised(Frozen, kw_only=False):
     priority: int
 
 
-class AttemptBegun(Frozen):
+class AttemptPlaced(Frozen):
     """Scheduler event: a task was placed on an agent. The listed resources are reserved until the attempt finishes."""
 
     attempt_id: str
@@ -111,7 +111,7 @@ class GangBound(Frozen, kw_only=False):
     agent_id: str | None
 
 
-class RunBegun(Frozen, kw_only=False):
+class RunActivated(Frozen, kw_only=False):
     """Scheduler event: a run started.
 
     Until it finishes, it counts towards its queue, concurrency group and project limits.
@@ -143,7 +143,7 @@ class AgentChanged(Frozen):
     drain_until: int | None = None
     reason: str = ""
     projects: frozenset[str] | None = None
-    once: Once | None = None
+    once: SingleTaskState | None = None
 
 
 class AgentRemoved(Frozen, kw_only=False):
@@ -158,7 +158,7 @@ class QueueSettings(Frozen):
     name: str
     priority: int = 0
     limit: int | None = None
-    placing: Placing = "spread"
+    placing: PlacementStrategy = "spread"
 
 
 class QueueChanged(Frozen, kw_only=False):
@@ -167,7 +167,7 @@ class QueueChanged(Frozen, kw_only=False):
     queue: QueueSettings
 
 
-class QueuesCounted(Frozen, kw_only=False):
+class QueueScopeChanged(Frozen, kw_only=False):
     """Scheduler event that sets whether queue limits count runs per project or across all projects.
 
     Runs are counted across all projects in a cluster that does not isolate projects yet.
@@ -184,7 +184,7 @@ class ProjectChanged(Frozen):
     uses_shared_agents: bool = True
 
 
-class StoredChanged(Frozen, kw_only=False):
+class StorageUseChanged(Frozen, kw_only=False):
     """Scheduler event: the total size of a project's logs, artifacts and caches changed."""
 
     project: str
@@ -196,16 +196,16 @@ Change = (
     TaskQueued
     | TaskUnqueued
     | RunReprioritised
-    | AttemptBegun
+    | AttemptPlaced
     | AttemptEnded
     | AttemptReturned
     | GangBound
-    | RunBegun
+    | RunActivated
     | RunEnded
     | AgentChanged
     | AgentRemoved
     | QueueChanged
-    | QueuesCounted
+    | QueueScopeChanged
     | ProjectChanged
-    | StoredChanged
+    | StorageUseChanged
 )

@@ -23,7 +23,7 @@ _SURE_AFTER_MS: Final = 3_600_000
 STARTING_MS: Final = 120_000
 
 
-class Reading(Frozen, kw_only=False):
+class ClockReading(Frozen, kw_only=False):
     """A measurement of another machine's clock: its base at the time `at_ms`, with an error of at most `error_ms`."""
 
     base_ms: int
@@ -31,7 +31,7 @@ class Reading(Frozen, kw_only=False):
     at_ms: int
 
 
-def measure(sent_ms: int, heard_ms: int, answered_ms: int, received_ms: int) -> Reading:
+def measure(sent_ms: int, heard_ms: int, answered_ms: int, received_ms: int) -> ClockReading:
     """Estimate another machine's clock from the timestamps of one request and its response.
 
     `sent_ms` and `received_ms` are local times since boot. `heard_ms` and `answered_ms` are the times at which the
@@ -39,10 +39,10 @@ def measure(sent_ms: int, heard_ms: int, answered_ms: int, received_ms: int) -> 
     """
     on_the_way = max(0, (received_ms - sent_ms) - (answered_ms - heard_ms))
     base_ms = (heard_ms + answered_ms - sent_ms - received_ms) // 2
-    return Reading(base_ms, on_the_way // 2 + 1, received_ms)
+    return ClockReading(base_ms, on_the_way // 2 + 1, received_ms)
 
 
-def preferred_reading(known: Reading | None, new: Reading) -> Reading:
+def preferred_reading(known: ClockReading | None, new: ClockReading) -> ClockReading:
     """Return the more precise of two readings, or `new` if `known` is stale or the clock has been set since."""
     if known is None or new.at_ms - known.at_ms > _FRESH_MS:
         return new

@@ -17,7 +17,7 @@ from pistage.core.plans.env_files import names_schedule
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.plan import RETRIED_DEFAULT, Constraint, Plan, Resources, Task
 from pistage.core.plans.runtime_expressions import has_newer_type
-from pistage.core.plans.secrets import kept_passwords
+from pistage.core.plans.secrets import stored_password_names
 from pistage.core.plans.users import is_root, numbers_of
 from pistage.core.runtimes import WITH_IMAGES
 from pistage.core.values.structures import INSIDE
@@ -220,7 +220,7 @@ def _features_of(task: Task) -> Iterator[Feature]:  # noqa: PLR0912 - one branch
         yield Feature.STEP_SHELL
     if any(step.secrets for step in task.steps()):
         yield Feature.SECRETS
-    if kept_passwords(task):
+    if stored_password_names(task):
         yield Feature.KEPT_PASSWORDS
     if has_inner_secrets(task):
         yield Feature.INNER_SECRETS

@@ -14,7 +14,7 @@ _NAMED_MAX = 20
 _FAILED = frozenset({State.FAILED, State.LOST, State.CANCELLED})
 
 
-class EndedTask(Frozen):
+class RetryCandidate(Frozen):
     """A task of the run that is being retried, with its final state and its dependencies.
 
     `gang` identifies the group of co-located tasks that share its agent.
@@ -30,7 +30,7 @@ class EndedTask(Frozen):
     is_replaced: bool = False  # the task deployed, and a newer deployment to that environment has started since
 
 
-def kept_when_retrying_failed(tasks: Sequence[EndedTask]) -> tuple[str, ...]:
+def kept_when_retrying_failed(tasks: Sequence[RetryCandidate]) -> tuple[str, ...]:
     """Return the tasks that keep their results when the failed tasks, and all tasks that they affect, are retried.
 
     Raise a `conflict` error if no task failed.
@@ -45,7 +45,7 @@ def kept_when_retrying_failed(tasks: Sequence[EndedTask]) -> tuple[str, ...]:
     return _without(tasks, failed)
 
 
-def kept_when_retrying_from(tasks: Sequence[EndedTask], start: str) -> tuple[str, ...]:
+def kept_when_retrying_from(tasks: Sequence[RetryCandidate], start: str) -> tuple[str, ...]:
     """Return the tasks that keep their results when `start`, the failed tasks, and all tasks that they affect are
     retried.
 
@@ -66,7 +66,7 @@ def kept_when_retrying_from(tasks: Sequence[EndedTask], start: str) -> tuple[str
     return _without(tasks, [start, *legs, *(task.name for task in tasks if task.state in _FAILED)])
 
 
-def kept_when_rolling_back(tasks: Sequence[EndedTask], start: str, title: str) -> tuple[str, ...]:
+def kept_when_rolling_back(tasks: Sequence[RetryCandidate], start: str, title: str) -> tuple[str, ...]:
     """Return the tasks that keep their results when a rollback repeats the deployment task `start` of the run `title`.
 
     These are the successful tasks that do not have to run again with `start`. Raise a `conflict` error if removed
@@ -80,14 +80,14 @@ def kept_when_rolling_back(tasks: Sequence[EndedTask], start: str, title: str) -
     return tuple(task.name for task in tasks if task.state is State.SUCCEEDED and task.name not in again)
 
 
-def _without(tasks: Sequence[EndedTask], begun: Sequence[str]) -> tuple[str, ...]:
+def _without(tasks: Sequence[RetryCandidate], begun: Sequence[str]) -> tuple[str, ...]:
     again = _run_again(tasks, begun)
     while replaced := _replaced_before(tasks, again):
         again = _run_again(tasks, [*again, *replaced])
     return tuple(task.name for task in tasks if task.state is State.SUCCEEDED and task.name not in again)
 
 
-def _replaced_before(tasks: Sequence[EndedTask], again: set[str]) -> set[str]:
+def _replaced_before(tasks: Sequence[RetryCandidate], again: set[str]) -> set[str]:
     """Return the superseded deployments that the tasks in `again` depend on, directly or indirectly.
 
     Their results cannot be carried over, so they must run again too.
@@ -103,7 +103,7 @@ def _replaced_before(tasks: Sequence[EndedTask], again: set[str]) -> set[str]:
     return {task.name for task in tasks if task.is_replaced and task.name in before} - again
 
 
-def _run_again(tasks: Sequence[EndedTask], begun: Sequence[str]) -> set[str]:
+def _run_again(tasks: Sequence[RetryCandidate], begun: Sequence[str]) -> set[str]:
     """Return all tasks that must run again if the tasks in `begun` do.
 
     A task that runs again brings along the tasks that depend on it, the tasks that share networks or volumes with it,

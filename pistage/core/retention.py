@@ -62,7 +62,7 @@ class EndedRun(Frozen):
     is_read: bool = False
 
 
-class Kept(Frozen):
+class RetainedTotals(Frozen):
     """The number of a pipeline's finished runs that still have logs, and the total size of these logs, excluding pinned
     runs.
     """
@@ -82,11 +82,11 @@ class RetentionDecision(Frozen):
     """The result of applying a retention policy to a batch of runs: the logs to drop and the totals that remain."""
 
     drops: tuple[Drop, ...]
-    kept: Kept
+    kept: RetainedTotals
     is_all: bool  # all newer runs are retained, so no further batch is needed
 
 
-def decide(retention: Retention, runs: Iterable[EndedRun], kept: Kept, now: int) -> RetentionDecision:
+def decide(retention: Retention, runs: Iterable[EndedRun], kept: RetainedTotals, now: int) -> RetentionDecision:
     """Apply a retention policy to `runs`, which are ordered oldest first.
 
     `kept` holds the totals for the whole pipeline.
@@ -100,13 +100,13 @@ def decide(retention: Retention, runs: Iterable[EndedRun], kept: Kept, now: int)
         reason = _reason(retention, run, kept, now)
         if reason is None:  # newer runs are retained too: they are younger, and the totals do not grow
             return RetentionDecision(drops=tuple(drops), kept=kept, is_all=True)
-        kept = Kept(runs=kept.runs - 1, output_bytes=kept.output_bytes - run.output_bytes)
+        kept = RetainedTotals(runs=kept.runs - 1, output_bytes=kept.output_bytes - run.output_bytes)
         if not run.is_read:
             drops.append(Drop(run_id=run.run_id, reason=reason))
     return RetentionDecision(drops=tuple(drops), kept=kept, is_all=False)
 
 
-def _reason(retention: Retention, run: EndedRun, kept: Kept, now: int) -> str | None:
+def _reason(retention: Retention, run: EndedRun, kept: RetainedTotals, now: int) -> str | None:
     if retention.age_ms is not None and run.finished_at + retention.age_ms <= now:
         return f"it ended more than {_duration(retention.age_ms)} ago"
     if retention.runs_max is not None and kept.runs > retention.runs_max:

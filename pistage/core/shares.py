@@ -19,7 +19,7 @@ def share_of(most: int, *, of_others: int) -> int:
     return left - left // 4
 
 
-class SharedPlaces:
+class FairShareSlots:
     """Shares a master's limited slots for a resource fairly among projects.
 
     `what` names the resource in error messages, for example "listeners".

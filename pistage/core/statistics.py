@@ -39,7 +39,7 @@ def success_rate(timings: Sequence[Timing]) -> float | None:
     return decided.count(State.SUCCEEDED) / len(decided) if decided else None
 
 
-def usual_s(timings: Sequence[Timing]) -> float | None:
+def typical_duration_s(timings: Sequence[Timing]) -> float | None:
     """Return the median duration of the successes in seconds, or of the failures if nothing succeeded.
 
     Successes are preferred because failures finish early.

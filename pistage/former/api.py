@@ -14,7 +14,7 @@ from aiohttp import web
 from pistage.master.api import dependents, routes, run_warnings
 from pistage.master.api.access.logins import LoginHandlers
 from pistage.master.api.declaration import By, Route
-from pistage.master.api.pagination import answer_page
+from pistage.master.api.pagination import paginated_response
 from pistage.master.planning import scheduled
 from pistage.master.web.console import PAGES
 from pistage.master.web.http import Handler
@@ -86,7 +86,9 @@ async def page_by_name(
     context: Any, request: web.Request, select: str, view: Any, *, column: str = "name"
 ) -> web.Response:
     sql = f"{select} WHERE project = ? AND {column} > ? ORDER BY {column} LIMIT ?"
-    return await answer_page(context.replica, context.callers, request, lambda at, *values: at.rows(sql, values), view)
+    return await paginated_response(
+        context.replica, context.callers, request, lambda at, *values: at.rows(sql, values), view
+    )
 
 
 def once_upgraded(context: Any, handler: Handler) -> Handler:

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pistage.core.definition.document import schemas
-from pistage.core.definition.document.declaration import KeySpec, Level, Schema, Where, level_of
+from pistage.core.definition.document.declaration import KeyPlacement, KeySpec, Level, Schema, level_of
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.keys.levels import DEFINITION, HOMES, SETTINGS_AT, SHORT_GROUP
 from pistage.core.definition.keys.settings import SharedSettings, read_settings
@@ -27,7 +27,7 @@ def shared_settings(**said: Any) -> SharedSettings:
 def parse_settings(
     node: MapNode, report: DocumentReport, *, declares: bool = False, of_step: bool = False
 ) -> SharedSettings:
-    where = Where.DEFINITION if declares else Where.STEP if of_step else Where.TASK
+    where = KeyPlacement.DEFINITION if declares else KeyPlacement.STEP if of_step else KeyPlacement.TASK
     return read_settings(node, report, SETTINGS_AT[where])
 
 

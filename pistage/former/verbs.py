@@ -11,7 +11,7 @@ import click
 from click import Choice, IntRange, UsageError, command, group
 
 from pistage.cli import completion
-from pistage.cli.arguments.parsed import Parsed
+from pistage.cli.arguments.parsed import ParsedParamType
 from pistage.cli.root import LazyGroup, cli
 from pistage.cli.root import execute as run
 
@@ -37,7 +37,7 @@ def _declare(
     kind: Callable[..., Decorator], *names: str, convert: Function | None = None, complete: str = "", **given: Any
 ) -> Decorator:
     if convert is not None:
-        given["type"] = Parsed(convert)
+        given["type"] = ParsedParamType(convert)
     return kind(*names, shell_complete=BY_KIND.get(complete), **given)
 
 

@@ -312,12 +312,12 @@ def _found_new_group(path: Path, url: str, *, term: int, choices: RestoreChoices
         index, term = (_beyond(last, former.at, now) for last in (former.index, max(former.term, term)))
         base = raft.Base(index=index, term=term, config=config)
         machine.set_position(db, replace(former, index=base.index, term=base.term, membership=config.encode().decode()))
-        machine.forget_all_but(db, config.members)
+        machine.delete_former_masters(db, config.members)
         skipped = choices.skipped_numbers
         if skipped is None:
             skipped = _SKIPPED_MIN + (now - former.at) * _SKIPPED_PER_S // 1000
         mark = restores.RestoreMark(at=now, state_at=former.at, is_trial=choices.is_trial)
-        restores.begin_again(db, mark, skipped=skipped)
+        restores.mark_restored(db, mark, skipped=skipped)
         restores.cancel_unfinished(db, index, now, is_all=choices.cancels_unfinished)
     path.with_name(f"{path.name}-sums").unlink(missing_ok=True)  # recreated when the state is opened
     with path.open("rb") as file:

@@ -33,7 +33,7 @@ from pistage.master.agents.cleanup import Cleanup
 from pistage.master.agents.credentials import AgentCredentials
 from pistage.master.agents.dispatch import Dispatcher
 from pistage.master.agents.failure_detector import FailureDetector
-from pistage.master.agents.file_access import OwnFiles
+from pistage.master.agents.file_access import AgentFileAccess
 from pistage.master.agents.retirement import Retirement
 from pistage.master.agents.sessions import Sessions
 from pistage.master.agents.shells import ShellRelay
@@ -46,7 +46,7 @@ from pistage.master.api.logs.response import ReaderResources
 from pistage.master.api.routes import routes_of, served
 from pistage.master.api.runs.scripts import languages_of
 from pistage.master.api.trial_restore import refuse_in_trial
-from pistage.master.audit.recorder import AuditTrail
+from pistage.master.audit.recorder import AuditRecorder
 from pistage.master.audit.requests import record_requests
 from pistage.master.audit.retention import AuditRetention
 from pistage.master.consensus import bootstrap
@@ -60,16 +60,16 @@ from pistage.master.consensus.replica import Replica
 from pistage.master.files.storage import FileStorage
 from pistage.master.logins.sessions import Logins
 from pistage.master.logs.archiver import Archiver
-from pistage.master.logs.compactor import Sealer
+from pistage.master.logs.compactor import LogCompactor
 from pistage.master.logs.repair import OutputRepair
 from pistage.master.logs.replication import HttpReplicationTransport, OutputReplication
 from pistage.master.logs.retention import OutputRemover, OutputRetention, dropped_runs_by
 from pistage.master.logs.store import OutputStore
 from pistage.master.logs.writer import OutputLimits
 from pistage.master.planning.planner import Planner
-from pistage.master.planning.runtime_expressions import Resolver
+from pistage.master.planning.runtime_expressions import RuntimeExpressionResolver
 from pistage.master.repositories.deployer import Deployer
-from pistage.master.repositories.polling import LookParts
+from pistage.master.repositories.polling import PollContext
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.repositories.status_poster import StatusPoster
 from pistage.master.repositories.unfiltered_runs import check_paths
@@ -77,16 +77,16 @@ from pistage.master.repositories.watcher import Watcher
 from pistage.master.reuse.contents import ContentDigests
 from pistage.master.reuse.images import ImageCheck
 from pistage.master.reuse.lookups import TagLookups
-from pistage.master.reuse.reuser import Reuser
+from pistage.master.reuse.reuser import ReuseDecider
 from pistage.master.secrets.cluster_key import ClusterKey, read_cluster_keys
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.secrets.id_tokens import IdTokenSigner
 from pistage.master.secrets.rsa_keys import RsaKeys
-from pistage.master.secrets.secret_inputs import GivenValues
+from pistage.master.secrets.secret_inputs import SecretInputStore
 from pistage.master.secrets.store import SecretStore
-from pistage.master.secrets.stored_passwords import StoredPasswords
+from pistage.master.secrets.stored_passwords import PasswordMigration
 from pistage.master.secrets.vault import VaultReader
-from pistage.master.sso.refusal_page import explain_to_people
+from pistage.master.sso.refusal_page import sso_error_page_middleware
 from pistage.master.state.directories import locked, refuse_unless_space
 from pistage.master.state.layout import MasterPath
 from pistage.master.state.queries.restore_queries import CONFIRM, unconfirmed_restore
@@ -100,11 +100,11 @@ from pistage.master.triggers.approval_timeouts import ApprovalTimeouts
 from pistage.master.triggers.backfills import BackfillTrigger
 from pistage.master.triggers.notifier import Notifier
 from pistage.master.triggers.schedules import CronTrigger
-from pistage.master.triggers.webhook_inbox import Inbox
+from pistage.master.triggers.webhook_inbox import WebhookInbox
 from pistage.master.web import csrf, http
 from pistage.master.web.authentication import require_cluster_key, require_token
 from pistage.master.web.client_address import trust_proxies
-from pistage.master.web.console import answer_mistyped, console_routes
+from pistage.master.web.console import console_routes, serve_not_found_page
 from pistage.master.web.credentials import credential_of
 from pistage.master.web.outbound import OutboundHttp
 from pistage.master.web.permissions import Permission, Permissions
@@ -131,14 +131,14 @@ class _AccessParts(TypedDict):
     logins: Logins
     gate: ClientGate
     tickets: FileTickets
-    audit: AuditTrail
+    audit: AuditRecorder
 
 
 class _TriggerParts(TypedDict):
     cron_trigger: CronTrigger
     backfill_trigger: BackfillTrigger
     after_runs_trigger: AfterRunsTrigger
-    inbox: Inbox
+    inbox: WebhookInbox
     remotes: Remotes
     watcher: Watcher
 
@@ -278,7 +278,7 @@ class Master:
         permissions = {handler: Permission.PUBLIC for _, _, handler in console}
         permissions |= {route.handler: route.permission for route in self.routes}
         checks = self._checks(context, permissions, is_trial=is_trial)
-        middlewares = [answer_mistyped, http.explain_errors, *checks, http.read_names]
+        middlewares = [serve_not_found_page, http.explain_errors, *checks, http.normalize_path_names]
         return listening([*served(self.routes), *console], middlewares, host, port, port_tls)
 
     async def _leader_work(self, context: ApiContext) -> list[_Work]:
@@ -290,11 +290,11 @@ class Master:
             work.append(exporter.serve)
         return work
 
-    def _reuser(self, context: ApiContext) -> Reuser:
+    def _reuser(self, context: ApiContext) -> ReuseDecider:
         contents = ContentDigests(context.files.reader, context.watcher.history_of, self._opened_trees)
         lookups = TagLookups(context.replica, context.secrets, context.audit)
         image_check = partial(ImageCheck, context.sessions, is_personal=self._takes_working_trees, lookups=lookups)
-        return Reuser(context.replica, contents, image_check)
+        return ReuseDecider(context.replica, contents, image_check)
 
     def _key_proofs(self) -> tuple[str, ...]:
         """Return a proof of possession for each cluster key.
@@ -311,7 +311,7 @@ class Master:
         names = {urlsplit(self._settings.advertise).hostname or ""}
         public_url = "" if is_trial else self._settings.public_url  # the public URL points to the real cluster
         checks = [
-            *([csrf.name_cluster(public_url), explain_to_people] if public_url else []),
+            *([csrf.attach_public_url(public_url), sso_error_page_middleware] if public_url else []),
             record_requests(context.audit, context.directory, audited_routes(self.routes)),
             trust_proxies(self._token, self._settings.trusted_proxies),
             require_token(
@@ -355,7 +355,7 @@ class Master:
                 directory, logins, self._token, clock.now_ms, partial(replica.is_cut_off, self._settings.lease)
             ),
             "tickets": FileTickets(self._token, replica.identity.group_id, clock.now_ms),
-            "audit": AuditTrail(replica, peers),
+            "audit": AuditRecorder(replica, peers),
         }
 
     def _trigger_parts(
@@ -364,7 +364,7 @@ class Master:
         settings = self._settings
         refuse_full_disk = partial(refuse_unless_space, settings)
         stack.push_async_callback((remotes := Remotes(replica, secrets)).close)
-        looks = LookParts(
+        looks = PollContext(
             replica=replica,
             planner=planner,
             remotes=remotes,
@@ -381,7 +381,7 @@ class Master:
             ),
             "after_runs_trigger": AfterRunsTrigger(replica, planner, refuse_unless_space=refuse_full_disk),
             "backfill_trigger": BackfillTrigger(replica, planner, refuse_unless_space=refuse_full_disk),
-            "inbox": Inbox(MasterPath.INBOX.within(settings.data_dir)),
+            "inbox": WebhookInbox(MasterPath.INBOX.within(settings.data_dir)),
             "remotes": remotes,
             "watcher": watcher,
         }
@@ -404,12 +404,12 @@ class Master:
         peers.on_clock(clock.update)
         files = FileStorage(settings, replica, peers, clock.earliest_ms)
         stack.callback(files.close)
-        agents, own_files = AgentCredentials(replica, self._token), OwnFiles(replica, files.blocks, self._token)
+        agents, own_files = AgentCredentials(replica, self._token), AgentFileAccess(replica, files.blocks, self._token)
         sessions = _sessions(settings, replica, replication, agents, own_files, url_of_run=self._url_of_run)
         dispatcher = Dispatcher(replica, sessions, output_store)
         sessions.on_change(dispatcher.wake)
         secrets = self._secret_store(replica, peers)
-        credentials, given_values = Credentials(replica, secrets), GivenValues(replica, secrets)
+        credentials, given_values = Credentials(replica, secrets), SecretInputStore(replica, secrets)
         access = self._access_parts(replica, peers, clock)
         planner = _planner(settings, replica, given_values, access["directory"], is_personal=self._takes_working_trees)
         return ApiContext(
@@ -429,7 +429,7 @@ class Master:
             ),
             retention=OutputRetention(replica, clock.earliest_ms),
             cleanup=Cleanup(replica, sessions, clock.earliest_ms, lost_agents_kept_s=settings.lost_agents_kept),
-            resolver=Resolver(replica),
+            resolver=RuntimeExpressionResolver(replica),
             approval_timeouts=ApprovalTimeouts(replica, clock.earliest_ms),
             **self._trigger_parts(stack, replica, planner, secrets),
             **access,
@@ -460,8 +460,10 @@ def _others_have(replica: Replica, peers: Peers, fingerprint: str) -> bool:
     return all(member in peers.hellos and fingerprint in peers.hellos[member].cluster_keys for member in others)
 
 
-def _sealer(stack: AsyncExitStack, replica: Replica, store: OutputStore, logs: Path, repair: OutputRepair) -> Sealer:
-    sealer = Sealer(lambda: replica.reader, store, logs, repair=repair)
+def _sealer(
+    stack: AsyncExitStack, replica: Replica, store: OutputStore, logs: Path, repair: OutputRepair
+) -> LogCompactor:
+    sealer = LogCompactor(lambda: replica.reader, store, logs, repair=repair)
     stack.callback(sealer.close)
     replica.on_applied(sealer.on_applied)
     return sealer
@@ -480,7 +482,7 @@ def _sessions(
     replica: Replica,
     replication: OutputReplication,
     agents: AgentCredentials,
-    files: OwnFiles,
+    files: AgentFileAccess,
     *,
     url_of_run: Callable[[str, str], str],
 ) -> Sessions:
@@ -502,7 +504,7 @@ def _archiver(settings: MasterConfig, replica: Replica, store: OutputStore, repl
 
 
 def _planner(
-    settings: MasterConfig, replica: Replica, given_values: GivenValues, directory: Directory, *, is_personal: bool
+    settings: MasterConfig, replica: Replica, given_values: SecretInputStore, directory: Directory, *, is_personal: bool
 ) -> Planner:
     return Planner(
         lambda: replica.reader.path,
@@ -603,7 +605,7 @@ async def _lead(context: ApiContext, work: list[_Work]) -> None:
             context.notifier.serve(),
             context.credentials.serve(),
             context.given_values.serve(),
-            StoredPasswords(replica, context.given_values).serve(),
+            PasswordMigration(replica, context.given_values).serve(),
             context.archiver.lead(),
             context.files.archiver.lead(),
             context.replication.lead(),

@@ -27,7 +27,7 @@ def beat(node: NodeState, leadership: Leadership) -> None:
         )
 
 
-def is_followed(node: NodeState, leadership: Leadership, config: Membership) -> bool:
+def has_active_quorum(node: NodeState, leadership: Leadership, config: Membership) -> bool:
     """Return whether a quorum of `config` has responded within the last election timeout."""
     since = node.now - node.settings.election_ticks
     heard = {peer for peer, progress in leadership.followers.items() if progress.heard_tick > since}

@@ -33,7 +33,7 @@ def tick(node: NodeState, leadership: Leadership) -> None:
         node.become_follower(node.term, None)
         return
     is_due = (node.now - leadership.since_tick) % node.settings.election_ticks == 0
-    if is_due and not heartbeats.is_followed(node, leadership, node.log.config):
+    if is_due and not heartbeats.has_active_quorum(node, leadership, node.log.config):
         node.become_follower(node.term, None)  # CheckQuorum (§6.2 of the dissertation)
         return
     transfer.tick(node, leadership)

@@ -42,7 +42,7 @@ def _refusal(node: NodeState, leadership: Leadership, event: e.Conf, after: Memb
         return Refusal.TRANSFERRING
     if event.change.kind is ChangeKind.PROMOTE and not leadership.is_near(node, event.change.node_id):
         return Refusal.BEHIND  # §4.2.1: a voter that is far behind could block commits
-    if not heartbeats.is_followed(node, leadership, after):
+    if not heartbeats.has_active_quorum(node, leadership, after):
         # The change would take effect at once but could be neither committed nor reverted. For example, if one of three
         # voters is dead, a live one must not be removed (etcd's strict reconfiguration check).
         return Refusal.NO_MAJORITY

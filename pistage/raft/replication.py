@@ -150,7 +150,7 @@ def step_down_if_removed(node: NodeState) -> None:
     """Step down once the leader's own removal is committed. Until then, it keeps leading (§4.2.2)."""
     if not node.is_voter and node.log.config_index <= node.commit:
         assert node.leadership is not None
-        transfer.to_the_furthest(node, node.leadership)
+        transfer.transfer_to_best_follower(node, node.leadership)
         node.become_follower(node.term, None)
 
 

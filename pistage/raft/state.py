@@ -62,7 +62,7 @@ class NodeState:
         self.campaign_seq = 0  # `seq` of the write that persists this node's own vote
         self.is_transfer_campaign = False
         self.leadership: Leadership | None = None  # leader-only state
-        self.forwarded = Forwarded()
+        self.forwarded = ForwardedReads()
         self.fetching: str | None = None  # the node from which a snapshot is being fetched
         self._fatal: a.Fatal | None = None
         self._writes_out: list[a.Action] = []
@@ -146,7 +146,7 @@ class NodeState:
         leader_before, self.leader = self.leader, leader
         self.role = RoleName.FOLLOWER
         if leadership is not None:
-            give_up(self, leadership.reads)
+            reject_pending_reads(self, leadership.reads)
         if leader_before != leader:
             leader_changed(self)
             self.digests.leader_changed()
@@ -193,7 +193,7 @@ class Leadership:
     def __init__(self, first_index: int, tick: int) -> None:
         self.first_index = first_index  # index of this term's no-op entry
         self.followers: dict[str, FollowerProgress] = {}  # all other members by id, voters first
-        self.reads = Rounds()
+        self.reads = ReadRounds()
         self.transfer: Handover | None = None
         self.uncommitted_bytes = 0
         self.since_tick = tick
@@ -218,7 +218,7 @@ class WaitingRead(Frozen, kw_only=False):
     token: int
 
 
-class Rounds:
+class ReadRounds:
     """The leader's ReadIndex rounds. At most one is in progress, and reads that arrive meanwhile join the next."""
 
     __slots__ = ("confirming", "index", "newest", "waiting")
@@ -230,7 +230,7 @@ class Rounds:
         self.waiting: list[WaitingRead] = []
 
 
-class Forwarded:
+class ForwardedReads:
     """The reads that a follower has forwarded to the leader, by ticket, oldest first."""
 
     __slots__ = ("_due", "tokens")
@@ -273,7 +273,7 @@ def leader_changed(node: NodeState) -> None:
         node.refuse(token, Refusal.NOT_LEADER)
 
 
-def give_up(node: NodeState, rounds: Rounds) -> None:
+def reject_pending_reads(node: NodeState, rounds: ReadRounds) -> None:
     """Reject a deposed leader's local reads. Followers reject their own when they notice the change."""
     for reader in (*rounds.confirming, *rounds.waiting):
         if reader.node_id is None:

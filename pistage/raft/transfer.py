@@ -33,7 +33,7 @@ def _could_lead_soon(node: NodeState, leadership: Leadership, target: str) -> bo
     return is_heard and leadership.is_near(node, target)
 
 
-def to_the_furthest(node: NodeState, leadership: Leadership) -> None:
+def transfer_to_best_follower(node: NodeState, leadership: Leadership) -> None:
     """Send `TimeoutNow` to the most up-to-date voter, so that the cluster need not wait for an election timeout."""
     reached = [(leadership.followers[voter].match, voter) for voter in node.log.config.voters]
     _, target = max(reached)

@@ -50,7 +50,7 @@ def proof_of(digest: str, invitation: str) -> str:
     return hmac.new(digest.encode(), b"pistage agent joins " + invitation.encode(), hashlib.sha256).hexdigest()
 
 
-def invitation_in(line: str) -> Invitation:
+def parse_join_token(line: str) -> Invitation:
     """Parse a join token. Raise `PistageError` (`usage`) if it is malformed."""
     text = strip_invisible("".join(line.split())).strip("'\"").removeprefix(_PREFIX)
     try:

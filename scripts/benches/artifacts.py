@@ -19,11 +19,11 @@ import aiohttp
 from yarl import URL
 
 from benches.groups import TOKEN, Pistage, free_ports
-from pistage.agent.files.block_cache import KeptBlocks
+from pistage.agent.files.block_cache import LocalBlockCache
 from pistage.agent.files.requests import FileRequests
 from pistage.agent.files.transfers import FileTransfers, StoredBundle
 from pistage.agent.runtimes.process.directory_files import DirectoryTree
-from pistage.agent.runtimes.process.open_directories import Place
+from pistage.agent.runtimes.process.open_directories import MappedDirectory
 from pistage.agent.session.authentication import MasterAccess
 from pistage.agent.session.master_calls import MasterCalls
 from pistage.core.paths.selection import Selection
@@ -153,13 +153,13 @@ async def _noting(work: Awaitable[StoredBundle], names: list[StoredBundle]) -> N
 async def _transfers(master: str, kept: Path) -> AsyncIterator[FileTransfers]:
     """What an agent sends and fetches files with."""
     async with MasterCalls(lambda: [URL(master)], MasterAccess(token=TOKEN)) as calls:
-        yield FileTransfers(FileRequests(calls, wait_s=600), KeptBlocks(kept, bytes_max=1 << 40))
+        yield FileTransfers(FileRequests(calls, wait_s=600), LocalBlockCache(kept, bytes_max=1 << 40))
 
 
 def _tree(directory: Path) -> DirectoryTree:
     """A directory as the workspace of a task."""
     directory.mkdir(parents=True, exist_ok=True)
-    return DirectoryTree([Place(directory=directory)], names=("/workspace",), home="/")
+    return DirectoryTree([MappedDirectory(directory=directory)], names=("/workspace",), home="/")
 
 
 async def _cache_hit(directory: Path, files: Path, options: Options) -> None:

@@ -18,7 +18,7 @@ from aiohttp.test_utils import TestServer
 
 from pistage.agent.checkout.checkouts import Checkouts
 from pistage.agent.runtimes.process.directory_files import DirectoryTree
-from pistage.agent.runtimes.process.open_directories import Place
+from pistage.agent.runtimes.process.open_directories import MappedDirectory
 from pistage.config.services import AgentConfig
 from pistage.core.plans.git import Checkout, GitEvent, GitFacts
 from pistage.core.plans.plan import Block, Task
@@ -97,7 +97,9 @@ async def _put(checkouts: Checkouts, commit: str, workspace: Path) -> None:
         attempt_id=new_id(), fence=1, run_id=new_id(), run_number=1, run_name="", number=1, cluster_id="", task=task
     )
     git = GitFacts(repository="origin", event=GitEvent.PUSH, commit=commit, branch="main")
-    await checkouts.put(assign, git, Checkout(), DirectoryTree([Place(directory=workspace)], names=(), home="/"))
+    await checkouts.put(
+        assign, git, Checkout(), DirectoryTree([MappedDirectory(directory=workspace)], names=(), home="/")
+    )
 
 
 async def _timed(workspace: Path, work: Awaitable[object]) -> tuple[float, float]:

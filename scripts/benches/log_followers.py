@@ -13,13 +13,13 @@ import sys
 from typing import Any
 from urllib.parse import urlsplit
 
-from pistage.client.tls import trusting
+from pistage.client.tls import cluster_tls_context
 
 _AT_ONCE = 50  # connections that are being made
 _TRIES = 40
 _ID = re.compile(rb"^id: (\d+)", re.MULTILINE)
 _TAIL_BYTES = 1 << 12
-_TLS = trusting(os.environ["PISTAGE_TLS_CA"]) if "PISTAGE_TLS_CA" in os.environ else None
+_TLS = cluster_tls_context(os.environ["PISTAGE_TLS_CA"]) if "PISTAGE_TLS_CA" in os.environ else None
 
 
 class Follower(asyncio.Protocol):

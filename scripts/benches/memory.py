@@ -23,7 +23,7 @@ from benches.groups import NODES, TOKEN, Pistage, free_ports, running
 from benches.working_agent import WorkingAgent
 from pistage import wire
 from pistage.agent.session.authentication import MasterAccess
-from pistage.client.tls import trusting
+from pistage.client.tls import cluster_tls_context
 
 _BATCH = 25  # runs
 _AT_ONCE = 8  # batches
@@ -42,7 +42,7 @@ async def memory(directory: Path, runs: int) -> None:
     """All of it."""
     # On a busy machine, too, one master leads from the first run to the last.
     masters = Pistage(directory / "masters", free_ports(NODES), election_timeout="10s", has_tls=True)
-    access = MasterAccess(token=TOKEN, tls=trusting(masters.environ()["PISTAGE_TLS_CA"]))
+    access = MasterAccess(token=TOKEN, tls=cluster_tls_context(masters.environ()["PISTAGE_TLS_CA"]))
     async with running(masters), access.http() as http, asyncio.TaskGroup() as group:
         leader = await masters.leader()
         nodes = sorted(range(NODES), key=lambda node: node != leader)

@@ -23,7 +23,7 @@ from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.repositories.settings import Repository
 from pistage.errors import Code, PistageError
 from pistage.master.repositories.history import CommitHistory
-from pistage.master.repositories.polling import LookParts
+from pistage.master.repositories.polling import PollContext
 from pistage.master.reuse.contents import ContentDigests, Patterns
 
 _PARTS = ("hits", "keys", "artifacts")
@@ -118,7 +118,7 @@ async def _keys(directory: Path, rounds: int, files: int) -> None:
     names = dict.fromkeys(("id", "project", "name", "owner", "default_branch"), "main")
     repository = StoredRepository(**names, fence=1, has_heads=True, problem="", settings=settings)
     for_fetches = dict.fromkeys(("replica", "planner", "remotes", "refuse_unless_space"))
-    parts = LookParts(**for_fetches, mirrors=directory, mirror_bytes_max=0, free_bytes_min=0)
+    parts = PollContext(**for_fetches, mirrors=directory, mirror_bytes_max=0, free_bytes_min=0)
     commit = _make_mirror(mirror := directory / repository.id, files)
 
     async def digests(wanted: Sequence[Patterns]) -> None:

@@ -98,7 +98,7 @@ class Crowd:
             task = self.tasks[one.run_id, one.position]
             want = demands.from_json(task.demand).resources
             attempt_id = f"t{len(self.live)}.{one.run_id}"
-            begun = ch.AttemptBegun(
+            begun = ch.AttemptPlaced(
                 attempt_id=attempt_id,
                 agent_id=one.agent_id,
                 run_id=one.run_id,
@@ -110,7 +110,7 @@ class Crowd:
                 gpus=want.gpus,
             )
             self.view.take(begun, self.now)
-            self.view.take(ch.RunBegun(one.run_id, task.queue, None), self.now)
+            self.view.take(ch.RunActivated(one.run_id, task.queue, None), self.now)
             self.live.append((attempt_id, task.id))
 
     def one_change(self) -> list[ch.Change]:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from pistage.core.definition.document.declaration import KeySpec, Schema, Where
+from pistage.core.definition.document.declaration import KeyPlacement, KeySpec, Schema
 from pistage.core.definition.keys.json_schema import definition_schema
 from pistage.core.definition.keys.table import IGNORED, JSON, KEYS, PISTAGES
 from scripts.reference.markdown import cell, code, table
 
-_PLACES: Final = dict(zip(Where, ("pipeline", "task", "step", "pipeline", "task", "step"), strict=True))
+_PLACES: Final = dict(zip(KeyPlacement, ("pipeline", "task", "step", "pipeline", "task", "step"), strict=True))
 #: Schemas whose keys have rows, or a section, of their own.
 _LISTED_APART: Final = ("step", "task", "task-step", "input")
 
@@ -22,7 +22,7 @@ def keys_of_definitions() -> str:
 def keys_of_pipeline_json() -> str:
     """The keys of this dialect alone, then those that both have, by their places."""
     rows = []
-    shared: dict[str, Where] = {}
+    shared: dict[str, KeyPlacement] = {}
     for key in KEYS:
         if key.places & JSON and key.json_name:
             rows.append((code(key.json_name), _places(key.places & JSON), f"Same as `{key.name}` above."))
@@ -36,7 +36,7 @@ def keys_of_pipeline_json() -> str:
     return table(("Key", "Level", "Description"), *rows)
 
 
-def _places(places: Where) -> str:
+def _places(places: KeyPlacement) -> str:
     return ", ".join(_PLACES[place] for place in places)
 
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 import click
 
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.root import CONNECTION_OPTIONS, EXIT_CODES, VERBS, cli, declared
+from pistage.cli.root import COMMAND_TABLE, CONNECTION_OPTIONS, EXIT_CODES, cli, load_command
 from pistage.config.client import ClientConfig
 from pistage.config.services import AgentConfig, MasterConfig, as_written
 from pistage.errors import TABLE
@@ -59,11 +59,11 @@ def usage(name: str, command: click.Command) -> str:
 def command_reference() -> str:
     """An index by family, then one section for each command."""
     families: dict[str, list[str]] = {}
-    for name, entry in VERBS.items():
+    for name, entry in COMMAND_TABLE.items():
         families.setdefault(entry.family, []).append(f"[`{name}`](#pistage-{name})")
     parts = [table(("topic", "commands"), *((family, ", ".join(links)) for family, links in families.items()))]
-    for name in VERBS:
-        found = declared(name)
+    for name in COMMAND_TABLE:
+        found = load_command(name)
         parts += [f"### pistage {name}", *_described(name, found, cli.aliases_of(name))]
         if isinstance(found, CommandGroup):
             for part, command in found.commands.items():

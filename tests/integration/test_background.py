@@ -5,7 +5,7 @@ import gc
 
 import pytest
 
-from pistage.background import begin_in
+from pistage.background import start_in_group
 
 
 async def test_a_group_that_is_ending_begins_nothing_and_leaves_nothing(recwarn: pytest.WarningsRecorder) -> None:
@@ -15,11 +15,11 @@ async def test_a_group_that_is_ending_begins_nothing_and_leaves_nothing(recwarn:
         begun.append("more")
 
     async def begin_at_the_end(group: asyncio.TaskGroup) -> None:
-        await begin_in(group, note())
+        await start_in_group(group, note())
         try:
             await asyncio.Event().wait()
         finally:
-            begin_in(group, note())
+            start_in_group(group, note())
 
     async def work() -> None:
         async with asyncio.TaskGroup() as group:

@@ -10,7 +10,7 @@ import click
 import pytest
 
 from pistage.cli.commands.runs.script import TIMED_OUT
-from pistage.cli.root import CLOSED_PIPE, INTERRUPTED, VERBS, cli
+from pistage.cli.root import CLOSED_PIPE, COMMAND_TABLE, INTERRUPTED, cli
 from pistage.cli.run_follower import EXIT_CODES
 from pistage.config.client import ClientConfig
 from pistage.config.services import AgentConfig, MasterConfig
@@ -27,7 +27,7 @@ DECISIONS = sorted((ROOT / "docs/internals/decisions").glob("*.md"))
 
 
 def commands() -> Iterator[str]:
-    for name in VERBS:
+    for name in COMMAND_TABLE:
         command = cli.get_command(click.Context(cli), name)
         if isinstance(command, click.Group):
             yield from (f"{name} {sub}" for sub in command.commands)

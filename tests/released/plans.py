@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from pistage.core.codec import to_json
-from pistage.core.definition import ActionText, Planned, form_schema, lint, make_plan
+from pistage.core.definition import ActionText, PlanningResult, form_schema, lint, make_plan
 from pistage.core.plans.plan import Plan
 from pistage.errors import PistageError
 from pistage.predefined import predefined_actions
@@ -62,7 +62,7 @@ GIVEN = (
 
 
 def recorded(value_in: Callable[[str], object] = str) -> dict[str, Any]:
-    """The plan of each document, and the script of each template with each value, as `value_in` has it."""
+    """The plan of each document, and the script of each template with each value, as `convert_input_value` has it."""
     return {"documents": documents(), "inputs": inputs(), "templates": templates(value_in)}
 
 
@@ -113,7 +113,7 @@ def _planned(text: str) -> Any:
 def _script(template: str, value: object) -> str | None:
     text = json.dumps({"name": "a", "image": "i", "run": f"echo {template}"})
     try:
-        planned: Planned = make_plan(text, actions=lambda _: None, parameters={"x": value})
+        planned: PlanningResult = make_plan(text, actions=lambda _: None, parameters={"x": value})
     except PistageError:
         return None
     return next(iter(planned.plan.tasks[0].steps())).script

@@ -8,8 +8,8 @@ import pytest
 
 from pistage.client import aio
 from pistage.client.aio import AioNetwork
-from pistage.client.blocking import done
-from pistage.client.sockets import SocketAnswer, SocketNetwork
+from pistage.client.blocking import run_blocking
+from pistage.client.sockets import SocketNetwork, SocketResponse
 
 
 class Threaded:
@@ -19,27 +19,27 @@ class Threaded:
         self.sockets = SocketNetwork(authorities)
 
     async def send(self, *asked: Any, **how: Any) -> "ThreadedAnswer":
-        return ThreadedAnswer(await asyncio.to_thread(done, self.sockets.send(*asked, **how)))
+        return ThreadedAnswer(await asyncio.to_thread(run_blocking, self.sockets.send(*asked, **how)))
 
     async def sleep(self, seconds: float) -> None:
-        await asyncio.to_thread(done, self.sockets.sleep(seconds))
+        await asyncio.to_thread(run_blocking, self.sockets.sleep(seconds))
 
     async def close(self) -> None:
         await self.sockets.close()
 
 
 class ThreadedAnswer:
-    def __init__(self, answer: SocketAnswer) -> None:
+    def __init__(self, answer: SocketResponse) -> None:
         self.answer = answer
         self.status, self.reason = answer.status, answer.reason
         self.header, self.close = answer.header, answer.close
 
     async def read(self) -> bytes:
-        return await asyncio.to_thread(done, self.answer.read())
+        return await asyncio.to_thread(run_blocking, self.answer.read())
 
     async def pieces(self) -> AsyncIterator[bytes]:
         pieces = self.answer.pieces()
-        while (piece := await asyncio.to_thread(done, anext(pieces, None))) is not None:
+        while (piece := await asyncio.to_thread(run_blocking, anext(pieces, None))) is not None:
             yield piece
 
 

@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from pistage.agent.health import AGENT_METRICS
-from pistage.cli.root import declared, execute
+from pistage.cli.root import execute, load_command
 from pistage.config.addresses import DEFAULT_PORT
 from pistage.config.client import ClientConfig
 from pistage.config.layers import load
@@ -33,7 +33,7 @@ SECTIONS = {"master": MasterConfig, "agent": AgentConfig}
 def serve(words: Sequence[str], environ: Mapping[str, str]) -> str:
     """Read a command line and its variables as `pistage serve` does; the role."""
     verb, *rest = words
-    given = declared(verb).make_context(verb, rest).params
+    given = load_command(verb).make_context(verb, rest).params
     role = str(given["role"])
     flags = {key: value for key, value in given.items() if key in SECTIONS[role].model_fields}
     variables = {name for name in environ if name.startswith("PISTAGE_")}

@@ -22,7 +22,7 @@ import click
 import pytest
 
 from pistage.cli.local import embedded, probes
-from pistage.cli.local.home import Home
+from pistage.cli.local.home import LocalDataDir
 from pistage.cli.root import cli
 from pistage.client import Client
 from pistage.core.definition import ActionText, document_name, make_plan
@@ -189,7 +189,7 @@ async def test_every_pipeline_prints_what_the_manual_shows(tmp_path: Path) -> No
     await require_sandbox()
     choice = embedded.RuntimeChoice(runtime="sandbox", ignores_images=True)
     async with (
-        embedded.cluster(Home(tmp_path), choice=choice) as cluster,
+        embedded.cluster(LocalDataDir(tmp_path), choice=choice) as cluster,
         Client([cluster.url], cluster.token) as client,
         asyncio.TaskGroup() as group,
     ):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from pistage.cli.root import VERBS
+from pistage.cli.root import COMMAND_TABLE
 from tests.support.paths import ROOT
 
 PAGE = (ROOT / "conf" / "package.md").read_text(encoding="utf-8")
@@ -19,7 +19,7 @@ def test_the_page_of_the_package_links_to_no_file_and_names_verbs_that_there_are
     assert not [link for link in re.findall(r"\]\(([^)]+)\)", PAGE) if "://" not in link]
     named = set(re.findall(r"\bpistage ([a-z]+)", PAGE))
     assert named
-    assert named <= VERBS.keys()
+    assert named <= COMMAND_TABLE.keys()
 
 
 @pytest.mark.skipif(os.environ.get("CI") != "true", reason="installs packages; CI does")

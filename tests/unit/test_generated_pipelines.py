@@ -2,7 +2,7 @@
 
 import pytest
 
-from pistage.core.definition.document.declaration import KeySpec, Where
+from pistage.core.definition.document.declaration import KeyPlacement, KeySpec
 from pistage.core.definition.keys.table import KEYS
 from tests.support.ci_simulator.generated.key_coverage import KeyCoverage
 
@@ -22,7 +22,10 @@ def test_every_pair_of_keys_is_generated_together(coverage: KeyCoverage) -> None
 
 
 def test_a_new_key_or_a_known_key_at_a_new_level_is_reported(coverage: KeyCoverage) -> None:
-    added = [KeySpec("sparkle", "A new key.", {}, Where.TASK), KeySpec("reuse", "A new level.", {}, Where.STEP)]
+    added = [
+        KeySpec("sparkle", "A new key.", {}, KeyPlacement.TASK),
+        KeySpec("reuse", "A new level.", {}, KeyPlacement.STEP),
+    ]
     assert coverage.unlisted([*KEYS, *added]) == ["sparkle", "step.reuse"]
 
 

@@ -10,7 +10,7 @@ from msgspec import Meta
 
 from pistage.api_types.requests.runs import BatchBody, SubmissionBody
 from pistage.config.services import AgentConfig, MasterConfig
-from pistage.validation import FirstOf, InvalidValueError, Model, validated_json
+from pistage.validation import AlternativeKeys, InvalidValueError, Model, validated_json
 from pistage.value import field, replace
 
 
@@ -23,7 +23,7 @@ class Part(Model, forbid_unknown_fields=True):
 
 
 class Whole(Model):
-    name: Annotated[str, FirstOf(("title", "name"))]
+    name: Annotated[str, AlternativeKeys(("title", "name"))]
     parts: dict[str, list[Part]] = field(default_factory=dict, name="with")
     is_on: bool = False
 

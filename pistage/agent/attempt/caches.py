@@ -13,13 +13,13 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, Final
 
-from pistage.agent.attempt.changing_files import store_at_rest
-from pistage.agent.attempt.warnings import Remarks, some_of
+from pistage.agent.attempt.changing_files import store_when_stable
+from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
 from pistage.agent.files.chunking import block_lengths
 from pistage.agent.files.transfers import FileTransfers, StoredBundle
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
-from pistage.agent.runtimes.common.file_trees import FileTree, Piece
+from pistage.agent.runtimes.common.file_trees import ContentChunk, FileTree
 from pistage.agent.runtimes.common.linked_paths import LinkedTree, named_by
 from pistage.core.attempt_events import AttemptEvent, CacheStored
 from pistage.core.paths.selection import Selection
@@ -53,7 +53,7 @@ class StepCaches:
         entry: JournalEntry,
         executor: Executor,
         transfers: FileTransfers,
-        remarks: Remarks,
+        remarks: AttemptWarnings,
         *,
         report: Callable[[AttemptEvent], Awaitable[None]],
     ) -> None:
@@ -100,15 +100,19 @@ class StepCaches:
         try:
             places = await _Places.of(step, await self._executor.files_of(step), home)
             store = partial(self._store, step.cache, places, before)
-            if restless := await store_at_rest(places.all, store, lambda *_: None):
-                self._remarks.add(f"the cache {step.cache.key} omits files that keep changing: {some_of(restless)}")
+            if restless := await store_when_stable(places.all, store, lambda *_: None):
+                self._remarks.add(
+                    f"the cache {step.cache.key} omits files that keep changing: {abbreviate_names(restless)}"
+                )
         except ExecutionError as error:
             self._remarks.add(f"the cache {step.cache.key} was not stored: {error.reason}")
 
     async def _store(self, cache: Cache, places: _Places, before: _Before, entries: Sequence[BundleEntry]) -> None:
         files = [entry for entry in entries if entry.kind is not FileKind.DIRECTORY]
         if not files:
-            self._remarks.add(f"the cache {cache.key} was not stored: there is no file at {some_of(cache.paths)}")
+            self._remarks.add(
+                f"the cache {cache.key} was not stored: there is no file at {abbreviate_names(cache.paths)}"
+            )
             return
         stored = before.stored
         if stored is None or _digest(entries) != before.seen:
@@ -182,7 +186,7 @@ class _Places(LinkedTree):
         """Return all entries under the cache's paths."""
         return (await self.find(self._selection)).entries
 
-    async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[Piece]) -> None:
+    async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
         """Write files as `FileTree.write` does.
 
         Raises _OtherPathsError before writing anything if an entry is outside the cache's paths.

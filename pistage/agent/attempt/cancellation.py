@@ -51,7 +51,7 @@ class StoppedError(Exception):
         self.stop = stop
 
 
-class Brake:
+class StopController:
     """Records the request to stop an attempt, and cancels all of the attempt's scopes when it arrives.
 
     The first stop determines the result. Later ones can only shorten the cleanup time. `check_lease` is called before

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import FileChangedError
-from pistage.agent.runtimes.common.file_trees import shown
+from pistage.agent.runtimes.common.file_trees import display_path
 from pistage.wire.bundles import BundleEntry
 
 _TRIES: Final = 4
@@ -20,7 +20,7 @@ _AGAIN_S: Final = 0.5
 Settle = Callable[[BundleEntry, Sequence[int]], BundleEntry | None]
 
 
-async def store_at_rest(
+async def store_when_stable(
     find: Callable[[], Awaitable[Sequence[BundleEntry]]],
     store: Callable[[Sequence[BundleEntry]], Awaitable[None]],
     settle: Settle,
@@ -53,4 +53,4 @@ async def _store_settled(
         for entry in entries
     }
     await store([entry for entry in settled.values() if entry is not None])
-    return [shown(path) for path, entry in settled.items() if entry is None]
+    return [display_path(path) for path, entry in settled.items() if entry is None]

@@ -13,12 +13,12 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
-from pistage.agent.attempt.warnings import Remarks, some_of
+from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
 from pistage.agent.checkout.checkouts import Checkouts, mounted_directories, takes_edits
 from pistage.agent.checkout.files import DIRECTORY_DIGEST
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
-from pistage.agent.runtimes.common.file_trees import shown
+from pistage.agent.runtimes.common.file_trees import display_path
 from pistage.agent.runtimes.common.step_users import StepUsers, users_of
 from pistage.core.plans.plan import FailureClass
 from pistage.core.repositories.commits import DIRECTORY, ENDINGS
@@ -58,7 +58,9 @@ def has_edits(entry: JournalEntry) -> bool:
 class AttemptCheckout:
     """Creates the checkout in the workspace, if the task has one."""
 
-    def __init__(self, entry: JournalEntry, executor: Executor, checkouts: Checkouts | None, remarks: Remarks) -> None:
+    def __init__(
+        self, entry: JournalEntry, executor: Executor, checkouts: Checkouts | None, remarks: AttemptWarnings
+    ) -> None:
         self._entry = entry
         self._executor = executor
         self._checkouts = checkouts
@@ -137,15 +139,17 @@ class AttemptCheckout:
         users = users_in(self._entry)
         made = await self._checkouts.put(assign, assign.git, assign.task.checkout, tree, users, choose=make_room)
         self._entry.write(_DIGESTS, json.dumps(made.digests))
-        edited = [shown(path) for path in written if made.digests[path] != DIRECTORY_DIGEST]
-        removed = [shown(path) for path in gone if old[path] != DIRECTORY_DIGEST]
+        edited = [display_path(path) for path in written if made.digests[path] != DIRECTORY_DIGEST]
+        removed = [display_path(path) for path in gone if old[path] != DIRECTORY_DIGEST]
         if any(path.startswith(f"{DIRECTORY}/") and path.endswith(ENDINGS) for path in edited):
             self._remarks.add(
                 "a pipeline file was edited; the run keeps its steps: start a new run to use the new ones"
             )
         if edited or removed:
             self._remarks.add("resumed with your edits: earlier steps ran without them, and no more caches are stored")
-        told = (f"{verb} {some_of(paths)}" for verb, paths in (("updated", edited), ("removed", removed)) if paths)
+        told = (
+            f"{verb} {abbreviate_names(paths)}" for verb, paths in (("updated", edited), ("removed", removed)) if paths
+        )
         return script, "; ".join(told)
 
 

@@ -20,7 +20,7 @@ from pistage.core.plans.plan import FailureClass, Step
 _NOTE = "variables:"  # journal key prefix, plus a step id: the variables that the step set
 
 
-class HandedVariables:
+class ExportedVariables:
     """Collects the variables that steps set in $PISTAGE_ENV and provides them to later steps.
 
     Does nothing unless the task has `hands_on_variables`.

@@ -12,7 +12,7 @@ from pistage.core.plans.env_vars import environment_of, matrix_variable_of, omit
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.git_variables import git_variables
 from pistage.core.plans.plan import Step, Task, When
-from pistage.core.plans.plugin_variables import OF_COMMITS, OF_STEPS, PluginFacts, plugin_variables
+from pistage.core.plans.plugin_variables import OF_COMMITS, OF_STEPS, PluginStepInfo, plugin_variables
 from pistage.core.reuse.dates import date_variables
 from pistage.value import replace
 from pistage.wire import Assign
@@ -103,7 +103,7 @@ def _of_date(assign: Assign) -> dict[str, str]:
 def _of_plugin(assign: Assign, step: Step, now_ms: int, *, has_failed: bool) -> dict[str, str]:
     """Return the variables that plugin images written for other CI systems expect."""
     created_ms = time_of(assign.run_id) if is_id(assign.run_id) else now_ms
-    facts = PluginFacts(
+    facts = PluginStepInfo(
         run_name=assign.run_name,
         run_number=assign.run_number,
         task=assign.task.name,

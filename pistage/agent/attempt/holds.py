@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 
-from pistage.agent.attempt.cancellation import Brake, StoppedError
-from pistage.agent.attempt.step_logs import OutputPlace
+from pistage.agent.attempt.cancellation import StopController, StoppedError
+from pistage.agent.attempt.step_logs import StepLogPosition
 from pistage.agent.journal.entries import JournalEntry
 from pistage.core import codec, limits
 from pistage.core.attempt_events import AttemptEvent, HoldEnded, StepFinished, StepHeld
@@ -29,13 +29,15 @@ class StepHold(Frozen):
 
     event: StepHeld
     tries: int
-    output: OutputPlace
+    output: StepLogPosition
 
 
 class AttemptHolds:
     """Tracks the paused steps of one attempt. Does nothing unless the task sets `hold_s`."""
 
-    def __init__(self, entry: JournalEntry, brake: Brake, report: Callable[[AttemptEvent], Awaitable[None]]) -> None:
+    def __init__(
+        self, entry: JournalEntry, brake: StopController, report: Callable[[AttemptEvent], Awaitable[None]]
+    ) -> None:
         self._entry = entry
         self._assign = entry.assign
         self._brake = brake
@@ -52,7 +54,7 @@ class AttemptHolds:
 
     def _noted(self, event: StepHeld) -> StepHold:
         tries, output = self._entry.read(f"{_NOTE}{event.number}")
-        return StepHold(event=event, tries=tries, output=codec.from_plain(OutputPlace, output))
+        return StepHold(event=event, tries=tries, output=codec.from_plain(StepLogPosition, output))
 
     @property
     def open(self) -> tuple[StepHeld, ...]:
@@ -96,7 +98,7 @@ class AttemptHolds:
             return False
         return all(map(_is_resume, self._ends.values())) and step.id in _steps_that_must_succeed(task.body)
 
-    async def begin(self, step: Step, result: Result, *, tries: int, output: OutputPlace) -> StepHold:
+    async def begin(self, step: Step, result: Result, *, tries: int, output: StepLogPosition) -> StepHold:
         """Pause a step for which `may_hold` is true. Call `wait` next."""
         at = now_ms()
         event = StepHeld(
@@ -109,7 +111,7 @@ class AttemptHolds:
             until=at + 1000 * self._assign.task.hold_s,
             result=result,
         )
-        self._entry.write(f"{_NOTE}{event.number}", [tries, codec.to_plain(OutputPlace, output)])
+        self._entry.write(f"{_NOTE}{event.number}", [tries, codec.to_plain(StepLogPosition, output)])
         hold = StepHold(event=event, tries=tries, output=output)
         self._holds.append(hold)
         self._pausing.add(step.id)

@@ -7,11 +7,11 @@ from collections.abc import Iterator, Sequence
 from typing import Final, Protocol
 
 from pistage.agent.attempt.masked_events import masked_summary
-from pistage.agent.attempt.warnings import Remarks, some_of
+from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.logs.masking import Masks
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
-from pistage.agent.runtimes.common.file_trees import FileTree, shown
+from pistage.agent.runtimes.common.file_trees import FileTree, display_path
 from pistage.agent.runtimes.common.linked_paths import LinkedTree
 from pistage.core import limits
 from pistage.core.attempt_events import StepStarted
@@ -39,7 +39,7 @@ class _Reports(Protocol):
 class ReportFiles:
     """Reads the report files of one attempt. An unreadable report causes a warning and never fails the attempt."""
 
-    def __init__(self, entry: JournalEntry, executor: Executor, remarks: Remarks) -> None:
+    def __init__(self, entry: JournalEntry, executor: Executor, remarks: AttemptWarnings) -> None:
         self._entry = entry
         self._asked = entry.assign.task.reports
         self._executor = executor
@@ -82,12 +82,14 @@ async def _read(tree: FileTree, patterns: Sequence[str], reports: _Reports) -> l
         return []
     found = await tree.find(Selection(patterns))
     files = [entry for entry in found.entries if entry.kind is FileKind.FILE]
-    missing = [shown(one) for one in patterns if not any(map(Selection([one]).takes, (file.path for file in files)))]
-    notes = [f"there is no report at {some_of(missing)}"] if missing else []
+    missing = [
+        display_path(one) for one in patterns if not any(map(Selection([one]).takes, (file.path for file in files)))
+    ]
+    notes = [f"there is no report at {abbreviate_names(missing)}"] if missing else []
     if not files:
         return notes
-    if links := [shown(entry.path) for entry in found.entries if entry.kind is FileKind.LINK]:
-        notes.append(f"links to reports are not followed: {some_of(links)}")
+    if links := [display_path(entry.path) for entry in found.entries if entry.kind is FileKind.LINK]:
+        notes.append(f"links to reports are not followed: {abbreviate_names(links)}")
     kept = list(_within_limits(files))
     if len(kept) < len(files):
         most = f"{limits.REPORT_FILES_MAX} files and {limits.REPORT_FILES_BYTES_MAX >> 20} MiB"
@@ -100,7 +102,7 @@ async def _read(tree: FileTree, patterns: Sequence[str], reports: _Reports) -> l
                 data = bytes(await anext(contents))
                 problem = problem or await asyncio.to_thread(_fed, reader, cleaner, data)
             problem = problem or await asyncio.to_thread(_closed, reader)
-            notes += [f"the report {shown(file.path)} {problem}"] if problem else []
+            notes += [f"the report {display_path(file.path)} {problem}"] if problem else []
     finally:
         await contents.aclose()
     reports.is_incomplete = bool(notes)

@@ -58,7 +58,7 @@ def skipped(reason: str) -> Result:
     return Result(state=State.SKIPPED, reason=reason[: limits.REASON_CHARS_MAX])
 
 
-def unmet(when: When, *, has_failed: bool) -> str | None:
+def unmet_condition_reason(when: When, *, has_failed: bool) -> str | None:
     """Return why a step with the condition `when` is skipped, or None if it runs."""
     match when:
         case When.SUCCESS if has_failed:

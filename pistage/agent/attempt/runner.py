@@ -11,7 +11,7 @@ from functools import partial
 
 from pistage.agent.attempt import env_vars, hints, results
 from pistage.agent.attempt.caches import StepCaches
-from pistage.agent.attempt.cancellation import NO_CASES, Brake, Stop, StoppedError
+from pistage.agent.attempt.cancellation import NO_CASES, Stop, StopController, StoppedError
 from pistage.agent.attempt.checkout import AttemptCheckout
 from pistage.agent.attempt.holds import AttemptHolds
 from pistage.agent.attempt.image_reports import ImageReports
@@ -23,7 +23,7 @@ from pistage.agent.attempt.secrets import AttemptSecrets, FetchSecrets, no_secre
 from pistage.agent.attempt.services import AttemptServices
 from pistage.agent.attempt.step import StepRunner
 from pistage.agent.attempt.step_tree import AttemptWalk
-from pistage.agent.attempt.warnings import Remarks
+from pistage.agent.attempt.warnings import AttemptWarnings
 from pistage.agent.attempt.workspace_files import WorkspaceFiles
 from pistage.agent.checkout.checkouts import Checkouts
 from pistage.agent.files.transfers import FileTransfers
@@ -38,7 +38,7 @@ from pistage.core import limits
 from pistage.core.approvals import APPROVED_BY
 from pistage.core.attempt_events import Accepted, AttemptEvent, AttemptWaits, Finished, HoldEnded, ShellOpened, StepHeld
 from pistage.core.model import Result, State
-from pistage.core.plans.alphabets import problems_of
+from pistage.core.plans.engine_strings import problems_of
 from pistage.core.plans.plan import FailureClass, When
 from pistage.core.runtimes import WITH_IMAGES
 from pistage.value import replace
@@ -77,7 +77,7 @@ class Runner:
         self._entry = entry
         self._assign = entry.assign
         self._runtime = runtime
-        self._brake = Brake(check_lease)
+        self._brake = StopController(check_lease)
         self._publish = publish
         self.is_abandoned = False  # the masters have discarded the attempt
         self.is_fenced = False  # the lease has expired
@@ -89,7 +89,7 @@ class Runner:
         self._secrets = AttemptSecrets(entry.assign, fetch_secrets, fetch_login)
         self._executor: Executor = runtime.executor(entry.assign, entry, gpus, self._secrets.login)
         self._outputs = AttemptOutputs(entry, self._executor, self._secrets.title_of)
-        self._remarks = Remarks(entry)
+        self._remarks = AttemptWarnings(entry)
         self.images = ImageReports(entry.assign, self._report)
         self._executor.pulls.record, self._executor.pulls.remark = self.images.record, self._remarks.add
         self._reports = ReportFiles(entry, self._executor, self._remarks)

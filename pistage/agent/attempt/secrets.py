@@ -12,7 +12,7 @@ from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin, n
 from pistage.agent.session.master_calls import MasterCalls
 from pistage.background import wait_at_most
 from pistage.core.plans.plan import FailureClass, Service, Step
-from pistage.core.plans.secrets import SECRET_NAME, kept_passwords
+from pistage.core.plans.secrets import SECRET_NAME, stored_password_names
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, field
 from pistage.wire import Assign
@@ -138,7 +138,7 @@ class AttemptSecrets:
 
     def __init__(self, assign: Assign, fetch: FetchSecrets, fetch_login: FetchLogin = no_login) -> None:
         self._assign, self._fetch, self._fetch_login = assign, fetch, fetch_login
-        self.is_needed = any(assign.task.secret_uses()) or bool(kept_passwords(assign.task))
+        self.is_needed = any(assign.task.secret_uses()) or bool(stored_password_names(assign.task))
         self._values: Mapping[str, str] = {}
 
     @property

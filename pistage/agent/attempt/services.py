@@ -15,9 +15,9 @@ from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.logs.masking import Masks
 from pistage.agent.logs.outbox import Outbox, OutputRefusedError, StreamKey
 from pistage.agent.runtimes.common.containers import WORKSPACE, service_command
-from pistage.agent.runtimes.common.contract import ExecutionError, Executor, Exit, Running
+from pistage.agent.runtimes.common.contract import ExecutionError, Executor, Exit, RunningCommand
 from pistage.agent.runtimes.common.output_tail import OutputTail
-from pistage.background import all_of, begin_in, running
+from pistage.background import all_of, running, start_in_group
 from pistage.core.attempt_events import AttemptEvent, StepFinished
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, Service
@@ -30,7 +30,7 @@ _DRAIN_S: Final = 30.0  # time to read the rest of a service's log after killing
 
 
 class _ServiceLog(Frozen, kw_only=False):
-    command: Running
+    command: RunningCommand
     output: StepOutput
     reading: asyncio.Task[Exit | None]
 
@@ -121,15 +121,15 @@ class AttemptServices:
             if why:
                 raise ExecutionError(FailureClass.FAILURE, f"service {service.name} cannot have ./{source}: {why}")
 
-    def _follow(self, index: int, command: Running) -> None:
+    def _follow(self, index: int, command: RunningCommand) -> None:
         assert self._group is not None, "services are started inside of `followed`"
         entry = self._entry
         output = StepOutput(
             self._outbox, entry.attempt_id, service_step(index), is_new=not entry.is_inherited, masks=self.masks
         )
-        self._logs[index] = _ServiceLog(command, output, begin_in(self._group, self._read(command, output)))
+        self._logs[index] = _ServiceLog(command, output, start_in_group(self._group, self._read(command, output)))
 
-    async def _read(self, command: Running, output: StepOutput) -> Exit | None:
+    async def _read(self, command: RunningCommand, output: StepOutput) -> Exit | None:
         output.begin_part()
         with suppress(ExecutionError, OutputRefusedError):
             ended = await command.ended(output if self._entry.assign.keeps_service_logs else OutputTail())

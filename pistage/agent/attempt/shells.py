@@ -10,7 +10,7 @@ from typing import Final
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, StepCommand
 from pistage.agent.runtimes.supervisor.shell import ShellGoneError, SupervisedShell
 from pistage.background import running, wait_at_most
-from pistage.client.shells.connection import ShellLine
+from pistage.client.shells.connection import ShellConnection
 from pistage.core.plans.plan import Context
 from pistage.errors import Code, PistageError
 from pistage.value import Mutable, field
@@ -52,7 +52,7 @@ class AttemptShells:
         """
         self._has_secrets.set()
 
-    async def serve(self, asked: OpenShell, line: ShellLine) -> ShellFrame:
+    async def serve(self, asked: OpenShell, line: ShellConnection) -> ShellFrame:
         """Run a shell until it exits, and return its final frame without sending it.
 
         Raises PistageError if the shell cannot be opened or is closed by something other than its own exit.
@@ -67,7 +67,9 @@ class AttemptShells:
         except ExecutionError as error:
             raise PistageError(Code.CONFLICT, f"no shell could be opened: {error.reason}") from None
 
-    async def _serve(self, asked: OpenShell, line: ShellLine, context: Context, command: StepCommand) -> ShellFrame:
+    async def _serve(
+        self, asked: OpenShell, line: ShellConnection, context: Context, command: StepCommand
+    ) -> ShellFrame:
         self._open.add(one := _Open(context.id))
         async with AsyncExitStack() as stack:
             stack.callback(one.is_gone.set_result, None)
@@ -114,7 +116,7 @@ async def _raise_when_told(one: _Open) -> None:
     raise PistageError(Code.CONFLICT, f"the shell has ended: {one.to_end.result()}")
 
 
-async def _carried(shell: SupervisedShell, line: ShellLine) -> ShellFrame:
+async def _carried(shell: SupervisedShell, line: ShellConnection) -> ShellFrame:
     async def pass_orders() -> None:
         while True:
             await shell.send(await line.receive())

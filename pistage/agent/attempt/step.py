@@ -9,8 +9,8 @@ from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 
 from pistage.agent.attempt import checkout, env_vars, hints, results
 from pistage.agent.attempt.caches import StepCaches
-from pistage.agent.attempt.cancellation import NO_CASES, Brake, Cases, Stop, StopConditions, StoppedError
-from pistage.agent.attempt.env_files import HandedVariables
+from pistage.agent.attempt.cancellation import NO_CASES, Cases, Stop, StopConditions, StopController, StoppedError
+from pistage.agent.attempt.env_files import ExportedVariables
 from pistage.agent.attempt.holds import AttemptHolds, StepHold
 from pistage.agent.attempt.outputs import AttemptOutputs
 from pistage.agent.attempt.reuse_inputs import note_failed_try
@@ -20,7 +20,7 @@ from pistage.agent.attempt.step_logs import StepOutput
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.logs.masking import Masks
 from pistage.agent.logs.outbox import Outbox, OutputRefusedError, StreamKey
-from pistage.agent.runtimes.common.contract import ExecutionError, Executor, Exit, Running, StepCommand
+from pistage.agent.runtimes.common.contract import ExecutionError, Executor, Exit, RunningCommand, StepCommand
 from pistage.agent.runtimes.common.step_users import StepUsers
 from pistage.core import codec
 from pistage.core.attempt_events import AttemptEvent, StepFinished, StepStarted
@@ -47,7 +47,7 @@ class StepRunner:
         executor: Executor,
         outputs: AttemptOutputs,
         outbox: Outbox,
-        brake: Brake,
+        brake: StopController,
         *,
         caches: StepCaches,
         secrets: AttemptSecrets,
@@ -60,7 +60,7 @@ class StepRunner:
         self._assign = entry.assign
         self._executor = executor
         self._outputs_left = outputs
-        self._variables = HandedVariables(entry, executor, secrets.title_of)
+        self._variables = ExportedVariables(entry, executor, secrets.title_of)
         self._caches = caches
         self._checkout = files
         self._secrets = secrets
@@ -452,7 +452,9 @@ class StepRunner:
         """Return how many commands this or an earlier agent process has started for the step."""
         return int(self._entry.read(_COMMANDS + step.id) or step.id in self._started)
 
-    async def _start(self, step: Step, command: StepCommand, scope: AbstractAsyncContextManager[None]) -> Running:
+    async def _start(
+        self, step: Step, command: StepCommand, scope: AbstractAsyncContextManager[None]
+    ) -> RunningCommand:
         """Start a command. A stop cancels the start, unless the command may already be running.
 
         In that case the start is allowed to complete, so that the command can be stopped properly. The engine may be
@@ -477,7 +479,7 @@ class StepRunner:
             raise started
         return started
 
-    async def _report_started(self, step: Step, running: Running) -> None:
+    async def _report_started(self, step: Step, running: RunningCommand) -> None:
         notes = ("" if self._started else checkout.note_of(self._entry), self._caches.note_of(step))
         started = StepStarted(
             at=now_ms(),
@@ -490,7 +492,9 @@ class StepRunner:
         self._started[step.id] = started
         await self._report(started)
 
-    async def _stop(self, running: Running, ended: asyncio.Task[Exit | ExecutionError | OutputRefusedError]) -> None:
+    async def _stop(
+        self, running: RunningCommand, ended: asyncio.Task[Exit | ExecutionError | OutputRefusedError]
+    ) -> None:
         """Send SIGTERM, then SIGKILL after the grace period. The command's log is still read meanwhile."""
         signals, wait_s = iter(["TERM"]), self._grace_s
         while not ended.done():
@@ -498,7 +502,7 @@ class StepRunner:
             await asyncio.wait([ended], timeout=wait_s)
             wait_s = _KILL_AGAIN_S
 
-    async def _stop_discarding_output(self, running: Running) -> None:
+    async def _stop_discarding_output(self, running: RunningCommand) -> None:
         """Stop a command whose log the master rejected, and discard its further output."""
         discarding = _DiscardingSink()
         async with asyncio.TaskGroup() as group:
@@ -515,7 +519,7 @@ def _steps_of(node: Node) -> Iterable[Step]:
     return node.steps() if isinstance(node, Block) else (node,)
 
 
-async def _started(executor: Executor, context: Context, command: StepCommand) -> Running | Exception:
+async def _started(executor: Executor, context: Context, command: StepCommand) -> RunningCommand | Exception:
     """Start a command, and return any error instead of raising it, which would cancel the waiting task group."""
     try:
         return await executor.start(context, command)
@@ -524,7 +528,7 @@ async def _started(executor: Executor, context: Context, command: StepCommand) -
 
 
 async def _outcome_of(
-    running: Running, output: StepOutput | _DiscardingSink
+    running: RunningCommand, output: StepOutput | _DiscardingSink
 ) -> Exit | ExecutionError | OutputRefusedError:
     """Wait for a command to exit, and return its exit status or error.
 

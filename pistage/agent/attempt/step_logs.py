@@ -22,7 +22,7 @@ from pistage.wire import GapReason
 _TAIL_BYTES = 1_000  # the end of the log that is searched for failure hints
 
 
-class OutputPlace(Frozen):
+class StepLogPosition(Frozen):
     """A position in a step's log: how much the master has stored after `commands` commands.
 
     Each tuple has one element for stdout and one for stderr.
@@ -67,16 +67,16 @@ class StepOutput:
                 if stream.masker is not None:
                     await self._send(stream, stream.masker.finish())
 
-    async def place(self) -> OutputPlace:
+    async def place(self) -> StepLogPosition:
         """Wait until the master has stored the log, and return the current position. Call this between commands."""
         await self.kept()
-        return OutputPlace(
+        return StepLogPosition(
             commands=self.commands,
             kept=tuple(self._outbox.kept_of(key) for key in self.keys),
             last_bytes=tuple(stream.tail[-1:] for stream in self._streams.values()),
         )
 
-    def skip_to(self, place: OutputPlace) -> None:
+    def skip_to(self, place: StepLogPosition) -> None:
         """Continue at a position that an earlier agent process recorded. Call this before any write."""
         self.commands = place.commands
         for stream, kept, last in zip(self._streams.values(), place.kept, place.last_bytes, strict=True):

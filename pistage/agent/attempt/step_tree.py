@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Sequence
 
 from pistage.agent.attempt import results
-from pistage.agent.attempt.cancellation import NO_CASES, Brake, Cases
+from pistage.agent.attempt.cancellation import NO_CASES, Cases, StopController
 from pistage.agent.attempt.holds import AttemptHolds
 from pistage.agent.attempt.step import StepRunner
 from pistage.core.model import State
@@ -20,7 +20,7 @@ from pistage.core.plans.plan import Block, Node, Step, When
 class AttemptWalk:
     """Runs the sequences and parallel blocks of an attempt's steps. Each instance is used once."""
 
-    def __init__(self, steps: StepRunner, brake: Brake, holds: AttemptHolds | None = None) -> None:
+    def __init__(self, steps: StepRunner, brake: StopController, holds: AttemptHolds | None = None) -> None:
         self._holds = holds
         self._steps = steps
         self._brake = brake
@@ -67,7 +67,11 @@ class AttemptWalk:
 
     async def _node(self, node: Node, cases: Cases, *, has_failed: bool) -> bool:
         reason = self._reason_to_skip(node.when, has_failed=has_failed)
-        if reason is not None and results.unmet(node.when, has_failed=has_failed) is None and self._steps.is_due(node):
+        if (
+            reason is not None
+            and results.unmet_condition_reason(node.when, has_failed=has_failed) is None
+            and self._steps.is_due(node)
+        ):
             self._steps.note_stop()  # otherwise a timeout between two commands would count as success
         match node:
             case Step():
@@ -82,8 +86,8 @@ class AttemptWalk:
     def _reason_to_skip(self, when: When, *, has_failed: bool) -> str | None:
         stop = self._brake.stop
         if stop is None:
-            return results.unmet(when, has_failed=has_failed)
+            return results.unmet_condition_reason(when, has_failed=has_failed)
         # After a timeout or a container failure, the attempt has failed even if no step has.
         has_failed = has_failed or stop.state is State.FAILED
-        reason = results.unmet(when, has_failed=has_failed)
+        reason = results.unmet_condition_reason(when, has_failed=has_failed)
         return stop.reason if reason is not None and has_failed else reason

@@ -14,7 +14,7 @@ _COUNT_MAX: Final = 20
 _NAMES_MAX: Final = 3
 
 
-class Remarks:
+class AttemptWarnings:
     """The deduplicated warnings of one attempt. They are stored in the journal, so they survive an agent restart."""
 
     def __init__(self, entry: JournalEntry) -> None:
@@ -37,7 +37,7 @@ class Remarks:
         return tuple(f"{self._entry.assign.task.name}: {text}"[: limits.REASON_CHARS_MAX] for text in self.all())
 
 
-def some_of(names: Sequence[str]) -> str:
+def abbreviate_names(names: Sequence[str]) -> str:
     """Join the first few names for a message, followed by the number of remaining ones."""
     more = len(names) - _NAMES_MAX
     return ", ".join(names[:_NAMES_MAX]) + (f" and {more} more" if more > 0 else "")

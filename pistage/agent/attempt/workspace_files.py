@@ -12,13 +12,13 @@ from itertools import pairwise
 from typing import Any, Final
 
 from pistage.agent.attempt import results
-from pistage.agent.attempt.cancellation import Brake, StoppedError
-from pistage.agent.attempt.changing_files import store_at_rest
-from pistage.agent.attempt.warnings import Remarks, some_of
+from pistage.agent.attempt.cancellation import StopController, StoppedError
+from pistage.agent.attempt.changing_files import store_when_stable
+from pistage.agent.attempt.warnings import AttemptWarnings, abbreviate_names
 from pistage.agent.files.transfers import FileTransfers
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor
-from pistage.agent.runtimes.common.file_trees import FileTree, shown
+from pistage.agent.runtimes.common.file_trees import FileTree, display_path
 from pistage.agent.runtimes.common.linked_paths import LinkedTree
 from pistage.agent.runtimes.common.step_users import kinds_of_steps
 from pistage.background import running
@@ -48,8 +48,8 @@ class WorkspaceFiles:
         entry: JournalEntry,
         executor: Executor,
         transfers: FileTransfers,
-        brake: Brake,
-        remarks: Remarks,
+        brake: StopController,
+        remarks: AttemptWarnings,
         *,
         report: Callable[[AttemptEvent], Awaitable[None]],
         grace_s: float,
@@ -193,12 +193,14 @@ class WorkspaceFiles:
                 if entries != self._seen.get(artifact.name):
                     await self._send(artifact, tree, entries, top)
             elif is_last and not artifact.may_be_missing:
-                patterns = some_of([shown(path) for path in artifact.paths])
+                patterns = abbreviate_names([display_path(path) for path in artifact.paths])
                 raise ExecutionError(FailureClass.FAILURE, f"no file was found at {patterns} in the workspace")
 
         settle = partial(in_checkpoint, self._sizes.get(artifact.name, {}))
-        if restless := await store_at_rest(find, store, (lambda file, _: file) if is_last else settle):
-            self._remarks.add(f"a checkpoint of {artifact.name} omits files that keep changing: {some_of(restless)}")
+        if restless := await store_when_stable(find, store, (lambda file, _: file) if is_last else settle):
+            self._remarks.add(
+                f"a checkpoint of {artifact.name} omits files that keep changing: {abbreviate_names(restless)}"
+            )
         if is_last:
             self._entry.write(_STORED + artifact.name, True)
 
@@ -230,7 +232,7 @@ class WorkspaceFiles:
         Special files and escaping links are omitted with a warning.
         """
         found = await tree.find(Selection(artifact.paths, artifact.exclude))
-        top = top_of(artifact.paths, found.entries)
+        top = artifact_root(artifact.paths, found.entries)
         kept, lost = [], []
         # Decide from the plan alone. Whether the checkout's permissions were really widened depends on the images that
         # the agent had.
@@ -240,13 +242,13 @@ class WorkspaceFiles:
                 continue
             target = inner_target(entry, top, tree.names) if entry.kind is FileKind.LINK else ""
             if target is None:
-                lost.append(shown(entry.path))
+                lost.append(display_path(entry.path))
             else:
                 kept.append(replace(entry, target=target) if target != entry.target else entry)
         if lost:
-            self._remarks.add(f"artifact {artifact.name} omits links that point outside it: {some_of(lost)}")
+            self._remarks.add(f"artifact {artifact.name} omits links that point outside it: {abbreviate_names(lost)}")
         if found.others:
-            others = some_of([shown(path) for path in found.others])
+            others = abbreviate_names([display_path(path) for path in found.others])
             self._remarks.add(f"artifact {artifact.name} omits special files, such as sockets and pipes: {others}")
         return kept, top
 
@@ -264,7 +266,7 @@ def in_checkpoint(last: Mapping[str, int], file: BundleEntry, sizes: Sequence[in
     return file if file.path in last else None
 
 
-def top_of(patterns: Sequence[str], entries: Sequence[BundleEntry]) -> str:
+def artifact_root(patterns: Sequence[str], entries: Sequence[BundleEntry]) -> str:
     """Return an artifact's root: the deepest workspace directory that contains all of its patterns.
 
     The root is `public` for the directory `public`, `dist` for the file `dist/app`, and `packages` for

@@ -22,7 +22,7 @@ from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.common.step_users import StepUsers
 from pistage.agent.runtimes.process.tree_removal import remove_tree
 from pistage.agent.session.master_calls import MasterCalls
-from pistage.background import run_in_thread, together
+from pistage.background import run_concurrently, run_in_thread
 from pistage.config.local_mounts import opened_trees
 from pistage.config.services import AgentConfig
 from pistage.core.plans.git import Checkout, GitEvent, GitFacts
@@ -99,7 +99,7 @@ class Checkouts:
         try:
             files.scratch.mkdir(mode=0o700, parents=True)
             # `tree.home()` makes the runtime start its file helper while the files are being collected.
-            await together(source.collect(assign, git, checkout, files), tree.home())
+            await run_concurrently(source.collect(assign, git, checkout, files), tree.home())
             inputs_digest = ""
             if (reuse := assign.task.reuse) is not None:
                 await run_in_thread(files.keep_only, reuse.paths)

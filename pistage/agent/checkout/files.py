@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.common.file_trees import in_order, shown
+from pistage.agent.runtimes.common.file_trees import display_path, path_sort_key
 from pistage.background import run_in_thread
 from pistage.core import limits
 from pistage.core.paths.containment import is_clean
@@ -77,7 +77,7 @@ class CheckoutFiles:
     def add_link(self, path: str, target: bytes) -> None:
         """Add a symbolic link. Its target is unrestricted, because only steps follow it."""
         if not 0 < len(target) <= _TARGET_BYTES_MAX or b"\0" in target:
-            raise refusal(f"the link {shown(path)} has an invalid target")
+            raise refusal(f"the link {display_path(path)} has an invalid target")
         self._add(BundleEntry(path=path, kind=FileKind.LINK, mode=0o777, target=os.fsdecode(target)))
 
     def add_text(self, path: str, text: str) -> None:
@@ -142,7 +142,7 @@ class CheckoutFiles:
     def _add(self, entry: BundleEntry) -> None:
         parent = entry.path.rpartition("/")[0]
         if entry.path in self._entries or (parent and not self.has_directory(parent)) or not is_clean(entry.path):
-            raise refusal(f"the path {shown(entry.path)} is a duplicate or is invalid")
+            raise refusal(f"the path {display_path(entry.path)} is a duplicate or is invalid")
         self.refuse_unless_room(1, entry.size)
         self._entries[entry.path] = entry
         self.size += entry.size
@@ -157,10 +157,10 @@ class CheckoutFiles:
         own = (one for one in self._entries.values() if "/.git/" not in f"/{one.path}/")
         files = {one.path for one in own if one.kind is not FileKind.DIRECTORY and passes(one.path)}
         if not files:
-            raise refusal(f"reuse.paths ({shown(', '.join(patterns))}) select no file; {_NEVER_THERE}")
+            raise refusal(f"reuse.paths ({display_path(', '.join(patterns))}) select no file; {_NEVER_THERE}")
         for pattern in (one for one in patterns if not one.startswith(NOT)):
             if not any(map(expression_of_list([pattern]).fullmatch, files)):
-                self.remarks.append(f"{shown(pattern)} in reuse.paths selects no file; {_NEVER_THERE}")
+                self.remarks.append(f"{display_path(pattern)} in reuse.paths selects no file; {_NEVER_THERE}")
         kept = parents = files
         while parents := {path.rpartition("/")[0] for path in parents} - kept - {""}:
             kept = kept | parents
@@ -169,7 +169,8 @@ class CheckoutFiles:
             # The reuse key does not cover whether the target exists, so the outcome must not depend on that.
             if target != "." and not leaves(target) and target not in kept and not passes(target):
                 raise refusal(
-                    f"the link {shown(link)} points to {shown(target)}: add that to reuse.paths, or exclude the link"
+                    f"the link {display_path(link)} points to {display_path(target)}: "
+                    "add that to reuse.paths, or exclude the link"
                 )
         self._entries, self.repositories = {path: self._entries[path] for path in kept}, {}
 
@@ -181,7 +182,7 @@ class CheckoutFiles:
         mode = 0o022 if is_open else 0
         return [
             replace(entry, mode=entry.mode | mode, mtime_ns=at_s * 1_000_000_000)
-            for entry in sorted(self._entries.values(), key=lambda entry: in_order(entry.path))
+            for entry in sorted(self._entries.values(), key=lambda entry: path_sort_key(entry.path))
             if not any(_is_hidden(entry, directory) for directory in mounted)
         ]
 

@@ -43,7 +43,7 @@ class History(Frozen):
     staged: str = ""
 
 
-class CheckoutPlace(Frozen):
+class CheckoutRepository(Frozen):
     """The location and ref settings of one repository in a checkout.
 
     `prefix` is "" or a submodule path that ends with a slash. Without a `branch`, HEAD is detached.
@@ -67,7 +67,7 @@ def object_format(commit: str) -> str:
     return "sha256" if len(commit) > _SHA1_CHARS else "sha1"
 
 
-def cut_commits(shallow: Path) -> frozenset[str]:
+def read_shallow_commits(shallow: Path) -> frozenset[str]:
     """Read a repository's `shallow` file, which lists the commits whose parents are missing."""
     return frozenset(shallow.read_text(encoding="ascii", errors="replace").split() if shallow.exists() else ())
 
@@ -76,7 +76,7 @@ async def history_of(git: RunGit, commit: str, depth: int, cut: frozenset[str], 
     """Return the last `depth` generations of history up to `commit`.
 
     A `depth` of 0 selects the full history and all refs under the prefixes `places`. `cut` is the result of
-    `cut_commits`.
+    `read_shallow_commits`.
     """
     if depth:
         return await _generations(git, commit, depth, cut)
@@ -125,7 +125,7 @@ async def write_history(git: RunGit, history: History, directory: Path) -> None:
 
 
 def add_history(
-    files: CheckoutFiles, history: History, directory: Path, place: CheckoutPlace, submodules: Mapping[str, str]
+    files: CheckoutFiles, history: History, directory: Path, place: CheckoutRepository, submodules: Mapping[str, str]
 ) -> None:
     """Add a `.git` directory built from the output of `write_history`. `submodules` maps names to URLs."""
     top = f"{place.prefix}.git"
@@ -154,7 +154,7 @@ def add_history(
         files.add_file(f"{top}/objects/pack/pack-{tip}.{ending}", made)
 
 
-def _refs_of(history: History, place: CheckoutPlace, branch: str) -> dict[str, str]:
+def _refs_of(history: History, place: CheckoutRepository, branch: str) -> dict[str, str]:
     """Return the checkout's refs. The event's tag and branch are included even if the server has deleted them."""
     refs = {TAGS + place.tag: history.commit} if place.tag else {}
     refs |= {REMOTE_BRANCHES + branch: history.commit} if branch and place.url else {}
@@ -162,7 +162,7 @@ def _refs_of(history: History, place: CheckoutPlace, branch: str) -> dict[str, s
     return {name: one for name, one in refs.items() if _is_plain(name)}
 
 
-def _configuration(commit: str, place: CheckoutPlace, submodules: Mapping[str, str]) -> str:
+def _configuration(commit: str, place: CheckoutRepository, submodules: Mapping[str, str]) -> str:
     url, branch, is_sha1 = place.url, place.branch, object_format(commit) == "sha1"
     text = f"[core]\n\trepositoryformatversion = {0 if is_sha1 else 1}\n\tfilemode = true\n\tbare = false\n"
     if place.autocrlf:

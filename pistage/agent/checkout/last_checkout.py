@@ -14,9 +14,9 @@ from pistage.agent.checkout.files import CheckoutFiles, refusal
 from pistage.agent.checkout.history import History, write_history
 from pistage.agent.checkout.listing import TreeEntry
 from pistage.agent.checkout.mirror import Mirror
-from pistage.agent.runtimes.common.file_trees import shown
+from pistage.agent.runtimes.common.file_trees import display_path
 from pistage.agent.runtimes.process.tree_removal import remove_tree
-from pistage.background import run_in_thread, together
+from pistage.background import run_concurrently, run_in_thread
 from pistage.wire.clock import boot_id
 from pistage.wire.git import GitRemote
 
@@ -43,7 +43,7 @@ class LastCheckout:
 
     async def move_to(self, history: History, entries: Sequence[TreeEntry]) -> None:
         """Update the cached checkout to `history`. `entries` is the tree listing of its commit."""
-        await together(self._write_history(history), self._write_tree(history.commit, entries))
+        await run_concurrently(self._write_history(history), self._write_tree(history.commit, entries))
 
     async def _write_history(self, history: History) -> None:
         stamp = _stamp_of(history)
@@ -68,7 +68,7 @@ class LastCheckout:
         if await run_in_thread(_missing, pointers):
             await self._mirror.fetch_lfs(remote, commit)
         if missing := await run_in_thread(_missing, pointers):
-            raise refusal(f"the server has no LFS object for {shown(missing[0])}")
+            raise refusal(f"the server has no LFS object for {display_path(missing[0])}")
         return {path: file for path, (file, _) in pointers.items()}
 
     def _pointers(self, paths: Sequence[str]) -> dict[str, tuple[Path, int]]:

@@ -7,7 +7,7 @@ from collections import defaultdict
 from typing import Final, NamedTuple
 
 from pistage.agent.checkout.files import refusal
-from pistage.agent.runtimes.common.file_trees import shown
+from pistage.agent.runtimes.common.file_trees import display_path
 from pistage.core.paths.containment import is_clean
 from pistage.git import working_files
 from pistage.value import Frozen
@@ -44,7 +44,7 @@ def tree_entries(listed: bytes) -> list[TreeEntry]:
         about, _, path = line.partition("\t")
         mode, _, name, size = about.split()
         if not is_clean(path) or ".git" in path.lower().split("/"):
-            raise refusal(f"it has the path {shown(path)}, which Git forbids")
+            raise refusal(f"it has the path {display_path(path)}, which Git forbids")
         entries.append(TreeEntry(mode, name, int(size) if size.isdigit() else 0, path))
     return entries
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from pistage.agent.checkout.history import REMOTE_BRANCHES, History, cut_commits, history_of, object_format
+from pistage.agent.checkout.history import REMOTE_BRANCHES, History, history_of, object_format, read_shallow_commits
 from pistage.agent.checkout.listing import Submodule, submodules_in
 from pistage.agent.checkout.named_refs import NamedRefs
 from pistage.agent.runtimes.process.tree_removal import remove_tree
@@ -171,7 +171,7 @@ class Mirror:
 
     async def known(self, commit: str, depth: int) -> History | None:
         """Return the history without fetching, or None if the mirror lacks part of it."""
-        cut = cut_commits(self.repository / "shallow")
+        cut = read_shallow_commits(self.repository / "shallow")
         try:
             found = await history_of(self.git, commit, depth, cut, (REMOTE_BRANCHES, TAGS))
         except GitError:

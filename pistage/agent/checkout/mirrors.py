@@ -15,7 +15,7 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from pistage.agent.checkout.mirror import Mirror, MirrorLimits, size_of
-from pistage.agent.directory import has_locked
+from pistage.agent.directory import try_lock
 from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
 from pistage.background import run_in_thread, wait_at_most
 from pistage.errors import PistageError
@@ -73,7 +73,7 @@ class Mirrors:
             directory.mkdir(exist_ok=True)
             opened = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
-                while not has_locked(opened):  # noqa: ASYNC110 - a killed agent's Git may hold it; must poll
+                while not try_lock(opened):  # noqa: ASYNC110 - a killed agent's Git may hold it; must poll
                     await asyncio.sleep(_LOCK_RETRY_S)
                 yield Mirror(directory, opened, self._bounds)
             finally:
@@ -118,7 +118,7 @@ class Mirrors:
         if (lock := self._locks.get(name)) is not None and lock.locked():
             return False
         opened = os.open(self._directory / name, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        is_free = has_locked(opened)
+        is_free = try_lock(opened)
         os.close(opened)
         if is_free:
             await self._remove(name)

@@ -9,7 +9,7 @@ from typing import Final
 
 from pistage.agent.checkout import listing
 from pistage.agent.checkout.files import CheckoutFiles, refusal
-from pistage.agent.checkout.history import REMOTE_BRANCHES, CheckoutPlace, History, add_history, is_commit_name
+from pistage.agent.checkout.history import REMOTE_BRANCHES, CheckoutRepository, History, add_history, is_commit_name
 from pistage.agent.checkout.last_checkout import LastCheckout
 from pistage.agent.checkout.listing import Submodule, TreeEntry
 from pistage.agent.checkout.mirror import Mirror, RedirectError, UnreachableError
@@ -17,7 +17,7 @@ from pistage.agent.checkout.mirrors import Mirrors
 from pistage.agent.checkout.named_refs import NamedRefs
 from pistage.agent.logs.masking import Masks
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.common.file_trees import shown
+from pistage.agent.runtimes.common.file_trees import display_path
 from pistage.background import run_in_thread
 from pistage.core.paths.filters import reached_submodules
 from pistage.core.plans.git import BRANCHES, TAGS, Checkout, GitFacts
@@ -128,7 +128,7 @@ async def _add(work: _Collection, part: _Part, mirror: Mirror, access: CheckoutA
         lfs = await last.lfs_objects(access.remote, part.commit, work.files)
     await run_in_thread(last.add_to, work.files, entries, part.prefix, lfs)
     urls = await _follow_submodules(work, part, mirror, access, entries) if work.checkout.has_submodules else {}
-    place = CheckoutPlace(
+    place = CheckoutRepository(
         prefix=part.prefix,
         url=part.url or access.remote.url,
         branch=part.branch,
@@ -204,7 +204,7 @@ async def _follow_submodules(
 
 
 def _url_of(submodule: Submodule, parent: str, forge: str, allowed: Sequence[str] | None) -> str:
-    what = f"the submodule {shown(submodule.path)}"
+    what = f"the submodule {display_path(submodule.path)}"
     if (url := submodule_url(submodule.url, parent, forge)) is None:
         raise refusal(f"{what} has no HTTP or HTTPS address: give it one, or a relative one, in .gitmodules")
     if allowed is not None and not any(is_same_server(url, one) for one in allowed):
@@ -219,7 +219,7 @@ def _failure_of(error: ExecutionError | PistageError, part: _Part, access: Check
     if part.url and not access.remote.password and isinstance(error, UnreachableError) and error.needs_login:
         remedy = "untrusted runs get none for submodules" if access.stranger else "add it with `pistage repo add`"
         reason = f"the server requires credentials for {access.remote.url}: {remedy}"
-    where = f"submodule {shown(part.prefix.rstrip('/'))}: " if part.url else ""
+    where = f"submodule {display_path(part.prefix.rstrip('/'))}: " if part.url else ""
     return ExecutionError(failure, where + _masked(reason, access.remote))
 
 

@@ -15,17 +15,17 @@ from typing import Final
 
 from pistage.agent.checkout.files import CheckoutFiles, refusal
 from pistage.agent.checkout.history import (
-    CheckoutPlace,
+    CheckoutRepository,
     History,
     add_history,
-    cut_commits,
     history_of,
     is_commit_name,
+    read_shallow_commits,
     write_history,
 )
 from pistage.agent.checkout.listing import EXECUTABLE, LINK, SUBMODULE, Submodule, submodules_in
 from pistage.agent.checkout.named_refs import NamedRefs
-from pistage.agent.runtimes.common.file_trees import shown
+from pistage.agent.runtimes.common.file_trees import display_path
 from pistage.background import run_in_thread
 from pistage.core.plans.git import BRANCHES, TAGS, Checkout, GitFacts
 from pistage.core.repositories.submodule_urls import public_url, submodule_url
@@ -47,18 +47,20 @@ class WorkingTreeSource:
     async def collect(self, assign: Assign, git: GitFacts, checkout: Checkout, files: CheckoutFiles) -> None:
         if git.commit and not is_commit_name(git.commit):
             raise refusal("the commit id is not valid")
-        waiting = [(CheckoutPlace(branch=git.branch, default_branch=git.default_branch), git.commit, checkout.depth)]
+        waiting = [
+            (CheckoutRepository(branch=git.branch, default_branch=git.default_branch), git.commit, checkout.depth)
+        ]
         for place, commit, depth in waiting:  # submodules are appended during the loop
             tree = _Tree(self._top / place.prefix, self._timeout_s)
             submodules = await _add_repository(files, tree, place, commit, replace(checkout, depth=depth))
             for path, is_shallow in submodules.items():
                 head = await _Tree(tree.top / path, self._timeout_s).git("rev-parse", "--revs-only", "HEAD")
-                below = CheckoutPlace(prefix=f"{place.prefix}{path}/")
+                below = CheckoutRepository(prefix=f"{place.prefix}{path}/")
                 waiting.append((below, head.decode().strip(), checkout.depth if is_shallow else 0))
 
 
 async def _add_repository(
-    files: CheckoutFiles, tree: _Tree, place: CheckoutPlace, commit: str, checkout: Checkout
+    files: CheckoutFiles, tree: _Tree, place: CheckoutRepository, commit: str, checkout: Checkout
 ) -> dict[str, bool]:
     """Add the files and the `.git` of one repository.
 
@@ -124,7 +126,7 @@ class _Tree:
     ) -> History:
         """Write the available history into `scratch`, with an index of the `copied` files."""
         objects, shallow, index = [await self._path_of(name) for name in ("objects", "shallow", "index")]
-        history = await self._history(commit, depth, cut_commits(shallow)) if commit else History(commit="")
+        history = await self._history(commit, depth, read_shallow_commits(shallow)) if commit else History(commit="")
         # Git and its filters write new objects and temporary packs to the scratch directory, and read the repository's
         # objects as alternates.
         (scratch / "objects" / "info").mkdir(parents=True)
@@ -160,7 +162,9 @@ class _Tree:
 
 def _some(prefix: str, paths: Sequence[str]) -> str:
     more = len(paths) - _NAMED_MAX
-    return ", ".join(shown(prefix + path) for path in paths[:_NAMED_MAX]) + (f" and {more:,} more" if more > 0 else "")
+    return ", ".join(display_path(prefix + path) for path in paths[:_NAMED_MAX]) + (
+        f" and {more:,} more" if more > 0 else ""
+    )
 
 
 def _add_files(files: CheckoutFiles, top: Path, prefix: str, listed: TreeListing) -> set[str]:

@@ -29,7 +29,7 @@ _LEFT: Final = 0.9  # trim to this fraction of the limit, so that not every new 
 _DRAFT: Final = ".new"
 
 
-class KeptBlocks:
+class LocalBlockCache:
     """An LRU cache of blocks in `directory`, limited to `bytes_max`. Its methods are blocking and thread-safe."""
 
     def __init__(self, directory: Path, *, bytes_max: int) -> None:

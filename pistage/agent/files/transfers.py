@@ -8,12 +8,12 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from typing import Final
 
-from pistage.agent.files.block_cache import KeptBlocks
+from pistage.agent.files.block_cache import LocalBlockCache
 from pistage.agent.files.chunking import block_lengths
 from pistage.agent.files.requests import FileRequests
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.disk_caches import DiskCache
-from pistage.agent.runtimes.common.file_trees import Contents, FileTree, Piece
+from pistage.agent.runtimes.common.file_trees import ContentChunk, Contents, FileTree
 from pistage.agent.session.connection import MasterSession
 from pistage.background import run_in_thread
 from pistage.config.services import AgentConfig
@@ -38,7 +38,7 @@ _ASKED_AT_ONCE: Final = 4
 _FETCHED_AHEAD: Final = 4  # blocks prefetched per download
 
 #: Maps a path to another path.
-Renamed = Callable[[str], str]
+PathMapper = Callable[[str], str]
 
 
 class StoredBundle(Frozen, kw_only=False):
@@ -55,7 +55,7 @@ class FileTransfers:
     With `is_kept`, blocks are also stored in the agent's local block cache.
     """
 
-    def __init__(self, requests: FileRequests, kept: KeptBlocks) -> None:
+    def __init__(self, requests: FileRequests, kept: LocalBlockCache) -> None:
         self._requests = requests
         self._kept = kept
         self._room = asyncio.Semaphore(_SENT_AT_ONCE)
@@ -64,7 +64,7 @@ class FileTransfers:
     def of_agent(cls, settings: AgentConfig, session: MasterSession) -> FileTransfers:
         """Create the transfer service for an agent, using the masters known to its session."""
         requests = FileRequests(session.calls, wait_s=settings.output_wait)
-        return cls(requests, KeptBlocks(settings.data_dir / "files", bytes_max=settings.cache_max))
+        return cls(requests, LocalBlockCache(settings.data_dir / "files", bytes_max=settings.cache_max))
 
     def disk_cache(self) -> DiskCache:
         return self._kept.disk_cache()
@@ -83,7 +83,7 @@ class FileTransfers:
         entries: Sequence[BundleEntry],
         *,
         top: str = "",
-        named: Renamed | None = None,
+        named: PathMapper | None = None,
         is_kept: bool = False,
     ) -> StoredBundle:
         """Upload `entries` as a bundle. On return, the masters have stored it durably.
@@ -181,7 +181,7 @@ class FileTransfers:
         tree: FileTree,
         *,
         directory: str | None = None,
-        placed: Renamed | None = None,
+        placed: PathMapper | None = None,
         is_kept: bool = False,
         mtime_ns: int | None = None,
     ) -> StoredBundle:
@@ -206,7 +206,7 @@ class FileTransfers:
         if is_kept and self._kept.could_hold(root.size) and await self._has_fetched(root.contents):
             await tree.write(entries, self._each_kept(root.contents))
             return
-        pieces: asyncio.Queue[asyncio.Task[Piece] | None] = asyncio.Queue(_FETCHED_AHEAD)
+        pieces: asyncio.Queue[asyncio.Task[ContentChunk] | None] = asyncio.Queue(_FETCHED_AHEAD)
         async with _raising_one(), asyncio.TaskGroup() as group:
 
             async def fetch() -> None:
@@ -237,11 +237,11 @@ class FileTransfers:
         here |= await run_in_thread(self._kept.find_all, missing) if missing else {}
         return len(here) == len(set(names))
 
-    async def _each_kept(self, blocks: Sequence[FileBlock]) -> AsyncIterator[Piece]:
+    async def _each_kept(self, blocks: Sequence[FileBlock]) -> AsyncIterator[ContentChunk]:
         for block in blocks:
             yield await self._piece(block.name, is_kept=True)  # another cache may have evicted the block meanwhile
 
-    async def _piece(self, name: str, is_kept: bool) -> Piece:
+    async def _piece(self, name: str, is_kept: bool) -> ContentChunk:
         """Return a block's content from the local cache or from a master."""
         if is_kept and (found := await run_in_thread(self._kept.find, name)) is not None:
             return found
@@ -255,7 +255,7 @@ def _damaged() -> ExecutionError:
     return ExecutionError(FailureClass.FAILURE, "the stored files are damaged")
 
 
-def _renamed(entries: Sequence[BundleEntry], name: Renamed | None) -> list[BundleEntry]:
+def _renamed(entries: Sequence[BundleEntry], name: PathMapper | None) -> list[BundleEntry]:
     return list(entries) if name is None else [replace(entry, path=name(entry.path)) for entry in entries]
 
 
@@ -268,7 +268,7 @@ async def _each(pieces: Iterable[bytes]) -> Contents:
         yield piece
 
 
-async def _arriving(pieces: asyncio.Queue[asyncio.Task[Piece] | None]) -> AsyncIterator[Piece]:
+async def _arriving(pieces: asyncio.Queue[asyncio.Task[ContentChunk] | None]) -> AsyncIterator[ContentChunk]:
     while (task := await pieces.get()) is not None:
         yield await task
 

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from pistage.agent.directory import sync_names
+from pistage.agent.directory import fsync_directory
 from pistage.wire import pack_value, unpack_value
 
 _HEADER = struct.Struct(">II")
@@ -142,7 +142,7 @@ def _flush(descriptor: int, directory: Path | None) -> None:
     """Fsync a file and, if given, its parent `directory`."""
     os.fdatasync(descriptor)
     if directory is not None:
-        sync_names(directory)
+        fsync_directory(directory)
 
 
 def _close(descriptor: int) -> None:

@@ -25,7 +25,7 @@ _SOUGHT_BYTES = 64
 #: limit. It builds its states lazily, and needs only a few hundred for input without secrets.
 _PROGRAM_BYTES = 1 * limits.MIB
 _AUTOMATON_BYTES_MAX = 256 * limits.MIB
-#: Code that truncates a step's string must insert this marker (see `beginning_of` and `end_of`), so that a fragment of
+#: Code that truncates a step's string must insert this marker (see `truncate_end` and `end_of`), so that a fragment of
 #: a secret next to it can be masked.
 _CUT = re.compile(" ?… ?".encode())
 _PIECE_BYTES_MIN = 4  # shorter fragments reveal almost nothing and match ordinary text

@@ -21,7 +21,7 @@ _TAIL_CHUNK_BYTES_MIN = 4 * limits.KIB
 _UNDER_WAY_MAX = 16
 
 
-class Standing(StrEnum):
+class StreamSendState(StrEnum):
     """The protocol state of a log stream with respect to the current master."""
 
     UNASKED = "unasked"  # the master must be queried for its length before data is sent
@@ -113,7 +113,9 @@ class OutputStream:
         self.refusal = ""
         self.refused_since = 0.0
         self._is_new = is_new
-        self._standing = Standing.KNOWN if is_new else Standing.UNASKED  # no master has data of a new stream
+        self._standing = (
+            StreamSendState.KNOWN if is_new else StreamSendState.UNASKED
+        )  # no master has data of a new stream
         self._waiting: deque[QueuedChunk | QueuedGap] = deque()
         self._under_way: deque[QueuedChunk | QueuedGap] = deque()
         self._sent = self._answered = 0  # messages in this session
@@ -124,12 +126,12 @@ class OutputStream:
     @property
     def is_over(self) -> bool:
         """Return whether the master accepts nothing more, not even gaps."""
-        return self._standing is Standing.CLOSED
+        return self._standing is StreamSendState.CLOSED
 
     @property
     def is_hopeless(self) -> bool:
         """Return whether the master has rejected the stream permanently."""
-        return self._standing is Standing.REFUSED
+        return self._standing is StreamSendState.REFUSED
 
     @property
     def is_full(self) -> bool:
@@ -148,7 +150,7 @@ class OutputStream:
             return True
         if self._waiting or self._under_way or self.tail is not None or self.acked < self.end:
             return False
-        is_known = self._standing is Standing.KNOWN
+        is_known = self._standing is StreamSendState.KNOWN
         return is_known or (self._is_new and not self.end)  # a new master may lack data that the previous one had
 
     # --- input --------------------------------------------------------------------------------------------------
@@ -222,12 +224,12 @@ class OutputStream:
     def due(self) -> float | None:
         """Return the monotonic time at which `take` will have a message, or None until the state changes."""
         match self._standing:
-            case Standing.UNASKED:
+            case StreamSendState.UNASKED:
                 has_question = bool(self._waiting) or (self.is_ended and not self.is_settled)
                 return self._retry_at if has_question else None
-            case Standing.KNOWN:
+            case StreamSendState.KNOWN:
                 return self._next_due()
-            case Standing.ASKED | Standing.REFUSED | Standing.CLOSED:
+            case StreamSendState.ASKED | StreamSendState.REFUSED | StreamSendState.CLOSED:
                 return None
 
     def _next_due(self) -> float | None:
@@ -251,8 +253,8 @@ class OutputStream:
         """
         self._sent += 1
         self._sent_at = now
-        if self._standing is Standing.UNASKED:
-            self._standing = Standing.ASKED
+        if self._standing is StreamSendState.UNASKED:
+            self._standing = StreamSendState.ASKED
             return self._frame(0, at, b"")
         item = self._waiting.popleft()
         self._under_way.append(item)
@@ -286,8 +288,8 @@ class OutputStream:
         """Reset the stream for a new session, in which the master is first queried for its length."""
         self._rewind()
         self._sent = self._answered = self._stale = 0
-        if self._standing not in {Standing.REFUSED, Standing.CLOSED}:  # these states apply to all masters
-            self._standing = Standing.UNASKED
+        if self._standing not in {StreamSendState.REFUSED, StreamSendState.CLOSED}:  # these states apply to all masters
+            self._standing = StreamSendState.UNASKED
         self._retry_at = 0.0
 
     def on_ack(self, ack: OutputAck, *, at: int) -> None:
@@ -299,8 +301,8 @@ class OutputStream:
             if ack.length > self.acked:
                 self._forget(ack)
             return
-        if self._standing in {Standing.UNASKED, Standing.ASKED}:
-            self._standing = Standing.KNOWN
+        if self._standing in {StreamSendState.UNASKED, StreamSendState.ASKED}:
+            self._standing = StreamSendState.KNOWN
         elif ack.is_gap:
             self._rewind()
         answered = self._under_way[0] if self._under_way else None
@@ -331,7 +333,7 @@ class OutputStream:
         if not self.refusal:
             self.refused_since = now
         self.refusal = reason
-        self._standing = Standing.REFUSED if is_final else Standing.UNASKED
+        self._standing = StreamSendState.REFUSED if is_final else StreamSendState.UNASKED
         self._retry_at = now + retry_s
 
     def _forget(self, ack: OutputAck) -> None:
@@ -364,7 +366,7 @@ class OutputStream:
         self._waiting.clear()
         self._under_way.clear()
         self.held = self.held_back = 0
-        self.tail, self._standing = None, Standing.CLOSED
+        self.tail, self._standing = None, StreamSendState.CLOSED
 
 
 def _is_large(length: int) -> bool:

@@ -9,8 +9,8 @@ import aiohttp
 from yarl import URL
 
 from pistage.client.aio import through_proxy
-from pistage.client.network import untrusted
-from pistage.client.tls import trusting
+from pistage.client.network import untrusted_certificate_error
+from pistage.client.tls import cluster_tls_context
 from pistage.config.layers import read_authority
 from pistage.config.services import AgentConfig
 from pistage.value import Frozen, Hidden
@@ -29,7 +29,7 @@ class MasterAccess(Frozen):
     def of(cls, settings: AgentConfig, token: str | None) -> Self:
         """Create the credentials from the settings. Raises PistageError `usage` if `tls_ca` is not a certificate."""
         authorities = read_authority(settings)
-        return cls(token=token, tls=trusting(authorities) if authorities else None)
+        return cls(token=token, tls=cluster_tls_context(authorities) if authorities else None)
 
     def http(self, **options: Any) -> aiohttp.ClientSession:
         """Create an HTTP session that uses these credentials. The caller must close it."""
@@ -43,7 +43,7 @@ class MasterAccess(Frozen):
             case aiohttp.WSServerHandshakeError():
                 return self._explain_refusal(error)
             case aiohttp.ClientConnectorCertificateError(certificate_error=ssl.SSLCertVerificationError() as cause):
-                refusal = untrusted(error.host, cause.verify_message)
+                refusal = untrusted_certificate_error(error.host, cause.verify_message)
                 return f"{refusal}; {refusal.hint}"
             case aiohttp.ClientHttpProxyError():
                 return f"the proxy of HTTPS_PROXY answered {error.status} {error.message}; {_NO_PROXY}"

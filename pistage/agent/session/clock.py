@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 
 from pistage.core import limits
-from pistage.core.clocks import Reading, measure, preferred_reading
+from pistage.core.clocks import ClockReading, measure, preferred_reading
 from pistage.wire import clock
 
 log = logging.getLogger(__name__)
@@ -15,7 +15,7 @@ class AgentClock:
     """Estimates this machine's clock offset from the timestamps in the masters' responses."""
 
     def __init__(self) -> None:
-        self._reading: Reading | None = None
+        self._reading: ClockReading | None = None
         self._is_warned = False
 
     def observe(self, sent_s: float, received_ms: int | None, answered_ms: int | None) -> None:

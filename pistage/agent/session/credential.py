@@ -17,13 +17,13 @@ from typing import Any, Final
 import aiohttp
 
 from pistage.agent.directory import lock_directory, renew_id, replace_file
-from pistage.agent.idleness import alone_max_s
+from pistage.agent.idleness import disconnected_timeout_s
 from pistage.agent.session.authentication import MasterAccess
 from pistage.agent.session.master_calls import refusal_in
-from pistage.client.tls import trusting
+from pistage.client.tls import cluster_tls_context
 from pistage.config.services import AgentConfig
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
-from pistage.wire.invitations import JOIN_PATH, PROOF, Invitation, digest_of, invitation_in, proof_of
+from pistage.wire.invitations import JOIN_PATH, PROOF, Invitation, digest_of, parse_join_token, proof_of
 
 log = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ _AGAIN_S: Final = 1.0
 _ANSWER_S: Final = 20.0
 
 
-async def joined(settings: AgentConfig, token: str | None) -> tuple[AgentConfig, str | None]:
+async def join_cluster(settings: AgentConfig, token: str | None) -> tuple[AgentConfig, str | None]:
     """Return the settings and token for connecting to the masters, using the join token if the agent has one.
 
     At the first start with `join`, this redeems the join token, waiting for a master if necessary. The agent's secret
@@ -45,7 +45,7 @@ async def joined(settings: AgentConfig, token: str | None) -> tuple[AgentConfig,
     if known is None and not settings.join:
         return settings, token
     if known is None or (settings.join and known["invitation"] != settings.join.strip()):
-        invitation = invitation_in(settings.join)
+        invitation = parse_join_token(settings.join)
         known = {
             "invitation": settings.join.strip(),
             "secret": secrets.token_urlsafe(_SECRET_BYTES),
@@ -55,10 +55,10 @@ async def joined(settings: AgentConfig, token: str | None) -> tuple[AgentConfig,
         with lock_directory(settings):
             _write(file, known)
     else:
-        invitation = invitation_in(known["invitation"])
+        invitation = parse_join_token(known["invitation"])
     if not known["is_admitted"]:
         former = known.pop("former", "") or token or ""
-        deadline = time.monotonic() + alone_max_s(settings.exit_when_idle)
+        deadline = time.monotonic() + disconnected_timeout_s(settings.exit_when_idle)
         with lock_directory(settings) as agent_id:
             try:
                 await _accept(invitation, agent_id, known["secret"], former, deadline)
@@ -87,7 +87,7 @@ async def _accept(invitation: Invitation, agent_id: str, secret: str, former: st
     `former` is the agent's previous secret, which proves that it owns `agent_id`.
     """
     headers = {PROOF: proof_of(digest_of(former), invitation.secret)} if former else {}
-    access = MasterAccess(tls=trusting(invitation.authority) if invitation.authority else None)
+    access = MasterAccess(tls=cluster_tls_context(invitation.authority) if invitation.authority else None)
     body = {"invitation": invitation.secret, "agent_id": agent_id, "digest": digest_of(secret)}
     async with access.http(timeout=aiohttp.ClientTimeout(total=_ANSWER_S)) as http:
         turn = 0

@@ -14,7 +14,7 @@ import aiohttp
 from yarl import URL
 
 from pistage.agent.session.authentication import MasterAccess, url_at
-from pistage.client.shells.connection import ShellLine
+from pistage.client.shells.connection import ShellConnection
 from pistage.core import ids, limits
 from pistage.errors import Code, PistageError
 from pistage.wire import OpenShell
@@ -26,7 +26,10 @@ _DIAL_S: Final = 15.0
 
 
 async def serve_shell(
-    access: MasterAccess, leader: URL, asked: OpenShell, serve: Callable[[OpenShell, ShellLine], Awaitable[ShellFrame]]
+    access: MasterAccess,
+    leader: URL,
+    asked: OpenShell,
+    serve: Callable[[OpenShell, ShellConnection], Awaitable[ShellFrame]],
 ) -> None:
     """Connect to the leader and let `serve` run the shell. Its return value or PistageError is the final frame."""
     if not ids.is_id(asked.shell_id):  # the id is used in paths
@@ -39,7 +42,7 @@ async def serve_shell(
         except (aiohttp.ClientError, OSError) as error:
             log.warning("attempt=%s cannot connect a shell to %s: %s", asked.attempt_id, leader, access.explain(error))
             return
-        line = ShellLine(
+        line = ShellConnection(
             socket, ShellOrder, PistageError(Code.UNAVAILABLE, "the shell has ended: the connection was closed")
         )
         log.info("attempt=%s step=%s shell opened", asked.attempt_id, asked.step)

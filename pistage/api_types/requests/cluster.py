@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from pistage.api_types.requests.common import Body, OneLine
 from pistage.core import limits
-from pistage.core.changes import Placing
+from pistage.core.changes import PlacementStrategy
 from pistage.core.definition.document.units import is_label, is_label_value
 from pistage.core.limits import PRIORITY_MAX
 from pistage.validation import AfterValidator
@@ -74,7 +74,7 @@ class QueueBody(Body):
 
     priority: Annotated[int, Meta(ge=0, le=PRIORITY_MAX)] = 0
     limit: Annotated[int, Meta(ge=1, le=limits.CONCURRENCY_MAX)] | None = None
-    placing: Placing = "spread"
+    placing: PlacementStrategy = "spread"
     allows_untrusted: bool | None = None
 
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from pistage.cli.arguments.parsed import Parsed
+from pistage.cli.arguments.parsed import ParsedParamType
 from pistage.config.client import ClientConfig
 from pistage.config.layers import load
 
@@ -39,7 +39,7 @@ class ConnectionOption(click.Option):
         )
 
 
-def section_of(role: str) -> type[MasterConfig] | type[AgentConfig] | type[ClientConfig]:
+def config_class_of(role: str) -> type[MasterConfig] | type[AgentConfig] | type[ClientConfig]:
     """Return the configuration class for a role: client, master or agent."""
     if role == "client":
         return ClientConfig
@@ -59,7 +59,7 @@ def keys_as_options(
     fields: dict[str, Any] = {}
     owners: dict[str, list[str]] = {}
     for section in sections:
-        for key, field in section_of(section).model_fields.items():
+        for key, field in config_class_of(section).model_fields.items():
             fields.setdefault(key, field)
             owners.setdefault(key, []).append(section)
 
@@ -149,7 +149,7 @@ def duration_option(flag: str, name: str, text: str) -> Decorator:
             raise ValueError(f"expected a duration such as 90s, 10m or 1h30m, got {text!r}")
         return seconds
 
-    return click.option(flag, name, metavar="DURATION", type=Parsed(convert), help=text)
+    return click.option(flag, name, metavar="DURATION", type=ParsedParamType(convert), help=text)
 
 
 def with_file_option(text: str) -> Decorator:

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 
-class Parsed(click.ParamType):  # type: ignore[type-arg]  # generic only in the newest click
+class ParsedParamType(click.ParamType):  # type: ignore[type-arg]  # generic only in the newest click
     """A parameter type that converts its string with `parse`. A ValueError from `parse` becomes a usage error."""
 
     name = "text"

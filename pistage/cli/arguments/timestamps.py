@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from pistage.cli.arguments.parsed import Parsed
+from pistage.cli.arguments.parsed import ParsedParamType
 
 _EXPECTED = (
     "expected a time such as 2026-01-31T09:30:00Z, or how long ago: 90s, 10m, 2h, 1d, or a Unix time in seconds, "
@@ -18,19 +18,19 @@ _EXPECTED = (
 _UNIX_TIME_MIN = 1_000_000_000
 
 
-def moment_option(flag: str, name: str, text: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+def timestamp_option(flag: str, name: str, text: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Return an option for a timestamp. The command receives RFC 3339 in UTC, with milliseconds."""
 
     def convert(text: str) -> str:
         try:
-            return moment_of(text.strip(), now=datetime.now(UTC))
+            return parse_timestamp_argument(text.strip(), now=datetime.now(UTC))
         except ValueError as error:
             raise ValueError(f"{error}, got {text[:50]!r}") from None
 
-    return click.option(flag, name, metavar="TIME", type=Parsed(convert), help=text)
+    return click.option(flag, name, metavar="TIME", type=ParsedParamType(convert), help=text)
 
 
-def moment_of(text: str, *, now: datetime) -> str:
+def parse_timestamp_argument(text: str, *, now: datetime) -> str:
     """Parse a timestamp or an age into RFC 3339 in UTC. Raise ValueError, naming the expected format, on bad input.
 
     A date means midnight in this machine's time zone. Fractions of a millisecond are rounded up, because log timestamps
@@ -59,6 +59,6 @@ def moment_of(text: str, *, now: datetime) -> str:
     return utc.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def second_of(text: str) -> str:
+def format_timestamp(text: str) -> str:
     """Format an RFC 3339 timestamp for display, in UTC and to the second: `2026-11-22 02:30:00Z`."""
     return datetime.fromisoformat(text).astimezone(UTC).strftime("%Y-%m-%d %H:%M:%SZ")

@@ -10,7 +10,7 @@ import click
 from pistage.cli import completion, pipeline_files
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.connection import ask, connected
+from pistage.cli.connection import call_cluster, connected
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.client import Client
 from pistage.config.client import ClientConfig
@@ -65,17 +65,17 @@ def put_actions(
     async def put(client: Client) -> list[dict[str, Any]]:
         put_items = []
         for name, text, file in texts:
-            with pipeline_files.named(file):
+            with pipeline_files.naming_file_in_errors(file):
                 put_items.append(await client.put_action(name, text, allows_untrusted=allows_untrusted))
         return put_items
 
-    for action in (put_items := ask(config, put, may_found=True)):
+    for action in (put_items := call_cluster(config, put, may_found=True)):
         for finding in action.get("warnings") or action.get("findings") or []:
-            stdio.say(findings.line(finding, str(action.get("name"))), fg="yellow")
+            stdio.print_message(findings.line(finding, str(action.get("name"))), fg="yellow")
         if fmt == "table":
-            stdio.say(f"{action['name']}: version {action['version']}")
+            stdio.print_message(f"{action['name']}: version {action['version']}")
         if not action.get("is_accepted", True):
-            stdio.say(
+            stdio.print_message(
                 "note: this version gets no bound secret until an admin accepts it: pistage action accept", fg="yellow"
             )
     if fmt != "table":
@@ -94,13 +94,13 @@ def put_actions(
 @options.client_options
 def accept_action(*, name: str, sha256: str | None, config: Config[ClientConfig]) -> None:
     if sha256 is None:
-        action = ask(config, lambda client: client.fetch_action(name), may_found=True)
+        action = call_cluster(config, lambda client: client.fetch_action(name), may_found=True)
         if action.get("is_accepted", True):
-            stdio.say(f"{name}: already accepted")
+            stdio.print_message(f"{name}: already accepted")
             return
         sha256 = _confirmed(action)
-    ask(config, lambda client: client.accept_action(name, sha256), may_found=True)
-    stdio.say(f"{name}: accepted")
+    call_cluster(config, lambda client: client.accept_action(name, sha256), may_found=True)
+    stdio.print_message(f"{name}: accepted")
 
 
 @action_verb.command("show", help="Print the source of an action. With --json, also print its metadata.")
@@ -108,7 +108,7 @@ def accept_action(*, name: str, sha256: str | None, config: Config[ClientConfig]
 @stdio.format_option()
 @options.client_options
 def show_action(*, name: str, fmt: str, config: Config[ClientConfig]) -> None:
-    action = ask(config, lambda client: client.fetch_action(name), may_found=True)
+    action = call_cluster(config, lambda client: client.fetch_action(name), may_found=True)
     match fmt:
         case "table":
             text = str(action["text"])
@@ -142,7 +142,7 @@ async def show_schema(client: Client, *, name: str, fmt: str) -> None:
 @connected(may_found=True)
 async def remove_actions(client: Client, *, names: tuple[str, ...], force: bool, fmt: str = "table") -> None:
     for name in names:
-        stdio.say_removed(name, await client.delete_action(name, is_forced=force))
+        stdio.print_removed(name, await client.delete_action(name, is_forced=force))
     stdio.print_result({"removed": list(names)}, fmt=fmt)
 
 

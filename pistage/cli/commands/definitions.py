@@ -12,8 +12,8 @@ import click
 
 from pistage.cli import completion, pipeline_files
 from pistage.cli.arguments import options
-from pistage.cli.local.home import Home
-from pistage.cli.local.tree_paths import required_top, tree_of
+from pistage.cli.local.home import LocalDataDir
+from pistage.cli.local.tree_paths import require_tree_root, tree_of
 from pistage.cli.screen import artifacts_and_caches, findings, stdio, terminal
 from pistage.core.values.parameters import read_parameters
 from pistage.errors import PistageError
@@ -51,9 +51,9 @@ def lint_verb(*, files: tuple[str, ...], actions: Path | None, fmt: str, config:
     files = files or _files_of_tree()
     look_up = pipeline_files.local_actions(actions)
     if actions is None:
-        from pistage.cli.cluster_actions import also_in_cluster
+        from pistage.cli.cluster_actions import with_cluster_actions
 
-        look_up = also_in_cluster(config, look_up)
+        look_up = with_cluster_actions(config, look_up)
     reports = [_report(file, _checked(file, look_up, is_alone=len(files) == 1)) for file in files]
     if fmt == "table":
         for report in reports:
@@ -61,7 +61,7 @@ def lint_verb(*, files: tuple[str, ...], actions: Path | None, fmt: str, config:
     if fmt == "name":
         for report in reports:
             for finding in report["findings"]:
-                stdio.say(findings.line(finding, report["file"]))
+                stdio.print_message(findings.line(finding, report["file"]))
             terminal.echo(terminal.one_line(str(report["name"] or "")))
     elif fmt != "table":
         stdio.print_value(_plain(reports), fmt=fmt)
@@ -72,7 +72,7 @@ def _files_of_tree() -> tuple[str, ...]:
     from pistage.cli.local.working_tree import read_tree
     from pistage.cli.working_tree_runs import shown_path
 
-    top = required_top()
+    top = require_tree_root()
     return tuple(shown_path(top, file) for file in read_tree(top).pipelines)
 
 
@@ -119,10 +119,10 @@ def _print_lint(report: Mapping[str, Any]) -> None:
     for finding in report["findings"]:
         terminal.echo(findings.line(finding, report["file"]))
     if report["normalised"] is not None:
-        stdio.say(f"{report['file']}: understood as:")
+        stdio.print_message(f"{report['file']}: understood as:")
         terminal.echo(terminal.clean(report["normalised"]), nl=not report["normalised"].endswith("\n"))
     if report["is_cut"]:
-        stdio.say(f"{report['file']}: too many errors: fix these and run lint again")
+        stdio.print_message(f"{report['file']}: too many errors: fix these and run lint again")
     if findings.has_error(report["findings"]):
         return
     parameters, images = report["parameters_needed"], [str(path) for path in report["images_missing"]]
@@ -131,7 +131,7 @@ def _print_lint(report: Mapping[str, Any]) -> None:
     if images:
         which = f" for {', '.join(images)}" if any(images) else ""
         said += f"; no image is named{which}: {_WITHOUT_IMAGE}"
-    stdio.say(said)
+    stdio.print_message(said)
 
 
 @click.command(
@@ -207,9 +207,9 @@ def _plan(
 
     For JSON or YAML, an invalid pipeline gives a plan of None. For other formats it raises PistageError.
     """
-    is_there = actions is None and (bool(config.settings.server) or Home(config.settings.data_dir).is_used())
+    is_there = actions is None and (bool(config.settings.server) or LocalDataDir(config.settings.data_dir).is_used())
     try:
-        with pipeline_files.named(file):
+        with pipeline_files.naming_file_in_errors(file):
             plan, found = _plan_there(config, body) if is_there else _plan_here(body, actions, commit)
     except PistageError as error:
         if fmt not in _DATA or not findings.of(error):
@@ -217,7 +217,7 @@ def _plan(
         return {"plan": None, "findings": findings.of(error)}
     if fmt == "table":
         for finding in found:
-            stdio.say(findings.line(finding, file), fg="yellow")
+            stdio.print_message(findings.line(finding, file), fg="yellow")
         for line in _described(plan):
             terminal.echo(line)
     elif fmt == "name":
@@ -226,9 +226,9 @@ def _plan(
 
 
 def _plan_there(config: Config[ClientConfig], body: dict[str, Any]) -> tuple[dict[str, Any], list[Any]]:
-    from pistage.cli.connection import ask
+    from pistage.cli.connection import call_cluster
 
-    answer = ask(config, lambda client: client.plan(body))
+    answer = call_cluster(config, lambda client: client.plan(body))
     return answer["plan"], answer.get("findings") or []
 
 
@@ -237,8 +237,8 @@ def _plan_here(body: dict[str, Any], actions: Path | None, commit: Commit | None
 
     from pistage.cli.local.embedded import DEFAULT_IMAGE
     from pistage.core import codec
-    from pistage.core.definition import make_plan, meant_action
-    from pistage.core.definition.planner.local_runs import within_secrets
+    from pistage.core.definition import make_plan, suggest_action
+    from pistage.core.definition.planner.local_runs import skip_steps_without_secrets
     from pistage.core.plans.plan import Plan
     from pistage.core.plans.shared_parameters import plan_for_display
     from pistage.errors import Code
@@ -247,7 +247,7 @@ def _plan_here(body: dict[str, Any], actions: Path | None, commit: Commit | None
     text = body.get("definition")
     if text is None:
         if (action := look_up(body["action"])) is None:
-            near = meant_action(look_up, body["action"])
+            near = suggest_action(look_up, body["action"])
             hint = f"did you mean {near!r}?" if near else "see --actions"
             raise PistageError(Code.NOT_FOUND, f"no file and no action {body['action']!r}", hint=hint)
         text = action.text
@@ -260,7 +260,7 @@ def _plan_here(body: dict[str, Any], actions: Path | None, commit: Commit | None
         commit=commit,
         now_ms=time.time_ns() // 1_000_000,
     )
-    planned = planned if commit is None else within_secrets(planned, ())
+    planned = planned if commit is None else skip_steps_without_secrets(planned, ())
     plan: dict[str, Any] = json.loads(codec.to_json(Plan, plan_for_display(planned.plan)))
     return plan, findings.plain(planned.findings)
 

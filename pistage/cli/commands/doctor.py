@@ -15,7 +15,7 @@ import click
 
 from pistage.cli.arguments import options
 from pistage.cli.local import oci_probes, probes
-from pistage.cli.local.home import Home
+from pistage.cli.local.home import LocalDataDir
 from pistage.cli.local.system import refuse_unless_linux
 from pistage.cli.permissive_defaults import HOW_TO_CLOSE, fetch_risks
 from pistage.cli.screen import stdio, terminal
@@ -154,7 +154,7 @@ async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Che
     from pistage.agent.runtimes.oci.cgroups import would_move_processes
     from pistage.agent.runtimes.oci.tools import find_programs
 
-    settings = oci_probes.oci_settings(Home(directory).agent_dir)
+    settings = oci_probes.oci_settings(LocalDataDir(directory).agent_dir)
     engine, sandbox = await probes.probe_engine(), await probes.probe_sandbox()
     oci = None if find_programs() and would_move_processes() else await oci_probes.probe_oci(settings)
     may_use_oci = oci is None or oci.is_usable
@@ -181,9 +181,7 @@ async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Che
         yield Check(name="sandbox", verdict=missing, text=sandbox.reason, hint=hint)
     for image in images:
         if may_use_oci and not engine.is_usable:
-            yield _image(
-                image, await oci_probes.look_for_oci_image(settings, image), "name it in PISTAGE_IMAGE_ARCHIVES"
-            )
+            yield _image(image, await oci_probes.check_oci_image(settings, image), "name it in PISTAGE_IMAGE_ARCHIVES")
         else:
             yield _image(image, await probes.probe_image(image), "load it into the engine")
 
@@ -217,8 +215,10 @@ async def _server(config: Config[ClientConfig]) -> list[Check]:
     answer = "responds" if len(servers) == 1 else "respond"
     text = f"{', '.join(servers)} {answer}, version {cluster.get('version')}, leader {cluster.get('leader')}"
     checks = [Check(name="server", verdict="fine", text=text), *caller]
-    if cluster_status.is_in_clear([cluster, *cluster.get("masters", ()), *({"url": url} for url in servers)]):
-        checks.append(Check(name="tls", verdict="note", text=cluster_status.IN_CLEAR, hint=cluster_status.SET_TLS))
+    if cluster_status.is_unencrypted([cluster, *cluster.get("masters", ()), *({"url": url} for url in servers)]):
+        checks.append(
+            Check(name="tls", verdict="note", text=cluster_status.UNENCRYPTED_WARNING, hint=cluster_status.SET_TLS)
+        )
     return checks
 
 

@@ -10,7 +10,7 @@ import click
 
 from pistage.cli import completion
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.local.tree_paths import DIRECTORY, top_above
+from pistage.cli.local.tree_paths import DIRECTORY, find_tree_root
 from pistage.cli.screen import stdio
 from pistage.errors import Code, PistageError
 from pistage.predefined import example, examples
@@ -31,12 +31,12 @@ _EDITORS = "# For editors: pistage schema >schema.json, and here `# yaml-languag
 )
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path), required=False, metavar="[DIRECTORY]")
 def init_verb(directory: Path | None) -> None:
-    top = top_above(directory or Path())
+    top = find_tree_root(directory or Path())
     is_for_tree = top is not None and (directory is None or directory.resolve() == top)
     rows = _begin_tree(top) if top is not None and is_for_tree else _begin_directory(directory or Path())
     width = max(map(len, rows))
     for command, about in rows.items():
-        stdio.say(f"  {command:{width}}  {about}")
+        stdio.print_message(f"  {command:{width}}  {about}")
 
 
 def _begin_directory(directory: Path) -> dict[str, str]:
@@ -46,7 +46,7 @@ def _begin_directory(directory: Path) -> dict[str, str]:
     about, _, definition = example(_FIRST).text.partition("\n")
     _write(file, f"{about}\n{_EDITORS}\n{definition}", otherwise="name another directory: pistage init DIRECTORY")
     name = _quoted(file)
-    stdio.say(f"wrote {name}. Next:")
+    stdio.print_message(f"wrote {name}. Next:")
     return {
         f"pistage run {name}": "runs it; no server needed",
         f"pistage plan {name}": "shows what would run",
@@ -66,9 +66,9 @@ def _begin_tree(top: Path) -> dict[str, str]:
     markers = ", ".join(one.marker for one in starters)
     for one in starters:
         if one.recipe and not one.recipe.test:
-            stdio.say(f"note: found no test command, so the task '{one.task}' runs no tests")
-    stdio.say(f"wrote {_quoted(file)}{markers and ' for '}{markers}; check its commands. Next:")
-    named = "" if top_above(Path()) == top else f" {_quoted(file)}"
+            stdio.print_message(f"note: found no test command, so the task '{one.task}' runs no tests")
+    stdio.print_message(f"wrote {_quoted(file)}{markers and ' for '}{markers}; check its commands. Next:")
+    named = "" if find_tree_root(Path()) == top else f" {_quoted(file)}"
     rows = {
         f"pistage run{named}": "runs it on your working tree; no server needed",
         f"pistage plan{named}": "shows what would run",
@@ -119,7 +119,7 @@ def copy_example(name: str, file: Path | None, fmt: str = "table") -> None:
     chosen = example(name)
     target = Path(chosen.file) if file is None else file / chosen.file if file.is_dir() else file
     _write(target, chosen.text, otherwise=f"name another file: pistage example copy {chosen.name} FILE")
-    stdio.say(f"wrote {_quoted(target)}; to run it: pistage run {_quoted(target)}")
+    stdio.print_message(f"wrote {_quoted(target)}; to run it: pistage run {_quoted(target)}")
     stdio.print_result({"name": chosen.name, "file": str(target)}, fmt=fmt)
 
 

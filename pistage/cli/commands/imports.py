@@ -13,7 +13,7 @@ from typing import Any
 
 import click
 
-from pistage.cli.local.tree_paths import DIRECTORY, required_top, top_above
+from pistage.cli.local.tree_paths import DIRECTORY, find_tree_root, require_tree_root
 from pistage.cli.screen import stdio, terminal
 from pistage.core import limits
 from pistage.core.values.text import NoTextError, decode_text
@@ -44,7 +44,7 @@ def importable_files(top: Path) -> list[Path]:
 @click.option("--system", "is_system", is_flag=True, help="Each line of the crontab names a user, as in /etc/crontab.")
 @stdio.result_option
 def import_verb(files: tuple[str, ...], to: Path | None, is_system: bool, fmt: str = "table") -> None:
-    names = files or tuple(os.path.relpath(file) for file in importable_files(required_top()))
+    names = files or tuple(os.path.relpath(file) for file in importable_files(require_tree_root()))
     if not names:
         message = "this working tree has neither .github/workflows/ nor .gitlab-ci.yml"
         raise PistageError(Code.NOT_FOUND, message, hint="name a FILE, or start with pistage init")
@@ -64,15 +64,15 @@ def import_verb(files: tuple[str, ...], to: Path | None, is_system: bool, fmt: s
 
 def _converted(name: str, to: Path | None, *, is_system: bool) -> list[dict[str, Any]]:
     from pistage.core.definition.importers.crontab import CronMachine
-    from pistage.core.definition.planner.importing import imported
+    from pistage.core.definition.planner.importing import import_foreign_file
 
     file = Path(name)
-    top = top_above(file.parent) or top_above(Path()) or Path.cwd()
+    top = find_tree_root(file.parent) or find_tree_root(Path()) or Path.cwd()
     is_system = is_system or file.absolute() == Path("/etc/crontab") or file.absolute().parent.name == "cron.d"
     machine = CronMachine(host=platform.node(), timezone=_timezone(), is_system=is_system)
     origin = "standard input" if name == "-" else name
     items = []
-    for one in imported(_text_of(name), origin, read=partial(_file_in, top), machine=machine):
+    for one in import_foreign_file(_text_of(name), origin, read=partial(_file_in, top), machine=machine):
         stem = one.name or ("ci" if name == "-" else file.stem.lstrip("."))
         target = Path(os.path.relpath((to or (Path() if one.name else top / DIRECTORY)) / f"{stem}.yaml"))
         remarks = [{"kind": said.kind, "line": said.at.line, "message": said.message} for said in one.remarks]
@@ -126,17 +126,17 @@ def _write(file: Path, text: str) -> str | None:
 
 def _print(items: list[dict[str, Any]]) -> None:
     for item in items:
-        stdio.say(
+        stdio.print_message(
             terminal.clean(f"error: {item['error']}" if "error" in item else f"wrote {shlex.quote(item['file'])}")
         )
         for one in item.get("remarks", ()):
             place = f"{item['source']}:{one['line']}" if one["line"] else item["file"]
-            stdio.say(terminal.clean(f"  {place}: {one['kind']}: {one['message']}"))
+            stdio.print_message(terminal.clean(f"  {place}: {one['kind']}: {one['message']}"))
     written = [item for item in items if "file" in item]
     if secrets := sorted({name for item in written for name in item["secrets"]}):
-        stdio.say("Store the secrets; --repo and --branch restrict who gets them:")
-        stdio.say("\n".join(f"  pistage secret set {name}" for name in secrets))
+        stdio.print_message("Store the secrets; --repo and --branch restrict who gets them:")
+        stdio.print_message("\n".join(f"  pistage secret set {name}" for name in secrets))
     if left := sum(one["kind"] == "todo" for item in written for one in item["remarks"]):
-        stdio.say(f"{left} left to do: edit each `todo`, then check with pistage lint")
+        stdio.print_message(f"{left} left to do: edit each `todo`, then check with pistage lint")
     elif written:
-        stdio.say(f"Next: pistage run {shlex.quote(written[0]['file'])}")
+        stdio.print_message(f"Next: pistage run {shlex.quote(written[0]['file'])}")

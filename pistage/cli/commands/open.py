@@ -10,7 +10,7 @@ import click
 
 from pistage.cli import references
 from pistage.cli.arguments import options
-from pistage.cli.connection import ask
+from pistage.cli.connection import call_cluster
 from pistage.cli.screen import stdio
 from pistage.client import Client
 from pistage.client.calls import quoted
@@ -37,17 +37,17 @@ from pistage.errors import Code, PistageError
 @options.client_options
 def open_verb(*, what: str | None, has_browser: bool | None, config: Config[ClientConfig], fmt: str = "table") -> None:
     project = config.settings.project
-    url = ask(config, lambda client: _make_link(client, what, project), lasting="the console needs a master")
+    url = call_cluster(config, lambda client: _make_link(client, what, project), lasting="the console needs a master")
     stdio.print_result({"url": url}, fmt=fmt, text=url)
     if is_unknown_to_browsers(url, config.settings.tls_ca):
-        stdio.say(
+        stdio.print_message(
             "the browser may warn about the cluster's own certificate; set `tls_cert` on the masters to use another"
         )
     if has_browser or (has_browser is None and has_display(os.environ, sys.platform)):
         import webbrowser
 
         if not webbrowser.open(url):
-            stdio.say("could not start a browser: open the URL yourself")
+            stdio.print_message("could not start a browser: open the URL yourself")
 
 
 async def _make_link(client: Client, what: str | None, project: str | None) -> str:

@@ -9,12 +9,12 @@ import click
 
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.connection import ask, connected
+from pistage.cli.connection import call_cluster, connected
 from pistage.cli.screen import stdio
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
-from pistage.core.plans.registries import refuse_unless_username, registry_host
+from pistage.core.plans.registries import check_registry_username, registry_host
 from pistage.errors import Code, PistageError
 from pistage.files import read_text
 
@@ -67,10 +67,10 @@ def log_in(
     host = registry_host(host)
     if username is None:
         username = _asked_username(host)
-    refuse_unless_username(username)
+    check_registry_username(username)
     body = {"username": username, "password": _password(username, host), "untrusted": untrusted}
-    login = ask(config, lambda client: client.put_registry(host, body), may_found=True)
-    stdio.say(f"{login['name']}: images are pulled as {login['username'] or username}, for {_users(login)}")
+    login = call_cluster(config, lambda client: client.put_registry(host, body), may_found=True)
+    stdio.print_message(f"{login['name']}: images are pulled as {login['username'] or username}, for {_users(login)}")
     stdio.print_result(login, fmt=fmt)
 
 
@@ -111,7 +111,7 @@ def log_out(*, hosts: tuple[str, ...], config: Config[ClientConfig], fmt: str = 
     async def remove(client: Client) -> None:
         for registry in registries:
             await client.delete_registry(registry)
-            stdio.say(f"{registry}: credentials removed")
+            stdio.print_message(f"{registry}: credentials removed")
 
-    ask(config, remove)
+    call_cluster(config, remove)
     stdio.print_result({"removed": registries}, fmt=fmt)

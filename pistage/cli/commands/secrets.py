@@ -11,7 +11,7 @@ import click
 from pistage.cli import completion
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.connection import ask, connected
+from pistage.cli.connection import call_cluster, connected
 from pistage.cli.screen import stdio
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
@@ -154,18 +154,20 @@ def set_secret(
     body |= {} if value is None else {"value": value}
 
     try:
-        secret = ask(config, lambda client: client.put_secret(name, body), may_found=True)
+        secret = call_cluster(config, lambda client: client.put_secret(name, body), may_found=True)
     except PistageError as error:  # a new secret needs a value, but only the master knows whether it is new
         if error.message != f"no secret {name!r}" or not sys.stdin.isatty():
             raise
         body["value"] = value = _prompted(name)
-        secret = ask(config, lambda client: client.put_secret(name, body), may_found=True)
-    stdio.say(f"{name}: version {secret['version']}, for {_users(secret)}")
+        secret = call_cluster(config, lambda client: client.put_secret(name, body), may_found=True)
+    stdio.print_message(f"{name}: version {secret['version']}, for {_users(secret)}")
     if value is not None and len(value.strip()) < limits.MASK_CHARS_MIN:
         least = limits.MASK_CHARS_MIN
-        stdio.say(f"note: the value is shorter than {least} characters, so it is not masked in logs", fg="yellow")
+        stdio.print_message(
+            f"note: the value is shorter than {least} characters, so it is not masked in logs", fg="yellow"
+        )
     if value is not None and "\n" not in (bare := strip_invisible(value)) and bare != value:
-        stdio.say("note: the value has leading or trailing whitespace, which steps receive too", fg="yellow")
+        stdio.print_message("note: the value has leading or trailing whitespace, which steps receive too", fg="yellow")
     stdio.print_result(secret, fmt=fmt)
 
 
@@ -225,7 +227,7 @@ def _prompted(name: str) -> str:
 async def remove_secrets(client: Client, *, names: tuple[str, ...], fmt: str = "table") -> None:
     for name in names:
         await client.delete_secret(name)
-        stdio.say(f"{name}: removed")
+        stdio.print_message(f"{name}: removed")
     stdio.print_result({"removed": list(names)}, fmt=fmt)
 
 
@@ -240,5 +242,5 @@ async def remove_secrets(client: Client, *, names: tuple[str, ...], fmt: str = "
 @connected()
 async def rotate_key(client: Client, fmt: str = "table") -> None:
     count = await client.rotate_secret_key()
-    stdio.say(f"{count} secrets are encrypted with a new key")
+    stdio.print_message(f"{count} secrets are encrypted with a new key")
     stdio.print_result({"secrets": count}, fmt=fmt)

@@ -29,7 +29,7 @@ from pistage.config.services import AgentConfig, MasterConfig, as_written
 @options.keys_as_options("client", "master", "agent")
 @stdio.format_option("table", "json", "yaml")
 def config_verb(role: str, config_file: Path | None, flags: Mapping[str, object], fmt: str) -> None:
-    section = options.section_of(role)
+    section = options.config_class_of(role)
     known = {key: value for key, value in flags.items() if key in section.model_fields}
     stray = [key for key, value in flags.items() if value is not None and key not in known]
     if stray:
@@ -110,7 +110,7 @@ def completion_verb(shell: str) -> None:
     script = get_completion_class(shell)
     assert script is not None
     if sys.stdout.isatty():  # a user is reading the script, rather than a shell evaluating it
-        stdio.say(f"to install it: {_WHERE[shell]}")
+        stdio.print_message(f"to install it: {_WHERE[shell]}")
     terminal.echo(script(root, {}, "pistage", "_PISTAGE_COMPLETE").source())
 
 

@@ -27,7 +27,7 @@ from pistage.value import Frozen, replace
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from pistage.cli.local.home import Home
+    from pistage.cli.local.home import LocalDataDir
     from pistage.core.runtimes import RuntimeName
 
 EPHEMERAL = "127.0.0.1:0"
@@ -69,7 +69,7 @@ def load_services(*, needs_agent: bool) -> None:
 
 @asynccontextmanager
 async def cluster(
-    home: Home,
+    home: LocalDataDir,
     *,
     choice: RuntimeChoice | None,
     listen: str = EPHEMERAL,
@@ -112,7 +112,7 @@ async def cluster(
                 home.withdraw()
 
 
-def _cluster_key_file(home: Home) -> Path | None:
+def _cluster_key_file(home: LocalDataDir) -> Path | None:
     """Return the cluster key file, creating it on first start.
 
     Returns None if the file is missing but stored secrets still depend on the old key.
@@ -149,13 +149,13 @@ def _agent_settings(*prefixes: str) -> dict[str, Any]:
     return known.settings.model_dump(exclude_unset=True)
 
 
-def _oci_settings(home: Home, choice: RuntimeChoice) -> dict[str, Any]:
+def _oci_settings(home: LocalDataDir, choice: RuntimeChoice) -> dict[str, Any]:
     told = oci_probes.oci_settings(home.agent_dir).model_dump(exclude_unset=True, exclude={"data_dir"})
     return {"oci_best_effort": choice.is_best_effort, **told}
 
 
 @asynccontextmanager
-async def _agent(home: Home, url: str, token: str, choice: RuntimeChoice | None) -> AsyncIterator[None]:
+async def _agent(home: LocalDataDir, url: str, token: str, choice: RuntimeChoice | None) -> AsyncIterator[None]:
     """Run an agent during the block. An error in the agent or the block stops both, and is raised unwrapped."""
     if choice is None:
         yield
@@ -176,7 +176,7 @@ async def _agent(home: Home, url: str, token: str, choice: RuntimeChoice | None)
     )
     agent = AgentService(settings, token=token)
     failure: Exception | None = None
-    async with signals.one_error(), asyncio.TaskGroup() as group:
+    async with signals.unwrap_exception_group(), asyncio.TaskGroup() as group:
         group.create_task(agent.run(), name="agent")
         try:
             yield
@@ -189,7 +189,7 @@ async def _agent(home: Home, url: str, token: str, choice: RuntimeChoice | None)
 
 
 async def choose_runtime(
-    asked: str | None, *, may_wait: bool = False, open_paths: Sequence[str] = (), home: Home | None = None
+    asked: str | None, *, may_wait: bool = False, open_paths: Sequence[str] = (), home: LocalDataDir | None = None
 ) -> RuntimeChoice:
     """Choose the runtime for an embedded agent: `asked` if set, else the first of docker, oci and sandbox that works.
 
@@ -204,7 +204,9 @@ async def choose_runtime(
     return replace(await _chosen(asked, home, opened, may_wait=may_wait), open_paths=opened)
 
 
-async def _chosen(asked: str | None, home: Home | None, open_paths: Sequence[str], *, may_wait: bool) -> RuntimeChoice:
+async def _chosen(
+    asked: str | None, home: LocalDataDir | None, open_paths: Sequence[str], *, may_wait: bool
+) -> RuntimeChoice:
     if asked == "docker" and not may_wait and not (engine := await probes.probe_engine()).is_usable:
         raise PistageError(
             Code.UNAVAILABLE,

@@ -35,7 +35,7 @@ class Endpoint:
     is_lasting: bool = False  # true for `pistage dev`, which may restart at the same address
 
 
-class Home:
+class LocalDataDir:
     """The data directory of a local cluster.
 
     The process that holds the directory's lock is the owner and runs the cluster. All other processes are guests, which

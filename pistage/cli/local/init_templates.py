@@ -17,7 +17,7 @@ from pistage.core import limits
 
 
 @dataclass(frozen=True, slots=True)
-class FirstTask:
+class StarterTask:
     """A starter task for one kind of project.
 
     It applies if the project has the file `marker`, and a line of that file starts with the regular expression `has`.
@@ -64,7 +64,7 @@ _LAST_ROWS: Final[tuple[_Row, ...]] = (
     ),
     ("make", "Makefile", "", Recipe(image="gcc:14", build=("make",))),
 )
-_ANY: Final = FirstTask("test", "", "alpine", ("ls", 'echo "write the commands that test this project here"'))
+_ANY: Final = StarterTask("test", "", "alpine", ("ls", 'echo "write the commands that test this project here"'))
 _TOP: Final = """\
 name: CI
 on: {push: true, pull_request: true}
@@ -72,10 +72,10 @@ tasks:
 """
 
 
-def starters_for(top: Path) -> list[FirstTask]:
+def starters_for(top: Path) -> list[StarterTask]:
     """Return a starter task for each language that the project uses, or a placeholder task if none is detected."""
     for table in (_ROWS, _LAST_ROWS):
-        chosen: dict[str, FirstTask] = {}
+        chosen: dict[str, StarterTask] = {}
         for one in (_starter_of(row, partial(_read, top)) for row in table):
             if one.fits(top):
                 chosen.setdefault(one.task, one)
@@ -84,7 +84,7 @@ def starters_for(top: Path) -> list[FirstTask]:
     return [_ANY]
 
 
-def definition_of(starters: list[FirstTask]) -> str:
+def definition_of(starters: list[StarterTask]) -> str:
     """Return the YAML of a pipeline file with these tasks."""
     return _TOP + "".join(f"  {line}\n" for one in starters for line in _lines_of(one))
 
@@ -97,15 +97,15 @@ def _read(top: Path, name: str) -> str | None:
     return None
 
 
-def _starter_of(row: _Row, read: Read) -> FirstTask:
+def _starter_of(row: _Row, read: Read) -> StarterTask:
     task, marker, has, recipe = row
     recipe = recipe if isinstance(recipe, Recipe) else recipe(read)
     recipe = replace(recipe, locks=tuple(one for one in recipe.locks if one != marker and read(one) is not None))
     commands = (*recipe.install, *recipe.build, *recipe.test)
-    return FirstTask(task, marker, recipe.image, commands, recipe.install_cache or recipe.build_cache, has, recipe)
+    return StarterTask(task, marker, recipe.image, commands, recipe.install_cache or recipe.build_cache, has, recipe)
 
 
-def _lines_of(starter: FirstTask) -> Iterator[str]:
+def _lines_of(starter: StarterTask) -> Iterator[str]:
     recipe = starter.recipe or Recipe(image=starter.image, test=starter.commands)
     yield f"{starter.task}:"
     yield f"  image: {starter.image}"

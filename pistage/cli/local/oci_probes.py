@@ -73,7 +73,7 @@ async def probe_oci_image(settings: AgentConfig, image: str, *, may_pull: bool =
     return Probe(is_usable=True, reason="pulled" if may_pull else "its registry responds")
 
 
-async def look_for_oci_image(settings: AgentConfig, image: str) -> Probe:
+async def check_oci_image(settings: AgentConfig, image: str) -> Probe:
     """Check that `image` is in the local store or in its registry, without pulling it or changing the store."""
     from pistage.agent.runtimes.common.contract import ExecutionError
     from pistage.agent.runtimes.common.registry.documents import RegistryError
@@ -140,18 +140,18 @@ async def _require_registry(settings: AgentConfig, image: str) -> None:
 
 async def _silence_of(url: str) -> str:
     """Return why the registry at `url` does not respond, or "" if it responds with any status."""
-    from pistage.client.blocking import done
-    from pistage.client.network import BROKEN
+    from pistage.client.blocking import run_blocking
+    from pistage.client.network import CONNECTION_ERRORS
     from pistage.client.sockets import SocketNetwork
 
     def ask() -> str:
         network = SocketNetwork()
         try:
-            done(network.send("GET", f"{url}/v2/", {}, None, silence_s=_REGISTRY_S))
-        except (*BROKEN, PistageError) as error:
+            run_blocking(network.send("GET", f"{url}/v2/", {}, None, silence_s=_REGISTRY_S))
+        except (*CONNECTION_ERRORS, PistageError) as error:
             return str(error) or "it does not answer"
         finally:
-            done(network.close())
+            run_blocking(network.close())
         return ""
 
     try:

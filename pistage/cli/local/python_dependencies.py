@@ -17,7 +17,7 @@ _FILES_BELOW: Final = ("requirements/{}.txt", "{}/requirements.txt")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DeclaredForTests:
+class DeclaredTestDependencies:
     """The test dependencies that a Python project declares. Each string is safe to use as one shell word."""
 
     extras: tuple[str, ...]
@@ -31,12 +31,12 @@ class DeclaredForTests:
         return " ".join([*(f"-r {file}" for file in self.files), *self.packages, "pytest"])
 
 
-def declared_for_tests(read: Read) -> DeclaredForTests:
+def declared_for_tests(read: Read) -> DeclaredTestDependencies:
     """Find a project's test dependencies.
 
     Prefer extras, groups and files with a name like "test". Fall back to names like "dev", then to tox's `deps`.
     """
-    project = parsed(tomllib.loads, read("pyproject.toml"))
+    project = parse_or_none(tomllib.loads, read("pyproject.toml"))
     groups = {*table_at(project, "dependency-groups"), *table_at(project, "tool", "poetry", "group")}
     extras = {*table_at(project, "project", "optional-dependencies"), *table_at(project, "tool", "poetry", "extras")}
     for text in (read("setup.cfg") or "", read("setup.py") or ""):
@@ -44,7 +44,7 @@ def declared_for_tests(read: Read) -> DeclaredForTests:
         extras.update(re.findall(r"""(?m)(?:^|["'(, ])(\w+)["']?]? *[:=]""", text) if "extras_require" in text else ())
     for names in (("test", "tests", "testing"), ("dev", "develop", "development")):
         files = (pattern.format(name) for name in names for pattern in (*_FILES, *_FILES_BELOW))
-        found = DeclaredForTests(
+        found = DeclaredTestDependencies(
             extras=tuple(name for name in names if name in extras),
             groups=tuple(name for name in names if name in groups),
             files=tuple(file for file in files if read(file) is not None),
@@ -56,7 +56,7 @@ def declared_for_tests(read: Read) -> DeclaredForTests:
     return replace(found, packages=_plain(tox))
 
 
-def parsed(loads: Callable[[str], object], text: str | None) -> object:
+def parse_or_none(loads: Callable[[str], object], text: str | None) -> object:
     """Parse `text` with `loads`. Return None if it is malformed, since the install step will report the error."""
     try:
         return loads(text or "")

@@ -7,7 +7,7 @@ import re
 from dataclasses import dataclass, replace
 from typing import Final
 
-from pistage.cli.local.python_dependencies import Read, declared_for_tests, parsed, table_at
+from pistage.cli.local.python_dependencies import Read, declared_for_tests, parse_or_none, table_at
 
 _REPORT: Final = "junit: junit.xml"
 _PYTEST: Final = "python -m pytest --junitxml=junit.xml"
@@ -64,7 +64,7 @@ def poetry(read: Read) -> Recipe:
 
 
 def node(read: Read, *, tool: str = "npm") -> Recipe:
-    package = parsed(json.loads, read("package.json"))
+    package = parse_or_none(json.loads, read("package.json"))
     scripts = table_at(package, "scripts")
     found = re.match(r"v?([0-9]{2})\b", read(".nvmrc") or read(".node-version") or "")
     version = int(found[1]) if found else 22
@@ -119,7 +119,7 @@ def bundler(read: Read) -> Recipe:
 
 
 def composer(read: Read) -> Recipe:
-    has_pest = "pestphp/pest" in table_at(parsed(json.loads, read("composer.json")), "require-dev")
+    has_pest = "pestphp/pest" in table_at(parse_or_none(json.loads, read("composer.json")), "require-dev")
     is_configured = any(read(f"phpunit.{ending}") for ending in ("xml", "xml.dist", "dist.xml"))
     return Recipe(
         image="composer:2",

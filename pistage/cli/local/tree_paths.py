@@ -13,15 +13,15 @@ from pistage.errors import Code, PistageError
 DIRECTORY: Final = ".pistage"
 
 
-def top_above(directory: Path) -> Path | None:
+def find_tree_root(directory: Path) -> Path | None:
     """Return the root of the Git working tree that contains `directory`, or None."""
     directory = directory.resolve()
     return next((one for one in (directory, *directory.parents) if os.path.lexists(one / ".git")), None)
 
 
-def required_top() -> Path:
+def require_tree_root() -> Path:
     """Return the current working tree's root, for a command without a FILE, or raise PistageError `usage`."""
-    if (top := top_above(Path())) is None:
+    if (top := find_tree_root(Path())) is None:
         hint = "name a pipeline file, or create one with pistage init"
         raise PistageError(Code.USAGE, "no FILE was given, and this is not a Git working tree", hint=hint)
     return top
@@ -34,10 +34,10 @@ def tree_of(target: str | None) -> tuple[Path, str | None] | None:
     path, or raise PistageError `usage` if the current directory is not in one.
     """
     if target is None:
-        return required_top(), None
+        return require_tree_root(), None
     if not os.path.isfile(target):  # noqa: PTH113 - the name of an action may be too long for a path
         return None
     file = Path(target).parent.resolve() / Path(target).name
-    if DIRECTORY not in file.parts or (top := top_above(file.parent)) is None:
+    if DIRECTORY not in file.parts or (top := find_tree_root(file.parent)) is None:
         return None
     return (top, file.relative_to(top).as_posix()) if file.is_relative_to(top / DIRECTORY) else None

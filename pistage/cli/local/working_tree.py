@@ -15,7 +15,7 @@ from pistage.config.local_mounts import tree_name
 from pistage.core import limits
 from pistage.core.definition.source.event_matching import reason_for_no_run
 from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
-from pistage.core.repositories.commits import DIRECTORY, ENDINGS, IS_A_LINK, Commit, refuse_unless_few, unreadable
+from pistage.core.repositories.commits import DIRECTORY, ENDINGS, IS_A_LINK, Commit, check_file_limits, unreadable
 from pistage.core.values.text import NoTextError, decode_text
 from pistage.errors import Code, PistageError
 from pistage.files import decoded, read_bytes
@@ -112,7 +112,7 @@ def _definitions(top: Path, paths: list[str]) -> Mapping[str, bytes]:
     sizes = {
         path: (top / path).lstat().st_size for path in paths if (top / path).is_symlink() or (top / path).is_file()
     }
-    refuse_unless_few(sizes)
+    check_file_limits(sizes)
     return {path: _content_of(top / path) for path in sizes}
 
 

@@ -15,7 +15,9 @@ T = TypeVar("T")
 
 
 @contextmanager
-def beside(service: AbstractAsyncContextManager[T], *, when_failed: Callable[[BaseException], object]) -> Iterator[T]:
+def run_service_in_thread(
+    service: AbstractAsyncContextManager[T], *, when_failed: Callable[[BaseException], object]
+) -> Iterator[T]:
     """Run the async context manager `service` in a thread during the block, and yield its value.
 
     An exception in the block also stops the service. If the service fails first, `when_failed` is called at once, and
@@ -75,7 +77,7 @@ class _ServiceThread(Generic[T]):
 
     async def _live(self) -> None:
         self._loop = asyncio.get_running_loop()
-        async with signals.one_error(), self._service as made:
+        async with signals.unwrap_exception_group(), self._service as made:
             self.made.set_result(made)
             await self._left.wait()
             self.has_outlasted_block = True

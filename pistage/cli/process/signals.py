@@ -7,14 +7,14 @@ from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
-from pistage.client.blocking import done
+from pistage.client.blocking import run_blocking
 from pistage.errors import PistageError
 
 Result = TypeVar("Result")
 
 
 @asynccontextmanager
-async def one_error() -> AsyncIterator[None]:
+async def unwrap_exception_group() -> AsyncIterator[None]:
     """Replace an exception group raised in the block with one of its exceptions, preferring a PistageError."""
     try:
         yield
@@ -30,7 +30,7 @@ def run(main: Coroutine[Any, Any, Result]) -> Result:
     for number in caught:
         signal.signal(number, signal.default_int_handler)
     try:
-        return done(main)
+        return run_blocking(main)
     finally:
         for number in caught:
             signal.signal(number, before[number])

@@ -34,7 +34,7 @@ def commit_of(git: RunGit | None) -> str:
     """Format the short commit hash, the commit's subject and its author."""
     if not git:
         return "-"
-    subject = terminal.fitted(terminal.one_line(git["subject"]), _SUBJECT_WIDTH_MAX)
+    subject = terminal.truncate_to_width(terminal.one_line(git["subject"]), _SUBJECT_WIDTH_MAX)
     author = terminal.one_line(git["author"])
     return " ".join(filter(None, (git["commit"][:COMMIT_CHARS], subject, author and f"({author})"))) or "-"
 

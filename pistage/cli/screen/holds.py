@@ -9,7 +9,7 @@ from typing import Any, Final
 from pistage.cli.screen import stdio, terminal
 
 #: Printed after the message from `absent_agent`.
-UNLESS_BACK: Final = "the attempt is lost unless the agent reconnects before its lease expires"
+AGENT_RECONNECT_NOTE: Final = "the attempt is lost unless the agent reconnects before its lease expires"
 _OUTCOMES: Final = {
     "resumed": "resumed",
     "failed": "left to fail",

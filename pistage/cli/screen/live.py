@@ -14,14 +14,14 @@ from rich.table import Table
 from rich.text import Text
 
 from pistage.cli.screen import terminal
-from pistage.cli.screen.log_lines import sentence
-from pistage.cli.screen.progress import OVER, Row, ended, shortened, waits
+from pistage.cli.screen.log_lines import gap_marker
+from pistage.cli.screen.progress import FINISHED_STATES, Row, format_state, format_waiting, shortened
 from pistage.cli.screen.stdio import STATE_COLOURS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from pistage.cli.screen.progress import RunProgress, TaskProgress, Work
+    from pistage.cli.screen.progress import ProgressItem, RunProgress, TaskProgress
     from pistage.client import Chunk, Event, Gap, Run
 
 _GLYPHS: Final = {
@@ -88,12 +88,12 @@ class LiveScreen:
     def on_gap(self, gap: Gap) -> None:
         """Add a note about missing log output to the log tail."""
         label, lines = self._lines.pop(gap.origin, (self._progress.label(gap), terminal.TerminalLines()))
-        self._progress.tail.extend(f"{label} | {line}" for line in [*lines.end(), sentence(gap)])
+        self._progress.tail.extend(f"{label} | {line}" for line in [*lines.end(), gap_marker(gap)])
 
     def on_waiting(self, task: str, reason: str) -> None:
         """Show in a task's panel why it is waiting, until its next event."""
         if (known := self._progress.task(task)) is not None and known.state in {"pending", "queued"}:
-            known.reason = waits(reason)
+            known.reason = format_waiting(reason)
 
     def on_end(self, run: Run) -> None:
         """Draw the final state, including unterminated log lines. It remains on the terminal."""
@@ -123,7 +123,7 @@ class LiveScreen:
         over = sum(task.state in {"succeeded", "skipped"} for task in self._progress.tasks.values())
         text = Text()
         text.append(f"{_glyph(run, now)} {self._progress.title} ", style=_style(run.state))
-        text.append(ended(run.state, run.elapsed(now), run.reason), style=_style(run.state))
+        text.append(format_state(run.state, run.elapsed(now), run.reason), style=_style(run.state))
         text.append(f"   {over}/{len(self._progress.tasks)} tasks", style="bright_black")
         return text.append(_reused(self._progress.tasks.values()), style="bright_black")
 
@@ -240,7 +240,7 @@ def _visible_rows(task: TaskProgress) -> list[Row]:
 def _leg_line(task: TaskProgress) -> Text:
     """Summarize a matrix task's jobs in one line, such as "487 of 500 jobs, 3 failed, 10 running"."""
     counts = task.leg_counts
-    over = sum(count for state, count in counts.items() if state in OVER)
+    over = sum(count for state, count in counts.items() if state in FINISHED_STATES)
     text = Text(f"{over} of {len(task.legs)} jobs", no_wrap=True, overflow="ellipsis")
     for state in ("failed", "lost", "cancelled", "running", "queued"):
         if count := counts.get(state):
@@ -267,7 +267,7 @@ def _height(task: TaskProgress) -> int:
     return shown + bool(_has_reason_to_show(task))
 
 
-def _glyph(work: Work, now: datetime) -> str:
+def _glyph(work: ProgressItem, now: datetime) -> str:
     if work.state == "running":
         return _SPINNER[int(now.timestamp() * _REFRESH_PER_S) % len(_SPINNER)]
     return _GLYPHS.get(work.state, "·")

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from pistage.cli.screen import terminal
-from pistage.cli.screen.progress import OVER
+from pistage.cli.screen.progress import FINISHED_STATES
 from pistage.client import Source
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ def gap_warnings(run: Run, progress: RunProgress, selection: Selection, count: i
                 )
     # A task carried over from a retried run has its logs in that run, where they may have been deleted.
     has_kept = any(task.get("kept_from") for task in run.get("tasks") or [])
-    if count is not None and kept is not None and count < kept and run["state"] in OVER and not has_kept:
+    if count is not None and kept is not None and count < kept and run["state"] in FINISHED_STATES and not has_kept:
         yield f"{kept - count:,} of {kept:,} bytes were lost with the masters that stored them"
 
 

@@ -11,7 +11,7 @@ from pistage.cli.screen import terminal
 from pistage.cli.screen.progress import RunProgress, shortened
 from pistage.client import Chunk, Gap, Line, Source
 
-Shown = Callable[[str], str]
+LineSanitizer = Callable[[str], str]
 
 
 def print_object(value: dict[str, Any]) -> None:
@@ -20,7 +20,7 @@ def print_object(value: dict[str, Any]) -> None:
     sys.stdout.write(f"{terminal.escaped(text) if sys.stdout.isatty() else text}\n")
 
 
-def sentence(gap: Gap) -> str:
+def gap_marker(gap: Gap) -> str:
     """Return the marker that is shown in place of missing log output."""
     return f"[{terminal.one_line(gap.text)}]"
 
@@ -35,7 +35,7 @@ class Printer:
         self,
         progress: RunProgress,
         *,
-        shown: Shown = terminal.clean,
+        shown: LineSanitizer = terminal.clean,
         has_times: bool = False,
         is_single: bool = False,
         is_search: bool = False,
@@ -61,7 +61,7 @@ class Printer:
                 is_whole = not item.is_cut and (self._is_search or not item.is_open)
                 whole = lines.feed_text(f"{text}\n" if is_whole else text)
             case Gap():  # a gap terminates the preceding line
-                whole = iter([*lines.end(), sentence(item)])
+                whole = iter([*lines.end(), gap_marker(item)])
             case _:
                 assert_never(item)
         head = self._head(item)
@@ -80,10 +80,10 @@ class Printer:
         return time + origin
 
 
-class FoundPrinter:
+class SearchResultPrinter:
     """Formats the log search results from many runs as lines: `run#n task/step line | text`."""
 
-    def __init__(self, *, shown: Shown = terminal.clean, has_times: bool = False) -> None:
+    def __init__(self, *, shown: LineSanitizer = terminal.clean, has_times: bool = False) -> None:
         self._shown = shown
         self._has_times = has_times
 

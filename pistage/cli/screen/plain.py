@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.screen.approvals import verdict
 from pistage.cli.screen.holds import actor_name, outcome_text
-from pistage.cli.screen.log_lines import sentence
-from pistage.cli.screen.progress import ended, shortened, waits
+from pistage.cli.screen.log_lines import gap_marker
+from pistage.cli.screen.progress import format_state, format_waiting, shortened
 
 if TYPE_CHECKING:
     from pistage.cli.screen.progress import RunProgress
@@ -47,7 +47,7 @@ class PlainScreen:
             self._note(note)
         if line := self._line(event):
             colour = _COLOUR.get(str(event.fields.get("state")))
-            tell = functools.partial(stdio.say, line, fg=colour)
+            tell = functools.partial(stdio.print_message, line, fg=colour)
             if event.kind == "run_finished":
                 self._verdict = tell  # printed last, because more log output may still arrive
             else:
@@ -64,13 +64,13 @@ class PlainScreen:
     def on_gap(self, gap: Gap) -> None:
         """Print a marker where log output is missing."""
         label, lines = self._lines.pop(gap.origin, (self._progress.label(gap), terminal.TerminalLines()))
-        for line in [*lines.end(), sentence(gap)]:
+        for line in [*lines.end(), gap_marker(gap)]:
             self._print(label, line)
         sys.stdout.flush()
 
     def on_waiting(self, task: str, reason: str) -> None:
         """Print why a task is waiting."""
-        say_waiting(task, reason)
+        print_waiting(task, reason)
 
     def on_end(self, run: Run) -> None:
         """Print any unterminated log lines, then the run's result."""
@@ -89,7 +89,7 @@ class PlainScreen:
         sys.stdout.write(f"{line}\n" if self._is_single else f"{label} | {line}\n")
 
     def _note(self, note: str) -> None:
-        stdio.say(f"note: {note}", fg="yellow", bold=True)
+        stdio.print_message(f"note: {note}", fg="yellow", bold=True)
 
     def _line(self, event: Event) -> str:
         fields, progress = event.fields, self._progress
@@ -116,14 +116,14 @@ class PlainScreen:
             case "hold_ended" if task and step:
                 line = f"step {name}: {outcome_text(fields['outcome'], fields['by'])}"
             case "step_finished" if task and step:
-                line = f"step {name}: {ended(step.state, step.elapsed(now), step.reason)}"
+                line = f"step {name}: {format_state(step.state, step.elapsed(now), step.reason)}"
                 self._told += (step.reason,) if step.reason and step.reason not in self._told else ()
             case "task_retried" if task:
                 reason = self._untold(task.reason)
                 verb = "queued again" if fields.get("is_returned") else "retried"
                 line = f"task {task.name}: {verb}{': ' + reason if reason else ''}"
             case "task_finished" if task:
-                line = f"task {task.name}: {ended(task.state, task.elapsed(now), self._untold(task.reason))}"
+                line = f"task {task.name}: {format_state(task.state, task.elapsed(now), self._untold(task.reason))}"
             case _:
                 line = self._run_line(event, now)
         return line
@@ -137,7 +137,7 @@ class PlainScreen:
             case "run_cancelling":
                 return f"run {title}: {run.reason}"
             case "run_finished":
-                return f"run {title}: {ended(run.state, run.elapsed(now), run.reason)}"
+                return f"run {title}: {format_state(run.state, run.elapsed(now), run.reason)}"
             case _:
                 return ""
 
@@ -146,6 +146,6 @@ class PlainScreen:
         return "" if self._told and reason.endswith(self._told) else reason
 
 
-def say_waiting(task: str, reason: str) -> None:
+def print_waiting(task: str, reason: str) -> None:
     """Print to stderr why a task is waiting."""
-    stdio.say(f"task {shortened(task)}: {waits(reason)}", fg="yellow")
+    stdio.print_message(f"task {shortened(task)}: {format_waiting(reason)}", fg="yellow")

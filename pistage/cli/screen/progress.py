@@ -24,10 +24,10 @@ _QUOTED: Final = re.compile(r"""\\.|'[^']*'|"(?:[^"\\]|\\.)*"|\s#.*""")
 _OPENS: Final = re.compile(r"""['"]|<<|(?:[\\({|]|&&|; *(?:do|then))$""")
 #: Shown once, the first time that a task is retried because of this default.
 RETRIES: Final = "a failed task is retried once by default; set `retry: 0` to turn this off"
-OVER: Final = frozenset({"succeeded", "failed", "cancelled", "lost", "skipped"})
+FINISHED_STATES: Final = frozenset({"succeeded", "failed", "cancelled", "lost", "skipped"})
 
 
-class Work:
+class ProgressItem:
     """The displayed state of a run, task or step: its name, state and timestamps."""
 
     def __init__(self, name: str, state: str = "pending", *, started_at: datetime | None = None) -> None:
@@ -54,7 +54,7 @@ class Row:
         self.depth, self.label, self.step = depth, label, step
 
 
-class TaskProgress(Work):
+class TaskProgress(ProgressItem):
     """The displayed state of a task and the steps of its current attempt."""
 
     def __init__(
@@ -63,7 +63,7 @@ class TaskProgress(Work):
         *,
         needs: Sequence[str],
         rows: Sequence[Row],
-        steps: dict[str, Work],
+        steps: dict[str, ProgressItem],
         retry_limits: Mapping[str, int],
     ) -> None:
         super().__init__(name)
@@ -96,7 +96,7 @@ class RunProgress:
         self.server_hint = ""  # appended to suggested commands so that they find the run
         self.id = run["id"]
         self.title = f"{terminal.one_line(run['name'])}#{run['number']}"
-        self.run = Work(self.title, state="queued", started_at=stdio.parse_time(run.get("created_at")))
+        self.run = ProgressItem(self.title, state="queued", started_at=stdio.parse_time(run.get("created_at")))
         self.notes: list[str] = [terminal.one_line(note) for note in run.get("notes") or []]
         self.tasks = {task["name"]: _task(task) for task in plan["tasks"]}
         self._matrices = {task["name"]: task for task in plan["tasks"] if task.get("matrix")}
@@ -119,7 +119,7 @@ class RunProgress:
 
     @property
     def is_over(self) -> bool:
-        return self.run.state in OVER
+        return self.run.state in FINISHED_STATES
 
     def apply(self, event: Event) -> None:
         """Update the progress from an event. Unknown kinds of event, from a newer master, are ignored."""
@@ -168,17 +168,21 @@ class RunProgress:
                 is_known = self._is_runtime_known and is_of_runtime
                 self._note([] if is_known else fields.get("notes") or [])
             case "attempt_waits":
-                task.reason = waits(str(fields["reason"])) if fields["reason"] else ""
+                task.reason = format_waiting(str(fields["reason"])) if fields["reason"] else ""
                 task.state = "queued" if fields.get("is_unplaced") else "running"
             case "step_started":
-                step = task.steps.setdefault(str(fields["step"]), Work(str(fields.get("step_name") or fields["step"])))
+                step = task.steps.setdefault(
+                    str(fields["step"]), ProgressItem(str(fields.get("step_name") or fields["step"]))
+                )
                 step.state, step.started_at, step.finished_at = "running", at, None
             case "step_finished":
-                step = task.steps.setdefault(str(fields["step"]), Work(str(fields.get("step_name") or fields["step"])))
+                step = task.steps.setdefault(
+                    str(fields["step"]), ProgressItem(str(fields.get("step_name") or fields["step"]))
+                )
                 self._end(step, fields, at)
             case "task_retried":
                 task.state, task.reason = "queued", str(fields.get("reason") or "")
-                if is_retried_unasked(task.retry_limits, fields.get("failure")):
+                if is_retried_by_default(task.retry_limits, fields.get("failure")):
                     self._note([RETRIES])
             case "task_finished":
                 task.asked = []
@@ -251,7 +255,7 @@ class RunProgress:
     def _note(self, notes: Sequence[str]) -> None:
         self.notes += [clean for note in notes if (clean := terminal.one_line(str(note))) not in self.notes]
 
-    def _end(self, work: Work, fields: Mapping[str, Any], at: datetime) -> None:
+    def _end(self, work: ProgressItem, fields: Mapping[str, Any], at: datetime) -> None:
         work.state, work.finished_at = str(fields.get("state", "")), at
         work.reason = terminal.one_line(str(fields.get("reason") or ""))
         work.exit_code = fields.get("exit_code")
@@ -263,31 +267,31 @@ def shortened(name: str) -> str:
     return clean if len(clean) <= LABEL_CHARS_MAX else f"{clean[: LABEL_CHARS_MAX - 1]}…"
 
 
-def ended(state: str, elapsed: str, reason: str) -> str:
+def format_state(state: str, elapsed: str, reason: str) -> str:
     """Format a state with its duration and reason, such as "failed after 1.2s: exit code 3"."""
     word = "for" if state == "running" else "after"
     after = f" {word} {elapsed}" if elapsed else ""
     return f"{state}{after}{': ' + reason if reason else ''}"
 
 
-def is_retried_unasked(retry_limits: Mapping[str, int] | None, failure: Any) -> bool:
+def is_retried_by_default(retry_limits: Mapping[str, int] | None, failure: Any) -> bool:
     """Return whether a retry after this kind of failure is due only to the default retry limit."""
     return failure in {"failure", "oom"} and (retry_limits or {}).get(failure) == limits.RETRY_FAILURE_DEFAULT
 
 
-def waits(reason: str) -> str:
+def format_waiting(reason: str) -> str:
     """Format the reason why a task is waiting as a phrase that can follow the task's name."""
     clean = terminal.one_line(reason)
     return clean if clean.startswith(("waits ", "retries in ")) else f"waits: {clean}"
 
 
-def awaited(background_steps: Sequence[str]) -> str:
+def format_background_wait(background_steps: Sequence[str]) -> str:
     """Describe which `async` steps a task is still waiting for."""
     names = ", ".join(shortened(name) for name in background_steps)
     return f"waits for {names}, which {'runs' if len(background_steps) == 1 else 'run'} in the background (`async`)"
 
 
-def cleaning(run: Run, task: str | None = None, *, ending: str = "cancel again to stop that too") -> str:
+def format_cleanup(run: Run, task: str | None = None, *, ending: str = "cancel again to stop that too") -> str:
     """Describe which tasks of a cancelled run (or only `task`) may still clean up, and for how long, or return ""."""
     tasks = [one for one in run.get("tasks") or [] if one.get("cleanup_until") and task in {None, one["name"]}]
     if cleanup_left_s(tasks) <= 0:
@@ -305,7 +309,7 @@ def cleanup_left_s(tasks: Sequence[Task]) -> float:
 
 def _apply_hold(event: Event, task: TaskProgress) -> None:
     fields, step_id = event.fields, str(event.fields["step"])
-    step = task.steps.setdefault(step_id, Work(step_id))
+    step = task.steps.setdefault(step_id, ProgressItem(step_id))
     if event.kind == "step_held":
         step.state, name = "held", f"{shortened(task.name)}/{shortened(step.name)}"
         held = f"step {name}: held for {stdio.duration(fields['hold_s'])}: {fields['reason']}"
@@ -325,7 +329,7 @@ def _cleans_up(block: Mapping[str, Any]) -> bool:
 
 def _task(plan: Mapping[str, Any]) -> TaskProgress:
     rows = list(_rows(plan["body"], 0))
-    steps = {row.step: Work(row.label) for row in rows if row.step is not None}
+    steps = {row.step: ProgressItem(row.label) for row in rows if row.step is not None}
     retries = (plan.get("retry") or {}).get("limits") or {}
     needs = tuple(plan.get("needs") or ())
     task = TaskProgress(name=str(plan["name"]), needs=needs, rows=rows, steps=steps, retry_limits=retries)

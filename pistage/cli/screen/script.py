@@ -6,8 +6,8 @@ import sys
 from typing import TYPE_CHECKING, BinaryIO, TextIO
 
 from pistage.cli.screen import stdio, terminal
-from pistage.cli.screen.log_lines import sentence
-from pistage.cli.screen.progress import shortened, waits
+from pistage.cli.screen.log_lines import gap_marker
+from pistage.cli.screen.progress import format_waiting, shortened
 
 if TYPE_CHECKING:
     from pistage.cli.screen.progress import RunProgress
@@ -44,16 +44,16 @@ class ScriptScreen:
         known = len(self._progress.notes)
         self._progress.apply(event)
         for note in self._progress.notes[known:] if self._has_notes else ():
-            stdio.say(f"note: {note}", fg="yellow", bold=True)
+            stdio.print_message(f"note: {note}", fg="yellow", bold=True)
 
     def on_chunk(self, chunk: Chunk) -> None:
         self._streams["stderr" if chunk.stream == "stderr" else "stdout"].write(chunk.data)
 
     def on_gap(self, gap: Gap) -> None:
-        stdio.say(sentence(gap), fg="yellow")
+        stdio.print_message(gap_marker(gap), fg="yellow")
 
     def on_waiting(self, task: str, reason: str) -> None:
-        stdio.say(f"{shortened(task)}: {waits(reason)}", fg="yellow")
+        stdio.print_message(f"{shortened(task)}: {format_waiting(reason)}", fg="yellow")
 
     def on_end(self, run: Run) -> None:
         for stream in self._streams.values():

@@ -65,9 +65,9 @@ class ShellAttachment:
     def _greet(self, shell: ShellSession) -> None:
         about = shell.about
         where = f"{self._title}, step {about['step']} ({about['step_name']}), on {about['agent_name']}"
-        stdio.say(terminal.one_line(f"a shell in {where}; `exit` ends it"))
+        stdio.print_message(terminal.one_line(f"a shell in {where}; `exit` ends it"))
         if about["runtime"] == "host":
-            stdio.say(
+            stdio.print_message(
                 "note: this is not a container: the shell runs as the agent's user on the agent's machine",
                 fg="yellow",
                 bold=True,

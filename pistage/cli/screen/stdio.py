@@ -105,7 +105,7 @@ def print_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     room = terminal.columns() - sum(width + 2 for width in widths[:-1])
     for row in [list(headings), *cleaned]:
         padded = [cell + " " * (width - terminal.width(cell)) for cell, width in zip(row, widths, strict=True)]
-        last = terminal.fitted(row[-1], room) if room >= _LAST_WIDTH_MIN else row[-1]
+        last = terminal.truncate_to_width(row[-1], room) if room >= _LAST_WIDTH_MIN else row[-1]
         terminal.echo("  ".join(_coloured(cell) for cell in [*padded[:-1], last]).rstrip())
 
 
@@ -164,16 +164,16 @@ def duration(seconds: float) -> str:
 size = size_text
 
 
-def say(message: str, **style: Any) -> None:
+def print_message(message: str, **style: Any) -> None:
     """Print a message to stderr, so that stdout holds only data."""
     terminal.echo(terminal.styled(terminal.clean(message), **style), err=True)
 
 
-def say_removed(name: str, users: Sequence[Mapping[str, Any]]) -> None:
+def print_removed(name: str, users: Sequence[Mapping[str, Any]]) -> None:
     """Print that the object `name` was removed, and list the objects that used it."""
-    say(f"{name}: removed")
+    print_message(f"{name}: removed")
     for user in users:
-        say(f"it was used by {user['kind']} {user['name']}", fg="yellow")
+        print_message(f"it was used by {user['kind']} {user['name']}", fg="yellow")
 
 
 def _coloured(cell: str) -> str:

@@ -113,7 +113,7 @@ def width(text: str) -> int:
     return cell_len(text)
 
 
-def fitted(text: str, room: float) -> str:
+def truncate_to_width(text: str, room: float) -> str:
     """Truncate `text` with an ellipsis so that it occupies at most `room` terminal columns."""
     if width(text) <= room:
         return text

@@ -18,9 +18,9 @@ def print_changes(changes: Sequence[TriggerChange] | None, verb: str = "changed"
     if changes is None:
         return
     if not changes:
-        stdio.say("already up to date: nothing changed")
+        stdio.print_message("already up to date: nothing changed")
     for kind, name in dict.fromkeys((one["kind"], one["name"]) for one in changes):
-        stdio.say(terminal.one_line(f"{verb} {_KINDS.get(kind, kind)} {name}:"), fg="yellow")
+        stdio.print_message(terminal.one_line(f"{verb} {_KINDS.get(kind, kind)} {name}:"), fg="yellow")
         for one in changes:
             if (one["kind"], one["name"]) == (kind, name):
-                stdio.say("  " + terminal.one_line(f"{one['field']}: {one['description']}"), fg="yellow")
+                stdio.print_message("  " + terminal.one_line(f"{one['field']}: {one['description']}"), fg="yellow")

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 CLOSE_S: Final = 1.0
 
 
-class ShellLine:
+class ShellConnection:
     """Sends and receives the frames of a debug shell over one WebSocket.
 
     `kinds` is the type of frame that the peer may send. `lost` is raised once the socket has closed or has been silent

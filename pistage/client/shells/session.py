@@ -14,8 +14,8 @@ from pistage.background import running
 from pistage.client.aio import through_proxy
 from pistage.client.network import CONNECT_S
 from pistage.client.proxies import proxy_for
-from pistage.client.shells.connection import ShellLine
-from pistage.client.tls import trusting
+from pistage.client.shells.connection import ShellConnection
+from pistage.client.tls import cluster_tls_context
 from pistage.core import limits
 from pistage.errors import Code, PistageError
 from pistage.wire.shells import (
@@ -38,7 +38,7 @@ class ShellSession:
     Write and read concurrently, as with pipes, to avoid a deadlock.
     """
 
-    def __init__(self, line: ShellLine, about: Shell) -> None:
+    def __init__(self, line: ShellConnection, about: Shell) -> None:
         self._line = line
         self.about = about
         self.exit_code: int | None = None  # set once `output` has ended; 128 + n for signal n
@@ -100,7 +100,7 @@ class ShellSession:
 @asynccontextmanager
 async def connected(url: str, headers: Mapping[str, str], tls_ca: str, about: Shell) -> AsyncIterator[ShellSession]:
     """Connect to a previously requested shell, which starts it. Its processes are stopped when the block exits."""
-    connector = aiohttp.TCPConnector(ssl=trusting(tls_ca) if tls_ca else True)
+    connector = aiohttp.TCPConnector(ssl=cluster_tls_context(tls_ca) if tls_ca else True)
     # Applies only to the handshake.
     timeout = aiohttp.ClientTimeout(total=limits.SHELL_SILENCE_S, sock_connect=CONNECT_S)
     master = URL(url).origin()
@@ -110,13 +110,13 @@ async def connected(url: str, headers: Mapping[str, str], tls_ca: str, about: Sh
         except (aiohttp.ClientError, OSError) as error:
             raise _not_connected(str(master), error) from None
         lost = f"the shell has ended: the connection to the master at {master} is lost"
-        line = ShellLine(socket, ShellAnswer, PistageError(Code.UNAVAILABLE, lost, hint="open a new shell"))
-        async with begun(line, about) as session:
+        line = ShellConnection(socket, ShellAnswer, PistageError(Code.UNAVAILABLE, lost, hint="open a new shell"))
+        async with started_session(line, about) as session:
             yield session
 
 
 @asynccontextmanager
-async def begun(line: ShellLine, about: Shell) -> AsyncIterator[ShellSession]:
+async def started_session(line: ShellConnection, about: Shell) -> AsyncIterator[ShellSession]:
     """Wait for the shell on `line` to start, and yield its session. The socket is closed when the block exits."""
     try:
         async with running(_ping(line)):
@@ -127,7 +127,7 @@ async def begun(line: ShellLine, about: Shell) -> AsyncIterator[ShellSession]:
         await line.close()
 
 
-async def _ping(line: ShellLine) -> None:
+async def _ping(line: ShellConnection) -> None:
     while True:
         await asyncio.sleep(limits.SHELL_PING_S)
         await line.send(ShellFrame(ShellOrder.PING))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, cast
 
-from pistage.client.calls import API, Calls, fresh_key, quoted
+from pistage.client.calls import API, Calls, new_idempotency_key, quoted
 from pistage.client.transport import Request
 from pistage.errors import Code, PistageError
 
@@ -43,7 +43,7 @@ class AccountCalls(Calls):
         body: dict[str, Any] = {"kind": "service" if is_service else "local", "is_operator": is_operator}
         body |= {} if password is None else {"password": password}
         body |= {} if subject is None else {"kind": "sso", "subject": subject}
-        headers = {"Idempotency-Key": fresh_key()}
+        headers = {"Idempotency-Key": new_idempotency_key()}
         return cast("User", await self._send("PUT", f"/users/{quoted(name)}", body, headers=headers))
 
     async def invite_user(self, name: str) -> LoginLink:
@@ -114,13 +114,15 @@ class AccountCalls(Calls):
         body = {key: value for key, value in given.items() if value is not None}
         body |= {"all_projects": is_for_all_projects, "name": name}
         try:
-            return cast("NewToken", await self._post("/tokens", body, headers={"Idempotency-Key": fresh_key()}))
+            return cast(
+                "NewToken", await self._post("/tokens", body, headers={"Idempotency-Key": new_idempotency_key()})
+            )
         except PistageError as error:
             if error.code is not Code.CONFLICT or "token_id" not in error.details:
                 raise
             # The first response, which had the secret, was lost. Revoke that token and create another.
             await self.revoke_token(str(error.details["token_id"]))
-        return cast("NewToken", await self._post("/tokens", body, headers={"Idempotency-Key": fresh_key()}))
+        return cast("NewToken", await self._post("/tokens", body, headers={"Idempotency-Key": new_idempotency_key()}))
 
     async def revoke_token(self, token_id: str, *, ends_joins: bool = False) -> None:
         """Revoke a token.

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, cast
 
-from pistage.client.calls import Calls, fresh_key, quoted
+from pistage.client.calls import Calls, new_idempotency_key, quoted
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ class EnvironmentCalls(Calls):
 
     async def roll_back(self, name: str, *, to: str | None = None, request_key: str | None = None) -> Run:
         """Redeploy the previous successful deployment, or the deployment of the run `to`. Return the new run."""
-        headers = {"Idempotency-Key": request_key or fresh_key()}
+        headers = {"Idempotency-Key": request_key or new_idempotency_key()}
         with _known_route():
             return cast("Run", await self._post(f"{_path(name)}/rollback", {"to": to}, headers=headers))
 

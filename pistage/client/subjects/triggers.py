@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, cast
 
-from pistage.client.calls import API, Calls, fresh_key, quoted
+from pistage.client.calls import API, Calls, new_idempotency_key, quoted
 from pistage.client.transport import Request
 from pistage.core.values.json_writer import dumps
 
@@ -52,7 +52,7 @@ class TriggerCalls(Calls):
 
         `body` is {"from", "to", "only", "parallel", "dry_run", "stop_on_failure", "resume"}.
         """
-        headers = {"Idempotency-Key": fresh_key()}
+        headers = {"Idempotency-Key": new_idempotency_key()}
         return cast("Backfill", await self._post(f"/schedules/{quoted(name)}/backfill", body, headers=headers))
 
     async def cancel_backfill(self, name: str) -> Backfill:

@@ -21,7 +21,7 @@ NEWEST: Final = 6
 #: From this version on, tasks can wait for approvals.
 APPROVALS_SINCE: Final = 4
 #: From this version on, runs of different external contributors are isolated, as are the caches of registered actions.
-STRANGERS_SINCE: Final = 4
+CONTRIBUTOR_ISOLATION_SINCE: Final = 4
 #: From this version on, the tickets in file URLs are bound to a credential.
 BOUND_TICKETS_SINCE: Final = 4
 #: From this version on, agents can request their own lease duration, reject task traits, and report why attempts wait.
@@ -40,9 +40,9 @@ ALLOW_LISTS_SINCE: Final = 5
 #: From this version on, masters store the logs of services.
 SERVICE_LOGS_SINCE: Final = 5
 #: From this version on, users have linked accounts, and single sign-on adds no numeric suffixes to user names.
-PERSONS_SINCE: Final = 5
+LINKED_ACCOUNTS_SINCE: Final = 5
 #: From this version on, everything that depends on a user's role stops when the user loses that role.
-DEPARTURES_SINCE: Final = 5
+OFFBOARDING_SINCE: Final = 5
 #: From this version on, the audit log records settings before and after a change, and each agent that joins.
 DECISIONS_SINCE: Final = 5
 #: From this version on, plans have captions.

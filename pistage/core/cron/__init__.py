@@ -11,6 +11,6 @@ See docs/internals/decisions/0010-schedules.md.
 from pistage.core.cron.expressions import Cron, CronError, Dialect
 from pistage.core.cron.fire_times import last_between, next_after, times_between
 from pistage.core.cron.parsing import parse_cron
-from pistage.core.cron.schedules import CatchUp, Due, Missed, Overlap, Schedule, Timer
-from pistage.core.cron.step_warnings import CronRemark, remarks_on
+from pistage.core.cron.schedules import CatchUp, DueOccurrences, MissedOccurrences, Overlap, Schedule, Timer
+from pistage.core.cron.step_warnings import CronStepWarning, cron_step_warnings
 from pistage.core.cron.zones import zone_named

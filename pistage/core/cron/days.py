@@ -14,7 +14,7 @@ from pistage.core.cron.expressions import YEAR_LAST
 from pistage.core.cron.fire_times import last_between, next_after
 from pistage.core.cron.parsing import parse_cron
 from pistage.core.cron.schedules import Schedule
-from pistage.core.cron.zones import first_shown, zone_named
+from pistage.core.cron.zones import first_instant_at, zone_named
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, replace
@@ -36,16 +36,16 @@ class Slot(Frozen, kw_only=False):
     until: int
 
 
-def date_in(text: str) -> date | None:
+def parse_iso_date(text: str) -> date | None:
     """Parse a date such as 2026-03-31. Return None for any other string."""
     with suppress(ValueError):
         return date.fromisoformat(text) if _DATE.fullmatch(text) else None
     return None
 
 
-def day_named(text: str, label: str) -> date:
+def parse_schedule_date(text: str, label: str) -> date:
     """Parse a date in the range that schedules support, or raise PistageError `invalid` naming `label`."""
-    day = date_in(text)
+    day = parse_iso_date(text)
     if day is None or not FIRST_DAY.year <= day.year <= YEAR_LAST:
         message = f"{label}: expected a date from {FIRST_DAY.year} to {YEAR_LAST}, got {text[:40]!r}"
         raise PistageError(Code.INVALID, message, hint="write it as 2026-03-31")
@@ -60,7 +60,7 @@ def day_of(schedule: Schedule, at: int) -> date:
 def bounds_of(schedule: Schedule, first: date, last: date) -> tuple[int, int]:
     """Return the last instant before the day `first` and the last instant of the day `last`."""
     zone, days = zone_named(schedule.timezone), ((first - FIRST_DAY).days, (last - FIRST_DAY).days + 1)
-    return first_shown(zone, days[0] * _DAY_S) * 1000 - 1, first_shown(zone, days[1] * _DAY_S) * 1000 - 1
+    return first_instant_at(zone, days[0] * _DAY_S) * 1000 - 1, first_instant_at(zone, days[1] * _DAY_S) * 1000 - 1
 
 
 def slots_between(schedule: Schedule, after: int, until: int) -> Iterator[Slot]:
@@ -78,14 +78,14 @@ def slots_between(schedule: Schedule, after: int, until: int) -> Iterator[Slot]:
             at, since = following, following or 0
 
 
-def time_named(schedule: Schedule, text: str) -> int:
+def parse_scheduled_time(schedule: Schedule, text: str) -> int:
     """Return the scheduled time identified by an ISO 8601 date or time. A time without an offset is local.
 
     Raise PistageError unless `text` identifies exactly one scheduled time.
     """
-    day, at = day_named(text[:10], "at"), None
+    day, at = parse_schedule_date(text[:10], "at"), None
     if text[10:]:
-        at = instant_in(text, schedule)
+        at = parse_instant(text, schedule)
         day = day_of(schedule, at)
     before, end = bounds_of(schedule, day, day)
     if at is not None and any(slots_between(schedule, at - 1, at)):
@@ -127,7 +127,7 @@ def _logical_time(cron: str, timezone: str, at: int) -> ScheduledTime:
     return ScheduledTime(at=local_time(at, timezone), previous=said, timezone=timezone)
 
 
-def instant_in(text: str, schedule: Schedule) -> int:
+def parse_instant(text: str, schedule: Schedule) -> int:
     """Parse an ISO 8601 time, or raise PistageError `invalid`. A time without an offset is local to the schedule."""
     try:
         moment = datetime.fromisoformat(text)
@@ -136,4 +136,4 @@ def instant_in(text: str, schedule: Schedule) -> int:
         raise PistageError(Code.INVALID, message, hint="write it as 2026-03-31 or 2026-03-31T02:30") from None
     if moment.tzinfo is not None:
         return round(moment.timestamp() * 1000)
-    return first_shown(zone_named(schedule.timezone), int((moment - datetime(1970, 1, 1)).total_seconds())) * 1000  # noqa: DTZ001 - a local time
+    return first_instant_at(zone_named(schedule.timezone), int((moment - datetime(1970, 1, 1)).total_seconds())) * 1000  # noqa: DTZ001 - a local time

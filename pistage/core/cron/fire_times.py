@@ -25,7 +25,7 @@ from zoneinfo import ZoneInfo
 
 from pistage.core.cron.expressions import YEAR_LAST, Cron
 from pistage.core.cron.local_times import at_or_after
-from pistage.core.cron.zones import change_between, first_shown, furthest_shown, offset_at
+from pistage.core.cron.zones import change_between, first_instant_at, latest_local_time, offset_at
 
 #: The window searched for a clock change. It is larger than any change and smaller than the gap between two changes.
 _LOOK_S = 2 * 86_400
@@ -81,8 +81,8 @@ def _next_fixed(cron: Cron, zone: ZoneInfo, after_s: int) -> int | None:
 
     A local time fires when the clock first reaches or passes it, and does not fire again if it is repeated.
     """
-    local = at_or_after(cron, furthest_shown(zone, after_s) + 1)
-    return None if local is None else first_shown(zone, local)
+    local = at_or_after(cron, latest_local_time(zone, after_s) + 1)
+    return None if local is None else first_instant_at(zone, local)
 
 
 def _next_wildcard(cron: Cron, zone: ZoneInfo, after_s: int) -> int | None:

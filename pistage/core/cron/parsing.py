@@ -7,7 +7,7 @@ from datetime import date
 
 from pistage.core.cron.expressions import YEAR_FIRST, YEAR_LAST, Cron, CronError, DayRule, Dialect, Field, WeekdayRule
 from pistage.core.cron.local_times import days_in, month_length
-from pistage.core.cron.step_warnings import instead_of
+from pistage.core.cron.step_warnings import interval_hint
 from pistage.value import Frozen
 
 _MACROS = {
@@ -120,7 +120,7 @@ def parse_cron(text: str) -> Cron:
     try:
         cron = _quartz(text, parts) if is_quartz else _classic(text, parts)
     except _LongStepError as error:
-        raise CronError(error.message, instead_of(parts, error.place, error.step) or error.hint) from None
+        raise CronError(error.message, interval_hint(parts, error.place, error.step) or error.hint) from None
     _check_that_it_fires(cron, parts)
     return cron
 

@@ -78,7 +78,7 @@ def default_bounds(mode: CatchUp) -> tuple[int, int]:
     return (CAUGHT_UP_MAX, WINDOW_MAX_MS) if mode is CatchUp.ALL else (CAUGHT_UP_DEFAULT, WINDOW_DEFAULT_MS)
 
 
-class Missed(Frozen, kw_only=False):
+class MissedOccurrences(Frozen, kw_only=False):
     """A series of consecutive scheduled times that were missed. `count` is None if it exceeds COUNTED_MAX."""
 
     first: int
@@ -86,10 +86,10 @@ class Missed(Frozen, kw_only=False):
     count: int | None
 
 
-class Due(Frozen, kw_only=False):
+class DueOccurrences(Frozen, kw_only=False):
     """The scheduled times that have come due: the missed times, followed by those to run, in milliseconds UTC."""
 
-    missed: Missed | None = None
+    missed: MissedOccurrences | None = None
     fires: tuple[int, ...] = ()
 
 
@@ -115,12 +115,12 @@ class Timer(Frozen, kw_only=False):
         nominal = next_after(self.cron, self.zone, decided_until)
         return None if nominal is None else nominal + self.delay_ms
 
-    def due(self, decided_until: int, now: int) -> Due:
+    def due(self, decided_until: int, now: int) -> DueOccurrences:
         """Split the times after `decided_until` that are due by `now` into missed times and times to run."""
         until = now - self.delay_ms
         first = next_after(self.cron, self.zone, decided_until)
         if first is None or first > until:
-            return Due()
+            return DueOccurrences()
         second = next_after(self.cron, self.zone, first)
         is_alone = second is None or second > until  # the usual case
         last = first if is_alone else last_between(self.cron, self.zone, first, until)
@@ -137,8 +137,8 @@ class Timer(Frozen, kw_only=False):
                 since = max(decided_until, until - window_ms - 1)
                 fires = self._latest(since, last, limit)
         if fires and fires[0] == first:
-            return Due(fires=fires)
-        return Due(self._missed(decided_until, fires[0] - 1 if fires else last), fires)
+            return DueOccurrences(fires=fires)
+        return DueOccurrences(self._missed(decided_until, fires[0] - 1 if fires else last), fires)
 
     def _latest(self, after: int, last: int, limit: int) -> tuple[int, ...]:
         """Return the latest `limit` scheduled times in (`after`, `last`]."""
@@ -150,8 +150,8 @@ class Timer(Frozen, kw_only=False):
                 return tuple(deque(times, maxlen=limit))
             span *= 2
 
-    def _missed(self, after: int, until: int) -> Missed:
+    def _missed(self, after: int, until: int) -> MissedOccurrences:
         last = last_between(self.cron, self.zone, after, until)
         assert last is not None, "the first one does not fire"
         times = times_between(self.cron, self.zone, after, last, COUNTED_MAX + 1)
-        return Missed(times[0], last, len(times) if len(times) <= COUNTED_MAX else None)
+        return MissedOccurrences(times[0], last, len(times) if len(times) <= COUNTED_MAX else None)

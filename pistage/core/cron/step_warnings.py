@@ -23,14 +23,14 @@ _DAYS: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
 _INSTEAD_MAX: Final = 4  # maximum number of expressions suggested for one interval; more would be impractical
 
 
-class CronRemark(Frozen, kw_only=False):
+class CronStepWarning(Frozen, kw_only=False):
     """A warning about a cron field: what it actually does, and how to write what was probably intended."""
 
     message: str
     hint: str
 
 
-def remarks_on(cron: Cron) -> tuple[CronRemark, ...]:
+def cron_step_warnings(cron: Cron) -> tuple[CronStepWarning, ...]:
     """Return a warning for each field whose step exceeds half its range.
 
     Such a field fires once or twice per cycle, not at the interval of the step.
@@ -52,16 +52,16 @@ def remarks_on(cron: Cron) -> tuple[CronRemark, ...]:
         plain = [*parts[:place], ",".join(map(str, values)), *parts[place + 1 :]]
         shown = " ".join(plain[1:] if cron.dialect is Dialect.CRON else plain)
         remarks.append(
-            CronRemark(
+            CronStepWarning(
                 f"the {name} field '{part}' means {fires}, not every {step} {_UNITS[place]}:"
                 f" a step restarts every {larger}",
-                instead_of(parts, place, step, cron.dialect) or f"if that is intended, write '{shown}'",
+                interval_hint(parts, place, step, cron.dialect) or f"if that is intended, write '{shown}'",
             )
         )
     return tuple(remarks)
 
 
-def instead_of(parts: Sequence[str], place: int, step: int, dialect: Dialect = Dialect.QUARTZ) -> str | None:
+def interval_hint(parts: Sequence[str], place: int, step: int, dialect: Dialect = Dialect.QUARTZ) -> str | None:
     """Return a hint with cron expressions that together fire every `step` seconds or minutes.
 
     Return None if more than a few expressions are needed. `parts` starts with the seconds, and `place` is the index of

@@ -19,7 +19,7 @@ from pistage.core.cron.fire_times import last_between, next_after
 from pistage.core.cron.local_times import at_or_after
 from pistage.core.cron.parsing import parse_cron
 from pistage.core.cron.schedules import Schedule
-from pistage.core.cron.zones import furthest_shown, zone_named
+from pistage.core.cron.zones import latest_local_time, zone_named
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.value import Frozen, replace
 
@@ -63,9 +63,9 @@ class Recurrence(Frozen, kw_only=False):
         if cron.is_wildcard or self.local_date(time - _SECOND_MS) == shown:
             return shown
         zone, time_s = zone_named(self.timezone), time // 1000
-        if at_or_after(cron, local_s := furthest_shown(zone, time_s)) == local_s:
+        if at_or_after(cron, local_s := latest_local_time(zone, time_s)) == local_s:
             return shown
-        skipped_s = at_or_after(cron, furthest_shown(zone, time_s - 1) + 1)
+        skipped_s = at_or_after(cron, latest_local_time(zone, time_s - 1) + 1)
         return shown if skipped_s is None else days.FIRST_DAY + timedelta(seconds=skipped_s)
 
     def bounds(self, first: date, last: date) -> tuple[int, int]:

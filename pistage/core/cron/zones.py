@@ -39,7 +39,7 @@ def offset_at(zone: ZoneInfo, at_s: int) -> int:
     return _seconds(datetime.fromtimestamp(at_s, zone))
 
 
-def first_shown(zone: ZoneInfo, local_s: int) -> int:
+def first_instant_at(zone: ZoneInfo, local_s: int) -> int:
     """Return the first instant at which the local clock shows `local_s` or later.
 
     For a repeated local time, this is its first occurrence. For a skipped one, it is the instant of the clock change. A
@@ -53,7 +53,7 @@ def first_shown(zone: ZoneInfo, local_s: int) -> int:
     return local_s - before if change is None else change
 
 
-def furthest_shown(zone: ZoneInfo, at_s: int) -> int:
+def latest_local_time(zone: ZoneInfo, at_s: int) -> int:
     """Return the latest local time reached up to the instant `at_s`, even if the clock has since been set back."""
     now = datetime.fromtimestamp(at_s, zone)
     offset = _seconds(now)

@@ -27,13 +27,13 @@ Rules of the language that are easy to miss:
 """
 
 from pistage.core.definition.document.findings import Finding
-from pistage.core.definition.inputs import Checked, InputFault, Inputs, check_inputs
-from pistage.core.definition.planner.planning import Lint, Planned, document_name, lint, make_plan
+from pistage.core.definition.inputs import CheckedInputs, InputFault, Inputs, check_inputs
+from pistage.core.definition.planner.planning import Lint, PlanningResult, document_name, lint, make_plan
 from pistage.core.definition.readers.scripts import script_document
-from pistage.core.definition.source.library import Actions, ActionText, Catalogue, meant_action
+from pistage.core.definition.source.library import Actions, ActionText, Catalogue, suggest_action
 from pistage.core.definition.source.metadata import (
-    about,
     declared_inputs,
+    file_description,
     form_schema,
     inputs_schema,
     name_and_notify,

@@ -12,7 +12,7 @@ docs/internals/decisions/0003-log-state-and-output.md.
 
 from pistage.core.machine.apply import apply
 from pistage.core.machine.changed_subjects import Subject
-from pistage.core.machine.masters import command_version, forget_all_but
+from pistage.core.machine.masters import command_version, delete_former_masters
 from pistage.core.machine.meta import Position, applied_index, position, set_position
 from pistage.core.machine.outcome import (
     AccessChange,
@@ -20,9 +20,9 @@ from pistage.core.machine.outcome import (
     Effect,
     Outcome,
     ReleaseRun,
-    SeekPlace,
+    SeekOtherAgent,
     SendAssignment,
     SendHoldOutcome,
 )
-from pistage.core.machine.source_redaction import TEXTS, log_forgotten_to
+from pistage.core.machine.source_redaction import SOURCE_COLUMNS, log_forgotten_to
 from pistage.core.machine.tables import SCHEMA, create_tables

@@ -55,7 +55,7 @@ def apply(db: sqlite3.Connection, index: int, command: c.Command, audited: c.Aud
     try:
         projects.refuse_if_removed(tx, command)
         before = None if audited is None else audit.settings_before(tx, command)
-        value = offboarding.around(tx, command, _carry_out)
+        value = offboarding.apply_with_offboarding(tx, command, _carry_out)
         tx.write_events()
         audit.record_decisions(tx)
         if audited is not None:

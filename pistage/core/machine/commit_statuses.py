@@ -132,7 +132,7 @@ def record(tx: Transaction, command: c.RecordStatus) -> dict[str, object]:
     return {}
 
 
-def note_departure(tx: Transaction, repository_id: str, ref: str, commit: str) -> None:
+def record_ref_moved(tx: Transaction, repository_id: str, ref: str, commit: str) -> None:
     """Update commit statuses after a ref has moved away from a commit.
 
     If the ref's run for that commit was cancelled, the runs of other refs determine the status.

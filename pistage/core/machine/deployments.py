@@ -23,7 +23,7 @@ from pistage.errors import Code, PistageError
 #: SQL list of the states in which a deployment waits only for its environment or for approvals.
 WAITING: Final = "('due', 'confirming', 'asking', 'queued')"
 #: SQL expression: the number of the latest started deployment in the environment of `deployment`, or NULL if none.
-LAST_BEGUN: Final = """
+LAST_STARTED: Final = """
 (SELECT MAX(last.begun) FROM deployment AS last
  WHERE last.project = deployment.project AND last.environment = deployment.environment)
 """
@@ -32,7 +32,7 @@ LAST_BEGUN: Final = """
 IS_REPLACED: Final = f"""
 EXISTS (SELECT 1 FROM deployment WHERE deployment.position = COALESCE(task.leg_of, task.position)
         AND task.kept_position IS NULL
-        AND deployment.run_id = COALESCE(task.kept_from, task.run_id) AND deployment.begun < {LAST_BEGUN})
+        AND deployment.run_id = COALESCE(task.kept_from, task.run_id) AND deployment.begun < {LAST_STARTED})
 """
 # A preview deployment cannot be rolled back once its branch is deleted.
 _IS_KEPT: Final = """
@@ -102,7 +102,7 @@ UPDATE deployment SET is_kept = begun IN (
 WHERE project = ?1 AND environment = ?2 AND (is_kept OR begun = ?3)
 """
 _FORGET: Final = f"""
-DELETE FROM deployment WHERE run_id = ? AND (begun IS NULL OR begun <= {LAST_BEGUN} - {limits.DEPLOYMENTS_KEPT})
+DELETE FROM deployment WHERE run_id = ? AND (begun IS NULL OR begun <= {LAST_STARTED} - {limits.DEPLOYMENTS_KEPT})
 """
 _ON_AGENT: Final = """
 SELECT environment FROM attempt JOIN task USING (run_id, position)
@@ -198,11 +198,11 @@ def note_approval(tx: Transaction, key: TaskKey) -> bool:
 
 def _ask_leader(tx: Transaction, key: TaskKey) -> None:
     tx.db.execute(_MAKE_DUE, key.id)
-    say(tx, key, "waits for the leader to compare it with the deployments of its environment")
+    set_wait_reason(tx, key, "waits for the leader to compare it with the deployments of its environment")
     tx.has_due_tasks = True
 
 
-def say(tx: Transaction, key: TaskKey, reason: str) -> None:
+def set_wait_reason(tx: Transaction, key: TaskKey, reason: str) -> None:
     """Set the reason that is shown for a waiting task."""
     tx.db.execute("UPDATE task SET reason = ? WHERE run_id = ? AND position = ?", (reason, *key.id))
     tx.runs[key.run_id] = None
@@ -243,7 +243,7 @@ def refuse_to_abandon(tx: Transaction, agent: str, attempt_ids: list[str]) -> No
         raise PistageError(Code.CONFLICT, f"agent {agent} may still be deploying to {row[0]!r}", hint=hint)
 
 
-def distrust_history(tx: Transaction) -> list[str]:
+def mark_history_unknown(tx: Transaction) -> list[str]:
     """Mark the state of all environments as unknown after a restore, and make waiting deployments request new verdicts.
 
     Return the runs that hold environment locks.

@@ -20,7 +20,7 @@ def carry_out(
     """Apply a command that concerns the masters or the cluster as a whole."""
     match command:
         case c.FoundCluster():
-            return found(tx, command)
+            return initialize_cluster(tx, command)
         case c.RegisterMaster():
             return register(tx, command)
         case c.RaiseVersion():
@@ -37,7 +37,7 @@ def carry_out(
             assert_never(command)
 
 
-def found(tx: Transaction, command: c.FoundCluster) -> dict[str, object]:
+def initialize_cluster(tx: Transaction, command: c.FoundCluster) -> dict[str, object]:
     """Set the cluster id, which cannot be changed afterwards."""
     known = meta.get(tx.db, "cluster_id")
     if known is not None and known != command.cluster_id:
@@ -57,7 +57,7 @@ def register(tx: Transaction, command: c.RegisterMaster) -> dict[str, object]:
     return {}
 
 
-def forget_all_but(db: sqlite3.Connection, members: Collection[str]) -> None:
+def delete_former_masters(db: sqlite3.Connection, members: Collection[str]) -> None:
     """Delete the addresses of masters that are no longer members."""
     marks = ", ".join("?" * len(members))
     db.execute(f"DELETE FROM master WHERE id NOT IN ({marks})", sorted(members))

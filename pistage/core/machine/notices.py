@@ -20,7 +20,7 @@ from pistage.core.machine.repository_runs import (
     IS_PARTIAL,
     IS_UNAPPROVED,
     SHORT_NAME,
-    is_meant_by_name,
+    matches_pipeline_rule,
     repository_named_in,
 )
 from pistage.core.notices import (
@@ -120,7 +120,7 @@ def put(tx: Transaction, command: c.PutReceiver) -> dict[str, object]:
     else:
         secrets.delete(tx, command.project, SECRET_OF_RECEIVER + command.name)
     spec = codec.to_json(Receiver, command.receiver)
-    with secrets.overwriting(tx):
+    with secrets.securely_deleting(tx):
         tx.db.execute(_PUT, (command.project, command.name, command.owner, tx.at, spec))
     return {"is_new": command.name not in known}
 
@@ -233,7 +233,7 @@ def _create(tx: Transaction, about: _Subject) -> None:
     read = {name: codec.from_json_or_none(Receiver, spec) for name, spec in rows}
     receivers: dict[str, Receiver] = {name: receiver for name, receiver in read.items() if receiver is not None}
     due = list(_due(about.pipeline if _is_meant(tx, about) else "", about, receivers))
-    if command_version(tx.db) >= versions.DEPARTURES_SINCE:
+    if command_version(tx.db) >= versions.OFFBOARDING_SINCE:
         due = [replace(one, problem=one.problem or _stop_reason(tx, about, one.receiver)) for one in due]
     (last,) = tx.db.execute(_LAST, (about.id,)).fetchone()
     missed = about.missed and codec.to_json(MissedTimes, about.missed)
@@ -255,7 +255,7 @@ def _is_meant(tx: Transaction, about: _Subject) -> bool:
     A repository's schedule counts as being on the default branch.
     """
     if about.missed is None:
-        return is_meant_by_name(tx.db, about.id)
+        return matches_pipeline_rule(tx.db, about.id)
     named = repository_named_in(tx.db, about.project, about.pipeline)
     return (named and named[0]) == about.repository_id
 

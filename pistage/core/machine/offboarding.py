@@ -35,7 +35,7 @@ FROM run WHERE id = ?
 """
 
 
-def around(
+def apply_with_offboarding(
     tx: Transaction, command: c.Command, carry_out: Callable[[Transaction, c.Command], dict[str, object]]
 ) -> dict[str, object]:
     """Apply a command with `carry_out`.
@@ -44,11 +44,11 @@ def around(
     """
     _refuse_for_leaver(tx, command)
     if isinstance(command, c.RaiseVersion) and (
-        command_version(tx.db) < versions.DEPARTURES_SINCE <= command.command_version
+        command_version(tx.db) < versions.OFFBOARDING_SINCE <= command.command_version
     ):
         _revoke_left_behind(tx)
     before = _accounts_changed_by(tx, command)
-    if not before or command_version(tx.db) < versions.DEPARTURES_SINCE:
+    if not before or command_version(tx.db) < versions.OFFBOARDING_SINCE:
         return carry_out(tx, command)
     found = {one.name: tx.db.execute(owners.DEPENDENTS, (one.name, tx.at)).fetchall() for one in before}
     value = carry_out(tx, command)
@@ -56,7 +56,7 @@ def around(
     every: list[Dependent] = []
     for account in before:
         after = rows.account_of(tx.db, account.name)
-        lost = owners.lost_among(found[account.name], account, after)
+        lost = owners.stopped_dependents(found[account.name], account, after)
         if heir:
             _refuse_unfit(tx, heir, account.name, lost)
         every += lost
@@ -125,7 +125,7 @@ def _refuse_for_leaver(tx: Transaction, command: c.Command) -> None:
 def _lacks(tx: Transaction, owner: str, project: str, role: Role) -> bool:
     if owner in RESERVED_NAMES or owners.has_role(tx, owner, project, role):
         return False
-    return command_version(tx.db) >= versions.DEPARTURES_SINCE
+    return command_version(tx.db) >= versions.OFFBOARDING_SINCE
 
 
 def _accounts_changed_by(tx: Transaction, command: c.Command) -> list[Account]:
@@ -147,7 +147,7 @@ def _accounts_changed_by(tx: Transaction, command: c.Command) -> list[Account]:
 def _refuse_unfit(tx: Transaction, heir: str, leaver: str, lost: list[Dependent]) -> None:
     if heir == leaver:
         raise PistageError(Code.INVALID, f"{leaver} cannot take over from themselves", hint="name another user")
-    account = accounts.known_account(tx, heir)
+    account = accounts.require_account(tx, heir)
     for one in lost:
         if one.is_transferable and not one.is_allowed_to(account):
             hint = f"pistage member add {heir} --role {one.needs} --project {one.project}"

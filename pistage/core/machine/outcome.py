@@ -53,11 +53,11 @@ class ReleaseRun(Frozen):
     agent_ids: tuple[str, ...]
 
 
-class SeekPlace(Frozen):
+class SeekOtherAgent(Frozen):
     """Effect: search for another agent, because an attempt's current agent has no capacity for it."""
 
 
-Effect = SendAssignment | CancelAttempt | SendHoldOutcome | ReleaseRun | SeekPlace
+Effect = SendAssignment | CancelAttempt | SendHoldOutcome | ReleaseRun | SeekOtherAgent
 
 
 class AccessChange(Frozen, kw_only=False):

@@ -116,7 +116,7 @@ def _put(tx: Transaction, command: c.PutProject) -> dict[str, object]:
     tx.db.execute(_PUT, (name, *settings, command.owner, tx.at, command.is_strict))
     tx.db.execute("DELETE FROM removed_project WHERE name = ?", (name,))
     tx.changes.append(ProjectChanged(name=name, quota=quota, uses_shared_agents=command.uses_shared_agents))
-    project_isolation.raise_walls(tx)
+    project_isolation.isolate_projects(tx)
     rows.announce_project(tx, name)
     return {}
 
@@ -201,7 +201,7 @@ def _remove_rest(tx: Transaction, name: str) -> None:
     for agent_id, projects in tx.db.execute(
         f"SELECT agent_id, projects FROM agent_projects {_NAMING}", (name,)
     ).fetchall():
-        agents.give(tx, agent_id, _without(projects, name))
+        agents.set_agent_projects(tx, agent_id, _without(projects, name))
     for digest, projects in tx.db.execute(
         f"SELECT digest, projects FROM agent_invitation {_NAMING}", (name,)
     ).fetchall():

@@ -38,7 +38,11 @@ def of_commit(db: sqlite3.Connection, repository_id: str, ref: str, commit: str,
     # The push that first moved the ref to this commit does not reveal who moved it back there.
     span = RefSpan(ref=ref, before=since, after=commit, is_repeat=_has_run(db, repository_id, ref, commit))
     own = _of_span(db, repository_id, span, at)
-    return own if before is None or _has_run(db, repository_id, ref, former) else joined(own, traced(db, before))
+    return (
+        own
+        if before is None or _has_run(db, repository_id, ref, former)
+        else merge_causes(own, trace_causes(db, before))
+    )
 
 
 def of_past_commit(db: sqlite3.Connection, repository_id: str, ref: str, commit: str) -> Causes:
@@ -49,7 +53,7 @@ def of_past_commit(db: sqlite3.Connection, repository_id: str, ref: str, commit:
     head, text = db.execute(_HEAD, (repository_id, ref)).fetchone() or ("", None)
     if head != commit:
         (text,) = db.execute(_LAST_CAUSES, (repository_id, ref, commit)).fetchone() or (None,)
-    return traced(db, codec.from_json(Causes, text)) if text else of_last_push(db, repository_id, ref, commit, 0)
+    return trace_causes(db, codec.from_json(Causes, text)) if text else of_last_push(db, repository_id, ref, commit, 0)
 
 
 def of_pull_request(db: sqlite3.Connection, repository_id: str, about: PullRequest, commit: str, at: int) -> Causes:
@@ -58,7 +62,9 @@ def of_pull_request(db: sqlite3.Connection, repository_id: str, about: PullReque
     A fork's branch is in another repository and is not included.
     """
     own = of_last_push(db, repository_id, about.ref, commit, at)
-    return own if about.is_fork else joined(own, of_commit(db, repository_id, BRANCHES + about.branch, commit, at))
+    return (
+        own if about.is_fork else merge_causes(own, of_commit(db, repository_id, BRANCHES + about.branch, commit, at))
+    )
 
 
 def of_last_push(db: sqlite3.Connection, repository_id: str, ref: str, commit: str, at: int) -> Causes:
@@ -66,7 +72,7 @@ def of_last_push(db: sqlite3.Connection, repository_id: str, ref: str, commit: s
     return _of_span(db, repository_id, RefSpan(ref=ref, before=UNTOLD, after=commit), at)
 
 
-def joined(own: Causes, earlier: Causes) -> Causes:
+def merge_causes(own: Causes, earlier: Causes) -> Causes:
     """Merge two `Causes`. Fully traced spans of `earlier` are dropped, because only their accounts are needed."""
     spans = tuple(dict.fromkeys((*own.spans, *(span for span in earlier.spans if not span.is_traced))))
     has_gap = own.has_gap or earlier.has_gap or len(spans) > _SPANS_MAX
@@ -75,7 +81,7 @@ def joined(own: Causes, earlier: Causes) -> Causes:
     return replace(own, spans=spans[:_SPANS_MAX], accounts=accounts, authors=authors, has_gap=has_gap)
 
 
-def traced(db: sqlite3.Connection, causes: Causes) -> Causes:
+def trace_causes(db: sqlite3.Connection, causes: Causes) -> Causes:
     """Return `causes` updated with all pushes that the Git provider has reported so far."""
     accounts, authors = set(causes.accounts), set(causes.authors)
     spans = tuple(
@@ -88,7 +94,7 @@ def traced(db: sqlite3.Connection, causes: Causes) -> Causes:
 def _of_span(db: sqlite3.Connection, repository_id: str, span: RefSpan, at: int) -> Causes:
     if (forge := db.execute(_FORGE_URL, (repository_id,)).fetchone()) is None:  # plain Git does not report who pushed
         return Causes(repository_id=repository_id, at=at, has_gap=True)
-    return traced(db, Causes(repository_id=repository_id, forge_url=forge[0], at=at, spans=(span,)))
+    return trace_causes(db, Causes(repository_id=repository_id, forge_url=forge[0], at=at, spans=(span,)))
 
 
 def _trace(

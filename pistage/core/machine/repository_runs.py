@@ -47,7 +47,7 @@ def ref_of(plan: Plan, repository_id: str | None) -> str | None:
     return None if plan.git is None or repository_id is None else plan.git.ref
 
 
-def is_meant_by_name(
+def matches_pipeline_rule(
     db: sqlite3.Connection, run_id: str, branches: Sequence[str] = (), tags: Sequence[str] = ()
 ) -> bool:
     """Return whether a rule that names the run's pipeline, and optionally branches and tags, applies to this run.

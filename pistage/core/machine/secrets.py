@@ -116,7 +116,7 @@ def delete_all(tx: Transaction, project: str) -> None:
 
 
 @contextmanager
-def overwriting(tx: Transaction) -> Iterator[None]:
+def securely_deleting(tx: Transaction) -> Iterator[None]:
     """Make SQLite overwrite the data that the `with` block replaces or deletes.
 
     Otherwise that data remains in the database file and in its copies.

@@ -10,10 +10,10 @@ from pistage.core import commands as c
 from pistage.core.commands import TextOf
 from pistage.core.machine import meta
 from pistage.core.machine.outcome import Transaction
-from pistage.core.machine.secrets import overwriting
+from pistage.core.machine.secrets import securely_deleting
 
 #: Where each kind of source is stored: the table, the column, and key columns that change whenever the source does.
-TEXTS: Final = {
+SOURCE_COLUMNS: Final = {
     TextOf.RUN: ("run", "source", ("id",)),
     TextOf.TASK: ("task", "spec", ("run_id", "position", "memory_bytes")),
     TextOf.ACTION: ("action", "text", ("project", "name", "version")),
@@ -29,7 +29,7 @@ def carry_out(tx: Transaction, command: c.ReplaceTexts | c.ForgetLog) -> dict[st
     """Replace stored sources, or record that earlier Raft log entries must be deleted."""
     match command:
         case c.ReplaceTexts():
-            with overwriting(tx):
+            with securely_deleting(tx):
                 for one in command.texts:
                     _replace(tx, one)
         case c.ForgetLog():
@@ -45,7 +45,7 @@ def log_forgotten_to(db: sqlite3.Connection) -> int:
 
 
 def _replace(tx: Transaction, stored: c.StoredText) -> None:
-    table, column, keys = TEXTS[stored.of]
+    table, column, keys = SOURCE_COLUMNS[stored.of]
     where = " AND ".join(f"{key} = ?" for key in keys)
     changed = tx.db.execute(f"UPDATE {table} SET {column} = ? WHERE {where}", (stored.text, *stored.key)).rowcount
     if stored.of in _HASHED:

@@ -17,7 +17,8 @@ WHERE NOT json_extract(pin.value, '$.is_predefined') AND NOT COALESCE((
   SELECT is_accepted FROM action WHERE action.project = run.project AND action.name = json_extract(pin.value, '$.name')
   AND action.sha256 = json_extract(pin.value, '$.sha256') ORDER BY action.version DESC LIMIT 1), 0)
 """
-#: SQL expression for queries on `run`: the JSON input for `reaching`, or NULL if all of the run's actions are accepted.
+#: SQL expression for queries on `run`: the JSON input for `influencing_actions`, or NULL if all of the run's actions
+#: are accepted.
 UNACCEPTED: Final = f"""
 IIF(EXISTS (SELECT 1 {_PINS}), json_array(
   json((SELECT json_group_object(json_extract(pin.value, '$.name'), json_extract(pin.value, '$.sha256')) {_PINS})),
@@ -26,7 +27,7 @@ IIF(EXISTS (SELECT 1 {_PINS}), json_array(
 """
 
 
-def reaching(unaccepted: str | None, task: str, *, is_isolated: bool = False) -> dict[str, str]:
+def influencing_actions(unaccepted: str | None, task: str, *, is_isolated: bool = False) -> dict[str, str]:
     """Return the unaccepted actions that can influence a task or matrix, as a mapping from name to SHA-256.
 
     With `is_isolated`, the result is for an action within the task that shares nothing with its caller, so other tasks

@@ -45,7 +45,7 @@ class Selection:
         return self._wanted.fullmatch(directory) is not None or self._way.fullmatch(directory) is not None
 
 
-def fits_whole(patterns: Iterable[str], name: str) -> bool:
+def matches_in_full(patterns: Iterable[str], name: str) -> bool:
     """Return whether a slash-separated name, such as a branch name, matches one of the patterns in full.
 
     Unlike for files, a match of a parent directory does not count.

@@ -10,8 +10,8 @@ import re
 from typing import Final
 
 from pistage.core.access import DEFAULT_PROJECT
-from pistage.core.plans.changes import with_each_mount
 from pistage.core.plans.plan import Context, Mount, Plan, Task
+from pistage.core.plans.transforms import with_each_mount
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 

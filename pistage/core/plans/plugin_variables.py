@@ -64,7 +64,7 @@ _EVENTS: Final = {"tag_push": "tag", "merge_request": "pull_request"}
 _GIT_EVENTS: Final = {GitEvent.SCHEDULE: "cron", GitEvent.LOCAL: "manual"}
 
 
-class PluginFacts(Frozen):
+class PluginStepInfo(Frozen):
     """The metadata of a step and its run from which plugin variables are built. Times are Unix seconds."""
 
     run_name: str
@@ -80,7 +80,7 @@ class PluginFacts(Frozen):
     git: GitFacts | None = None
 
 
-def plugin_variables(facts: PluginFacts, parameters: Mapping[str, str]) -> dict[str, str]:
+def plugin_variables(facts: PluginStepInfo, parameters: Mapping[str, str]) -> dict[str, str]:
     """Return the Woodpecker and Drone variables for a plugin step. Variables with unknown values are omitted."""
     if facts.git is None:
         known = {name: value for name, value in parameters.items() if name not in _HASHES or _HASH.fullmatch(value)}
@@ -112,7 +112,7 @@ def _as_parameters(git: GitFacts) -> dict[str, str]:
     return {name: as_variable(value) for name, value in given.items()}
 
 
-def _of_run(facts: PluginFacts) -> Iterator[tuple[str, str]]:
+def _of_run(facts: PluginStepInfo) -> Iterator[tuple[str, str]]:
     status = "failure" if facts.has_failed else "success"
     rows = (
         ("pistage", "CI CI_SYSTEM_NAME"),

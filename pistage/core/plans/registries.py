@@ -52,7 +52,7 @@ def registry_host(text: str) -> str:
     return host
 
 
-def refuse_unless_username(username: str) -> None:
+def check_registry_username(username: str) -> None:
     """Raise an `invalid` error unless `username` is valid for a registry login."""
     if not username:
         raise PistageError(Code.INVALID, "the user name is empty", hint="give it with -u")

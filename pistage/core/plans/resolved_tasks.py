@@ -17,7 +17,7 @@ from pistage.value import replace
 _Values = Mapping[tuple[LateKind, str, str], str]
 
 
-def with_late_values(task: Task, values: Sequence[str]) -> Task:
+def with_runtime_values(task: Task, values: Sequence[str]) -> Task:
     """Return the task with its runtime expressions replaced by `values`, which are in the order of `task.late`.
 
     The value of a step's condition is the reason to skip the step, or "". The task's own condition and its agent

@@ -72,7 +72,7 @@ class SealedSecret(Frozen):
     sealed: Hidden[str]
 
 
-def kept_passwords(task: Task) -> tuple[str, ...]:
+def stored_password_names(task: Task) -> tuple[str, ...]:
     """Return the secret names of the task's registry passwords that are stored on the masters."""
     return tuple(password for password in task.credentials() if password.startswith(KEPT_PASSWORD))
 

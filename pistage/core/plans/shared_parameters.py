@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from pistage.core import limits
-from pistage.core.plans.changes import redacted
 from pistage.core.plans.plan import Block, Node, Parameter, Plan, Step, Task
+from pistage.core.plans.transforms import redacted
 from pistage.value import Mutable, field, replace
 
 _FIELD_BYTES = 40  # JSON overhead of one parameter, excluding its strings

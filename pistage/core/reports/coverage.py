@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Final, Protocol
 
 from pistage.core.reports.xml_events import ReportError, XmlEvents
-from pistage.core.values.text import beginning_of
+from pistage.core.values.text import truncate_end
 
 _LINE_MAX: Final = 10_000_000  # highest line number; no source file is this long
 _MARKS_BYTES_MAX: Final = 64 << 20  # total for all source files, at one byte per line
@@ -139,7 +139,7 @@ class _Xml:
 
     def _begin(self, name: str, about: Mapping[str, str]) -> None:
         if not self._open and name not in {"coverage", "report"}:
-            raise ReportError(f"is XML, but not Cobertura, JaCoCo or Clover: it starts with <{beginning_of(name, 40)}>")
+            raise ReportError(f"is XML, but not Cobertura, JaCoCo or Clover: it starts with <{truncate_end(name, 40)}>")
         self._open.append((name, about))
         match name, [above for above, _ in self._open[:2]]:
             case "line", _:
@@ -211,5 +211,5 @@ class _GoProfile(_Lines):
         if found := _GO.fullmatch(line):
             self.report.mark_block(found[1], int(found[2]), is_covered=int(found[3]) > 0)
         elif line and not line.startswith(b"mode:"):
-            said = beginning_of(line.decode("utf-8", "replace"), 60)
+            said = truncate_end(line.decode("utf-8", "replace"), 60)
             raise ReportError(f"has a line that does not belong in a Go coverage profile: '{said}'")

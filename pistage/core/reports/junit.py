@@ -15,7 +15,7 @@ from math import isfinite
 from typing import Final
 
 from pistage.core.reports.xml_events import ReportError, XmlEvents
-from pistage.core.values.text import beginning_of
+from pistage.core.values.text import truncate_end
 from pistage.value import Frozen, Mutable, field
 
 SLOWEST_MAX: Final = 10
@@ -139,7 +139,7 @@ class _Test(Mutable, kw_only=False):
 
     def fail(self, about: Mapping[str, str], *, is_error: bool) -> None:
         self.has_failed, self.is_error = not self.is_expected_to_fail, is_error
-        self.message = beginning_of(about.get("message") or about.get("type") or "", MESSAGE_CHARS_MAX)
+        self.message = truncate_end(about.get("message") or about.get("type") or "", MESSAGE_CHARS_MAX)
 
 
 class _Suite(Mutable, kw_only=False):
@@ -306,7 +306,7 @@ def _title(about: Mapping[str, str]) -> str:
     """Return a test's display name, prefixed with its class or file unless the name already starts with that."""
     name, group = about.get("name", ""), about.get("classname", "")
     title = name if not group or name.startswith(group) else f"{group}: {name}"
-    return " ".join(beginning_of(title, NAME_CHARS_MAX).split()) or "a test without a name"
+    return " ".join(truncate_end(title, NAME_CHARS_MAX).split()) or "a test without a name"
 
 
 def _seconds(text: str) -> float:

@@ -12,7 +12,7 @@ from typing import Any, Final
 from pistage.core import limits
 from pistage.core.reports.coverage import CoverageReport
 from pistage.core.reports.junit import JUnitResults
-from pistage.core.values.text import beginning_of
+from pistage.core.values.text import truncate_end
 
 _INCOMPLETE: Final = {"is_incomplete": True}
 _NOTES_MAX: Final = 10
@@ -38,7 +38,7 @@ def summary_of(tests: JUnitResults, coverage: CoverageReport, notes: Sequence[st
         summary["coverage"] = {"percent": percent, "covered": coverage.covered, "lines": lines}
         summary["coverage"] |= _INCOMPLETE if coverage.is_incomplete else {}
     if notes:
-        summary["notes"] = [beginning_of(note, _NOTE_CHARS_MAX) for note in notes[:_NOTES_MAX]]
+        summary["notes"] = [truncate_end(note, _NOTE_CHARS_MAX) for note in notes[:_NOTES_MAX]]
     return _fitted(summary) if summary else ""
 
 

@@ -46,7 +46,7 @@ def checked_path(text: str, kind: ForgeKind) -> str:
     return path
 
 
-def refuse_unless_name(name: str, what: str, *, has_slashes: bool = False) -> None:
+def check_name(name: str, what: str, *, has_slashes: bool = False) -> None:
     """Raise an `invalid` error unless `name` is valid for a Git provider or repository.
 
     The characters are restricted because the name is used in paths and patterns.

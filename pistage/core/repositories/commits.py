@@ -67,7 +67,7 @@ def unreadable(reason: str) -> bytes:
     return (UNREADABLE + reason).encode()
 
 
-def refuse_unless_few(sizes: Mapping[str, int]) -> None:
+def check_file_limits(sizes: Mapping[str, int]) -> None:
     """Raise a `too_large` error if a commit has too many or too large pipeline files. `sizes` is keyed by path."""
     if len(sizes) > limits.COMMIT_FILES_MAX:
         message = f"{DIRECTORY}/ has {len(sizes)} pipeline files; at most {limits.COMMIT_FILES_MAX} are read"

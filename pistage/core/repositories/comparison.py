@@ -9,7 +9,7 @@ from pistage.core.repositories.ref_updates import HeadMove
 from pistage.value import Frozen, replace
 
 
-class SeenHead(Frozen):
+class ObservedHead(Frozen):
     """The observed state of a branch, tag or open pull request (a "head"). `git_ref` is the ref that Git fetches."""
 
     commit: str
@@ -38,13 +38,13 @@ class RepositoryEvent(Frozen):
         return any(one.is_fork for one in self.pull_requests)
 
 
-def heads_of(commits: Mapping[str, str], pull_requests: Iterable[SeenHead]) -> dict[str, SeenHead]:
+def heads_of(commits: Mapping[str, str], pull_requests: Iterable[ObservedHead]) -> dict[str, ObservedHead]:
     """Combine the branches, tags and open pull requests into one mapping by ref.
 
     A pull request from the same repository takes the commit of its branch. Git providers update the two separately, so
     one push would otherwise appear as two events. Such a pull request counts as closed if its branch is gone.
     """
-    heads = {ref: SeenHead(commit=commit, git_ref=ref) for ref, commit in commits.items()}
+    heads = {ref: ObservedHead(commit=commit, git_ref=ref) for ref, commit in commits.items()}
     for one in pull_requests:
         assert one.pull_request is not None
         if one.pull_request.is_fork:
@@ -55,7 +55,7 @@ def heads_of(commits: Mapping[str, str], pull_requests: Iterable[SeenHead]) -> d
 
 
 def events_between(
-    known: Mapping[str, str], seen: Mapping[str, SeenHead], pull_requests: Iterable[SeenHead] = ()
+    known: Mapping[str, str], seen: Mapping[str, ObservedHead], pull_requests: Iterable[ObservedHead] = ()
 ) -> list[RepositoryEvent]:
     """Return the events that lead from the `known` commits to the `seen` refs, with the events of forks last.
 
@@ -84,7 +84,7 @@ def events_between(
     return sorted(events, key=lambda event: event.is_of_fork)
 
 
-def move_to(ref: str, head: SeenHead, before: str = "") -> HeadMove:
+def move_to(ref: str, head: ObservedHead, before: str = "") -> HeadMove:
     """Return the update of `ref` from the commit `before` to its observed commit."""
     return HeadMove(ref=ref, before=before, after=head.commit, pull_request=head.pull_request)
 

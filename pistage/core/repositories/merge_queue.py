@@ -10,7 +10,7 @@ from collections.abc import Mapping, Set
 from typing import Final
 
 from pistage.core.plans.git import PullRequest
-from pistage.core.repositories.comparison import SeenHead
+from pistage.core.repositories.comparison import ObservedHead
 from pistage.value import replace
 
 # The name ends with the commit that the pull request was merged onto.
@@ -28,7 +28,9 @@ def queued_in(ref: str, pull_requests: Mapping[int, PullRequest]) -> PullRequest
     return replace(pull_requests.get(number) or PullRequest(number=number, branch="", base=""), base=found["base"])
 
 
-def has_code_of_fork(added: Set[str], seen: Mapping[str, SeenHead], pull_requests: Mapping[int, PullRequest]) -> bool:
+def has_code_of_fork(
+    added: Set[str], seen: Mapping[str, ObservedHead], pull_requests: Mapping[int, PullRequest]
+) -> bool:
     """Return whether the commits that a merge queue branch has `added` to its base may include code from a fork.
 
     That is the case if one of these entries comes from a fork, or was merged onto an entry that has left the queue and

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from pistage.core import limits
-from pistage.core.paths.selection import fits_whole
+from pistage.core.paths.selection import matches_in_full
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS
 
 _KINDS: Final = {BRANCHES: "branch", TAGS: "tag", PULL_REQUESTS: "pull request"}
@@ -17,7 +17,7 @@ REF_PATTERNS: Final = "write a name such as main, or a pattern such as release/*
 def is_among(ref: str, branches: Sequence[str], tags: Sequence[str]) -> bool:
     """Return whether `ref` matches one of the branch or tag patterns. A pull request never matches."""
     kinds = ((BRANCHES, branches), (TAGS, tags))
-    return any(ref.startswith(kind) and fits_whole(patterns, ref.removeprefix(kind)) for kind, patterns in kinds)
+    return any(ref.startswith(kind) and matches_in_full(patterns, ref.removeprefix(kind)) for kind, patterns in kinds)
 
 
 def is_ref_pattern(text: str) -> bool:

@@ -59,7 +59,7 @@ class CommitStatus(Frozen):
     ref: str = ""  # the ref of the run
 
 
-class RunStanding(Frozen):
+class RunStatusInputs(Frozen):
     """The details of a run from which its commit status is computed."""
 
     number: int
@@ -77,7 +77,7 @@ class RunStanding(Frozen):
     failed_test_names: tuple[str, ...] = ()  # names of the first few failed tests
     warnings: int = 0  # number of warnings about the pipeline file
 
-    def without_gates(self, tasks: Sequence[CheckedTask], failed_before: Collection[str]) -> RunStanding:
+    def without_gates(self, tasks: Sequence[CheckedTask], failed_before: Collection[str]) -> RunStatusInputs:
         """Return this summary adjusted for the run's check, which ignores gated deployments that have not run."""
         if (found := check_without_gates(tasks, failed_before)) is None:
             return self
@@ -87,7 +87,7 @@ class RunStanding(Frozen):
             self, state=found[0], reason=found[1], seconds=seconds, success="succeeded, not counting its deployment"
         )
 
-    def of_deployments(self, tasks: Sequence[CheckedTask]) -> dict[str, RunStanding]:
+    def of_deployments(self, tasks: Sequence[CheckedTask]) -> dict[str, RunStatusInputs]:
         """Return a status summary for each environment whose deployment has become due.
 
         Other environments get no status, since most commits are never deployed everywhere.
@@ -110,12 +110,12 @@ class RunStanding(Frozen):
         }
 
 
-class RefStanding(Frozen):
+class RefStatusInputs(Frozen):
     """One ref's contribution to a commit status: its run for that commit."""
 
     ref: str
     run_id: str
-    run: RunStanding | None  # None if the run did not pass and has been removed
+    run: RunStatusInputs | None  # None if the run did not pass and has been removed
     is_at_head: bool  # the ref still points to the commit
     is_covered: bool = False  # a fork's run, all of whose steps a run of a trusted ref also has
 
@@ -133,7 +133,7 @@ class RefStanding(Frozen):
         return state_and_description(self.run)
 
 
-def verdict_of(refs: Sequence[RefStanding]) -> tuple[StatusState, str, str]:
+def verdict_of(refs: Sequence[RefStatusInputs]) -> tuple[StatusState, str, str]:
     """Combine several refs' runs into one status. Return its state, its description and the deciding run's ID.
 
     The worst state wins. However, anyone can open a pull request with any commit, so a fork's run counts only if it has
@@ -187,7 +187,7 @@ def rank_of(git: GitFacts) -> int:
     return 2 if git.branch and git.branch == git.default_branch else 1
 
 
-def state_and_description(run: RunStanding) -> tuple[StatusState, str]:
+def state_and_description(run: RunStatusInputs) -> tuple[StatusState, str]:
     """Return the state and description of the commit status for one run.
 
     A run in which a debug shell was opened never counts as passed. That note comes first, because Git providers
@@ -205,7 +205,7 @@ def state_and_description(run: RunStanding) -> tuple[StatusState, str]:
     return state, f"Debugged in a shell: {description}" if run.is_debugged else description
 
 
-def _standing(run: RunStanding) -> tuple[StatusState, str]:
+def _standing(run: RunStatusInputs) -> tuple[StatusState, str]:
     if not run.state.is_terminal:
         if run.waits_for_approval:
             return StatusState.PENDING, f"#{run.number} is waiting for approval"
@@ -224,7 +224,7 @@ def _standing(run: RunStanding) -> tuple[StatusState, str]:
     return StatusState.FAILURE, f"#{run.number} failed: {_failed_tests(run)}{said}"
 
 
-def _failed_tests(run: RunStanding) -> str:
+def _failed_tests(run: RunStatusInputs) -> str:
     """Describe the failed tests. This precedes the reason, because Git providers truncate descriptions.
 
     Untrusted runs get "", so that an external contributor cannot publish text in the project's name.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from pistage.core.paths.selection import fits_whole
+from pistage.core.paths.selection import matches_in_full
 from pistage.core.plans.git import GitFacts, PullRequest
 from pistage.core.repositories.settings import Repository
 from pistage.value import Frozen, replace
@@ -15,7 +15,7 @@ BOT_BRANCHES: Final = ("dependabot/**", "dependabot-*", "dependabot_*", "renovat
 BOT_AUTHORS: Final = ("dependabot", "dependabot[bot]", "renovate", "renovate[bot]", "renovate-bot")
 
 
-class Distrust(Frozen):
+class UntrustedRules(Frozen):
     """The branch patterns and (lowercase) author logins whose runs are untrusted.
 
     With `needs_sender`, a run is also untrusted if it is not known who pushed.
@@ -26,14 +26,14 @@ class Distrust(Frozen):
     needs_sender: bool = False
 
     @staticmethod
-    def of(settings: Repository, *, is_strict: bool) -> Distrust:
+    def of(settings: Repository, *, is_strict: bool) -> UntrustedRules:
         """Build the rules from a repository's settings. A strict project also distrusts dependency bots.
 
         Bots are recognized by their branches too, so a known sender is required only if the repository lists authors
         itself.
         """
         branches, authors = (BOT_BRANCHES, BOT_AUTHORS) if is_strict else ((), ())
-        return Distrust(
+        return UntrustedRules(
             branches=(*settings.untrusted_branches, *branches),
             authors=frozenset(login.casefold() for login in (*settings.untrusted_authors, *authors)),
             needs_sender=bool(settings.untrusted_authors),
@@ -58,4 +58,4 @@ class Distrust(Frozen):
         return request.author.casefold() in self.authors or self._covers_branch(request.branch)
 
     def _covers_branch(self, branch: str) -> bool:
-        return bool(branch and self.branches) and fits_whole(self.branches, branch)
+        return bool(branch and self.branches) and matches_in_full(self.branches, branch)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from pistage.core.access import DEFAULT_PROJECT
-from pistage.core.changes import AgentChanged, Once, Placing, TaskId
+from pistage.core.changes import AgentChanged, PlacementStrategy, SingleTaskState, TaskId
 from pistage.core.demand import Demand, gib
 from pistage.core.model import LOW_DISK, AgentInfo
 from pistage.core.plans.plan import Resources
@@ -89,7 +89,7 @@ class AgentLoad(Mutable, kw_only=False):
     used: Amounts = field(default_factory=Amounts)
     kept_for: TaskId | None = None  # a starving task that the agent is reserved for; nothing else is placed here
     projects: frozenset[str] | None = None  # the projects that the agent is dedicated to; None if it is shared
-    once: Once | None = None
+    once: SingleTaskState | None = None
 
     @property
     def is_spent(self) -> bool:
@@ -123,7 +123,7 @@ class AgentLoad(Mutable, kw_only=False):
             and used.gpus + want.gpus <= whole.gpus
         )
 
-    def score(self, want: Resources, placing: Placing) -> Score:
+    def score(self, want: Resources, placing: PlacementStrategy) -> Score:
         """Score the agent for a task; lower is better.
 
         Having GPUs that the task does not need counts most against it, then being shared. Its load decides the rest,

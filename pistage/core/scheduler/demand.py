@@ -10,14 +10,14 @@ from pistage.core.demand import Demand
 from pistage.core.limits import LEGS_MAX
 from pistage.core.scheduler.projects import ProjectLoad, amounts_of
 from pistage.core.scheduler.shapes import Shape
-from pistage.core.scheduler.task_queues import Gate, Gates, WaitingLine
+from pistage.core.scheduler.task_queues import ConcurrencyGate, RunLimits, WaitingLine
 from pistage.core.scheduler.view import View
 from pistage.value import Frozen
 
 #: Waiting lines that are examined per shape. There are more only if each run has its own queue or concurrency group;
 #: the rest are counted once the first have started.
 LINES_MAX: Final = 100
-_UNGROUPED, _BEGUN = Gate(), Gate(is_begun=True)
+_UNGROUPED, _BEGUN = ConcurrencyGate(), ConcurrencyGate(is_begun=True)
 
 
 class Shortage(Frozen):
@@ -80,7 +80,7 @@ def _open_lines(view: View, shape: Shape) -> Iterator[WaitingLine]:
             yield lines[_BEGUN]
 
 
-def _let_through(gates: Gates, line: WaitingLine, most: int, begun: list[str]) -> int:
+def _let_through(gates: RunLimits, line: WaitingLine, most: int, begun: list[str]) -> int:
     """Return how many tasks of the waiting line its concurrency limits admit.
 
     Their runs occupy slots in `gates` and are added to `begun`, so that the caller can release them.

@@ -15,7 +15,7 @@ from pistage.core.changes import TaskId, WaitingTask
 from pistage.core.plans.plan import Resources
 from pistage.core.scheduler.agents import AgentLoad
 from pistage.core.scheduler.projects import ProjectLoad, amounts_of
-from pistage.core.scheduler.queue_order import place_of
+from pistage.core.scheduler.queue_order import sort_key_of
 from pistage.core.scheduler.shapes import Shape
 from pistage.core.scheduler.task_queues import Band, WaitingLine
 from pistage.core.scheduler.view import QueuedTask, View
@@ -145,7 +145,7 @@ class Explainer:
         shape, project = line.shape, line.shape.project
         if not self._view.held.fits(shape):
             lacking = list(lacking_resources(project, shape.demand.resources))
-            holds += lacking or [kept_quota(project)]
+            holds += lacking or [describe_reserved_quota(project)]
         pinned = self._view.fleet.agents.get(shape.pin or "")
         if pinned is not None and not project.may_use(pinned):
             holds.append(
@@ -176,7 +176,7 @@ class Explainer:
             return None
         own, ahead, total = line.band, Counter[str](), 0
         level, share, _ = self._standing_of(own)
-        place = place_of(entry.task)
+        place = sort_key_of(entry.task)
         before = sum(other.count_before(place) for other in own.all_lines())
         for band in self._view.bands.values():
             other_level, other_share, length = self._standing_of(band)
@@ -241,7 +241,7 @@ def lacking_resources(project: ProjectLoad, want: Resources) -> Iterator[str]:
         yield f"{said} ({_remedy(project, option)})"
 
 
-def kept_quota(project: ProjectLoad) -> str:
+def describe_reserved_quota(project: ProjectLoad) -> str:
     return f"the remaining quota of project {project.name} is reserved for a task that has waited longer"
 
 

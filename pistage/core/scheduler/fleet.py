@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from weakref import WeakValueDictionary
 
 from pistage.core import demand as demands
-from pistage.core.changes import AgentChanged, Placing, TaskId
+from pistage.core.changes import AgentChanged, PlacementStrategy, TaskId
 from pistage.core.demand import Demand
 from pistage.core.plans.plan import Resources
 from pistage.core.scheduler.agents import AgentLoad, Amounts, Reservation
@@ -24,8 +24,8 @@ class Fleet:
         self.projects: dict[str, ProjectLoad] = {}
         self.ranked = 0  # number of times that all agents were ranked for a shape
         self._kinds: WeakValueDictionary[Demand, AgentKind] = WeakValueDictionary()
-        self._growths = Moves()
-        self._moves = Moves()
+        self._growths = AgentChangeLog()
+        self._moves = AgentChangeLog()
         self.kept: dict[TaskId, str] = {}  # starving task -> the agent that is reserved for it
         self._owners: dict[str, Amounts] = {}
         self._whole = Amounts()
@@ -53,7 +53,7 @@ class Fleet:
                 self._note_growth(agent_id)
         project.uses_shared_agents = is_shared
 
-    def moves_for(self, placing: Placing) -> Moves:
+    def moves_for(self, placing: PlacementStrategy) -> AgentChangeLog:
         """Return the log of agent changes that may improve a rank: freed capacity, and for `pack` also reservations."""
         return self._growths if placing == "spread" else self._moves
 
@@ -160,7 +160,7 @@ class Fleet:
             self._whole.slots += sign * offered.slots
 
 
-class Moves:
+class AgentChangeLog:
     """A bounded log of the agents whose rank may have improved. Readers that fall behind rank all agents again."""
 
     def __init__(self) -> None:

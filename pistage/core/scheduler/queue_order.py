@@ -12,7 +12,7 @@ Place = tuple[int, str, int]
 _GAP_MAX = 512
 
 
-class OrderedPlaces:
+class SortedTaskQueue:
     """A queue of task sort keys, oldest first. Removing the oldest and appending the newest take constant time."""
 
     __slots__ = ("_gap", "_places")
@@ -53,6 +53,6 @@ class OrderedPlaces:
         return bisect_left(self._places, place, lo=self._gap) - self._gap
 
 
-def place_of(task: WaitingTask) -> Place:
+def sort_key_of(task: WaitingTask) -> Place:
     """Return the sort key that orders a task in its waiting line."""
     return task.created_at, task.run_id, task.position

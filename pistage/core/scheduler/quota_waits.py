@@ -8,7 +8,7 @@ from pistage.core.scheduler.projects import ProjectLoad, amounts_of
 from pistage.core.scheduler.shapes import Shape
 
 
-class HeldShapes:
+class QuotaBlockedShapes:
     """The task shapes that are blocked by a resource quota. Only these are retried when their project frees quota."""
 
     def __init__(self) -> None:

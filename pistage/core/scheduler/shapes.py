@@ -8,12 +8,12 @@ from itertools import islice
 
 from pistage.core import demand as demands
 from pistage.core.access import DEFAULT_PROJECT
-from pistage.core.changes import Placing
+from pistage.core.changes import PlacementStrategy
 from pistage.core.demand import Demand
 from pistage.core.scheduler.agents import AgentLoad, Score
 from pistage.core.scheduler.fleet import AgentKind, Fleet
 from pistage.core.scheduler.projects import ProjectLoad
-from pistage.core.scheduler.queue_order import OrderedPlaces
+from pistage.core.scheduler.queue_order import SortedTaskQueue
 from pistage.value import Mutable, field, replace
 
 #: Identifies a band: queue, priority, user, whether untrusted, whether a backfill, and project.
@@ -32,7 +32,7 @@ class _Ranking(Mutable, kw_only=False):
 
     heap: list[tuple[Score, int, str]] = field(default_factory=list)
     latest: dict[str, int] = field(default_factory=dict)  # agent ID -> the sequence number of its valid heap entry
-    read: int = -1  # position in the `Moves` log up to which changes are included
+    read: int = -1  # position in the `AgentChangeLog` log up to which changes are included
 
 
 class Shape(Mutable, kw_only=False, eq=False):
@@ -44,9 +44,9 @@ class Shape(Mutable, kw_only=False, eq=False):
     demand: Demand
     kind: AgentKind
     pin: str | None
-    lines: dict[OrderedPlaces, None] = field(default_factory=dict)
+    lines: dict[SortedTaskQueue, None] = field(default_factory=dict)
     is_blocked: bool = False  # no agent had capacity for these tasks, and none has gained any since
-    _rankings: dict[Placing, _Ranking] = field(default_factory=dict)
+    _rankings: dict[PlacementStrategy, _Ranking] = field(default_factory=dict)
     project: ProjectLoad = field(default_factory=ProjectLoad)
     refused_by: frozenset[str] = frozenset()
     bands: dict[BandKey, None] = field(default_factory=dict)  # the bands of its waiting lines
@@ -76,7 +76,7 @@ class Shape(Mutable, kw_only=False, eq=False):
             ranking.heap.clear()
             ranking.latest.clear()
 
-    def best(self, fleet: Fleet, placing: Placing, avoided: Collection[str]) -> AgentLoad | None:
+    def best(self, fleet: Fleet, placing: PlacementStrategy, avoided: Collection[str]) -> AgentLoad | None:
         """Return the best agent that has capacity, or None. Agents in `avoided` are used only as a last resort."""
         ranking = self._ranking(fleet, placing)
         heap, want = ranking.heap, self.demand.resources
@@ -97,7 +97,7 @@ class Shape(Mutable, kw_only=False, eq=False):
             heappush(heap, entry)
         return fleet.agents[passed[0][2]] if found is None and passed else found
 
-    def _ranking(self, fleet: Fleet, placing: Placing) -> _Ranking:
+    def _ranking(self, fleet: Fleet, placing: PlacementStrategy) -> _Ranking:
         ranking = self._rankings.setdefault(placing, _Ranking())
         want, moves = self.demand.resources, fleet.moves_for(placing)
         moved = moves.since(ranking.read)

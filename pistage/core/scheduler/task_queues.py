@@ -13,24 +13,24 @@ from typing import Final
 from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.changes import QueueSettings
 from pistage.core.scheduler.projects import ProjectLoad
-from pistage.core.scheduler.queue_order import OrderedPlaces
+from pistage.core.scheduler.queue_order import SortedTaskQueue
 from pistage.core.scheduler.shapes import Shape
 from pistage.value import Frozen, Mutable, field
 
 AGEING_MS: Final = 60_000  # each wait of this length adds one point of priority
 
 
-class WaitingLine(OrderedPlaces):
+class WaitingLine(SortedTaskQueue):
     """A queue of tasks that the scheduler treats alike, because they have the same band, shape and concurrency gate."""
 
     __slots__ = ("band", "gate", "shape")
 
-    def __init__(self, band: Band, shape: Shape, gate: Gate) -> None:
+    def __init__(self, band: Band, shape: Shape, gate: ConcurrencyGate) -> None:
         super().__init__()
         self.band, self.shape, self.gate = band, shape, gate
 
 
-class Gate(Frozen, kw_only=False):
+class ConcurrencyGate(Frozen, kw_only=False):
     """The concurrency group and limit that can block a whole waiting line. `group` is None if there is no group."""
 
     group: str | None = None
@@ -47,7 +47,7 @@ class Band(Mutable, kw_only=False):
     queue: QueueSettings
     owner: str
     priority: int
-    lines: dict[Shape, dict[Gate, WaitingLine]] = field(default_factory=dict)
+    lines: dict[Shape, dict[ConcurrencyGate, WaitingLine]] = field(default_factory=dict)
     served_at: int = 0  # when a task of the band was last placed, or when its first task arrived
     is_untrusted: bool = False
     is_backfill: bool = False
@@ -71,7 +71,7 @@ class Band(Mutable, kw_only=False):
             yield from of_shape.values()
 
 
-class Gates(Mutable, kw_only=False):
+class RunLimits(Mutable, kw_only=False):
     """Tracks the active runs per concurrency group, queue and project, to enforce their limits."""
 
     groups: dict[str, set[str]] = field(default_factory=dict)
@@ -117,7 +117,7 @@ class Gates(Mutable, kw_only=False):
         """Return the number of active runs that count towards the run quota of the band's project."""
         return self._count(self.projects.get(band.project.name, set()), band)
 
-    def is_open(self, band: Band, gate: Gate) -> bool:
+    def is_open(self, band: Band, gate: ConcurrencyGate) -> bool:
         """Return whether all limits allow another run of this band and concurrency gate to start."""
         if gate.is_begun:
             return True

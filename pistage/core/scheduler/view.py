@@ -15,16 +15,16 @@ from pistage.core.changes import QueueSettings, TaskId, WaitingTask
 from pistage.core.scheduler.agents import AgentLoad, Reservation, reservation_for
 from pistage.core.scheduler.fleet import Fleet
 from pistage.core.scheduler.projects import ProjectLoad
-from pistage.core.scheduler.queue_order import place_of
-from pistage.core.scheduler.quota_waits import HeldShapes
+from pistage.core.scheduler.queue_order import sort_key_of
+from pistage.core.scheduler.quota_waits import QuotaBlockedShapes
 from pistage.core.scheduler.shapes import BandKey, Shape, Shapes
-from pistage.core.scheduler.task_queues import Band, Gate, Gates, WaitingLine
+from pistage.core.scheduler.task_queues import Band, ConcurrencyGate, RunLimits, WaitingLine
 from pistage.value import Mutable, replace
 
 _IDLE_BANDS_MAX = 1_000
 _STALE_MAX = 4_096
-_OPEN = Gate()
-_BEGUN = Gate(is_begun=True)
+_OPEN = ConcurrencyGate()
+_BEGUN = ConcurrencyGate(is_begun=True)
 
 
 class QueuedTask(Mutable, kw_only=False, eq=False):
@@ -34,7 +34,7 @@ class QueuedTask(Mutable, kw_only=False, eq=False):
     line: WaitingLine | None = None
 
 
-class Tentative(Mutable, kw_only=False):
+class TentativePlacement(Mutable, kw_only=False):
     """A placement that the scheduler has decided but Raft has not committed yet.
 
     `task` is None if the task was cancelled in the meantime.
@@ -53,8 +53,8 @@ class View:
         self.shapes = Shapes()
         self.queues: dict[str, QueueSettings] = {}
         self.bands: dict[BandKey, Band] = {}
-        self.gates = Gates()
-        self.held = HeldShapes()
+        self.gates = RunLimits()
+        self.held = QuotaBlockedShapes()
         self.due: dict[Shape, None] = {}  # shapes that may have a placeable task
         self.joined: list[WaitingLine] = []  # waiting lines that gained tasks since the last pass
         self.keeping_due = 0  # when to check for starving tasks again
@@ -66,7 +66,7 @@ class View:
         self._gangs_to_be: dict[tuple[str, str], str] = {}  # like `_gangs`, for placements that are not committed yet
         self._volumes: dict[str, dict[str, str]] = {}  # run -> attempt with volumes -> its agent
         self._attempts: dict[str, Reservation] = {}
-        self._tentative: dict[TaskId, Tentative] = {}
+        self._tentative: dict[TaskId, TentativePlacement] = {}
         self._begun: set[str] = set()  # runs whose start is committed
         self._bands_max = _IDLE_BANDS_MAX
         self._later: list[tuple[int, str, int]] = []
@@ -128,7 +128,7 @@ class View:
                 self._unqueue((run_id, position))
             case ch.RunReprioritised(run_id=run_id, priority=priority):
                 self._reprioritise(run_id, priority)
-            case ch.AttemptBegun():
+            case ch.AttemptPlaced():
                 self._begin(change)
             case ch.AttemptEnded(attempt_id=attempt_id):
                 if held := self._attempts.pop(attempt_id, None):
@@ -138,7 +138,7 @@ class View:
             case ch.GangBound(run_id=run_id, gang=gang, agent_id=bound):
                 self._gangs.setdefault(run_id, {})[gang] = bound or ""
                 self._move_gang((run_id, gang))
-            case ch.RunBegun(run_id=run_id, queue=queue, group=group, project=project):
+            case ch.RunActivated(run_id=run_id, queue=queue, group=group, project=project):
                 self._begun.add(run_id)
                 self._hold_place(run_id, queue, group, project)
                 if change.is_apart:
@@ -152,12 +152,12 @@ class View:
                 self._remove_agent(agent_id)
             case ch.QueueChanged(queue=settings):
                 self._change_queue(settings)
-            case ch.QueuesCounted(is_by_project=is_by_project):
+            case ch.QueueScopeChanged(is_by_project=is_by_project):
                 self.gates.are_queues_by_project = is_by_project
                 self._note_due_if_open(line for band in self.bands.values() for line in band.all_lines())
             case ch.ProjectChanged():
                 self._change_project(change)
-            case ch.StoredChanged(project=project):
+            case ch.StorageUseChanged(project=project):
                 self._change_stored(self.fleet.project_of(project), change)
             case _:
                 assert_never(change)
@@ -198,7 +198,7 @@ class View:
         gang = None if task.gang is None else (task.run_id, task.gang)
         self._band(task).served_at = now
         self._remove(task.id)
-        self._tentative[task.id] = Tentative(task, held, gang)
+        self._tentative[task.id] = TentativePlacement(task, held, gang)
         self.fleet.reserve(held)
         self.held.note_placed(shape)
         self._hold_place(task.run_id, task.queue, task.group, task.project)
@@ -296,7 +296,7 @@ class View:
                 self._lines_of_group.setdefault(gate.group, {})[line] = None
                 if not band.is_backfill:
                     self.gates.awaited.setdefault(gate.group, set()).add(line)
-        line.add(place_of(task))
+        line.add(sort_key_of(task))
         entry.line = line
         self._note_due_if_open((line,))
 
@@ -311,7 +311,7 @@ class View:
         line, entry.line = entry.line, None
         if line is None:
             return
-        line.remove(place_of(entry.task))
+        line.remove(sort_key_of(entry.task))
         if not line:
             del line.band.lines[line.shape][line.gate]
             if not line.band.lines[line.shape]:
@@ -357,14 +357,14 @@ class View:
             band.served_at = max(band.served_at, task.ready_at)
         return band
 
-    def _gate(self, task: WaitingTask) -> Gate:
+    def _gate(self, task: WaitingTask) -> ConcurrencyGate:
         queue = self.queues.get(task.queue)
         has_quota = self.fleet.project_of(task.project).quota.limits_runs
         if task.group is None and (queue is None or queue.limit is None) and not has_quota:
             return _OPEN
         if task.run_id in self.gates.begun:
             return _BEGUN
-        return Gate(task.group, task.group_limit)
+        return ConcurrencyGate(task.group, task.group_limit)
 
     # --- runs -----------------------------------------------------------------------------------------------------
 
@@ -394,7 +394,7 @@ class View:
         self._gangs.pop(run_id, None)
         self._volumes.pop(run_id, None)
 
-    def _begin(self, change: ch.AttemptBegun) -> None:
+    def _begin(self, change: ch.AttemptPlaced) -> None:
         task = (change.run_id, change.position)
         self._remove(task)
         held = Reservation(
@@ -460,7 +460,7 @@ class View:
         self.held.note_growth(project)
         self._note_due_if_open(self._lines_of(project))
 
-    def _change_stored(self, project: ProjectLoad, change: ch.StoredChanged) -> None:
+    def _change_stored(self, project: ProjectLoad, change: ch.StorageUseChanged) -> None:
         full_for = [one for one in (False, True) if project.is_full_for(is_untrusted=one)]
         project.stored_bytes, project.untrusted_bytes = change.stored_bytes, change.untrusted_bytes
         if any(not project.is_full_for(is_untrusted=one) for one in full_for):

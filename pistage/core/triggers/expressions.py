@@ -41,7 +41,7 @@ class PathExpression(Frozen, kw_only=False):
     default: Scalar = None
 
 
-class Found(Frozen, kw_only=False):
+class PathResult(Frozen, kw_only=False):
     """The result of evaluating a payload expression. `is_absent` means that there is no value and no default."""
 
     value: object = None
@@ -57,7 +57,7 @@ def parse_expression(text: str) -> PathExpression:
     return PathExpression(parts, True, _literal(literal.strip())) if mark else PathExpression(parts)
 
 
-def find(expression: PathExpression, payload: object) -> Found:
+def find(expression: PathExpression, payload: object) -> PathResult:
     """Evaluate an expression on the decoded JSON `payload`. This never raises an exception."""
     value: object = payload
     for part in expression.path:
@@ -71,8 +71,8 @@ def find(expression: PathExpression, payload: object) -> Found:
         if value is None:
             break
     if value is not None:
-        return Found(value)
-    return Found(expression.default) if expression.has_default else Found(is_absent=True)
+        return PathResult(value)
+    return PathResult(expression.default) if expression.has_default else PathResult(is_absent=True)
 
 
 def _path(text: str) -> tuple[str | int, ...]:

@@ -17,7 +17,7 @@ _OF_REQUESTS: Final = re.compile(r"pull_request|merge_request|object_attributes"
 _ONE_BY_ONE: Final = "give each value separately"
 
 
-def odd_filters(webhook: Webhook) -> Iterator[Finding]:
+def suspicious_filters(webhook: Webhook) -> Iterator[Finding]:
     """Yield diagnostics for suspicious webhook filters.
 
     A broken fork condition is an error, because forks would be trusted. All others are warnings.

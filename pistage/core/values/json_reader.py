@@ -20,9 +20,9 @@ from pistage.core.values.nodes import (
     UnreadableError,
 )
 from pistage.core.values.scalars import ScalarKind, kind_of
-from pistage.core.values.text import OFFICE_QUOTES, UNSEEN, describe_character
+from pistage.core.values.text import INVISIBLE, TYPOGRAPHIC_QUOTES, describe_character
 
-_GAP: Final = re.compile(rf"(?>(?:[ \t\n\r{UNSEEN}]++|//[^\n]*+|/\*(?>(?:[^*]|\*(?!/))*)\*/)*)")
+_GAP: Final = re.compile(rf"(?>(?:[ \t\n\r{INVISIBLE}]++|//[^\n]*+|/\*(?>(?:[^*]|\*(?!/))*)\*/)*)")
 _START: Final = re.compile(_GAP.pattern + r"""\{(?>(?:[ \t\n\r]|//[^\n]*+)*)["}]""")
 _WORD: Final = re.compile(r"-?[A-Za-z0-9_.+-]+")
 _NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?")
@@ -146,7 +146,7 @@ class _Reader:
         self._at = min(self._at, len(self._text))
         char = self._text[self._at : self._at + 1]  # quote only one character, since a password may follow
         code, hint = "bad-json", _HINT
-        if char in OFFICE_QUOTES:
+        if char in TYPOGRAPHIC_QUOTES:
             code = "office-quotes"  # not "bad-json", because the YAML fallback would accept these quotes as text
             came, hint = f"{char} (U+{ord(char):04X}), a typographic quote", 'replace it with "'
         elif char == "\\":

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from pistage.core import limits
 from pistage.core.values.scalars import ScalarKind
-from pistage.core.values.text import UNSEEN, describe_character
+from pistage.core.values.text import INVISIBLE, describe_character
 from pistage.value import Frozen, Mutable, field, replace
 
 
@@ -52,7 +52,7 @@ def describe_text(text: str) -> str:
     if not text:
         return "an empty string"
     shown = f"the string '{shortened(text, 40)}'"
-    if not text.isascii() and (found := next((char for char in text if char in UNSEEN), "")):
+    if not text.isascii() and (found := next((char for char in text if char in INVISIBLE), "")):
         return f"{shown} with {describe_character(found)} in it"
     if text == text.strip():
         return shown
@@ -123,7 +123,7 @@ def is_true(node: ScalarNode) -> bool:
     return node.text.lower() == "true"
 
 
-def below(root: Node) -> Iterator[Node]:
+def walk_nodes(root: Node) -> Iterator[Node]:
     """Yield `root` and all its descendants in document order."""
     pending: list[Node] = [root]
     while pending:

@@ -11,13 +11,13 @@ from typing import Final
 
 #: Invisible characters that YAML, JSON, shells and tokens do not treat as whitespace. Joiners are excluded, since some
 #: writing systems and emoji need them.
-UNSEEN: Final = (
+INVISIBLE: Final = (
     "\u0085\u00a0\u00ad\u1680\u180e\u2000\u2001\u2002\u2003\u2004\u2005\u2006\u2007\u2008\u2009\u200a\u200b"
     "\u2028\u2029\u202f\u205f\u2060\u3000\ufeff"
 )
-_AROUND: Final = f" \t\n\v\f\r\x1c\x1d\x1e\x1f{UNSEEN}"
+_AROUND: Final = f" \t\n\v\f\r\x1c\x1d\x1e\x1f{INVISIBLE}"
 #: Typographic ("smart") quotes from word processors and web pages, which do not work as quotes.
-OFFICE_QUOTES: Final = frozenset("\u201c\u201d\u201e\u201f\u2018\u2019\u201a\u00ab\u00bb\u2033\uff02")
+TYPOGRAPHIC_QUOTES: Final = frozenset("\u201c\u201d\u201e\u201f\u2018\u2019\u201a\u00ab\u00bb\u2033\uff02")
 _NAMES: Final = {
     "\t": "a tab",
     "\u00a0": "a no-break space",
@@ -94,7 +94,7 @@ def strip_invisible(text: str) -> str:
     return text.strip(_AROUND)
 
 
-def beginning_of(text: str, chars_max: int) -> str:
+def truncate_end(text: str, chars_max: int) -> str:
     """Truncate `text` to its first `chars_max` characters, ending with `…` if it was cut.
 
     Secret masking relies on that character to detect a cut.

@@ -19,9 +19,9 @@ from pistage.core.access import CLUSTER, DEFAULT_PROJECT, LOCAL, Session, Token
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.web.caller import (
+    ANONYMOUS_CALLER,
     CALLER,
     CONFIRM,
-    NOBODY,
     WITHDRAWN,
     Caller,
     Confirm,
@@ -122,7 +122,7 @@ class ClientGate:
         """Return the caller that a credential identifies. Raises PistageError `unauthenticated` if it is not valid."""
         match credential.kind:
             case CredentialKind.NOTHING:
-                return NOBODY
+                return ANONYMOUS_CALLER
             case CredentialKind.NOT_NEEDED:
                 return Caller(name=LOCAL, credential="none", is_operator=True)
             case CredentialKind.CLUSTER_TOKEN:

@@ -129,4 +129,4 @@ class Directory:
 def _read(path: Path) -> list[AccessChange]:
     with closing(connect_reader(path)) as db:
         db.execute("BEGIN")
-        return list(rows.everything(db))
+        return list(rows.all_access_changes(db))

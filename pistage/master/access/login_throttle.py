@@ -31,7 +31,7 @@ class _Count(NamedTuple):
         return math.ceil(self.at_s + min(2.0 ** min(self.wrong - FREE_TRIES, 30), WAIT_MAX_S) - now_s)
 
 
-class Guesses:
+class LoginThrottle:
     """Counters of failed logins by user name and origin, used to slow down password guessing.
 
     Unknown user names are counted like existing ones. Only the pair of name and origin is throttled, because a limit on

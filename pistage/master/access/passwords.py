@@ -17,7 +17,7 @@ from typing import Final
 from pistage.background import fail_future, run_in_thread
 from pistage.core import limits
 from pistage.errors import Code, PistageError
-from pistage.master.access.login_throttle import Guesses, origin_of
+from pistage.master.access.login_throttle import LoginThrottle, origin_of
 from pistage.value import Frozen
 
 AT_ONCE: Final = 2
@@ -44,7 +44,7 @@ class Passwords:
 
     def __init__(self, now_s: Callable[[], float] = time.monotonic) -> None:
         self._now_s = now_s
-        self._guesses = Guesses()
+        self._guesses = LoginThrottle()
         self._waiting: list[_Waiter] = []  # in the order in which they will be served
         self._working = 0
 
@@ -65,7 +65,7 @@ class Passwords:
         self._guesses.refuse_if_slowed(user, origin, self._now_s())
         async with self._turn(origin):
             self._guesses.begin(user, origin, self._now_s())
-            is_right = await run_in_thread(is_password, password, stored)
+            is_right = await run_in_thread(verify_password, password, stored)
         if is_right:
             self._guesses.note_right(user, origin)
         else:
@@ -120,7 +120,7 @@ def hash_of(password: str) -> str:
     return argon.derive_phc_encoded(_bytes_of(password))
 
 
-def is_password(password: str, stored: str | None) -> bool:
+def verify_password(password: str, stored: str | None) -> bool:
     """Return whether the password matches the stored hash.
 
     This call blocks; on the event loop, use `Passwords.check`.

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from pistage.background import wait_at_most
 from pistage.core.commands import RefreshCredentials, RemoveAgent, RemoveRuns, versions
-from pistage.core.retention import REMOVALS_MAX, Kept, Retention, decide
+from pistage.core.retention import REMOVALS_MAX, RetainedTotals, Retention, decide
 from pistage.errors import PistageError
 from pistage.master.agents.sessions import Sessions
 from pistage.master.consensus.replica import Replica
@@ -108,7 +108,7 @@ class Cleanup:
                     await self._remove_runs_of(pipeline, bounds, is_untrusted=is_untrusted)
 
     async def _remove_runs_of(self, pipeline: Pipeline, bounds: Retention, *, is_untrusted: bool) -> None:
-        last, kept, now = "", Kept(runs=0, output_bytes=0), self._earliest_ms()
+        last, kept, now = "", RetainedTotals(runs=0, output_bytes=0), self._earliest_ms()
         if bounds.runs_max is not None:
             async with self._replica.reader.single() as snapshot:
                 kept = await retention_queries.history(snapshot, pipeline, is_untrusted=is_untrusted)

@@ -77,12 +77,12 @@ class AgentCredentials:
         PistageError `forbidden` if the agent claims another agent's id, was revoked, or is new and uses a retired
         cluster token. Raises `TakenIdError` if its id belongs to an agent that used a join token.
         """
-        refuse_stranger(request, claimed.id)
+        refuse_other_agent(request, claimed.id)
         if (invited := invited_in(request)) is not None:
             return await self._grants.described(claimed, invited.credential)
         async with self._replica.reader.single() as snapshot:
             credential = next(iter(await invitation_queries.credentials_of(snapshot, claimed.id)), None)
-            is_shut_out = await invitation_queries.is_shut_out(snapshot, claimed.id, self.token_digest)
+            is_shut_out = await invitation_queries.is_enrollment_closed(snapshot, claimed.id, self.token_digest)
         if credential is None and is_shut_out:
             hint = "join with a token from `pistage agent token`"
             raise PistageError(Code.FORBIDDEN, "the cluster's token was retired, and admits no new agent", hint=hint)
@@ -137,7 +137,7 @@ def invited_in(request: web.Request) -> InvitedAgent | None:
     return InvitedAgent(agent_id, digest_of(request.headers["Authorization"].partition(" ")[2].strip()))
 
 
-def refuse_stranger(request: web.Request, agent_id: str) -> None:
+def refuse_other_agent(request: web.Request, agent_id: str) -> None:
     """Raise PistageError `forbidden` if a request authenticated as one agent acts on behalf of a different agent."""
     known = request.get(AGENT)
     if known is not None and known != agent_id:

@@ -15,7 +15,15 @@ from pistage.background import wait_at_most
 from pistage.core import scheduler
 from pistage.core.changes import AgentChanged, TaskId
 from pistage.core.commands import Assignment, AssignTasks, ExpireTask, RecordEvents
-from pistage.core.machine import CancelAttempt, Effect, Outcome, ReleaseRun, SeekPlace, SendAssignment, SendHoldOutcome
+from pistage.core.machine import (
+    CancelAttempt,
+    Effect,
+    Outcome,
+    ReleaseRun,
+    SeekOtherAgent,
+    SendAssignment,
+    SendHoldOutcome,
+)
 from pistage.core.scheduler import Explainer, Explanation, Placement, View
 from pistage.core.scheduler.demand import Shortage, shortages
 from pistage.core.scheduler.recalls import to_recall
@@ -169,7 +177,7 @@ class Dispatcher:
                     released.append(run_id)
                     for agent_id in agent_ids:
                         self._sessions.send(agent_id, wire.Release(run_id=run_id))
-                case SeekPlace():
+                case SeekOtherAgent():
                     self._has_unplaced.set()
                 case _:
                     assert_never(effect)

@@ -43,7 +43,7 @@ class _Readable(Mutable, kw_only=False):
     digests: set[bytes] = field(default_factory=set)
 
 
-class OwnFiles:
+class AgentFileAccess:
     """Decides which blocks an agent that used a join token may read, upload and reference in its reports."""
 
     def __init__(self, replica: Replica, blocks: BlockStore, token: str | None) -> None:

@@ -50,11 +50,11 @@ class Grants:
             now = self._replica.now_ms()
             async with self._replica.reader.single() as snapshot:
                 for name in (wanted, f"{wanted}-{claimed.id[-_ID_END_CHARS:]}", claimed.id):
-                    is_promised = name != granted and await invitation_queries.is_promised(snapshot, name, now)
+                    is_promised = name != granted and await invitation_queries.is_name_reserved(snapshot, name, now)
                     if (
                         name
                         and not is_promised
-                        and not await invitation_queries.is_anothers(snapshot, name, claimed.id)
+                        and not await invitation_queries.is_name_of_other_agent(snapshot, name, claimed.id)
                     ):
                         break
             if self._replica.command_version >= versions.SINCE[NameAgent]:
@@ -62,7 +62,7 @@ class Grants:
         return name
 
 
-def note_on(claimed: AgentInfo, granted: AgentInfo) -> str:
+def denied_labels_note(claimed: AgentInfo, granted: AgentInfo) -> str:
     """Return a note for users about the labels that an agent claimed but was not granted, or "" if there are none.
 
     The `host` label is ignored, because every agent claims it.

@@ -18,8 +18,8 @@ from pistage.core.plans.plan import FailureClass
 from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
 from pistage.master.agents.credentials import AgentCredentials, TakenIdError, invited_in
-from pistage.master.agents.file_access import OwnFiles
-from pistage.master.agents.grants import note_on
+from pistage.master.agents.file_access import AgentFileAccess
+from pistage.master.agents.grants import denied_labels_note
 from pistage.master.agents.heartbeats import Heartbeats
 from pistage.master.agents.traffic import AgentSession, SessionTraffic
 from pistage.master.audit.requests import row_of_agent
@@ -49,7 +49,7 @@ class Sessions:
         heartbeat_s: float,
         lease_s: float,
         credentials: AgentCredentials | None = None,
-        own_files: OwnFiles | None = None,
+        own_files: AgentFileAccess | None = None,
         url_of_run: assignment_queries.UrlOfRun | None = None,
         is_traced: bool = False,
     ) -> None:
@@ -262,7 +262,7 @@ class Sessions:
         try:
             if session.invited is not None:  # check again: a revocation in the meantime found no session to close
                 await self._credentials.described(request, info)
-            if note := note_on(message.info, info):
+            if note := denied_labels_note(message.info, info):
                 log.warning("agent=%s: %s", info.name, note)
             await self._welcome(session, message.held, heard_at, note)
         except BaseException:

@@ -12,7 +12,7 @@ from typing import Final
 
 from pistage import wire
 from pistage.background import running
-from pistage.client.shells.connection import ShellLine
+from pistage.client.shells.connection import ShellConnection
 from pistage.core import limits
 from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.shares import share_of
@@ -26,7 +26,7 @@ _CLAIM_S: Final = 30.0  # time for the user to connect after requesting a shell
 _DIAL_S: Final = 20.0  # time for the agent to connect
 
 
-class AskedShell(Mutable, eq=False):
+class RequestedShell(Mutable, eq=False):
     """A requested debug shell. `user` may open it once, with the `credential` that was used to request it."""
 
     order: wire.OpenShell
@@ -38,7 +38,7 @@ class AskedShell(Mutable, eq=False):
     project: str = DEFAULT_PROJECT
     asked_at: float = field(default_factory=time.monotonic)
     is_allowed: bool = False  # set once the shell is recorded on its run
-    agent_line: asyncio.Future[ShellLine] | None = None  # set when the user connects
+    agent_line: asyncio.Future[ShellConnection] | None = None  # set when the user connects
     is_over: asyncio.Event = field(default_factory=asyncio.Event)
 
     @property
@@ -51,9 +51,9 @@ class ShellRelay:
 
     def __init__(self, replica: Replica, sessions: Sessions) -> None:
         self._replica, self._sessions = replica, sessions
-        self._shells: dict[str, AskedShell] = {}
+        self._shells: dict[str, RequestedShell] = {}
 
-    def add(self, shell: AskedShell) -> None:
+    def add(self, shell: RequestedShell) -> None:
         """Register a requested shell, which expires soon unless it is opened.
 
         Raises PistageError `conflict` if there are too many shells.
@@ -74,12 +74,12 @@ class ShellRelay:
                 )
         self._shells[shell.order.shell_id] = shell
 
-    def drop(self, shell: AskedShell) -> None:
+    def drop(self, shell: RequestedShell) -> None:
         """Remove a shell and mark it as finished."""
         self._shells.pop(shell.order.shell_id, None)
         shell.is_over.set()
 
-    def find(self, shell_id: str, *, run_id: str, user: str, credential: str) -> AskedShell:
+    def find(self, shell_id: str, *, run_id: str, user: str, credential: str) -> RequestedShell:
         """Return the shell that this caller requested and has not opened yet, or raise PistageError `not_found`."""
         shell = self._shells.get(shell_id)
         if shell and shell.is_waiting and (shell.run_id, shell.user, shell.credential) == (run_id, user, credential):
@@ -87,7 +87,7 @@ class ShellRelay:
         message = "no such pending shell: it was already opened, it expired, or the leader changed"
         raise PistageError(Code.NOT_FOUND, message, hint="request a new shell")
 
-    async def carry(self, shell: AskedShell, person: ShellLine) -> ShellFrame:
+    async def carry(self, shell: RequestedShell, person: ShellConnection) -> ShellFrame:
         """Start a shell on its agent and relay its frames. Return the final frame without sending it to the user.
 
         Raises PistageError if the shell is cut short.
@@ -100,17 +100,17 @@ class ShellRelay:
                 if not shell.agent_line.done():
                     message = f"the agent {shell.agent_name} did not connect for the shell"
                     raise PistageError(Code.TIMEOUT, message, hint="check the agent's log")
-                return await relayed(person, shell.agent_line.result())
+                return await relay_frames(person, shell.agent_line.result())
         finally:
             self.drop(shell)
 
-    async def _raise_at_end_of_session(self, shell: AskedShell) -> None:
+    async def _raise_at_end_of_session(self, shell: RequestedShell) -> None:
         if (ended := self._sessions.end_of(shell.agent_id)) is not None:
             await ended.wait()
         raise agent_gone(shell) if self._replica.is_leading else leader_gone()
 
     async def attach(
-        self, shell_id: str, agent_id: str | None, accept: Callable[[AskedShell], Awaitable[ShellLine]]
+        self, shell_id: str, agent_id: str | None, accept: Callable[[RequestedShell], Awaitable[ShellConnection]]
     ) -> None:
         """Accept the agent's socket for a shell by calling `accept`, and return when the shell has finished.
 
@@ -128,14 +128,14 @@ class ShellRelay:
             await line.close()
 
 
-async def relayed(person: ShellLine, far: ShellLine) -> ShellFrame:
+async def relay_frames(person: ShellConnection, far: ShellConnection) -> ShellFrame:
     """Relay frames between the user and `far`, and return the final frame from `far` without sending it.
 
     Raises PistageError if a connection fails or the shell is idle for too long.
     """
     active_at = time.monotonic()
 
-    async def receive(line: ShellLine) -> ShellFrame:
+    async def receive(line: ShellConnection) -> ShellFrame:
         nonlocal active_at
         if (frame := await line.receive()).is_activity:
             active_at = time.monotonic()
@@ -157,7 +157,7 @@ async def relayed(person: ShellLine, far: ShellLine) -> ShellFrame:
         return answer
 
 
-def agent_gone(shell: AskedShell) -> PistageError:
+def agent_gone(shell: RequestedShell) -> PistageError:
     """Return the error for a shell whose agent is unreachable."""
     message = f"the shell has ended: the masters have lost their connection to the agent {shell.agent_name}"
     return PistageError(Code.UNAVAILABLE, message, hint="open another when it is back; see pistage why")

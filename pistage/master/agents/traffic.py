@@ -16,12 +16,12 @@ from pistage.core.commands import AttemptEvent, Finished, RecordEvents, versions
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import Code, PistageError
 from pistage.master.agents.credentials import InvitedAgent
-from pistage.master.agents.file_access import OwnFiles
+from pistage.master.agents.file_access import AgentFileAccess
 from pistage.master.agents.heartbeats import Heartbeats
 from pistage.master.consensus.replica import Replica
 from pistage.master.logs.replication import OutputReplication
 from pistage.master.logs.run_index import StreamKey
-from pistage.master.logs.writer import Appended
+from pistage.master.logs.writer import AppendResult
 from pistage.master.state.queries import attempt_queries, placement_queries
 from pistage.value import Mutable, field, replace
 
@@ -81,7 +81,7 @@ class SessionTraffic:
         last_heard: dict[str, float],
         heartbeats: Heartbeats,
         on_leaving: Callable[[AgentSession, str], None],
-        own_files: OwnFiles | None,
+        own_files: AgentFileAccess | None,
     ) -> None:
         self._replica = replica
         self._replication = replication
@@ -92,7 +92,7 @@ class SessionTraffic:
         self._on_leaving = on_leaving
         self._own_files = own_files
         self._reports: asyncio.Queue[wire.EventReport] = asyncio.Queue(_INCOMING_MAX)
-        self._appends: asyncio.Queue[tuple[StreamKey, asyncio.Future[Appended]]] = asyncio.Queue(_INCOMING_MAX)
+        self._appends: asyncio.Queue[tuple[StreamKey, asyncio.Future[AppendResult]]] = asyncio.Queue(_INCOMING_MAX)
 
     async def run(self) -> None:
         """Serve the session until the socket closes, an error occurs, or another session of the agent replaces it."""

@@ -16,10 +16,10 @@ from pistage.master.api.callers import Callers
 from pistage.master.web.http import Handler
 
 #: A filter that reduces a JSON value to the fields that a visitor may see.
-Sight = Callable[[Any], Any]
+FieldFilter = Callable[[Any], Any]
 
 
-def _only(shown: str, blank: Mapping[str, object] | None = None, /, **nested: Sight) -> Sight:
+def _only(shown: str, blank: Mapping[str, object] | None = None, /, **nested: FieldFilter) -> FieldFilter:
     """Build a filter for an object, or a list of objects, that passes the space-separated fields in `shown`.
 
     Fields in `nested` go through their own filter. Fields that clients expect get the empty value from `blank`. All
@@ -37,7 +37,7 @@ def _only(shown: str, blank: Mapping[str, object] | None = None, /, **nested: Si
     return sight
 
 
-def _page_of(items: Sight) -> Sight:
+def _page_of(items: FieldFilter) -> FieldFilter:
     return _only("next applied_index", items=items)
 
 
@@ -104,7 +104,7 @@ _PIPELINE: Final = _only(
 )
 #: The filter for JSON responses of each route that is open to visitors. None means that the route returns only logs or
 #: files from steps.
-_ROUTES: Final[dict[str, Sight | None]] = {
+_ROUTES: Final[dict[str, FieldFilter | None]] = {
     "runs": _page_of(RUN),
     "runs/{id}": RUN,
     "runs/{id}/events": _page_of(RUN_EVENT),

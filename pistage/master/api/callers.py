@@ -11,7 +11,7 @@ from pistage.errors import PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries
 from pistage.master.web import client_address
-from pistage.master.web.caller import CALLER, NOBODY, PROJECT_OF_RUN, Caller, project_named
+from pistage.master.web.caller import ANONYMOUS_CALLER, CALLER, PROJECT_OF_RUN, Caller, project_named
 from pistage.master.web.permissions import Permission, no_project, refuse_unless_permitted, visible_projects
 from pistage.value import Frozen
 
@@ -28,11 +28,11 @@ class Callers(Frozen):
         return CLUSTER if self.has_token else LOCAL
 
     def caller_of(self, request: web.Request) -> Caller:
-        """Return the authenticated caller, or `NOBODY` on routes that need no credential.
+        """Return the authenticated caller, or `ANONYMOUS_CALLER` on routes that need no credential.
 
         The identity comes from the credential, never from a field of the request.
         """
-        caller: Caller = request.get(CALLER, NOBODY)
+        caller: Caller = request.get(CALLER, ANONYMOUS_CALLER)
         return caller
 
     def owner_of(self, request: web.Request) -> str:

@@ -14,7 +14,7 @@ from pistage.master.agents.cleanup import Cleanup
 from pistage.master.agents.credentials import AgentCredentials
 from pistage.master.agents.dispatch import Dispatcher
 from pistage.master.agents.failure_detector import FailureDetector
-from pistage.master.agents.file_access import OwnFiles
+from pistage.master.agents.file_access import AgentFileAccess
 from pistage.master.agents.sessions import Sessions
 from pistage.master.agents.shells import ShellRelay
 from pistage.master.api.callers import Callers
@@ -24,22 +24,22 @@ from pistage.master.api.logs.live_run import OutputContext
 from pistage.master.api.logs.response import ReaderResources
 from pistage.master.api.masters import Masters
 from pistage.master.api.triggers.webhook_runs import DeliveryRuns
-from pistage.master.audit.recorder import AuditTrail
+from pistage.master.audit.recorder import AuditRecorder
 from pistage.master.consensus.clock import MasterClock
 from pistage.master.files.storage import FileStorage
 from pistage.master.logins.sessions import Logins
 from pistage.master.logs.archiver import Archiver
-from pistage.master.logs.compactor import Sealer
+from pistage.master.logs.compactor import LogCompactor
 from pistage.master.logs.replication import OutputReplication
 from pistage.master.logs.retention import OutputRemover, OutputRetention
 from pistage.master.logs.store import OutputStore
 from pistage.master.planning.planner import Planner
-from pistage.master.planning.runtime_expressions import Resolver
+from pistage.master.planning.runtime_expressions import RuntimeExpressionResolver
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.repositories.watcher import Watcher
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.secrets.id_tokens import IdTokenSigner
-from pistage.master.secrets.secret_inputs import GivenValues
+from pistage.master.secrets.secret_inputs import SecretInputStore
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.directories import refuse_unless_space
 from pistage.master.state.signals import Signals
@@ -50,7 +50,7 @@ from pistage.master.triggers.approval_timeouts import ApprovalTimeouts
 from pistage.master.triggers.backfills import BackfillTrigger
 from pistage.master.triggers.notifier import Notifier
 from pistage.master.triggers.schedules import CronTrigger
-from pistage.master.triggers.webhook_inbox import Inbox
+from pistage.master.triggers.webhook_inbox import WebhookInbox
 from pistage.master.web.outbound import OutboundHttp
 from pistage.value import field
 
@@ -79,10 +79,10 @@ class ApiContext(Masters, kw_only=False):
     cron_trigger: CronTrigger
     backfill_trigger: BackfillTrigger
     after_runs_trigger: AfterRunsTrigger
-    resolver: Resolver
-    audit: AuditTrail
+    resolver: RuntimeExpressionResolver
+    audit: AuditRecorder
     approval_timeouts: ApprovalTimeouts
-    inbox: Inbox
+    inbox: WebhookInbox
     remotes: Remotes
     watcher: Watcher
     directory: Directory
@@ -91,13 +91,13 @@ class ApiContext(Masters, kw_only=False):
     secrets: SecretStore
     id_tokens: IdTokenSigner
     credentials: Credentials
-    given_values: GivenValues
+    given_values: SecretInputStore
     agent_credentials: AgentCredentials
-    own_files: OwnFiles
+    own_files: AgentFileAccess
     outbound_http: OutboundHttp
     notifier: Notifier
     output_remover: OutputRemover
-    sealer: Sealer
+    sealer: LogCompactor
     archiver: Archiver
     output_store: OutputStore
     replication: OutputReplication

@@ -72,6 +72,6 @@ def refuse_if_used(request: web.Request, what: str, dependents: list[Dependent])
         )
 
 
-def answer_removal(dependents: list[Dependent]) -> web.Response:
+def removal_response(dependents: list[Dependent]) -> web.Response:
     """Build the response to a removal: 204, or 200 with `used_by` if there are dependents."""
     return http.answer(Removed(used_by=dependents)) if dependents else web.Response(status=204)

@@ -18,7 +18,7 @@ class ClientHandlers(Mutable, kw_only=False):
     callers: Callers
 
 
-async def answer_run(replica: Replica, run_id: str, why_waiting: WhyWaiting, *, status: int = 200) -> web.Response:
+async def run_response(replica: Replica, run_id: str, why_waiting: WhyWaiting, *, status: int = 200) -> web.Response:
     """Build a response with the current state of a run, for a request that changed the run."""
     async with replica.reader.snapshot() as snapshot:
         return http.answer(await show_run(snapshot, run_id, why_waiting), status=status)

@@ -19,7 +19,7 @@ from pistage.master.api.masters import Masters
 from pistage.master.api.read_consistency import LEADER
 from pistage.master.state.directories import disk_full
 from pistage.master.web import http
-from pistage.master.web.client_address import naming_client
+from pistage.master.web.client_address import client_address_header
 from pistage.master.web.csrf import FORWARDED_HOST
 from pistage.master.web.http import Handler
 
@@ -257,7 +257,7 @@ async def forward_socket(
 
 def _headers_for_leader(context: Masters, request: web.Request, left_out: frozenset[str]) -> dict[str, str]:
     headers = {key: value for key, value in request.headers.items() if key.lower() not in left_out}
-    headers |= {FORWARDED: context.replica.node_id} | naming_client(request)
+    headers |= {FORWARDED: context.replica.node_id} | client_address_header(request)
     if FORWARDED_HOST not in request.headers:  # the leader compares this with the browser's origin
         headers[FORWARDED_HOST] = request.host
     # Webhook deliveries have no such header. Without it, the HTTP session would add the masters' own credential.

@@ -25,7 +25,7 @@ async def page(snapshot: Snapshot, items: Sequence[object], cursor: str | None =
     return http.answer(Page(items=list(items), next=cursor, applied_index=await snapshot.applied_index()))
 
 
-async def answer_page(
+async def paginated_response(
     replica: Replica,
     callers: Callers,
     request: web.Request,

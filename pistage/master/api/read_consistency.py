@@ -61,7 +61,7 @@ def freshness(context: Masters) -> dict[str, str]:
     }
 
 
-def freshness_of_output(context: Masters) -> dict[str, str]:
+def log_freshness_headers(context: Masters) -> dict[str, str]:
     """Return the freshness headers for logs that are read with ?stale=1.
 
     A master that is not the leader may have only part of the logs, so it marks the response as possibly incomplete.

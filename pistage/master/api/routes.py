@@ -17,7 +17,7 @@ from aiohttp import web
 
 from pistage.master.api import declaration
 from pistage.master.api.access.audit import AuditHandlers
-from pistage.master.api.access.invitations import AdmissionHandlers
+from pistage.master.api.access.invitations import JoinTokenHandlers
 from pistage.master.api.access.logins import LoginHandlers
 from pistage.master.api.access.members import MemberHandlers
 from pistage.master.api.access.projects import ProjectHandlers
@@ -41,9 +41,9 @@ from pistage.master.api.feed.routes import FeedHandlers
 from pistage.master.api.files.artifacts import ArtifactHandlers
 from pistage.master.api.files.blocks import AgentFileHandlers, PeerBlockHandlers
 from pistage.master.api.files.caches import CacheHandlers
-from pistage.master.api.files.previews import ShownFileHandlers
+from pistage.master.api.files.previews import PreviewHandlers
 from pistage.master.api.leader_proxy import proxy_to_leader, redirect_to_leader
-from pistage.master.api.logs.routes import OutputHandlers
+from pistage.master.api.logs.routes import LogHandlers
 from pistage.master.api.logs.search import SearchHandlers
 from pistage.master.api.masters import Masters
 from pistage.master.api.query_checks import with_query_check
@@ -70,7 +70,7 @@ from pistage.master.api.triggers.afters import AfterHandlers
 from pistage.master.api.triggers.backfills import BackfillHandlers
 from pistage.master.api.triggers.notices import NoticeHandlers
 from pistage.master.api.triggers.schedules import ScheduleHandlers
-from pistage.master.api.triggers.webhook_receiver import HookHandlers
+from pistage.master.api.triggers.webhook_receiver import WebhookDeliveryHandlers
 from pistage.master.api.triggers.webhooks import WebhookHandlers
 from pistage.master.web import http
 from pistage.master.web.caller import CONFIRM
@@ -97,10 +97,10 @@ ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "Statistics": (StatisticsHandlers,),
     "Approvals": (ApprovalHandlers,),
     "Environments": (EnvironmentHandlers,),
-    "Artifacts and caches": (ArtifactHandlers, ShownFileHandlers, CacheHandlers, AgentFileHandlers, PeerBlockHandlers),
-    "Logs and events": (OutputHandlers, SearchHandlers, EventHandlers, FeedHandlers),
+    "Artifacts and caches": (ArtifactHandlers, PreviewHandlers, CacheHandlers, AgentFileHandlers, PeerBlockHandlers),
+    "Logs and events": (LogHandlers, SearchHandlers, EventHandlers, FeedHandlers),
     "Pipeline files and actions": (ActionHandlers,),
-    "Triggers": (ScheduleHandlers, BackfillHandlers, WebhookHandlers, HookHandlers, AfterHandlers),
+    "Triggers": (ScheduleHandlers, BackfillHandlers, WebhookHandlers, WebhookDeliveryHandlers, AfterHandlers),
     "Repositories": (
         ForgeHandlers,
         RepositorySetupHandlers,
@@ -118,7 +118,7 @@ ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "Agents and masters": (
         AgentHandlers,
         DemandHandlers,
-        AdmissionHandlers,
+        JoinTokenHandlers,
         ClusterHandlers,
         BackupHandlers,
         PeerHandlers,

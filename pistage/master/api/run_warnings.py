@@ -10,9 +10,9 @@ from collections.abc import Collection, Iterable, Sequence
 
 from pistage.api_types.common import Finding as FindingAnswer
 from pistage.core import codec
-from pistage.core.approvals import demand_text
-from pistage.core.definition import Finding, Planned
-from pistage.core.definition.planner.local_runs import within_secrets
+from pistage.core.approvals import describe_secret_requirement
+from pistage.core.definition import Finding, PlanningResult
+from pistage.core.definition.planner.local_runs import skip_steps_without_secrets
 from pistage.core.notices import Notify
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.secrets import SecretRule
@@ -23,12 +23,12 @@ from pistage.master.secrets.attempt_secrets import ASK_FOR_APPROVAL, ISOLATE, re
 from pistage.master.state.queries import action_queries, notice_queries, secret_queries
 
 
-async def without_missing_secrets(replica: Replica, planned: Planned, project: str) -> Planned:
+async def without_missing_secrets(replica: Replica, planned: PlanningResult, project: str) -> PlanningResult:
     """Adjust the plan of a working tree run to skip steps whose secrets are unavailable, with a warning."""
     async with replica.reader.single() as snapshot:
         rules = await secret_queries.rules(snapshot, project)
     reserved = {name for name, rule in rules.items() if codec.from_json(SecretRule, rule).repositories}
-    return within_secrets(planned, rules.keys() - reserved, reserved)
+    return skip_steps_without_secrets(planned, rules.keys() - reserved, reserved)
 
 
 async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str) -> list[FindingAnswer]:
@@ -54,7 +54,9 @@ async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str)
             message = f"{repositories_text(name, rule)}, so the task {task!r} will fail"
             warnings[name] = ("no-secret", message, "push the commit; submitted runs never get this secret")
         elif not has_approval and (by := codec.from_json(SecretRule, rules[name]).approved_by):
-            message = f"{demand_text(name, by)}, but the task {task!r} requests no approval, so it will fail"
+            message = (
+                f"{describe_secret_requirement(name, by)}, but the task {task!r} requests no approval, so it will fail"
+            )
             warnings[name] = ("no-approval", message, ASK_FOR_APPROVAL)
         elif shared and (actions := codec.from_json(SecretRule, rules[name]).actions) and pipeline not in actions:
             message = f"the task {task!r} will not get the secret {name!r}, which is bound to an action: {shared}"

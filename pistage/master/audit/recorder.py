@@ -16,10 +16,10 @@ from typing import Final
 import aiohttp
 
 from pistage.core import codec, limits
+from pistage.core.bounded_cache import BoundedCache
 from pistage.core.commands import AuditEntry, AuditOutcome, Command, KeepGiven, RecordAudit, versions
-from pistage.core.lru_cache import Recent
 from pistage.errors import Code, PistageError
-from pistage.master.audit.refusals import Refusals
+from pistage.master.audit.refusals import RejectionCounter
 from pistage.master.consensus.peers import Peers
 from pistage.master.consensus.replica import Replica
 from pistage.master.web import http
@@ -38,7 +38,7 @@ _LATE_MAX: Final = 1_000  # entries buffered while there is no leader; above thi
 _REFUSED_BYTES_MAX: Final = 32 * limits.MIB  # enough to remember 16,000 denied secrets
 
 
-class ChangeRow:
+class RequestAuditEntry:
     """The single audit log entry of a request.
 
     Each Raft command of the request carries the entry, with all details collected so far, and replaces the previous
@@ -67,7 +67,7 @@ class ChangeRow:
         self.written = replace(self._carried, replaces=self._carried.replaces or index)
 
 
-class AuditTrail:
+class AuditRecorder:
     """The audit log writer of one master. Run `serve` on every master.
 
     Nothing is recorded while any master in the cluster is too old to support the audit log.
@@ -75,9 +75,9 @@ class AuditTrail:
 
     def __init__(self, replica: Replica, peers: Peers) -> None:
         self._replica, self._peers = replica, peers
-        self._refusals = Refusals()
+        self._refusals = RejectionCounter()
         self._late: deque[AuditEntry] = deque(maxlen=_LATE_MAX)
-        self._refused: Recent[bool] = Recent(_REFUSED_BYTES_MAX)  # by attempt and secret
+        self._refused: BoundedCache[bool] = BoundedCache(_REFUSED_BYTES_MAX)  # by attempt and secret
         self._has_news = asyncio.Event()
         self._writing = asyncio.Lock()
         self.is_trial = False  # a test restore records nothing
@@ -88,7 +88,7 @@ class AuditTrail:
 
     # --- changes -------------------------------------------------------------------------------------------------
 
-    def witnessed_by(self, row: ChangeRow | None) -> contextlib.AbstractContextManager[None]:
+    def witnessed_by(self, row: RequestAuditEntry | None) -> contextlib.AbstractContextManager[None]:
         """Return a context manager in which the commands that the current task proposes carry this audit log entry."""
         return contextlib.nullcontext() if row is None or self.is_trial else self._replica.witnessed_by(row)
 

@@ -45,7 +45,7 @@ class _Tally(Mutable, kw_only=False):
     pause_ms: int = 0
 
 
-class Refusals:
+class RejectionCounter:
     """Counters of rejected requests that have not been written to the audit log yet.
 
     Call `due`, write the entries that it returns, and pass them to `written`. Times are milliseconds UTC.

@@ -23,9 +23,9 @@ from pistage.master.audit.descriptions import (
     printable,
     target_in,
 )
-from pistage.master.audit.recorder import AuditTrail, ChangeRow
+from pistage.master.audit.recorder import AuditRecorder, RequestAuditEntry
 from pistage.master.web.authentication import AGENT
-from pistage.master.web.caller import CALLER, CONFIRM, NOBODY, TOKEN_PREFIX, project_named
+from pistage.master.web.caller import ANONYMOUS_CALLER, CALLER, CONFIRM, TOKEN_PREFIX, project_named
 from pistage.master.web.client_address import address_of
 from pistage.master.web.http import Handler
 from pistage.master.web.permissions import IN_PROJECT, INTERNAL, OPEN, Permission
@@ -65,14 +65,14 @@ _NO_ROUTE: Final = AuditedRoute(
 )
 
 
-def record_requests(trail: AuditTrail, directory: Directory, routes: Mapping[Handler, AuditedRoute]) -> Middleware:
+def record_requests(trail: AuditRecorder, directory: Directory, routes: Mapping[Handler, AuditedRoute]) -> Middleware:
     """Return a middleware that writes an audit log entry for each write request, and counts rejections."""
 
     @web.middleware
     async def middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
         route = routes.get(request.match_info.handler, _NO_ROUTE)
         audited = _AuditedRequest(trail, directory, request, route)
-        row = ChangeRow(audited.entry_for)
+        row = RequestAuditEntry(audited.entry_for)
         try:
             with trail.witnessed_by(row if route.is_witnessed else None):
                 response = await handler(request)
@@ -94,11 +94,11 @@ def entry_of(request: web.Request, action: str) -> AuditEntry:
     return AuditEntry(user=user, credential=credential, address=address_of(request), action=action)
 
 
-def row_of_agent(request: web.Request, info: AgentInfo) -> ChangeRow:
+def row_of_agent(request: web.Request, info: AgentInfo) -> RequestAuditEntry:
     """Return the audit log entry for a connecting agent, to be written only if it is new or its description changed."""
     is_invited = AGENT in request  # its join was a separate request, with its own entry
     entry = entry_of_agent(request, "agents.register" if is_invited else AGENT_JOIN_ACTION, info.name)
-    return ChangeRow(lambda _: replace(entry, target=printable(info.id)))
+    return RequestAuditEntry(lambda _: replace(entry, target=printable(info.id)))
 
 
 def entry_of_agent(request: web.Request, action: str, name: str) -> AuditEntry:
@@ -110,7 +110,7 @@ def entry_of_agent(request: web.Request, action: str, name: str) -> AuditEntry:
 
 def _sender_of(request: web.Request) -> tuple[str, str]:
     """Return the name of a request's sender and a description of its credential."""
-    caller = request.get(CALLER, NOBODY)
+    caller = request.get(CALLER, ANONYMOUS_CALLER)
     if caller.name != ANONYMOUS:
         return caller.name, caller.credential
     if (agent_id := request.get(AGENT)) is not None:
@@ -120,12 +120,12 @@ def _sender_of(request: web.Request) -> tuple[str, str]:
 
 
 class _AuditedRequest(Mutable, kw_only=False):
-    trail: AuditTrail
+    trail: AuditRecorder
     directory: Directory
     request: web.Request
     route: AuditedRoute
 
-    async def record(self, row: ChangeRow, status: int) -> None:
+    async def record(self, row: RequestAuditEntry, status: int) -> None:
         """Record the request's outcome in the audit log, unless its Raft commands have already done so."""
         request, route = self.request, self.route
         is_foreign_project = status == 404 and CALLER in request and CONFIRM not in request
@@ -174,7 +174,10 @@ class _AuditedRequest(Mutable, kw_only=False):
         """
         request, permission = self.request, self.route.permission
         user, credential = actor or _sender_of(request)
-        named, of_command = project_named(request, request.get(CALLER, NOBODY)), str(details.pop("project", ""))
+        named, of_command = (
+            project_named(request, request.get(CALLER, ANONYMOUS_CALLER)),
+            str(details.pop("project", "")),
+        )
         return AuditEntry(
             user=user or self._claimed_user(),
             credential=credential,

@@ -13,7 +13,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.audit.descriptions import SECRET_GIVEN_ACTION, printable, target_of_secret
 from pistage.master.audit.requests import REFUSED_AS, REFUSED_SECRETS, entry_of_agent
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries.attempt_queries import asking_attempt
+from pistage.master.state.queries.attempt_queries import requesting_attempt
 from pistage.master.web.authentication import AGENT
 from pistage.value import replace
 from pistage.wire.secrets import RegistryLoginRequest, SecretsRequest
@@ -22,7 +22,7 @@ from pistage.wire.secrets import RegistryLoginRequest, SecretsRequest
 def handout_entries(request: web.Request, attempt: Row, names: Iterable[str]) -> list[AuditEntry]:
     """Return an audit log entry for each secret that the requesting agent receives.
 
-    `attempt` comes from `asking_attempt`.
+    `attempt` comes from `requesting_attempt`.
     """
     entry = _entry_of_attempt(request, attempt)
     return [replace(entry, target=target_of_secret(name)) for name in names]
@@ -57,7 +57,7 @@ async def refusal_noted(
         yield
     except PistageError as refusal:
         if refusal.code is Code.FORBIDDEN:
-            attempt = await asking_attempt(snapshot, asked, request.get(AGENT))
+            attempt = await requesting_attempt(snapshot, asked, request.get(AGENT))
             named = {str(refusal.details["secret"]): refusal.message} if "secret" in refusal.details else {}
             note_refused(request, attempt, named if explain is None else await explain(attempt))
         raise

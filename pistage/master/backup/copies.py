@@ -12,7 +12,7 @@ from typing import Final
 
 from pistage.errors import PistageError
 from pistage.master.logs import run_index
-from pistage.master.logs.compacted_file import BLOCK_BYTES, SealedFile
+from pistage.master.logs.compacted_file import BLOCK_BYTES, CompactedFile
 from pistage.master.logs.run_index import StreamKey
 from pistage.master.state.directories import sync_directory
 from pistage.master.state.layout import MasterPath
@@ -26,7 +26,7 @@ STATE: Final = "state.backup"
 DROPPED: Final = ".dropped"
 
 
-class Unreadable(Frozen, kw_only=False):
+class UnreadableItem(Frozen, kw_only=False):
     """A run's logs or an artifact that could not be read, with the reason."""
 
     what: str
@@ -36,7 +36,7 @@ class Unreadable(Frozen, kw_only=False):
         return f"{self.what}: {self.why}"
 
 
-def flaw_of_output(directory: Path, run: RunWithOutput) -> str:
+def verify_logs(directory: Path, run: RunWithOutput) -> str:
     """Verify a run's logs in `directory`, and return a description of the problem, or "" if they are complete.
 
     This reads all local logs, but not the archive.
@@ -63,8 +63,8 @@ def flaw_of_output(directory: Path, run: RunWithOutput) -> str:
 
 
 def _is_archived(directory: Path, attempt_id: str) -> bool:
-    is_here = (directory / attempt_id).exists() or run_index.sealed_path(directory, attempt_id).exists()
-    return not is_here and run_index.sealed_file(directory, attempt_id) is not None
+    is_here = (directory / attempt_id).exists() or run_index.compacted_path(directory, attempt_id).exists()
+    return not is_here and run_index.open_compacted(directory, attempt_id) is not None
 
 
 def _is_whole(directory: Path, key: StreamKey, length: int, sha256: str) -> bool:
@@ -78,14 +78,14 @@ def _is_whole(directory: Path, key: StreamKey, length: int, sha256: str) -> bool
     return sha256 in {"", digest.hexdigest()}
 
 
-def try_stubs(directory: Path, *, reads_all: bool) -> None:
+def verify_archived_logs(directory: Path, *, reads_all: bool) -> None:
     """Raise PistageError unless the archive has the logs that this directory's stub files refer to.
 
     Reads only the end of each file, unless `reads_all` is set.
     """
     for path in directory.glob("*.stub"):
         if _is_archived(directory, path.stem):
-            file = SealedFile.open(path)
+            file = CompactedFile.open(path)
             part, stream = max(file.streams.items(), key=lambda one: one[0])
             file.read(*part, stream.length - 1, 1)
             for part in file.streams if reads_all else ():
@@ -98,7 +98,7 @@ def block_path(directory: Path, digest: bytes) -> Path:
     return MasterPath.BLOCKS.within(directory) / digest.hex()[:2] / digest.hex()
 
 
-def whole_block(directory: Path, digest: bytes) -> bytes | None:
+def read_verified_block(directory: Path, digest: bytes) -> bytes | None:
     """Read a content block from a data directory or a backup. Return None if it is missing or corrupt."""
     try:
         data = block_path(directory, digest).read_bytes()

@@ -23,7 +23,7 @@ from pistage.client.backup import BackupCalls
 from pistage.core.machine import meta
 from pistage.errors import Code, PistageError
 from pistage.master.backup import copies
-from pistage.master.backup.copies import STATE, Unreadable
+from pistage.master.backup.copies import STATE, UnreadableItem
 from pistage.master.logs.run_archive import unpack_run
 from pistage.master.state.directories import sync_directory
 from pistage.master.state.queries import backup_queries
@@ -45,7 +45,7 @@ class TakenBackup(Mutable, kw_only=False):
     runs: int = 0
     artifacts: int = 0
     fetched_bytes: int = 0
-    unreadable: list[Unreadable] = field(default_factory=list)
+    unreadable: list[UnreadableItem] = field(default_factory=list)
 
 
 def newest_backup(directory: Path) -> Path | None:
@@ -127,7 +127,7 @@ class _Backup:
 
     def _note(self, what: str, flaw: str) -> None:
         if flaw:
-            self._taken.unreadable.append(Unreadable(what, flaw))
+            self._taken.unreadable.append(UnreadableItem(what, flaw))
 
     def _ended_earlier(self, cluster_id: str | None) -> set[str]:
         """Return the ids of the runs that were already finished in the previous backup.
@@ -150,7 +150,7 @@ class _Backup:
         target = self._path / "logs" / run.id
         if is_known and self._previous is not None:
             known = self._previous / "logs" / run.id
-            if known.is_dir() and not copies.flaw_of_output(known, run):
+            if known.is_dir() and not copies.verify_logs(known, run):
                 shutil.copytree(known, target, copy_function=copies.link_file)
                 return ""
         # Logs that are deleted during the download arrive incomplete. On the second request, the master reports the
@@ -169,7 +169,7 @@ class _Backup:
             unpack_run(packed, target)
         finally:
             packed.unlink(missing_ok=True)
-        return copies.flaw_of_output(target, run)
+        return copies.verify_logs(target, run)
 
     async def _save_bundle(self, bundle: str) -> str:
         """Save all available blocks of a bundle. Return the reason if it is incomplete, otherwise ""."""
@@ -184,9 +184,9 @@ class _Backup:
         return f"no master has {lost} of its {len(digests)} blocks" if lost else ""
 
     async def _save_block(self, digest: bytes) -> bytes | None:
-        if (data := copies.whole_block(self._path, digest)) is not None:
+        if (data := copies.read_verified_block(self._path, digest)) is not None:
             return data
-        if self._previous is not None and (data := copies.whole_block(self._previous, digest)) is not None:
+        if self._previous is not None and (data := copies.read_verified_block(self._previous, digest)) is not None:
             target = copies.block_path(self._path, digest)
             target.parent.mkdir(parents=True, exist_ok=True)
             target.unlink(missing_ok=True)

@@ -19,7 +19,7 @@ from pistage.core.machine import meta
 from pistage.core.machine.cluster import restores
 from pistage.errors import Code, PistageError
 from pistage.master.backup import copies
-from pistage.master.backup.copies import STATE, Unreadable
+from pistage.master.backup.copies import STATE, UnreadableItem
 from pistage.master.backup.create import newest_backup
 from pistage.master.files.archived_blocks import ArchivedBlocks
 from pistage.master.logs import run_index
@@ -70,7 +70,7 @@ class RestoredContents:
         self._cluster_id = ""
         # After the archive has failed once, it is not contacted again for each run.
         self._silent: PistageError | None = None
-        self.unreadable: list[Unreadable] = []
+        self.unreadable: list[UnreadableItem] = []
         self.runs = self.artifacts = 0
         self.later_runs = 0  # runs missing from the state whose logs are on disk or in the archive
 
@@ -94,7 +94,7 @@ class RestoredContents:
 
     def _bring_output(self, db: sqlite3.Connection) -> None:
         if self._backup is not None:
-            restores.forget_output(db, sorted(path.stem for path in self._backup.glob(f"logs/*{copies.DROPPED}")))
+            restores.record_lost_logs(db, sorted(path.stem for path in self._backup.glob(f"logs/*{copies.DROPPED}")))
         archived = backup_queries.archived(db)
         runs = backup_queries.runs_with_output(db)
         with ThreadPoolExecutor(_THREADS) as threads:
@@ -103,7 +103,7 @@ class RestoredContents:
                 for run, (flaw, place) in zip(some, results, strict=True):
                     self.runs += not flaw
                     if flaw:
-                        self.unreadable.append(Unreadable(f"the logs of {run.title}", flaw))
+                        self.unreadable.append(UnreadableItem(f"the logs of {run.title}", flaw))
                     if place:
                         restores.note_archived(db, run.id, self._url, place)
 
@@ -114,22 +114,22 @@ class RestoredContents:
         """
         target = MasterPath.OUTPUT.within(self._data_dir) / run.id
         saved = None if self._backup is None else self._backup / "logs" / run.id
-        flaw = copies.flaw_of_output(target, run)
+        flaw = copies.verify_logs(target, run)
         if saved is not None and saved.is_dir() and _is_better(saved, target, run, has_flaw=bool(flaw)):
             fresh = target.with_suffix(".mending")
             shutil.rmtree(fresh, ignore_errors=True)
             fresh.mkdir(parents=True)
             copies.copy_readable(saved, fresh)
             _put_in_place(fresh, target)
-            flaw = copies.flaw_of_output(target, run)
+            flaw = copies.verify_logs(target, run)
         place = ""
         try:
             if flaw and run.is_over and (found := archived or self._place_in_archive(run.id)):
                 self._bring_archived(run, *found, target=target)
-                flaw, place = copies.flaw_of_output(target, run), "" if archived else found[1]
+                flaw, place = copies.verify_logs(target, run), "" if archived else found[1]
             if any(target.glob("*.stub")):
                 self._refuse_if_silent()
-                copies.try_stubs(target, reads_all=self._reads_all)
+                copies.verify_archived_logs(target, reads_all=self._reads_all)
         except PistageError as error:
             if error.code is not Code.STORAGE:
                 self._silent = error
@@ -170,7 +170,7 @@ class RestoredContents:
     def _bring_artifacts(self, db: sqlite3.Connection) -> None:
         artifacts = backup_queries.artifacts(db)
         flaws = {bundle: self._bring_bundle(bundle) for bundle in dict.fromkeys(bundle for _, bundle in artifacts)}
-        lost = [Unreadable(f"the artifact {title}", flaws[bundle]) for title, bundle in artifacts if flaws[bundle]]
+        lost = [UnreadableItem(f"the artifact {title}", flaws[bundle]) for title, bundle in artifacts if flaws[bundle]]
         self.unreadable += lost
         self.artifacts = len(artifacts) - len(lost)
         caches = backup_queries.cache_bundles(db)
@@ -192,10 +192,10 @@ class RestoredContents:
         return f"{flaw}, and {self._silent.message}" if flaw and self._silent else flaw
 
     def _bring_block(self, digest: bytes) -> bytes | None:
-        if (data := copies.whole_block(self._data_dir, digest)) is not None:
+        if (data := copies.read_verified_block(self._data_dir, digest)) is not None:
             return data
         if self._backup is not None:
-            data = copies.whole_block(self._backup, digest)
+            data = copies.read_verified_block(self._backup, digest)
         if data is None and self._url and self._silent is None:
             try:
                 data = ArchivedBlocks(archive_at(self._url), self._cluster_id).get(digest)
@@ -211,7 +211,7 @@ def _is_better(saved: Path, here: Path, run: RunWithOutput, *, has_flaw: bool) -
     if not here.exists():
         return True
     is_longer = run_index.extent(saved / "index")[0] > run_index.extent(here / "index")[0]
-    return (has_flaw or (is_longer and not run.is_over)) and not copies.flaw_of_output(saved, run)
+    return (has_flaw or (is_longer and not run.is_over)) and not copies.verify_logs(saved, run)
 
 
 def _put_in_place(fresh: Path, target: Path) -> None:

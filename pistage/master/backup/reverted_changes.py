@@ -14,10 +14,10 @@ from pistage.master.state.timestamps import rfc3339
 _NAMED_MAX: Final = 50
 
 
-def undone(db: sqlite3.Connection) -> Iterator[str]:
+def describe_reverted_changes(db: sqlite3.Connection) -> Iterator[str]:
     """Yield a heading and one line for each consequence of a restore.
 
-    The state must have been marked by `restores.begin_again`.
+    The state must have been marked by `restores.mark_restored`.
     """
     mark = restores.mark_of(db)
     assert mark is not None, "the state was restored"

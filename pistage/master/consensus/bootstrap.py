@@ -26,7 +26,7 @@ from pistage.config.addresses import split_address
 from pistage.config.services import MasterConfig
 from pistage.core import ids
 from pistage.errors import Code, PistageError
-from pistage.master.consensus.handshake import HELLO_PATH, fetch_hello, hello_of, other_key_error
+from pistage.master.consensus.handshake import HELLO_PATH, fetch_hello, hello_of, key_mismatch_error
 from pistage.master.consensus.raft_log import Identity, RaftLog
 from pistage.master.state.checksums import damaged
 from pistage.master.state.directories import sync_directory
@@ -226,7 +226,7 @@ async def _fetch_founder(session: aiohttp.ClientSession, url: str, ours: PeerHel
     A cluster key mismatch is returned instead of raised, because either master may have the wrong key.
     """
     theirs = await fetch_hello(session, url)
-    return theirs if isinstance(theirs, PistageError) else other_key_error(ours, theirs) or theirs
+    return theirs if isinstance(theirs, PistageError) else key_mismatch_error(ours, theirs) or theirs
 
 
 def _group_of_another_founder(founder: Founder, hello: PeerHello, known: Mapping[str, PeerHello]) -> Identity | None:

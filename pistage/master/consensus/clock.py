@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Protocol
 
 from pistage.core import limits
-from pistage.core.clocks import READING_MS, ClockAgreement, ConservativeBase, Reading
+from pistage.core.clocks import READING_MS, ClockAgreement, ClockReading, ConservativeBase
 from pistage.core.commands import TurnBack, versions
 from pistage.errors import PistageError
 from pistage.master.consensus.replica import AHEAD_MAX_MS, Replica
@@ -53,7 +53,7 @@ class MasterClock:
     def __init__(
         self,
         replica: Replica,
-        readings: Callable[[], Mapping[str, Reading]],
+        readings: Callable[[], Mapping[str, ClockReading]],
         file: Path,
         *,
         machine: Machine = clock,
@@ -112,7 +112,7 @@ class MasterClock:
         with contextlib.suppress(OSError):  # without the file, the next master trusts the machine's clock at once
             self._file.write_text(json.dumps({"boot_id": self._machine.boot_id(), "base_ms": self._saved_base_ms}))
 
-    def _others(self) -> dict[str, Reading]:
+    def _others(self) -> dict[str, ClockReading]:
         members, since = self._replica.membership.members, self._machine.boottime_ms() - READING_MS
         return {node: one for node, one in self._readings().items() if node in members and one.at_ms > since}
 

@@ -8,7 +8,7 @@ from typing import Final
 import aiohttp
 
 from pistage import __version__
-from pistage.client.network import untrusted
+from pistage.client.network import untrusted_certificate_error
 from pistage.core.commands import versions
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.raft_log import Identity
@@ -67,13 +67,13 @@ def why_unreachable(error: Exception) -> str:
     """Describe why a connection to another master failed, with a remedy if one is known."""
     match error:
         case aiohttp.ClientConnectorCertificateError(certificate_error=ssl.SSLCertVerificationError() as cause):
-            refusal = untrusted(error.host, cause.verify_message, f"with `tls`, {_SAME_KEY}")
+            refusal = untrusted_certificate_error(error.host, cause.verify_message, f"with `tls`, {_SAME_KEY}")
             return f"{refusal} ({refusal.hint})"
         case _:
             return str(error) or type(error).__name__
 
 
-def other_key_error(ours: PeerHello, theirs: PeerHello) -> PistageError | None:
+def key_mismatch_error(ours: PeerHello, theirs: PeerHello) -> PistageError | None:
     """Return an error if both masters have cluster keys but share none.
 
     A master without a key is accepted, because masters get their first key one at a time.

@@ -23,7 +23,7 @@ from pistage.master.consensus.handshake import (
     duplicate_id_error,
     fetch_hello,
     has_duplicate,
-    other_key_error,
+    key_mismatch_error,
     why_unreachable,
 )
 from pistage.master.consensus.peers import Peers
@@ -134,7 +134,7 @@ class Members:
         if not ours.cluster_keys:
             return None
         hellos = await asyncio.gather(*(fetch_hello(self._peers.http, url) for url in sorted(self._seeds - {ours.url})))
-        errors = [other_key_error(ours, one) for one in hellos if isinstance(one, PeerHello) and one.cluster_keys]
+        errors = [key_mismatch_error(ours, one) for one in hellos if isinstance(one, PeerHello) and one.cluster_keys]
         return errors[0] if errors and all(errors) else None
 
     async def _request_to_join(self) -> None:

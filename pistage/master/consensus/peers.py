@@ -26,13 +26,13 @@ from pistage import raft
 from pistage.background import run_in_thread
 from pistage.core import limits, machine
 from pistage.core.backoff import Backoff
-from pistage.core.clocks import Reading, measure, preferred_reading
+from pistage.core.clocks import ClockReading, measure, preferred_reading
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.handshake import (
     UNREACHABLE,
     duplicate_id_error,
     has_duplicate,
-    other_key_error,
+    key_mismatch_error,
     why_unreachable,
 )
 from pistage.master.state import snapshots
@@ -93,7 +93,7 @@ class Peers:
         self._accepted: set[web.WebSocketResponse] = set()
         self._is_closing = False
         self.hellos: dict[str, PeerHello] = {}  # the latest hello from each master that connected to this one
-        self.clocks: dict[str, Reading] = {}  # the best reading of each master's clock
+        self.clocks: dict[str, ClockReading] = {}  # the best reading of each master's clock
         self._clock_read: Callable[[], None] = lambda: None
         self._on_duplicate: Callable[[str], None] = lambda url: None
 
@@ -164,7 +164,7 @@ class Peers:
     def _note_duplicate(self, url: str) -> None:
         self._on_duplicate(url)
 
-    def _note_clock(self, node_id: str, new: Reading) -> None:
+    def _note_clock(self, node_id: str, new: ClockReading) -> None:
         self.clocks[node_id] = preferred_reading(self.clocks.get(node_id), new)
         self._clock_read()
 
@@ -275,7 +275,7 @@ class _Link:
         self,
         node_id: str,
         url: str,
-        on_clock: Callable[[str, Reading], None],
+        on_clock: Callable[[str, ClockReading], None],
         on_duplicate: Callable[[str], None],
         *,
         knows_tls: bool,
@@ -335,7 +335,7 @@ class _Link:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNANSWERED_MS)
         log.info("linked to master=%s at %s", self.node_id, self.url)
         # Only warn, because a lost key is replaced on one master at a time.
-        if (other_key := other_key_error(ours, theirs)) is not None:
+        if (other_key := key_mismatch_error(ours, theirs)) is not None:
             log.warning("master=%s cannot decrypt what this one encrypts: %s", self.node_id, other_key)
         self._last_warning = ""
         if theirs.clock_ms is None:

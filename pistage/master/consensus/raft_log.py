@@ -18,7 +18,7 @@ from pistage import raft
 from pistage.errors import Code, PistageError
 from pistage.master.state.checksums import (
     ChecksummedConnection,
-    PageSums,
+    PageChecksums,
     damaged,
     is_disk_full,
     open_error,
@@ -77,7 +77,7 @@ class RaftLog:
 
         The error is a `DamagedError` if the log is corrupt or has lost its last writes.
         """
-        self._sums = PageSums(path)
+        self._sums = PageChecksums(path)
         self._mark_path = path.with_suffix(".mark")
         self._sums.verify()
         try:
@@ -104,7 +104,7 @@ class RaftLog:
         fresh = path.with_suffix(".new")
         for leftover in path.parent.glob(f"{fresh.name}*"):
             leftover.unlink()
-        sums = PageSums(fresh)
+        sums = PageChecksums(fresh)
         db = _opened(sums)
         db.executescript(_SCHEMA)
         founders = json.dumps(identity.founders, sort_keys=True)
@@ -277,7 +277,7 @@ class RaftLog:
         os.close(self._mark_fd)
 
 
-def _opened(sums: PageSums) -> ChecksummedConnection:
+def _opened(sums: PageChecksums) -> ChecksummedConnection:
     db = sums.opened()
     db.execute("PRAGMA locking_mode = EXCLUSIVE")
     db.execute("PRAGMA journal_mode = WAL")

@@ -84,7 +84,7 @@ class LogClock:
         self._void_ms = (to_ms + was_ms) // 2
 
 
-class Witness(Protocol):
+class AuditEntrySource(Protocol):
     """Supplies the audit log entry for the commands that one asyncio task proposes."""
 
     def entry_for(self, command: Command) -> AuditEntry | None:
@@ -136,7 +136,7 @@ class Replica:
         self._led_term = 0  # the last term in which this master led, until its proposals are abandoned
         self._listeners: list[Listener] = []
         self._snapshot_listeners: list[Callable[[], None]] = []
-        self._witnesses: dict[object, Witness] = {}  # keyed by asyncio task
+        self._witnesses: dict[object, AuditEntrySource] = {}  # keyed by asyncio task
         self._role_changed = asyncio.Event()
 
     @asynccontextmanager
@@ -333,7 +333,7 @@ class Replica:
         return outcome
 
     @contextmanager
-    def witnessed_by(self, witness: Witness) -> Iterator[None]:
+    def witnessed_by(self, witness: AuditEntrySource) -> Iterator[None]:
         """Attach an audit log entry to each command that the current asyncio task proposes within the block.
 
         Both are stored in the same Raft log entry. A context variable would not work, because tasks that a request

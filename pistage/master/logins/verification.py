@@ -15,7 +15,7 @@ from pistage.master.state.queries import invitation_queries
 
 
 @asynccontextmanager
-async def refusing_slowly() -> AsyncIterator[None]:
+async def delay_auth_failures() -> AsyncIterator[None]:
     """Delay a PistageError `unauthenticated` raised in the block, to slow down guessing. Nothing else is delayed."""
     try:
         yield
@@ -50,7 +50,7 @@ async def by_password(
     )
 
 
-def user_named(typed: str) -> str:
+def normalize_user_name(typed: str) -> str:
     """Normalize a typed user name by trimming and lowercasing it."""
     return typed.strip().lower()
 

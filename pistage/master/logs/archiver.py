@@ -25,7 +25,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.logs import run_index
 from pistage.master.logs.archive import STOP_UPLOAD, Archive, archive_at
-from pistage.master.logs.compacted_file import SealedFile, stub_of
+from pistage.master.logs.compacted_file import CompactedFile, stub_of
 from pistage.master.logs.replication import OutputReplication
 from pistage.master.logs.run_state import put_stub
 from pistage.master.logs.store import OutputStore
@@ -149,7 +149,7 @@ class Archiver:
         if not paths:
             return False
         async with self._replica.reader.single() as snapshot:
-            printed = await log_queries.attempts_that_printed(snapshot, run_id)
+            printed = await log_queries.attempts_with_logs(snapshot, run_id)
         if not printed <= {path.stem for path in paths}:  # a new leader may not have all the logs yet
             return False
         stop = threading.Event()
@@ -325,7 +325,7 @@ def _stub_if_same(path: Path, url: str, name: str) -> bytes:
     """Return the stub for a compacted file if the archive has the same logs, otherwise b""."""
     stub, stored = stub_of(url, name)
     # Compare the streams rather than the files, because another master may have used a different codec.
-    if SealedFile.open(path).streams == stored:
+    if CompactedFile.open(path).streams == stored:
         return stub
     log.error("%s differs from %s in the archive, so the local file is not removed", path, name)
     return b""

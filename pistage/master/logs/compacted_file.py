@@ -66,7 +66,7 @@ class StreamFile(Frozen, kw_only=False):
         return (self.step, self.stream)
 
 
-class SealedStream(Frozen, kw_only=False):
+class CompactedStream(Frozen, kw_only=False):
     """The length in bytes and the hex SHA-256 of a stream in a compacted file."""
 
     length: int
@@ -81,7 +81,7 @@ class _StreamEntry(Frozen, kw_only=False):
 
 def write(
     path: Path, sources: Sequence[StreamFile], *, codec: Codec, between: Callable[[], None] = lambda: None
-) -> dict[StepStream, SealedStream]:
+) -> dict[StepStream, CompactedStream]:
     """Write a compacted file at `path` and sync it. The caller must move it into place and sync the directory.
 
     `between` is called after each block. It may raise to abort the work, in which case the incomplete file is removed.
@@ -96,7 +96,7 @@ def write(
     except BaseException:
         path.unlink(missing_ok=True)
         raise
-    return {source.part: SealedStream(stream.length, stream.sha256.hex()) for source, stream in streams}
+    return {source.part: CompactedStream(stream.length, stream.sha256.hex()) for source, stream in streams}
 
 
 def _private_file(path: Path) -> BinaryIO:
@@ -153,7 +153,7 @@ def _compress(codec: Codec, data: bytes) -> tuple[Codec, bytes]:
     return codec, packed
 
 
-class SealedFile:
+class CompactedFile:
     """A reader for a compacted log file or its stub.
 
     It is thread-safe, and closes when the last reference is dropped.
@@ -170,7 +170,7 @@ class SealedFile:
         self._streams = _parse_directory(path, directory)
 
     @classmethod
-    def open(cls, path: Path) -> SealedFile:
+    def open(cls, path: Path) -> CompactedFile:
         """Open a compacted file and read its directory.
 
         Raises FileNotFoundError if it does not exist, or PistageError `storage` if it is damaged.
@@ -186,9 +186,9 @@ class SealedFile:
         return found.length if found else 0
 
     @property
-    def streams(self) -> Mapping[StepStream, SealedStream]:
+    def streams(self) -> Mapping[StepStream, CompactedStream]:
         """Return the length and digest of each stream in the file."""
-        return {part: SealedStream(stream.length, stream.sha256.hex()) for part, stream in self._streams.items()}
+        return {part: CompactedStream(stream.length, stream.sha256.hex()) for part, stream in self._streams.items()}
 
     def read(self, step: str, stream: int, offset: int, length: int) -> bytes:
         """Read up to `length` bytes of a stream, starting at `offset`.
@@ -329,7 +329,7 @@ def _damaged(path: Path | str, what: str) -> PistageError:
     )
 
 
-def unseal(path: Path, directory: Path) -> None:
+def expand_compacted(path: Path, directory: Path) -> None:
     """Durably expand a compacted file into plain files in `directory`, and delete it.
 
     A crash leaves either the compacted file or the plain files complete. Raises PistageError `storage` if the file is
@@ -337,7 +337,7 @@ def unseal(path: Path, directory: Path) -> None:
     """
     fresh = directory.with_name(f"{directory.name}.unsealing")
     shutil.rmtree(fresh, ignore_errors=True)
-    file = SealedFile.open(path)
+    file = CompactedFile.open(path)
     try:
         fresh.mkdir()
         for (step, stream), sealed in file.streams.items():
@@ -363,7 +363,7 @@ def unseal(path: Path, directory: Path) -> None:
     sync_directory(directory.parent)
 
 
-def stub_of(url: str, name: str) -> tuple[bytes, Mapping[StepStream, SealedStream]]:
+def stub_of(url: str, name: str) -> tuple[bytes, Mapping[StepStream, CompactedStream]]:
     """Build a stub from the directory of a compacted file in the archive at `url`. Return the stub and the streams.
 
     Raises PistageError `storage` if the archived file is missing or damaged, or `unavailable` if the archive does not
@@ -378,7 +378,7 @@ def stub_of(url: str, name: str) -> tuple[bytes, Mapping[StepStream, SealedStrea
     names = url.encode(), name.encode()
     body = _NAMES.pack(*map(len, names)) + b"".join(names) + directory
     streams = {
-        part: SealedStream(one.length, one.sha256.hex())
+        part: CompactedStream(one.length, one.sha256.hex())
         for part, one in _parse_directory(Path(name), directory).items()
     }
     return _STUB_MAGIC + body + _TAIL.pack(zlib.crc32(body), len(body), _MAGIC), streams
@@ -390,9 +390,9 @@ class OpenFiles:
     def __init__(self, files_max: int = _OPEN_FILES) -> None:
         self._files_max = files_max
         self._lock = threading.Lock()
-        self._files: OrderedDict[Path, SealedFile] = OrderedDict()
+        self._files: OrderedDict[Path, CompactedFile] = OrderedDict()
 
-    def at(self, path: Path) -> SealedFile | None:
+    def at(self, path: Path) -> CompactedFile | None:
         """Return the compacted file currently at `path`, or None. Raises PistageError `storage` if it is damaged."""
         try:
             with self._lock:
@@ -400,7 +400,7 @@ class OpenFiles:
                 if file is not None and file.identity == _identity(path.stat()):
                     self._files.move_to_end(path)
                     return file
-            file = SealedFile.open(path)
+            file = CompactedFile.open(path)
         except FileNotFoundError:
             self.forget(path)
             return None

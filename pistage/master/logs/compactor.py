@@ -33,7 +33,7 @@ from pistage.master.logs import compacted_file, run_index
 from pistage.master.logs.compacted_file import StepStream, StreamFile
 from pistage.master.logs.repair import OutputRepair
 from pistage.master.logs.run_index import StreamKey
-from pistage.master.logs.run_state import FilesSeen, Stream, files_seen
+from pistage.master.logs.run_state import FileStamps, Stream, file_stamps
 from pistage.master.logs.store import OutputStore
 from pistage.master.state.database import Reader
 from pistage.master.state.queries import log_queries
@@ -54,7 +54,7 @@ _TURN_S = 0.02  # work for this long, then pause for the same time
 T = TypeVar("T")
 
 
-class SealOutcome(StrEnum):
+class CompactionOutcome(StrEnum):
     """The result of trying to compact an attempt's logs."""
 
     SEALED = "sealed"
@@ -111,7 +111,7 @@ class _StoppingError(Exception):
     pass
 
 
-class Sealer:
+class LogCompactor:
     """Compacts the logs of finished attempts.
 
     Pass every applied outcome to `on_applied`, run `serve` on every master, and call `close` afterwards.
@@ -180,7 +180,7 @@ class Sealer:
                 log.info("log compaction failed; will retry: %s", refusal)
                 outcomes = {}
             for attempt_id in batch:
-                self._reschedule(attempt_id, outcomes.get(attempt_id, SealOutcome.LATER))
+                self._reschedule(attempt_id, outcomes.get(attempt_id, CompactionOutcome.LATER))
             self._has_room.set()
             await asyncio.sleep(min(time.monotonic() - since, 1.0))
 
@@ -190,10 +190,10 @@ class Sealer:
             batch.append(heapq.heappop(self._due)[1])
         return batch
 
-    def _reschedule(self, attempt_id: str, outcome: SealOutcome) -> None:
+    def _reschedule(self, attempt_id: str, outcome: CompactionOutcome) -> None:
         pause_s = self._pauses.pop(attempt_id)
         # Logs that never arrive must not occupy the queue forever, so such an attempt is left to the next scan.
-        if outcome is SealOutcome.LATER and pause_s < _PAUSE_MAX_S:
+        if outcome is CompactionOutcome.LATER and pause_s < _PAUSE_MAX_S:
             self._pauses[attempt_id] = min(2 * pause_s, _PAUSE_MAX_S)
             heapq.heappush(self._due, (time.monotonic() + pause_s, attempt_id))
 
@@ -240,40 +240,40 @@ class Sealer:
 
     # --- compaction ---
 
-    async def seal_ended(self, attempt_ids: Sequence[str]) -> dict[str, SealOutcome]:
+    async def seal_ended(self, attempt_ids: Sequence[str]) -> dict[str, CompactionOutcome]:
         """Compact those of the given attempts that have finished and whose logs are complete.
 
         Raises PistageError if the master is stopping.
         """
-        outcomes = dict.fromkeys(attempt_ids, SealOutcome.NOTHING)
+        outcomes = dict.fromkeys(attempt_ids, CompactionOutcome.NOTHING)
         async with self._reader().single() as snapshot:
             rows = await log_queries.reported_streams(snapshot, attempt_ids)
         ended = [_ended_attempt(list(group)) for _, group in groupby(rows, lambda row: str(row["id"]))]
         for run_id, group in groupby(sorted(ended, key=lambda attempt: attempt.run_id), lambda attempt: attempt.run_id):
             outcomes |= await self._seal_run(run_id, list(group))
         for attempt_id, outcome in outcomes.items():
-            self.sealed_count += outcome is SealOutcome.SEALED
-            if outcome is not SealOutcome.DAMAGED:
+            self.sealed_count += outcome is CompactionOutcome.SEALED
+            if outcome is not CompactionOutcome.DAMAGED:
                 self.damaged.pop(attempt_id, None)
         return outcomes
 
-    async def _seal_run(self, run_id: str, attempts: Sequence[_EndedAttempt]) -> dict[str, SealOutcome]:
+    async def _seal_run(self, run_id: str, attempts: Sequence[_EndedAttempt]) -> dict[str, CompactionOutcome]:
         directory = self._directory / run_id
         if not directory.exists():
             return {}
         # Record the files' state before reading the lengths, so that later writes are detected when the files are
         # replaced.
-        seen = {attempt.id: await asyncio.to_thread(files_seen, directory / attempt.id) for attempt in attempts}
-        outcomes: dict[str, SealOutcome] = {}
+        seen = {attempt.id: await asyncio.to_thread(file_stamps, directory / attempt.id) for attempt in attempts}
+        outcomes: dict[str, CompactionOutcome] = {}
         rest: list[_EndedAttempt] = []
         for attempt in attempts:
             files = seen[attempt.id]
             # Plain files next to a compacted file were left by a crash. Next to a stub, they are logs that arrived
             # later.
-            if files and run_index.sealed_path(directory, attempt.id).exists():
+            if files and run_index.compacted_path(directory, attempt.id).exists():
                 is_done = await self._store.seal(run_id, attempt.id, None, files)
-                outcomes[attempt.id] = SealOutcome.SEALED if is_done else SealOutcome.LATER
-            elif files or (attempt.has_printed and not run_index.is_sealed(directory, attempt.id)):
+                outcomes[attempt.id] = CompactionOutcome.SEALED if is_done else CompactionOutcome.LATER
+            elif files or (attempt.has_printed and not run_index.is_compacted(directory, attempt.id)):
                 rest.append(attempt)
         streams = await self._streams(directory, {attempt.id for attempt in rest}) if rest else {}
         for attempt in rest:
@@ -281,7 +281,7 @@ class Sealer:
             if attempt.is_complete(parts, wire.now_ms()):
                 outcomes[attempt.id] = await self._seal_attempt(attempt, seen[attempt.id], parts)
             else:
-                outcomes[attempt.id] = SealOutcome.LATER
+                outcomes[attempt.id] = CompactionOutcome.LATER
         return outcomes
 
     async def _streams(self, directory: Path, attempt_ids: Collection[str]) -> Mapping[StreamKey, Stream]:
@@ -306,17 +306,19 @@ class Sealer:
         return await self._in_thread(read)
 
     async def _seal_attempt(
-        self, attempt: _EndedAttempt, seen: FilesSeen, streams: Mapping[StepStream, Stream]
-    ) -> SealOutcome:
+        self, attempt: _EndedAttempt, seen: FileStamps, streams: Mapping[StepStream, Stream]
+    ) -> CompactionOutcome:
         fresh = self._directory / f"{attempt.id}.sealing"
         if not any(stream.kept for stream in streams.values()):
-            return SealOutcome.NOTHING
+            return CompactionOutcome.NOTHING
         try:
             outcome, damaged = await self._write_sealed(attempt, streams, fresh, {})
-            if outcome is SealOutcome.DAMAGED:
+            if outcome is CompactionOutcome.DAMAGED:
                 outcome = await self._seal_repaired(attempt, streams, fresh, damaged)
-            if outcome is SealOutcome.SEALED and not await self._store.seal(attempt.run_id, attempt.id, fresh, seen):
-                return SealOutcome.LATER
+            if outcome is CompactionOutcome.SEALED and not await self._store.seal(
+                attempt.run_id, attempt.id, fresh, seen
+            ):
+                return CompactionOutcome.LATER
         finally:
             fresh.unlink(missing_ok=True)
         return outcome
@@ -327,7 +329,7 @@ class Sealer:
         streams: Mapping[StepStream, Stream],
         fresh: Path,
         instead: Mapping[StepStream, Path],
-    ) -> tuple[SealOutcome, Collection[StepStream]]:
+    ) -> tuple[CompactionOutcome, Collection[StepStream]]:
         """Write a compacted file from the plain files, or from their replacements in `instead`.
 
         Returns the outcome and the damaged streams.
@@ -341,28 +343,28 @@ class Sealer:
         where = f"run={attempt.run_id} attempt={attempt.id}"
         try:
             if shutil.disk_usage(self._directory).free < sum(source.length for source in sources):
-                return SealOutcome.LATER, ()  # the temporary copy would leave no disk space for running steps
+                return CompactionOutcome.LATER, ()  # the temporary copy would leave no disk space for running steps
             throttle = _Throttle(self._stopping)
             sealed = await self._in_thread(
                 lambda: compacted_file.write(fresh, sources, codec=self._codec, between=throttle)
             )
         except OSError as error:  # the run was removed, or the disk is full
             log.info("%s log compaction failed; will retry: %s", where, error)
-            return SealOutcome.LATER, ()
+            return CompactionOutcome.LATER, ()
         except PistageError as damage:
             if damage.code is not Code.STORAGE:
                 raise
             self._report_damaged(attempt, f"{where} logs cannot be compacted: {damage}")
-            return SealOutcome.DAMAGED, streams.keys()
+            return CompactionOutcome.DAMAGED, streams.keys()
         damaged = [part for part, stream in sealed.items() if attempt.differs(part, streams[part], stream.sha256)]
         if damaged:
             of = "; ".join(f"step={part[0]} stream={part[1]} SHA-256 {sealed[part].sha256}" for part in damaged)
             self._report_damaged(attempt, f"{where} stored logs do not match the agent's digests; not compacted: {of}")
-        return (SealOutcome.DAMAGED if damaged else SealOutcome.SEALED), damaged
+        return (CompactionOutcome.DAMAGED if damaged else CompactionOutcome.SEALED), damaged
 
     async def _seal_repaired(
         self, attempt: _EndedAttempt, streams: Mapping[StepStream, Stream], fresh: Path, damaged: Collection[StepStream]
-    ) -> SealOutcome:
+    ) -> CompactionOutcome:
         """Compact an attempt with its damaged streams fetched from another master, if their digests match."""
         into, where = self._directory / f"{attempt.id}.mending", f"run={attempt.run_id} attempt={attempt.id}"
         is_hopeless = True
@@ -376,14 +378,14 @@ class Sealer:
                     continue
                 instead = {part: into / f"{part[0]}.{part[1]}" for part in damaged}
                 outcome, _ = await self._write_sealed(attempt, streams, fresh, instead)
-                if outcome is SealOutcome.SEALED:
+                if outcome is CompactionOutcome.SEALED:
                     log.warning("%s repaired from master=%s", where, node_id)
                     return outcome
-                is_hopeless = is_hopeless and outcome is SealOutcome.DAMAGED
+                is_hopeless = is_hopeless and outcome is CompactionOutcome.DAMAGED
         finally:
             await asyncio.to_thread(shutil.rmtree, into, ignore_errors=True)
         self.damaged[attempt.id] = is_hopeless
-        return SealOutcome.DAMAGED
+        return CompactionOutcome.DAMAGED
 
     def _report_damaged(self, attempt: _EndedAttempt, what: str) -> None:
         if attempt.id not in self.damaged:

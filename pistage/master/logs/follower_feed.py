@@ -17,7 +17,7 @@ from pistage.core import limits
 from pistage.core.backoff import Backoff
 from pistage.errors import Code, PistageError
 from pistage.master.logs.store import OutputStore
-from pistage.master.logs.writer import Appended
+from pistage.master.logs.writer import AppendResult
 from pistage.value import Frozen, Mutable, field
 from pistage.wire import OutputFrame, OutputGap
 from pistage.wire.log_replication import Copied, Copy, CopyAnswer, CopyQuestion, Fit, RecordBatch
@@ -57,7 +57,7 @@ class UnstoredFrame(Frozen, kw_only=False):
     """A log frame that waits in memory until its run is open. It is rejected after `deadline` (monotonic seconds)."""
 
     frame: OutputFrame | OutputGap
-    answer: asyncio.Future[Appended]
+    answer: asyncio.Future[AppendResult]
     deadline: float
 
 
@@ -67,8 +67,8 @@ class UnreplicatedFrame(Frozen, kw_only=False):
     `since` is when it was stored (monotonic seconds).
     """
 
-    appended: Appended
-    answer: asyncio.Future[Appended]
+    appended: AppendResult
+    answer: asyncio.Future[AppendResult]
     since: float
 
 

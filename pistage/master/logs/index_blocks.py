@@ -22,7 +22,7 @@ _HEAD = struct.Struct("<IIIIQQ")
 _STREAM = struct.Struct("<16sHBxIQ")  # attempt, step, stream, lines, bytes
 
 
-class Amount(Mutable, kw_only=False):
+class StreamAmount(Mutable, kw_only=False):
     """A number of stored log bytes, and the number of newlines in them."""
 
     size: int = 0
@@ -34,7 +34,7 @@ class IndexBlock(Mutable, kw_only=False):
 
     at_min: int = 1 << 63
     at_max: int = 0
-    streams: dict[StreamKey, Amount] = field(default_factory=dict)
+    streams: dict[StreamKey, StreamAmount] = field(default_factory=dict)
     gaps: int = 0
 
     def add(self, record: FrameRecord) -> None:
@@ -44,7 +44,7 @@ class IndexBlock(Mutable, kw_only=False):
         self.at_min, self.at_max = min(self.at_min, record.at), max(self.at_max, record.at)
         amount = self.streams.get(record.key)
         if amount is None:
-            amount = self.streams[record.key] = Amount()
+            amount = self.streams[record.key] = StreamAmount()
         amount.size += record.kept
         amount.lines += record.lines
         self.gaps += record.gap is not None
@@ -88,7 +88,7 @@ def each_checked(path: Path) -> Iterator[tuple[IndexBlock, int, bytes]]:
                 if len(body) != count * _STREAM.size or zlib.crc32(body, zlib.crc32(head[4:])) != own:
                     return
                 streams = {
-                    (_id_of(attempt), str(step), stream): Amount(size, lines)
+                    (_id_of(attempt), str(step), stream): StreamAmount(size, lines)
                     for attempt, step, stream, lines, size in _STREAM.iter_unpack(body)
                 }
                 yield IndexBlock(at_min, at_max, streams, gaps), check, head + body

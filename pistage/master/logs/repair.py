@@ -11,7 +11,7 @@ from typing import Protocol
 from pistage import raft
 from pistage.errors import Code, PistageError
 from pistage.master.logs import run_index
-from pistage.master.logs.compacted_file import unseal
+from pistage.master.logs.compacted_file import expand_compacted
 from pistage.master.logs.follower_feed import ReplicationTransport
 from pistage.master.logs.run_index import RECORD_BYTES
 from pistage.wire.log_replication import Fetch, Fetched
@@ -102,6 +102,6 @@ def _write_attempt(answer: Fetched, index: Path, start: int, attempt_id: str, in
 def _write_archived(stub: bytes, into: Path) -> None:
     """Download the archived logs that a stub points to, and write them as plain files."""
     (into / "stub").write_bytes(stub)
-    unseal(into / "stub", into / "whole")
+    expand_compacted(into / "stub", into / "whole")
     for path in (into / "whole").iterdir():
         path.replace(into / path.name)

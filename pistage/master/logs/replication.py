@@ -25,10 +25,10 @@ from pistage.master.logs.replication_leader import (
     FindDroppedRuns,
     ReplicationGroup,
     ReplicationLeader,
-    deposed,
+    not_leader_error,
 )
 from pistage.master.logs.store import OutputStore
-from pistage.master.logs.writer import Appended
+from pistage.master.logs.writer import AppendResult
 from pistage.master.web import http
 from pistage.wire import OutputFrame, OutputGap
 from pistage.wire.log_replication import (
@@ -77,7 +77,7 @@ class OutputReplication:
         self._leader: ReplicationLeader | None = None
         self._began = asyncio.Event()
 
-    async def append(self, run_id: str, frame: OutputFrame | OutputGap) -> asyncio.Future[Appended]:
+    async def append(self, run_id: str, frame: OutputFrame | OutputGap) -> asyncio.Future[AppendResult]:
         """Accept a log frame, waiting if the disk is behind.
 
         Return a future that completes when it may be acknowledged.
@@ -85,7 +85,7 @@ class OutputReplication:
         A PistageError from this call or from the future is temporary: the sender retains the frame and retries.
         """
         if self._leader is None:
-            raise deposed()
+            raise not_leader_error()
         return await self._leader.append(run_id, frame)
 
     async def readable(self, run_id: str) -> int:
@@ -101,7 +101,7 @@ class OutputReplication:
                 while self._leader is None:
                     await self._began.wait()
         except TimeoutError:
-            raise deposed() from None
+            raise not_leader_error() from None
         return await self._leader.readable(run_id)
 
     def drop(self, run_ids: Sequence[str]) -> None:

@@ -34,7 +34,7 @@ from pistage.master.logs.follower_feed import (
 )
 from pistage.master.logs.inventory import differing_runs
 from pistage.master.logs.store import OutputStore
-from pistage.master.logs.writer import Appended
+from pistage.master.logs.writer import AppendResult
 from pistage.wire import OutputFrame, OutputGap
 from pistage.wire.log_replication import (
     CopyAnswer,
@@ -109,14 +109,14 @@ class ReplicationLeader:
 
     # --- for the sessions and readers ---------------------------------------------------------------------------
 
-    async def append(self, run_id: str, frame: OutputFrame | OutputGap) -> asyncio.Future[Appended]:
+    async def append(self, run_id: str, frame: OutputFrame | OutputGap) -> asyncio.Future[AppendResult]:
         """Accept a log frame, and return a future that completes once the frame is replicated.
 
         The future raises PistageError if replication fails temporarily.
         """
         run = self._run_of(run_id)
         self._has_frames.set()
-        answer: asyncio.Future[Appended] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[AppendResult] = asyncio.get_running_loop().create_future()
         if run.is_open and not run.unstored:
             await self._write(run, frame, answer)
         elif self._unstored_bytes + len(frame.data) > _UNSTORED_BYTES_MAX:
@@ -138,7 +138,7 @@ class ReplicationLeader:
             except TimeoutError:
                 raise self._unavailable("this master may lack part of this log") from None
         if self.is_closed:
-            raise deposed()
+            raise not_leader_error()
         return max(run.found_count, run.replicated_count)
 
     def drop(self, run_ids: Sequence[str]) -> None:
@@ -153,9 +153,9 @@ class ReplicationLeader:
         self.is_closed = True
         for run in self._runs.values():
             for unstored in run.unstored:
-                fail_future(unstored.answer, deposed())
+                fail_future(unstored.answer, not_leader_error())
             for unreplicated in run.unreplicated:
-                fail_future(unreplicated.answer, deposed())
+                fail_future(unreplicated.answer, not_leader_error())
             run.caught_up.set()
             self._store.signals.wake(run.run_id)
         self._runs.clear()
@@ -183,7 +183,7 @@ class ReplicationLeader:
         return [node_id for node_id in self._group.membership.members if node_id != self._group.node_id]
 
     async def _write(
-        self, run: ReplicatedRun, frame: OutputFrame | OutputGap, answer: asyncio.Future[Appended]
+        self, run: ReplicatedRun, frame: OutputFrame | OutputGap, answer: asyncio.Future[AppendResult]
     ) -> None:
         run.writing_count += 1
         try:
@@ -197,7 +197,7 @@ class ReplicationLeader:
         local.add_done_callback(lambda local: self._on_written(run, local, answer))
 
     def _on_written(
-        self, run: ReplicatedRun, local: asyncio.Future[Appended], answer: asyncio.Future[Appended]
+        self, run: ReplicatedRun, local: asyncio.Future[AppendResult], answer: asyncio.Future[AppendResult]
     ) -> None:
         run.writing_count -= 1
         if local.cancelled():
@@ -205,7 +205,7 @@ class ReplicationLeader:
         elif isinstance(error := local.exception(), PistageError):
             fail_future(answer, error)
         elif self.is_closed:
-            fail_future(answer, deposed())
+            fail_future(answer, not_leader_error())
         else:
             appended = local.result()
             run.count = max(run.count, appended.count)
@@ -280,7 +280,7 @@ class ReplicationLeader:
 
     def _run_of(self, run_id: str) -> ReplicatedRun:
         if self.is_closed:
-            raise deposed()
+            raise not_leader_error()
         run = self._runs.get(run_id)
         if run is None:
             if len(self._runs) >= _RUNS_MAX:
@@ -463,6 +463,6 @@ class ReplicationLeader:
 _Found = Mapping[str, Extent]
 
 
-def deposed() -> PistageError:
+def not_leader_error() -> PistageError:
     """Return the error for a master that is not, or not yet, the leader."""
     return PistageError(Code.UNAVAILABLE, "this master does not lead now", hint="it continues with the next leader")

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Sequence
 from pistage.background import wait_at_most
 from pistage.core.commands import DropOutput
 from pistage.core.machine import Outcome
-from pistage.core.retention import DROPS_MAX, Drop, Kept, decide
+from pistage.core.retention import DROPS_MAX, Drop, RetainedTotals, decide
 from pistage.errors import PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.logs.replication import OutputReplication
@@ -77,7 +77,7 @@ class OutputRetention:
         full.
         """
         retention, last = settings.of(pipeline), None
-        kept = Kept(runs=0, output_bytes=0)
+        kept = RetainedTotals(runs=0, output_bytes=0)
         if retention.runs_max is not None or retention.bytes_max is not None:
             async with self._replica.reader.single() as snapshot:
                 kept = await retention_queries.usage(snapshot, pipeline, is_untrusted=is_untrusted)

@@ -17,7 +17,7 @@ from typing import Final
 
 from pistage.core import ids
 from pistage.errors import Code, PistageError
-from pistage.master.logs.compacted_file import UNSEALING, OpenFiles, SealedFile
+from pistage.master.logs.compacted_file import UNSEALING, CompactedFile, OpenFiles
 from pistage.value import Frozen
 from pistage.wire import GapReason
 
@@ -239,7 +239,7 @@ def stream_path(directory: Path, key: StreamKey) -> Path:
     return directory / attempt_id / f"{step}.{stream}"
 
 
-def sealed_path(directory: Path, attempt_id: str) -> Path:
+def compacted_path(directory: Path, attempt_id: str) -> Path:
     """Return the path of the compacted file that holds all log streams of an attempt."""
     return directory / f"{attempt_id}.sealed"
 
@@ -252,17 +252,17 @@ def stub_path(directory: Path, attempt_id: str) -> Path:
     return directory / f"{attempt_id}.stub"
 
 
-def is_sealed(directory: Path, attempt_id: str) -> bool:
+def is_compacted(directory: Path, attempt_id: str) -> bool:
     """Return whether the attempt's logs are compacted, either locally or in the archive."""
-    return sealed_path(directory, attempt_id).exists() or stub_path(directory, attempt_id).exists()
+    return compacted_path(directory, attempt_id).exists() or stub_path(directory, attempt_id).exists()
 
 
-def sealed_file(directory: Path, attempt_id: str) -> SealedFile | None:
+def open_compacted(directory: Path, attempt_id: str) -> CompactedFile | None:
     """Return an attempt's compacted file or its stub, or None. Raises PistageError `storage` if it is damaged."""
-    return _sealed_files.at(sealed_path(directory, attempt_id)) or _sealed_files.at(stub_path(directory, attempt_id))
+    return _sealed_files.at(compacted_path(directory, attempt_id)) or _sealed_files.at(stub_path(directory, attempt_id))
 
 
-def close_sealed(directory: Path) -> None:
+def close_compacted(directory: Path) -> None:
     """Close the cached compacted files under `directory`, each once its last reader is done."""
     _sealed_files.forget(directory)
 
@@ -276,7 +276,7 @@ def read_bytes(directory: Path, key: StreamKey, place: int, length: int) -> byte
     match _find(directory, key):
         case None:
             return b""
-        case SealedFile() as sealed:
+        case CompactedFile() as sealed:
             return sealed.read(step, stream, place, length)
         case file:
             with file:
@@ -289,21 +289,21 @@ def stored_length(directory: Path, key: StreamKey) -> int:
     match _find(directory, key):
         case None:
             return 0
-        case SealedFile() as sealed:
+        case CompactedFile() as sealed:
             return sealed.length(step, stream)
         case file:
             with file:
                 return os.fstat(file.fileno()).st_size
 
 
-def _find(directory: Path, key: StreamKey) -> FileIO | SealedFile | None:
+def _find(directory: Path, key: StreamKey) -> FileIO | CompactedFile | None:
     """Open a stream's plain file, or else the compacted file that contains it. Return None if neither exists."""
 
-    def look() -> FileIO | SealedFile | None:
+    def look() -> FileIO | CompactedFile | None:
         try:
             return stream_path(directory, key).open("rb", buffering=0)
         except FileNotFoundError:
-            return sealed_file(directory, key[0])
+            return open_compacted(directory, key[0])
 
     if (found := look()) is not None:
         return found
@@ -365,7 +365,7 @@ def read_batch(directory: Path, start: int, end: int, bytes_max: int) -> tuple[b
 
 def _read_stub(directory: Path, attempt_id: str) -> bytes:
     """Return the stub of an attempt that exists only in the archive, or b"" if its logs are on this master."""
-    if (directory / attempt_id).exists() or sealed_path(directory, attempt_id).exists():
+    if (directory / attempt_id).exists() or compacted_path(directory, attempt_id).exists():
         return b""
     try:
         return stub_path(directory, attempt_id).read_bytes()

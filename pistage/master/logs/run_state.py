@@ -12,7 +12,7 @@ from pathlib import Path
 
 from pistage.errors import Code, PistageError
 from pistage.master.logs import run_index
-from pistage.master.logs.compacted_file import SealedFile, unseal
+from pistage.master.logs.compacted_file import CompactedFile, expand_compacted
 from pistage.master.logs.index_blocks import BLOCK_RECORDS, IndexBlock, each_checked
 from pistage.master.logs.index_blocks import pack as pack_block
 from pistage.master.logs.run_index import RECORD_BYTES, FrameRecord, RecordKind, StreamKey
@@ -236,25 +236,25 @@ def _unseal_beyond_index(run: OpenRun) -> bool:
     beyond = []
     for path in run.directory.glob("*.sealed"):
         try:
-            sealed = run_index.sealed_file(run.directory, path.stem)
+            sealed = run_index.open_compacted(run.directory, path.stem)
         except PistageError:
             continue
         streams = sealed.streams if sealed else {}
         if any(one.length > run.stream((path.stem, *part)).kept for part, one in streams.items()):
             beyond.append(path.stem)
-    return all(unseal_for_writing(run.directory, attempt_id) for attempt_id in beyond)
+    return all(expand_for_writing(run.directory, attempt_id) for attempt_id in beyond)
 
 
-def unseal_for_writing(directory: Path, attempt_id: str) -> bool:
+def expand_for_writing(directory: Path, attempt_id: str) -> bool:
     """Expand an attempt's compacted logs so that they can be written to. Return False if they had to be moved aside.
 
     That happens if the compacted file is damaged, or exists only in the archive, which the writer thread cannot wait
     for. The run's log is then truncated before this attempt, and the leader sends the rest again.
     """
-    path, what = run_index.sealed_path(directory, attempt_id), ""
+    path, what = run_index.compacted_path(directory, attempt_id), ""
     try:
         if path.exists():
-            unseal(path, directory / attempt_id)
+            expand_compacted(path, directory / attempt_id)
         elif (path := run_index.stub_path(directory, attempt_id)).exists():
             what = "it is in the archive"
     except PistageError as damage:
@@ -274,20 +274,20 @@ def put_stub(directory: Path, attempt_id: str, stub: bytes) -> None:
         file.flush()
         os.fsync(file.fileno())
     try:
-        SealedFile.open(fresh)
+        CompactedFile.open(fresh)
     except PistageError as damage:
         fresh.unlink()
         raise PistageError(Code.INVALID, f"not a stub: {damage}") from None
     fresh.replace(run_index.stub_path(directory, attempt_id))
     sync_directory(directory)
-    run_index.sealed_path(directory, attempt_id).unlink(missing_ok=True)
+    run_index.compacted_path(directory, attempt_id).unlink(missing_ok=True)
     shutil.rmtree(directory / attempt_id, ignore_errors=True)
 
 
-FilesSeen = dict[str, tuple[int, int, int]]
+FileStamps = dict[str, tuple[int, int, int]]
 
 
-def files_seen(directory: Path) -> FilesSeen:
+def file_stamps(directory: Path) -> FileStamps:
     """Return the inode, size and modification time of each file in a directory, to detect later changes."""
     try:
         with os.scandir(directory) as entries:

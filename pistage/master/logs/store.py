@@ -24,8 +24,8 @@ from pistage.core import ids
 from pistage.errors import Code, PistageError
 from pistage.master.logs import run_index
 from pistage.master.logs.run_index import StreamKey
-from pistage.master.logs.run_state import FilesSeen, Stream
-from pistage.master.logs.writer import Appended, FullDiskError, IncomingFrame, OutputLimits, OutputWriter
+from pistage.master.logs.run_state import FileStamps, Stream
+from pistage.master.logs.writer import AppendResult, FullDiskError, IncomingFrame, OutputLimits, OutputWriter
 from pistage.master.state.signals import Signals
 from pistage.value import Frozen
 from pistage.wire import OutputFrame, OutputGap
@@ -96,7 +96,7 @@ class OutputStore:
 
     # --- for the leader -----------------------------------------------------------------------------------------
 
-    async def append(self, run_id: str, frame: OutputFrame | OutputGap, *, term: int) -> asyncio.Future[Appended]:
+    async def append(self, run_id: str, frame: OutputFrame | OutputGap, *, term: int) -> asyncio.Future[AppendResult]:
         """Queue a frame, waiting if the queue is full. Return a future that completes once it is durable locally.
 
         The future raises PistageError `storage` while the disk is full (the sender retains the frame and retries), and
@@ -168,7 +168,7 @@ class OutputStore:
         """Return the stream lengths of these attempts, or None if the run is not open (then read its index)."""
         return await self._run_job(lambda: self._writer.streams(run_id, attempt_ids))
 
-    async def seal(self, run_id: str, attempt_id: str, fresh: Path | None, seen: FilesSeen) -> bool:
+    async def seal(self, run_id: str, attempt_id: str, fresh: Path | None, seen: FileStamps) -> bool:
         """Replace an attempt's plain files with the compacted file `fresh`, or with the existing one if that is None.
 
         Returns False, and changes nothing, if the plain files have changed since `seen` was recorded.
@@ -222,7 +222,7 @@ class OutputStore:
             # The writer thread renames the directory atomically, so that a half-deleted directory is never read or
             # written.
             self._writer.close_run(run_id)
-            run_index.close_sealed(directory)
+            run_index.close_compacted(directory)
             try:
                 directory.rename(aside)
             except FileNotFoundError:
@@ -254,7 +254,7 @@ class OutputStore:
         """Close every file."""
         self._thread.submit(self._writer.close).result()
         self._thread.shutdown()
-        run_index.close_sealed(self.directory)
+        run_index.close_compacted(self.directory)
 
     async def _run_job(self, work: Callable[[], T]) -> T:
         job = _QueuedJob(work, asyncio.get_running_loop().create_future())
@@ -265,7 +265,7 @@ class OutputStore:
 
 class _QueuedFrame(Frozen, kw_only=False):
     incoming: IncomingFrame
-    answer: asyncio.Future[Appended]
+    answer: asyncio.Future[AppendResult]
 
 
 class _QueuedJob(Frozen, kw_only=False):

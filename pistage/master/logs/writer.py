@@ -19,17 +19,17 @@ from pistage.core import ids, limits
 from pistage.core.plans.service_steps import is_service_step
 from pistage.errors import Code, PistageError
 from pistage.master.logs import run_index
-from pistage.master.logs.compacted_file import unseal
+from pistage.master.logs.compacted_file import expand_compacted
 from pistage.master.logs.promised_term import promised_term, write_promise
 from pistage.master.logs.run_index import RECORD_BYTES, FrameRecord, StreamKey, stream_path
 from pistage.master.logs.run_state import (
-    FilesSeen,
+    FileStamps,
     OpenRun,
     Stream,
-    files_seen,
+    expand_for_writing,
+    file_stamps,
     put_stub,
     recover_run,
-    unseal_for_writing,
     without_repeat,
 )
 from pistage.master.state.directories import sync_directory
@@ -48,7 +48,7 @@ _TAILS_MIN = 64
 T = TypeVar("T")
 
 
-class Appended(Frozen, kw_only=False, not_compared="count"):
+class AppendResult(Frozen, kw_only=False, not_compared="count"):
     """The result of appending a log frame: the stream is durable up to byte `length`, with `missing` bytes in gaps.
 
     `is_gap` means that the frame started past the end of the stream. `is_full` means that a size limit was reached, and
@@ -101,7 +101,7 @@ class OutputWriter:
 
     # --- for this master as leader ------------------------------------------------------------------------------
 
-    def write(self, batch: Sequence[IncomingFrame]) -> list[Appended | PistageError]:
+    def write(self, batch: Sequence[IncomingFrame]) -> list[AppendResult | PistageError]:
         """Append the frames and make them durable together. Return one result or error per frame."""
         touched: dict[str, OpenRun] = {}
         try:
@@ -123,7 +123,7 @@ class OutputWriter:
 
         return self._durably(touched, begin_term)
 
-    def _append(self, incoming: IncomingFrame, touched: dict[str, OpenRun]) -> Appended | PistageError:
+    def _append(self, incoming: IncomingFrame, touched: dict[str, OpenRun]) -> AppendResult | PistageError:
         frame = incoming.frame
         if incoming.term != self.term:
             return _deposed(self.term)
@@ -131,12 +131,12 @@ class OutputWriter:
         key = (frame.attempt_id, frame.step, frame.stream)
         stream = run.stream(key)
         if frame.offset > stream.end:
-            return Appended(stream.end, stream.missing, is_gap=True, count=run.count)
+            return AppendResult(stream.end, stream.missing, is_gap=True, count=run.count)
         data, record = without_repeat(frame, stream, incoming.term)
         if record is None:
-            return Appended(stream.end, stream.missing, count=run.count)
+            return AppendResult(stream.end, stream.missing, count=run.count)
         if not self._is_within_limits(run, stream, record):
-            return Appended(stream.end, stream.missing, is_full=True, count=run.count)
+            return AppendResult(stream.end, stream.missing, is_full=True, count=run.count)
         try:
             fd = self._file(stream_path(run.directory, key)) if data else -1
         except PistageError as damage:  # a damaged compacted file affects no other frame in the batch
@@ -146,7 +146,7 @@ class OutputWriter:
             _write_all(fd, memoryview(data))
         run.write(record)
         stream = run.streams[key]
-        return Appended(stream.end, stream.missing, count=run.count)
+        return AppendResult(stream.end, stream.missing, count=run.count)
 
     def _is_within_limits(self, run: OpenRun, stream: Stream, record: FrameRecord) -> bool:
         """Return whether a record may be appended: as data within the size limits, as part of a tail, or as a gap.
@@ -210,7 +210,7 @@ class OutputWriter:
         known, fresh = (run_index.unpack(part) for part in run_index.split(batch.records, same))
         stubs = {attempt_id: stub for attempt_id, stub in batch.stubs if ids.is_id(attempt_id)}
         written = {record.attempt_id for record in fresh if record.kept and record.attempt_id not in stubs}
-        if not all(unseal_for_writing(run.directory, attempt_id) for attempt_id in written):
+        if not all(expand_for_writing(run.directory, attempt_id) for attempt_id in written):
             self.close_run(batch.run_id)
             run = self._open(batch.run_id)
         if run.count < batch.start + same:
@@ -266,7 +266,7 @@ class OutputWriter:
             return None
         return {key: replace(stream) for key, stream in run.streams.items() if key[0] in attempt_ids}
 
-    def seal(self, run_id: str, attempt_id: str, fresh: Path | None, seen: FilesSeen, aside: Path) -> bool:
+    def seal(self, run_id: str, attempt_id: str, fresh: Path | None, seen: FileStamps, aside: Path) -> bool:
         """Replace an attempt's plain files with a compacted file. Return False if they have changed since `seen`.
 
         The plain files are moved to `aside`, for the caller to delete. A crash may leave the plain files, the compacted
@@ -276,10 +276,10 @@ class OutputWriter:
         plain = directory / attempt_id
         self._close_below(plain)
         try:
-            if files_seen(plain) != seen:
+            if file_stamps(plain) != seen:
                 return False
             if fresh is not None:
-                fresh.rename(run_index.sealed_path(directory, attempt_id))
+                fresh.rename(run_index.compacted_path(directory, attempt_id))
                 sync_directory(directory)
             plain.rename(aside)
         except FileNotFoundError:  # the run was removed
@@ -294,7 +294,7 @@ class OutputWriter:
         A crash may leave both files, in which case the compacted file is read.
         """
         directory = self._directory / run_id
-        if (directory / attempt_id).exists() or not run_index.sealed_path(directory, attempt_id).exists():
+        if (directory / attempt_id).exists() or not run_index.compacted_path(directory, attempt_id).exists():
             return False
         try:
             put_stub(directory, attempt_id, stub)
@@ -394,9 +394,9 @@ class OutputWriter:
 
     def _unseal(self, directory: Path, attempt_id: str) -> None:
         """Make a compacted attempt writable again, for the rare case that a disconnected agent delivers more logs."""
-        if (path := run_index.sealed_path(directory, attempt_id)).exists():
-            unseal(path, directory / attempt_id)
-        elif run_index.is_sealed(directory, attempt_id):
+        if (path := run_index.compacted_path(directory, attempt_id)).exists():
+            expand_compacted(path, directory / attempt_id)
+        elif run_index.is_compacted(directory, attempt_id):
             raise PistageError(
                 Code.STORAGE, f"the logs of attempt {attempt_id} are in the archive and cannot be appended to"
             )

@@ -8,7 +8,7 @@ from typing import Any, Final
 from pistage import wire
 from pistage.api_types.requests.runs import BatchBody
 from pistage.core import codec, limits
-from pistage.core.definition import Finding, Planned
+from pistage.core.definition import Finding, PlanningResult
 from pistage.core.definition.inputs import FAULT_CODES
 from pistage.core.definition.templates.parameter_checks import given_value
 from pistage.core.definition.templates.values import TemplateError
@@ -73,7 +73,7 @@ def parse_batch(body: bytes) -> BatchRequest:
     return BatchRequest(sent.definition or "", sent.action, runs)
 
 
-def plan_batch(source: str, runs: Sequence[RunInput], plan: Callable[..., Planned]) -> Batch:
+def plan_batch(source: str, runs: Sequence[RunInput], plan: Callable[..., PlanningResult]) -> Batch:
     """Plan the pipeline file once for each distinct input.
 
     `plan` is `make_plan` with everything bound except `parameters` and `start_node`. Raises PistageError `invalid`
@@ -93,7 +93,7 @@ def plan_batch(source: str, runs: Sequence[RunInput], plan: Callable[..., Planne
     return Batch(tuple(builder.plans), tuple(plan_of), source, tuple(builder.findings), builder.secrets)
 
 
-def _plan(plan: Callable[..., Planned], number: int, run: RunInput) -> Planned:
+def _plan(plan: Callable[..., PlanningResult], number: int, run: RunInput) -> PlanningResult:
     for name, value in run.parameters.items():
         try:
             given_value(value)
@@ -132,7 +132,7 @@ class _BatchBuilder:
         self._rows_bytes = 0
         self._tasks = 0
 
-    def add(self, planned: Planned) -> int:
+    def add(self, planned: PlanningResult) -> int:
         """Add a plan and return its index."""
         plan, findings = planned.plan, planned.findings
         self.secrets |= planned.secrets

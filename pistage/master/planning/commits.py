@@ -14,7 +14,7 @@ from pistage.core import limits
 from pistage.core.commands import FileRun, FileSchedule, FollowSchedules
 from pistage.core.definition import Finding, Lint, name_and_notify
 from pistage.core.definition.document.misplaced_work import MISPLACED_EVENT
-from pistage.core.definition.repository.events import skip_asked_in
+from pistage.core.definition.repository.events import skip_ci_marker
 from pistage.core.definition.repository.files import name_by_file, run_name
 from pistage.core.definition.source.event_matching import has_schedule, may_have_lost_events, reason_for_no_run
 from pistage.core.machine.repositories.rows import StoredRepository
@@ -153,7 +153,7 @@ def _twin_of(commit: Commit) -> str | None:
 
 async def _errors_of_triggers(planner: Planner, commit: Commit, project: str) -> Sequence[Finding]:
     """Return errors that prevent a pipeline file from ever being triggered, and that no run would otherwise report."""
-    if not skip_asked_in(commit.git) and await asyncio.to_thread(may_have_lost_events, commit.files[commit.git.file]):
+    if not skip_ci_marker(commit.git) and await asyncio.to_thread(may_have_lost_events, commit.files[commit.git.file]):
         found = await _checked(planner, commit, project)
         if found is not None and any(one.code == MISPLACED_EVENT for one in found.errors):
             return found.errors
@@ -166,7 +166,7 @@ async def _errors_of_schedules(planner: Planner, commit: Commit, project: str) -
     Its schedule might never trigger a run that would report them.
     """
     git = commit.git
-    if git.event is not GitEvent.PUSH or git.branch != git.default_branch or skip_asked_in(git):
+    if git.event is not GitEvent.PUSH or git.branch != git.default_branch or skip_ci_marker(git):
         return ()
     if not await asyncio.to_thread(has_schedule, commit.files[git.file]):
         return ()

@@ -21,25 +21,29 @@ from typing import Any, Protocol, TypeVar
 from pistage.api_types.common import Finding as FindingAnswer
 from pistage.api_types.requests.runs import SubmissionBody, WorkingTreeBody
 from pistage.core import limits
+from pistage.core.bounded_cache import BoundedCache
 from pistage.core.definition import (
     Actions,
     ActionText,
     Catalogue,
     Finding,
     Lint,
-    Planned,
+    PlanningResult,
     document_name,
     form_schema,
     inputs_schema,
     lint,
     make_plan,
-    meant_action,
+    suggest_action,
 )
 from pistage.core.definition.document.names import with_plain_spaces
 from pistage.core.definition.planner.local_runs import with_only
-from pistage.core.lru_cache import Recent
 from pistage.core.notices import without_events
-from pistage.core.plans.changes import (
+from pistage.core.plans.git import GitEvent, GitFacts
+from pistage.core.plans.languages import DEFAULTS, Language
+from pistage.core.plans.plan import Mount, Plan
+from pistage.core.plans.scheduled_time import ScheduledTime
+from pistage.core.plans.transforms import (
     with_fresh_results,
     with_hold,
     with_mounts,
@@ -47,11 +51,7 @@ from pistage.core.plans.changes import (
     without_date,
     without_reuse,
 )
-from pistage.core.plans.git import GitEvent, GitFacts
-from pistage.core.plans.languages import DEFAULTS, Language
-from pistage.core.plans.plan import Mount, Plan
-from pistage.core.plans.scheduled_time import ScheduledTime
-from pistage.core.repositories.commits import DIRECTORY, Commit, refuse_unless_few
+from pistage.core.repositories.commits import DIRECTORY, Commit, check_file_limits
 from pistage.core.values.documents import read_tree
 from pistage.core.values.nodes import UnreadableError
 from pistage.core.values.parameters import loads
@@ -222,7 +222,7 @@ def _commit_of(tree: WorkingTreeBody, definition: str | None) -> Commit:
     if definition is None or not tree.file.startswith(f"{DIRECTORY}/"):
         raise PistageError(Code.INVALID, f"working_tree requires a definition whose file is in {DIRECTORY}/")
     files = {path: text.encode() for path, text in {**tree.files, tree.file: definition}.items()}
-    refuse_unless_few({path: len(content) for path, content in files.items()})
+    check_file_limits({path: len(content) for path, content in files.items()})
     return Commit(git=GitFacts(repository="", event=GitEvent.LOCAL, **tree.model_dump(exclude={"files"})), files=files)
 
 
@@ -255,7 +255,7 @@ class Planner:
         self._state_path = state_path  # changes when a snapshot is installed
         self._waiting: deque[_Job] = deque()
         self._running = 0
-        self._trees: Recent[YamlText] = Recent(limits.RECENT_PLANS_BYTES_MAX)
+        self._trees: BoundedCache[YamlText] = BoundedCache(limits.RECENT_PLANS_BYTES_MAX)
         self._check_paths: CheckPaths | None = None
 
     def check_paths_with(self, check: CheckPaths) -> None:
@@ -265,7 +265,7 @@ class Planner:
         """
         self._check_paths = check
 
-    async def plan(self, submission: Submission, project: str) -> tuple[Planned, str]:
+    async def plan(self, submission: Submission, project: str) -> tuple[PlanningResult, str]:
         """Plan a submission, and return the result with the text of its pipeline file.
 
         Raises PistageError `invalid` with all diagnostics.
@@ -280,7 +280,7 @@ class Planner:
         )
         return await self._with_actions(project, make, size=submission.size, is_for_stranger=is_stranger)
 
-    def _make_plan(self, submission: Submission, is_strict: bool, actions: Actions) -> tuple[Planned, str]:
+    def _make_plan(self, submission: Submission, is_strict: bool, actions: Actions) -> tuple[PlanningResult, str]:
         text = _text_of(submission, actions)
         if submission.is_of_runner:
             text = _text_for_runner(submission.action, actions, [submission.parameters], [submission.start_node])
@@ -335,7 +335,7 @@ class Planner:
             self._trees.keep(text, tree := read_tree(text), len(text))
         return tree
 
-    async def plan_run(self, submission: Submission, project: str, owner: str) -> tuple[Planned, str]:
+    async def plan_run(self, submission: Submission, project: str, owner: str) -> tuple[PlanningResult, str]:
         """Plan a run that the leader is about to create. In addition to `plan`, this stores its secret values."""
         planned, text = await self.plan(submission, project)
         await self._keep(planned.secrets, project, owner)
@@ -346,12 +346,12 @@ class Planner:
             planned = replace(planned, plan=replace(planned.plan, must_run_steps=True))
         return self._with_warnings(planned), text
 
-    def _with_warnings(self, planned: Planned) -> Planned:
+    def _with_warnings(self, planned: PlanningResult) -> PlanningResult:
         return with_warnings(planned) if planned.findings and self._knows_warnings() else planned
 
     async def plan_unattended(
         self, submission: Submission, project: str, owner: str = _UNATTENDED
-    ) -> tuple[Planned, str] | PistageError:
+    ) -> tuple[PlanningResult, str] | PistageError:
         """Plan a stored submission for a trigger. If planning fails, even from an internal bug, return the error.
 
         An exception would stop the leader, and then each of its successors. Only PistageError `unavailable` is raised,
@@ -556,7 +556,7 @@ def predefined_action(name: str) -> ActionText | None:
 
 def _action_named(name: str, actions: Actions) -> ActionText:
     if (found := actions(with_plain_spaces(name))) is None:
-        near = meant_action(actions, name)
+        near = suggest_action(actions, name)
         hint = f"did you mean {near!r}?" if near else "pistage action ls lists them"
         raise PistageError(Code.NOT_FOUND, f"no action {name!r}", hint=hint)
     return found

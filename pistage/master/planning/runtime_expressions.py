@@ -18,7 +18,7 @@ from pistage.core.definition.planner.runtime_expressions import (
     NeededTask,
     ResolutionError,
     ResolvedLeg,
-    resolved,
+    resolve_task,
 )
 from pistage.core.definition.templates.runtime_expressions import NEEDS, paths_read_by
 from pistage.core.definition.templates.values import TemplateError
@@ -62,7 +62,7 @@ class _DueTask(Frozen, kw_only=False):
     outputs_chars: int  # total size of the outputs that it reads; if too large, `needed` is empty
 
 
-class Resolver:
+class RuntimeExpressionResolver:
     """Evaluates the runtime expressions of tasks that are due. Run `serve` while this master is the leader.
 
     After a leader change, the new leader continues with the tasks that are still due.
@@ -152,7 +152,7 @@ def _resolution(due: _DueTask) -> Resolution:
     try:
         task: Task = codec.from_json(Task, due.spec)
         needed = [_needed(one, due.needed) for one in due.needed if one.leg_of is None]
-        made = resolved(task, needed)
+        made = resolve_task(task, needed)
         if task.refusal and made.skip_reason is None:
             return Resolution(run_id=due.run_id, position=due.position, failure=task.refusal)
     except (PistageError, ResolutionError) as error:

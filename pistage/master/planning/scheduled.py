@@ -14,9 +14,9 @@ from pistage.core.commands import versions
 from pistage.core.cron import Schedule, days
 from pistage.core.cron.backfills import Backfill, TimeState
 from pistage.core.cron.timeline import Period, Timeline
-from pistage.core.plans.changes import without_caches, without_date
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.scheduled_time import ScheduledTime
+from pistage.core.plans.transforms import without_caches, without_date
 from pistage.core.values.parameters import from_stored
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
@@ -65,29 +65,29 @@ def last_past_time(row: Row) -> int:
     return min(wire.now_ms(), row["decided_until"]) if row["is_enabled"] else wire.now_ms()
 
 
-def time_asked_for(row: Row, schedule: Schedule, at: str | None) -> ScheduledTime:
+def requested_time(row: Row, schedule: Schedule, at: str | None) -> ScheduledTime:
     """Return the logical date for a manual run of a schedule: now, or the past time `at`.
 
     Raises PistageError `invalid` if `at` is not a past time of the schedule.
     """
     if at is None:
         return days.logical_time(schedule, wire.now_ms())
-    nominal = days.time_named(schedule, at)
+    nominal = days.parse_scheduled_time(schedule, at)
     time = days.time_of(schedule, row["id"], nominal, is_backfill=True)
     if nominal > last_past_time(row):
         raise PistageError(Code.INVALID, f"{time.at} is in the future", hint="name a past time, or none to run it now")
     return time
 
 
-async def load_time_asked_for(replica: Replica, project: str, name: str, at: str | None) -> ScheduledTime:
+async def load_requested_time(replica: Replica, project: str, name: str, at: str | None) -> ScheduledTime:
     """Return the logical date for a manual run of a schedule: now, or the period `at` in its stored timeline.
 
     Raises PistageError `invalid` if `at` does not identify a past period.
     """
     row, schedule = await load_schedule(replica, project, name)
     if at is None:
-        return time_asked_for(row, schedule, None)
-    day = days.day_named(at[:10], "at")
+        return requested_time(row, schedule, None)
+    day = days.parse_schedule_date(at[:10], "at")
     async with replica.reader.single() as snapshot:
         timeline = await schedule_queries.load_dates(snapshot, row["id"], schedule, day - _DRIFT, day + _DRIFT)
     period = _period_named(timeline, schedule, at, day)
@@ -99,15 +99,15 @@ async def load_time_asked_for(replica: Replica, project: str, name: str, at: str
 
 def _period_named(timeline: Timeline, schedule: Schedule, text: str, day: date) -> Period:
     if text[10:]:
-        at = days.instant_in(text, schedule)
+        at = days.parse_instant(text, schedule)
         if exact := next(timeline.periods(day - _DRIFT, day + _DRIFT, after=at - 1, until=at), None):
             return exact
-        day = timeline.recurrence.date_of(days.time_named(schedule, text))
+        day = timeline.recurrence.date_of(days.parse_scheduled_time(schedule, text))
     found = list(islice(timeline.periods(day, day), 2))
     if len(found) == 1:
         return found[0]
     if not found:
-        days.time_named(schedule, text)  # raises a specific error if the cron expression has no such date
+        days.parse_scheduled_time(schedule, text)  # raises a specific error if the cron expression has no such date
         message = f"the run of another date covers {text[:40]}"
         raise PistageError(Code.INVALID, message, hint="list the times with pistage schedule backfill --dry-run")
     message = f"the schedule has {'no time at' if text[10:] else 'several times on'} {text[:40]}"
@@ -142,7 +142,7 @@ async def load_backfill(replica: Replica, record: Backfill, schedule: Schedule) 
     return replace(record, cursor=cursor, until=until, total=len(chosen)), chosen
 
 
-async def with_given(
+async def with_user_parameters(
     planner: Planner, submission: Submission, project: str, given: dict[str, Any], *, is_editor: bool
 ) -> Submission:
     """Override a schedule's parameters with a user's values, which are plain data and cannot reference secrets."""
@@ -160,7 +160,7 @@ async def with_given(
     return replace(submission, parameters=submission.parameters | given, from_payload=tuple(given))
 
 
-def plan_by_hand(replica: Replica, submission: Submission, plan: Plan) -> Plan:
+def plan_for_manual_run(replica: Replica, submission: Submission, plan: Plan) -> Plan:
     """Apply the submission's logical date to the plan of a manually started schedule.
 
     If a user overrode parameters of a repository's pipeline, caches and fingerprints are removed, so that the run

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from pistage.core import limits
-from pistage.core.definition import Finding, Planned
+from pistage.core.definition import Finding, PlanningResult
 from pistage.core.definition.document.findings import IGNORED_KEY_CODES
 from pistage.core.plans.plan import PlanWarning
 from pistage.core.values.lines import short_line
@@ -14,7 +14,7 @@ from pistage.value import replace
 _DROPS_WORK: Final = IGNORED_KEY_CODES | {"nested-key", "joined-items", "dep-wins"}
 
 
-def with_warnings(planned: Planned) -> Planned:
+def with_warnings(planned: PlanningResult) -> PlanningResult:
     """Copy the diagnostics into the plan as warnings.
 
     If there are too many, those about ignored keys are preferred, and a final warning notes that more exist.

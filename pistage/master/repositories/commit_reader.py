@@ -8,8 +8,8 @@ from pistage.core.commands import HeadMove
 from pistage.core.plans.git import BRANCHES, TAGS, GitEvent, GitFacts, PullRequest
 from pistage.core.repositories import merge_queue
 from pistage.core.repositories.commits import Commit
-from pistage.core.repositories.comparison import RepositoryEvent, SeenHead, kind_of, move_to
-from pistage.core.repositories.untrusted import Distrust
+from pistage.core.repositories.comparison import ObservedHead, RepositoryEvent, kind_of, move_to
+from pistage.core.repositories.untrusted import UntrustedRules
 from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.repositories.mirror import MasterMirror
 from pistage.value import Frozen, field, replace
@@ -21,13 +21,13 @@ class CommitReader(Frozen):
     name: str
     mirror: MasterMirror
     at_forge: ForgeRepository | None
-    seen: Mapping[str, SeenHead]
+    seen: Mapping[str, ObservedHead]
     default_branch: str
     sender: str  # default for refs without an entry in `senders`
     senders: Mapping[str, str | None] = field(default_factory=dict)
     # Pull requests that were open at the previous poll. One of them may be merged during this poll.
-    were_open: tuple[SeenHead, ...] = ()
-    distrust: Distrust = field(default_factory=Distrust)
+    were_open: tuple[ObservedHead, ...] = ()
+    distrust: UntrustedRules = field(default_factory=UntrustedRules)
     is_rereading: bool = False  # no ref has moved, so only a missing commit is fetched
 
     def facts_of(self, event: RepositoryEvent, move: HeadMove) -> GitFacts:

@@ -10,14 +10,14 @@ from collections.abc import Mapping, Sequence
 from pistage import wire
 from pistage.core import limits
 from pistage.core.commands import FileRun, HeadMove
-from pistage.core.definition.source.event_matching import is_asked_for
+from pistage.core.definition.source.event_matching import matches_ignoring_skip_ci
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import Plan
 from pistage.core.repositories.commits import DIRECTORY, Commit
 from pistage.core.repositories.ref_updates import FileSkip
 from pistage.master.planning.commits import plan_file
 from pistage.master.planning.planner import Planner
-from pistage.master.repositories.path_filters import Skipper
+from pistage.master.repositories.path_filters import PathFilter
 from pistage.value import replace
 
 
@@ -42,7 +42,11 @@ class EventRate:
 
 
 async def with_runs(
-    planner: Planner, project: str, moves: Sequence[HeadMove], commits: Sequence[Commit], skipper: Skipper | None = None
+    planner: Planner,
+    project: str,
+    moves: Sequence[HeadMove],
+    commits: Sequence[Commit],
+    skipper: PathFilter | None = None,
 ) -> list[HeadMove]:
     """Plan the runs of an event, and return its ref updates with those runs attached.
 
@@ -75,7 +79,7 @@ async def _plan(
     planner: Planner,
     project: str,
     commits: Sequence[Commit],
-    skipper: Skipper | None,
+    skipper: PathFilter | None,
     made: Mapping[str, list[FileRun | FileSkip]],
 ) -> str:
     """Plan one pipeline file, and add its runs or skips to `made`, by ref. Return why it has no run, or "".
@@ -89,7 +93,7 @@ async def _plan(
         planned, of_ref = await plan_file(planner, commit, project), made[commit.git.ref]
         if isinstance(planned, str):
             said.append(planned)
-            if not await asyncio.to_thread(is_asked_for, commit):
+            if not await asyncio.to_thread(matches_ignoring_skip_ci, commit):
                 of_ref.append(FileSkip(file=commit.git.file))
         elif push is not None and _covers(push.plan, planned.plan):
             of_ref += [one for one in outcomes[:1] if isinstance(one, FileSkip)]
@@ -117,14 +121,14 @@ def for_version_4(moves: Sequence[HeadMove]) -> list[HeadMove]:
     return [replace(move, runs=tuple(run for run in move.runs if run.run_id in kept), skips=None) for move in moves]
 
 
-def refused(moves: Sequence[HeadMove], refusal: str) -> list[HeadMove]:
+def with_failed_runs(moves: Sequence[HeadMove], refusal: str) -> list[HeadMove]:
     """Return the ref updates with each run replaced by one that fails with the reason `refusal`."""
     return [
         replace(move, runs=tuple(replace(run, plan=run.plan.refused(refusal)) for run in move.runs)) for move in moves
     ]
 
 
-def unread(moves: Sequence[HeadMove], git: GitFacts, refusal: str) -> list[HeadMove]:
+def with_unreadable_run(moves: Sequence[HeadMove], git: GitFacts, refusal: str) -> list[HeadMove]:
     """Return the ref updates for a commit whose pipeline files cannot be read, with one failed run for all files."""
     plan = Plan(name=git.repository, dialect="pistages", tasks=(), refusal=refusal[: limits.REASON_CHARS_MAX], git=git)
     moves = [replace(move, files=(git.file,)) for move in moves]

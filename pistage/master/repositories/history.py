@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.errors import Code, PistageError
 from pistage.master.repositories.mirror import MasterMirror
-from pistage.master.repositories.polling import LookParts
+from pistage.master.repositories.polling import PollContext
 from pistage.wire.git import GitRemote
 
 T = TypeVar("T")
@@ -25,7 +25,7 @@ class CommitHistory:
     holds the mirror's lock must pass `may_fetch=False`.
     """
 
-    def __init__(self, parts: LookParts, repository: StoredRepository, *, may_fetch: bool = True) -> None:
+    def __init__(self, parts: PollContext, repository: StoredRepository, *, may_fetch: bool = True) -> None:
         self._parts, self._repository, self._may_fetch = parts, repository, may_fetch
         self._failures: dict[str, PistageError] = {}
 

@@ -11,7 +11,7 @@ from pistage import __version__
 from pistage.client.aio import through_proxy
 from pistage.core import limits
 from pistage.errors import Code, PistageError
-from pistage.master.repositories.forges.http import trusting
+from pistage.master.repositories.forges.http import forge_ssl_context
 from pistage.wire.git import GitRemote
 
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=60, sock_connect=10)
@@ -19,7 +19,7 @@ _BYTES_MAX: Final = 32 * limits.MIB  # Git providers list a ref for every pull r
 # Some servers use the Git protocol only for user agents named like this.
 _AGENT: Final = f"git/2 (Pistage/{__version__})"
 _LOGIN_HINT: Final = "add it again with credentials that may read it"
-_trusting: Final = lru_cache(maxsize=64)(trusting)  # connections are pooled per SSL context
+_trusting: Final = lru_cache(maxsize=64)(forge_ssl_context)  # connections are pooled per SSL context
 
 
 class HeadLister:

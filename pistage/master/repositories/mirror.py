@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from pistage.background import run_in_thread, running
 from pistage.core import limits
-from pistage.core.repositories.commits import DIRECTORY, ENDINGS, IS_A_LINK, refuse_unless_few, unreadable
+from pistage.core.repositories.commits import DIRECTORY, ENDINGS, IS_A_LINK, check_file_limits, unreadable
 from pistage.errors import Code, PistageError
 from pistage.git.program import GitError, run_git
 from pistage.master.repositories.mirror_space import MirrorSpace
@@ -114,7 +114,7 @@ class MasterMirror:
                     links[path] = unreadable(IS_A_LINK)
                 blobs.append(blob)
                 sizes[path] = int(size)
-        refuse_unless_few(sizes)
+        check_file_limits(sizes)
         found = await self._read("cat-file", "--batch=", stdin=b"\n".join(blobs) + b"\n") if blobs else b""
         files, at = {}, 1  # each blob is enclosed by two newlines
         for path, length in sizes.items():

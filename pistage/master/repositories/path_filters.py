@@ -24,7 +24,7 @@ from pistage.value import replace
 _COMPARED_MAX: Final = 20  # commits compared per event; usually all tasks share one, from the previous push
 
 
-class Skipper:
+class PathFilter:
     """Skips tasks whose `paths` are unchanged, in the runs of one commit that is already in the mirror.
 
     Without `may_skip`, it only checks for stale patterns.

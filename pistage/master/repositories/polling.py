@@ -16,10 +16,10 @@ from pistage.core.machine.repositories.rows import RepositoryStanding, StoredRep
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS
 from pistage.core.repositories.advertisement import read_advertisement
 from pistage.core.repositories.commits import Commit
-from pistage.core.repositories.comparison import RepositoryEvent, SeenHead, events_between, heads_of, move_to
+from pistage.core.repositories.comparison import ObservedHead, RepositoryEvent, events_between, heads_of, move_to
 from pistage.core.repositories.pushes import Push
 from pistage.core.repositories.settings import ForkRule
-from pistage.core.repositories.untrusted import Distrust
+from pistage.core.repositories.untrusted import UntrustedRules
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.commits import follow_default_branch
@@ -30,8 +30,8 @@ from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.repositories.listing import HeadLister
 from pistage.master.repositories.mirror import MasterMirror
 from pistage.master.repositories.mirror_space import MirrorSpace
-from pistage.master.repositories.path_filters import Skipper
-from pistage.master.repositories.push_attribution import ForgeWitness
+from pistage.master.repositories.path_filters import PathFilter
+from pistage.master.repositories.push_attribution import PushTracker
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.state.queries.access import project_queries
 from pistage.master.state.queries.repositories import repository_queries
@@ -45,7 +45,7 @@ _IGNORED: Final = "it is from a fork, and the repository ignores these"
 _TOO_MANY: Final = f"the repository had more than {limits.EVENTS_A_MINUTE_MAX} events in a minute; push again"
 
 
-class LookParts(Frozen, dict=True):
+class PollContext(Frozen, dict=True):
     """The dependencies and settings shared by all repository polls of a master. `mirrors` is a directory."""
 
     replica: Replica
@@ -69,10 +69,10 @@ class LookParts(Frozen, dict=True):
         )
 
 
-class Looker:
+class RepositoryPoller:
     """Polls one repository for ref updates and creates their runs. Only one poll may run at a time."""
 
-    def __init__(self, parts: LookParts, lister: HeadLister) -> None:
+    def __init__(self, parts: PollContext, lister: HeadLister) -> None:
         self._parts, self._lister = parts, lister
         self._rate, self._looks_since_restore = event_runs.EventRate(), 0
         self._compared: object = None  # what the last poll saw, if it completed all its work
@@ -80,7 +80,7 @@ class Looker:
         self._remote: tuple[int, GitRemote] | None = None  # cached remote, with the fence at which it was read
         #: Whether the server denied listing the repository in its latest response; None before the first response.
         self.is_lost: bool | None = None
-        self._witness = ForgeWitness(parts.replica)
+        self._witness = PushTracker(parts.replica)
         #: Whether the next poll must reread the provider's push history, which lags behind its refs.
         self.is_behind = False
 
@@ -123,7 +123,7 @@ class Looker:
     async def _with_distrust(self, repository: StoredRepository, reader: CommitReader) -> CommitReader:
         async with self._parts.replica.reader.single() as snapshot:
             project = (await project_queries.settings_of(snapshot, [repository.project]))[repository.project]
-        return replace(reader, distrust=Distrust.of(repository.settings, is_strict=project.is_strict))
+        return replace(reader, distrust=UntrustedRules.of(repository.settings, is_strict=project.is_strict))
 
     def mirror_lock(self, repository: StoredRepository) -> asyncio.Lock:
         """Return the mirror's lock.
@@ -193,7 +193,7 @@ class Looker:
             async with self._parts.replica.reader.single() as snapshot:  # pushes are processed even if the API is down
                 known = await repository_queries.pull_requests(snapshot, repository.id)
             return replace(sight, pull_requests=known, problem=problem)
-        heads = (SeenHead(commit=one.commit, git_ref=one.git_ref, pull_request=one.about) for one in listed)
+        heads = (ObservedHead(commit=one.commit, git_ref=one.git_ref, pull_request=one.about) for one in listed)
         authors = (
             Push(ref=one.about.ref, after="", account=one.author, is_author=True) for one in listed if one.author
         )
@@ -302,7 +302,7 @@ class Looker:
         except PistageError as refusal:
             if refusal.code not in _OF_THE_COMMIT:
                 raise
-            moves = event_runs.unread(event.moves, reader.facts_of(event, event.moves[0]), str(refusal))
+            moves = event_runs.with_unreadable_run(event.moves, reader.facts_of(event, event.moves[0]), str(refusal))
             await self._parts.replica.propose(replace(command, moves=tuple(moves)))
 
     async def _planned(
@@ -326,7 +326,7 @@ class Looker:
         is_admitted = not is_counted or self._rate.admits(
             is_of_fork=commits[0].git.is_untrusted, is_tag=first.ref.startswith(TAGS)
         )
-        return moves if is_admitted else event_runs.refused(moves, _TOO_MANY)
+        return moves if is_admitted else event_runs.with_failed_runs(moves, _TOO_MANY)
 
     async def _with_runs(
         self, repository: StoredRepository, reader: CommitReader, event: RepositoryEvent, commits: list[Commit]
@@ -338,7 +338,7 @@ class Looker:
                 await event_runs.with_runs(planner, repository.project, event.moves, commits)
             )
         # Tasks may read the base of a pull request, so no task is skipped when the base changes.
-        skipper = Skipper(replica, repository.id, reader.mirror, may_skip=not event.has_new_base)
+        skipper = PathFilter(replica, repository.id, reader.mirror, may_skip=not event.has_new_base)
         return await event_runs.with_runs(planner, repository.project, event.moves, commits, skipper)
 
 
@@ -351,6 +351,6 @@ class _Sight(Frozen, kw_only=False):
     remote: GitRemote
     at_forge: ForgeRepository | None
     listing: bytes
-    pull_requests: tuple[SeenHead, ...] = ()
+    pull_requests: tuple[ObservedHead, ...] = ()
     authors: tuple[Push, ...] = ()  # authors of the pull requests, without commits
     problem: PistageError | None = None

@@ -25,7 +25,7 @@ _ASK_AGAIN_S: Final = 1.0
 _PAGES_MAX: Final = 5  # history pages to read for pushes that are not on the first page
 
 
-class ForgeWitness:
+class PushTracker:
     """Records a repository's identity and push history from its Git provider in the state. Used on the leader."""
 
     def __init__(self, replica: Replica) -> None:
@@ -89,7 +89,7 @@ async def ask_who_pushed(replica: Replica, remotes: Remotes, run_id: str, task: 
 
     Retries for as long as the provider may still report that information.
     """
-    witness, pages = ForgeWitness(replica), 0
+    witness, pages = PushTracker(replica), 0
     while replica.command_version >= versions.PUSHES_SINCE:
         async with replica.reader.snapshot() as snapshot:
             if (causes := await approval_queries.causes_of_waiting(snapshot, run_id, task)) is None:

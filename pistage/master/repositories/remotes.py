@@ -36,7 +36,7 @@ class RepositoryCredentials(Frozen):
     password: Hidden[str] = ""
 
 
-class KnownForge(Frozen, kw_only=False):
+class RegisteredForge(Frozen, kw_only=False):
     """A registered Git provider ("forge" in identifiers) with its API client.
 
     The client caches rate limits and tokens, and is reused as long as the settings and credentials are unchanged.
@@ -56,7 +56,7 @@ class Remotes:
     def __init__(self, replica: Replica, secrets: SecretStore) -> None:
         self._replica, self._secrets = replica, secrets
         self._session: aiohttp.ClientSession | None = None
-        self._forges: dict[tuple[str, str], KnownForge] = {}
+        self._forges: dict[tuple[str, str], RegisteredForge] = {}
 
     async def close(self) -> None:
         """Close the connections to Git providers."""
@@ -89,7 +89,7 @@ class Remotes:
             return None
         return (await self.load_forge(repository.project, settings.forge)).api.repository(settings.path)
 
-    async def load_forge(self, project: str, name: str) -> KnownForge:
+    async def load_forge(self, project: str, name: str) -> RegisteredForge:
         """Return a project's Git provider by name. Raises PistageError `not_found` if there is none."""
         async with self._replica.reader.snapshot() as snapshot:
             row = await forge_queries.named(snapshot, project, name)
@@ -103,7 +103,9 @@ class Remotes:
         settings, credentials = codec.from_json(Forge, row["spec"]), codec.from_json(ForgeCredentials, sealed.value)
         known = self._forges.get((project, name))
         if known is None or (known.settings, known.credentials) != (settings, credentials):
-            known = self._forges[project, name] = KnownForge(settings, credentials, self.api_of(settings, credentials))
+            known = self._forges[project, name] = RegisteredForge(
+                settings, credentials, self.api_of(settings, credentials)
+            )
         return known
 
     def api_of(self, forge: Forge, credentials: ForgeCredentials) -> ForgeApi:

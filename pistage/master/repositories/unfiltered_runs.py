@@ -10,15 +10,15 @@ from pistage.core.plans.plan import Plan
 from pistage.core.reuse.files import CommitFiles
 from pistage.errors import PistageError
 from pistage.master.repositories.history import CommitHistory
-from pistage.master.repositories.polling import LookParts
+from pistage.master.repositories.polling import PollContext
 from pistage.master.repositories.stale_patterns import StalePatterns, with_failures
 from pistage.master.state.queries.repositories import repository_queries
 from pistage.master.state.queries.repositories.result_queries import last_passes
 
-_UNFILTERED: Final = (GitEvent.TAG, GitEvent.SCHEDULE, GitEvent.MANUAL)  # the `Skipper` checks the other events
+_UNFILTERED: Final = (GitEvent.TAG, GitEvent.SCHEDULE, GitEvent.MANUAL)  # the `PathFilter` checks the other events
 
 
-async def check_paths(parts: LookParts, project: str, plan: Plan, paths: Mapping[str, tuple[str, ...]]) -> Plan:
+async def check_paths(parts: PollContext, project: str, plan: Plan, paths: Mapping[str, tuple[str, ...]]) -> Plan:
     """Return the plan in which each task with a stale pattern in its `paths` fails."""
     if (git := plan.git) is None or git.event not in _UNFILTERED:
         return plan

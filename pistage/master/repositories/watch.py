@@ -20,7 +20,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.commit_reader import CommitReader
 from pistage.master.repositories.forges.interface import RateLimitedError
-from pistage.master.repositories.polling import Looker
+from pistage.master.repositories.polling import RepositoryPoller
 from pistage.master.repositories.status_poster import StatusPoster
 from pistage.value import Frozen, field
 
@@ -62,7 +62,7 @@ class Watch:
         self,
         repository: StoredRepository,
         replica: Replica,
-        looker: Looker,
+        looker: RepositoryPoller,
         poster: StatusPoster,
         *,
         slots: ServerSlots,

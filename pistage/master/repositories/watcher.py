@@ -16,7 +16,7 @@ from pistage.master.repositories.commit_reader import CommitReader
 from pistage.master.repositories.history import CommitHistory
 from pistage.master.repositories.listing import HeadLister
 from pistage.master.repositories.mirror import remove_mirrors
-from pistage.master.repositories.polling import Looker, LookParts
+from pistage.master.repositories.polling import PollContext, RepositoryPoller
 from pistage.master.repositories.status_poster import StatusPoster
 from pistage.master.repositories.watch import REFRESH_S, Read, ServerSlots, Watch, watch_is_gone
 from pistage.master.state.queries.repositories import repository_queries
@@ -32,7 +32,7 @@ class Watcher:
     Run `lead` while this master is the leader, and `sweep` on every master.
     """
 
-    def __init__(self, parts: LookParts, poster: StatusPoster) -> None:
+    def __init__(self, parts: PollContext, poster: StatusPoster) -> None:
         self._parts, self._poster, self._replica = parts, poster, parts.replica
         self._watches: dict[str, Watch] = {}  # by repository id
         self._by_run: dict[str, Watch] = {}  # the watch that posts each run's status, by run id
@@ -108,7 +108,7 @@ class Watcher:
         running_as: dict[tuple[str, str], tuple[str, asyncio.Task[None]]] = {}
 
         def begin(repository: StoredRepository) -> None:
-            looker, server = Looker(self._parts, lister), urlsplit(repository.settings.url).netloc
+            looker, server = RepositoryPoller(self._parts, lister), urlsplit(repository.settings.url).netloc
             watch = Watch(repository, self._replica, looker, self._poster, slots=slots[server], by_run=self._by_run)
             self._watches[repository.id] = watch
             running_as[repository.project, repository.name] = repository.id, group.create_task(watch.serve())

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from pistage.core import limits
-from pistage.core.lru_cache import Recent
+from pistage.core.bounded_cache import BoundedCache
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.paths.filters import expression_of_list, reached_submodules
 from pistage.core.reuse.files import CommitFiles, digest_of_file, shapes_checkout
@@ -50,8 +50,8 @@ class ContentDigests:
         opened_trees: Callable[[], Container[str]] = tuple,
     ) -> None:
         self._bundles, self._history_of, self._opened_trees = bundles, history_of, opened_trees
-        self._recent: Recent[str] = Recent(_RECENT_BYTES)
-        self._selections: Recent[SelectedFiles] = Recent(_RECENT_BYTES)
+        self._recent: BoundedCache[str] = BoundedCache(_RECENT_BYTES)
+        self._selections: BoundedCache[SelectedFiles] = BoundedCache(_RECENT_BYTES)
 
     async def of_commit(self, repository: StoredRepository, commit: str, wanted: Sequence[Patterns]) -> list[str]:
         """Return a digest of the matching files for each list of patterns. The commit is listed at most once."""

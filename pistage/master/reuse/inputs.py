@@ -15,7 +15,7 @@ from pistage.core.machine.runs.cache_owners import CacheOwner
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import Task
 from pistage.core.plans.registries import registries_of
-from pistage.core.plans.resolved_tasks import texts_of, with_late_values
+from pistage.core.plans.resolved_tasks import texts_of, with_runtime_values
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.plans.secrets import SECRET_GIVEN, SECRET_OF_REGISTRY, SecretRule
 from pistage.core.reuse.dates import date_variables
@@ -156,7 +156,7 @@ class KeyMaker:
 
 
 def _resolved(due: Row) -> Task:
-    task = with_late_values(codec.from_json(Task, due["spec"]), json.loads(due["late"] or "[]"))
+    task = with_runtime_values(codec.from_json(Task, due["spec"]), json.loads(due["late"] or "[]"))
     return replace(task, name=due["name"], constraints=demands.from_json(due["demand"]).constraints)
 
 

@@ -14,7 +14,7 @@ from pistage.core.plans.registries import registry_of
 from pistage.core.plans.secrets import KEPT_PASSWORD, SECRET_OF_REGISTRY
 from pistage.core.runtimes import WITH_IMAGES
 from pistage.master.audit.descriptions import SECRET_GIVEN_ACTION, printable, target_of_secret
-from pistage.master.audit.recorder import AuditTrail
+from pistage.master.audit.recorder import AuditRecorder
 from pistage.master.consensus.replica import Replica
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.queries import placement_queries
@@ -28,7 +28,7 @@ class TagLookups:
     An agent receives a login here only if it could get the same login by running the task.
     """
 
-    def __init__(self, replica: Replica, secrets: SecretStore, audit: AuditTrail) -> None:
+    def __init__(self, replica: Replica, secrets: SecretStore, audit: AuditRecorder) -> None:
         self._replica, self._secrets, self._audit = replica, secrets, audit
 
     async def load_agents(self, run: Row, task: Task) -> list[AgentInfo]:

@@ -34,7 +34,7 @@ _TASKS_AT_ONCE: Final = 200
 _COMMAND_BYTES_MAX: Final = limits.MIB  # above this size, the remaining due tasks wait for the next round
 
 
-class Reuser:
+class ReuseDecider:
     """Decides which tasks can reuse an earlier result. Run `serve` while this master is the leader.
 
     After a leader change, the new leader continues with the tasks that are still due.

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from pistage import wire
 from pistage.core import codec
-from pistage.core.approvals import ApprovalTerms, Approver, demand_text, meets_demand
+from pistage.core.approvals import ApprovalTerms, Approver, describe_secret_requirement, satisfies_approved_by
 from pistage.core.demand import constraint_text, is_met
 from pistage.core.machine.repositories.rows import RepositoryStanding
 from pistage.core.model import AgentInfo
@@ -27,7 +27,7 @@ from pistage.core.repositories.ref_rules import is_among, ref_text, refs_text
 from pistage.errors import Code, PistageError
 from pistage.master.secrets import guarded_code, shell_rule
 from pistage.master.secrets.id_tokens import CLAIMS_OF_COMMIT, IdTokenSigner
-from pistage.master.secrets.requesting_actions import askers_of
+from pistage.master.secrets.requesting_actions import actions_requesting
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries, attempt_queries
@@ -49,7 +49,7 @@ class GrantedSecrets(Frozen, kw_only=False):
 
     values: Hidden[dict[str, str]]
     places: dict[str, str]
-    attempt: Hidden[Row]  # the row that `asking_attempt` returned
+    attempt: Hidden[Row]  # the row that `requesting_attempt` returned
 
 
 async def secrets_for(
@@ -69,7 +69,7 @@ async def secrets_for(
     - `not_found` if a secret does not exist.
     - `forbidden` if a secret is not allowed for this run, step or agent.
     """
-    row = await attempt_queries.asking_attempt(snapshot, request, agent_id)
+    row = await attempt_queries.requesting_attempt(snapshot, request, agent_id)
     # For example, after its owner was removed.
     if row["cleanup_until"] is not None and row["cleanup_until"] <= wire.now_ms():
         raise PistageError(Code.STALE_FENCE, "this task was cancelled, and has no time left for cleanup")
@@ -191,7 +191,7 @@ async def _refuse_unless_allowed(snapshot: Snapshot, row: Row, use: StepSecret, 
     if rule.agents:
         _refuse_unless_labelled(use.name, rule, row)
     if rule.actions:
-        _refuse_unless_asked_by(rule.actions, use, await askers_of(snapshot, row, use))
+        _refuse_unless_asked_by(rule.actions, use, await actions_requesting(snapshot, row, use))
     await guarded_code.refuse_unless_guarded(snapshot, row, use, rule)
     if rule.approved_by:
         _refuse_unless_approved(
@@ -250,7 +250,7 @@ def _refuse_unless_same_repository(row: Row) -> None:
 
 
 async def _refuse_if_suspended(snapshot: Snapshot, name: str, rule: SecretRule, row: Row) -> None:
-    for branch, why, renewed_at in await suspension_queries.barring(snapshot, row["run_id"], name):
+    for branch, why, renewed_at in await suspension_queries.blocking_suspensions(snapshot, row["run_id"], name):
         others = [one for one in rule.branches if one != branch]
         if branch and (branch not in rule.branches or is_among(row["ref"], others, ())):
             continue  # the run does not rely on the suspended branch for access
@@ -273,11 +273,11 @@ def _refuse_unless_approved(name: str, rule: SecretRule, approval: Row | None) -
 
     The current rule is checked against the approver's roles and groups as they were at the time of the decision.
     """
-    reason = demand_text(name, rule.approved_by)
+    reason = describe_secret_requirement(name, rule.approved_by)
     if approval is None:
         raise PistageError(Code.FORBIDDEN, f"{reason}, and this task has none", hint=ASK_FOR_APPROVAL)
     who: Approver = codec.from_json(Approver, approval["approver"])
-    if not meets_demand(who, codec.from_json(ApprovalTerms, approval["terms"]), rule.approved_by):
+    if not satisfies_approved_by(who, codec.from_json(ApprovalTerms, approval["terms"]), rule.approved_by):
         raise PistageError(Code.FORBIDDEN, f"{reason}, and {who.name} gave it", hint="pistage retry asks again")
 
 

@@ -10,11 +10,11 @@ import shlex
 from sqlite3 import Row
 
 from pistage.core.access import DEFAULT_PROJECT
-from pistage.core.machine.unaccepted_actions import reaching
+from pistage.core.machine.unaccepted_actions import influencing_actions
 from pistage.core.plans.plan import StepSecret
 from pistage.core.plans.secrets import SecretRule
 from pistage.errors import Code, PistageError
-from pistage.master.secrets.requesting_actions import askers_of
+from pistage.master.secrets.requesting_actions import actions_requesting
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import action_queries, approval_queries
 
@@ -26,7 +26,7 @@ async def refuse_unless_guarded(snapshot: Snapshot, attempt: Row, use: StepSecre
     """
     if not rule.repositories and not rule.actions:
         return
-    askers = await askers_of(snapshot, attempt, use) if rule.actions else {}
+    askers = await actions_requesting(snapshot, attempt, use) if rule.actions else {}
     name = use.action if use.action in rule.actions and askers.get(use.action) else ""
     name = name or next((one for one in rule.actions if askers.get(one)), "")
     if action := await _unaccepted(snapshot, attempt, name, is_isolated=not rule.repositories and name == use.action):
@@ -39,7 +39,9 @@ async def action_for_token(snapshot: Snapshot, attempt: Row, use: StepSecret) ->
     If an unaccepted action can influence the task, the token names no action. In a repository's run, where the token
     would name the ref, PistageError `forbidden` is raised instead.
     """
-    name = next((name for name, is_present in (await askers_of(snapshot, attempt, use)).items() if is_present), "")
+    name = next(
+        (name for name, is_present in (await actions_requesting(snapshot, attempt, use)).items() if is_present), ""
+    )
     is_of_ref = attempt["repository_id"] is not None
     action = await _unaccepted(snapshot, attempt, name, is_isolated=not is_of_ref and name == use.action)
     if action and is_of_ref:
@@ -70,7 +72,7 @@ async def _unaccepted(
     """
     unaccepted = await action_queries.unaccepted_in(snapshot, attempt["run_id"])
     task = unaccepted and json.loads(attempt["spec"])["name"]  # for a matrix job, the name of its matrix
-    if found := reaching(unaccepted, task or "", is_isolated=is_isolated):
+    if found := influencing_actions(unaccepted, task or "", is_isolated=is_isolated):
         return min(found.items())
     if asker and not await action_queries.is_accepted(snapshot, attempt["project"], asker):
         return asker, None

@@ -18,7 +18,7 @@ from pistage.wire.secrets import RegistryLogin, RegistryLoginRequest
 log = logging.getLogger(__name__)
 
 
-async def keep_login(
+async def store_registry_login(
     store: SecretStore,
     project: str,
     registry: str,
@@ -42,7 +42,9 @@ async def keep_login(
     await store.put(project, SECRET_OF_REGISTRY + registry, sealed, checked, owner)
 
 
-async def known_login(store: SecretStore, snapshot: Snapshot, project: str, registry: str) -> RegistryLogin | None:
+async def load_registry_login(
+    store: SecretStore, snapshot: Snapshot, project: str, registry: str
+) -> RegistryLogin | None:
     """Return the stored credentials for a registry, or None. Raises PistageError if they cannot be decrypted."""
     found = await store.read(snapshot, project, SECRET_OF_REGISTRY + registry)
     return None if found is None else codec.from_json(RegistryLogin, found.value)
@@ -59,7 +61,7 @@ async def login_for(
     - `not_found` if no credentials are stored.
     - `forbidden` if they are not allowed for this run, or the attempt uses no image from that registry.
     """
-    row = await attempt_queries.asking_attempt(snapshot, request, agent_id)
+    row = await attempt_queries.requesting_attempt(snapshot, request, agent_id)
     task = await task_of_attempt(snapshot, request.attempt_id)
     if task is None:
         raise PistageError(Code.STALE_FENCE, "this attempt has ended, as far as the masters know")

@@ -10,7 +10,7 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import action_queries, run_queries
 
 
-async def askers_of(snapshot: Snapshot, row: Row, use: StepSecret) -> dict[str, bool]:
+async def actions_requesting(snapshot: Snapshot, row: Row, use: StepSecret) -> dict[str, bool]:
     """Map each registered action that requests a secret to whether the run uses its newest version.
 
     These are the action whose source refers to the secret and, unless the use `is_exposed`, the action whose source is

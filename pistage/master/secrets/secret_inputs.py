@@ -30,7 +30,7 @@ _LOOK_EVERY_S: Final = 3_600.0
 _KEPT_MS: Final = 86_400_000  # minimum retention even if unreferenced: a run may be about to be created
 
 
-class GivenValues:
+class SecretInputStore:
     """Stores the secret values that are submitted with runs, and deletes unreferenced ones.
 
     Run `serve` on the leader.
@@ -108,4 +108,4 @@ class GivenValues:
 
 def _named_in(state: Path) -> set[str]:
     """Return the names of all secret inputs and stored passwords that are referenced anywhere in the state."""
-    return {name for text in secret_queries.texts_naming_given(state) for name in _NAME.findall(text)}
+    return {name for text in secret_queries.sources_with_given_secrets(state) for name in _NAME.findall(text)}

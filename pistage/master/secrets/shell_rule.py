@@ -18,7 +18,7 @@ from pistage.core.debug_marks import mark_in
 from pistage.core.plans.plan import StepSecret
 from pistage.core.plans.secrets import ID_TOKEN, SECRET_GIVEN, SecretRule, secret_uses_of
 from pistage.errors import Code, PistageError
-from pistage.master.secrets.requesting_actions import askers_of
+from pistage.master.secrets.requesting_actions import actions_requesting
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import secret_queries
 from pistage.master.state.queries.access import shell_queries
@@ -32,7 +32,7 @@ _ANEW: Final = (
 
 async def refuse_shell(snapshot: Snapshot, attempt: Row, person: str) -> None:
     """Raise PistageError `forbidden` if a shell in this attempt could reach a secret that the user may not use."""
-    for task in await shell_queries.begun_within_reach(snapshot, attempt["run_id"], attempt["position"]):
+    for task in await shell_queries.reachable_tasks(snapshot, attempt["run_id"], attempt["position"]):
         for use in secret_uses_of(json.loads(task["spec"]), task["late"]):
             if what := await _closed_to(snapshot, attempt, use, person, given_since=task["began_at"]):
                 has = "it has" if task["name"] == attempt["task_name"] else f"{task['name']} {_SHARES}, and has"
@@ -65,7 +65,11 @@ async def _closed_to(
     if use.name.startswith(ID_TOKEN):
         if run["repository_id"] is not None:
             return "an identity token of its repository"
-        return "an identity token of a registered action" if use.action or await askers_of(snapshot, run, use) else ""
+        return (
+            "an identity token of a registered action"
+            if use.action or await actions_requesting(snapshot, run, use)
+            else ""
+        )
     known = await secret_queries.rule_and_owner(snapshot, run["project"], use.name)
     if use.name.startswith(SECRET_GIVEN):
         is_own = known is not None and known["owner"] == person

@@ -225,7 +225,9 @@ class SecretStore:
     async def _sealed_anew(self, key_id: str) -> tuple[SealedSecret, ...]:
         """Re-encrypt the next batch of secrets that use another data key with the data key `key_id`."""
         async with self._replica.reader.snapshot() as snapshot:
-            rows = await secret_queries.sealed_by_others(snapshot, key_id, self._lost, limits.SECRETS_SEALED_AT_ONCE)
+            rows = await secret_queries.secrets_to_reencrypt(
+                snapshot, key_id, self._lost, limits.SECRETS_SEALED_AT_ONCE
+            )
             return tuple(
                 [
                     self._sealed(

@@ -20,7 +20,7 @@ from pistage.core.plans.secrets import KEPT_PASSWORD
 from pistage.errors import PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.secrets.attempt_secrets import auths_in
-from pistage.master.secrets.secret_inputs import GivenValues
+from pistage.master.secrets.secret_inputs import SecretInputStore
 from pistage.master.state.database import connect_reader
 from pistage.master.state.queries import secret_queries
 from pistage.value import Hidden, Mutable, field
@@ -40,13 +40,13 @@ class _Found(Mutable, kw_only=False):
     passwords: Hidden[dict[str, dict[str, str]]] = field(default_factory=dict)
 
 
-class StoredPasswords:
+class PasswordMigration:
     """Scans the state for plaintext registry passwords and encrypts them, once the whole cluster supports that.
 
     Run `serve` on the leader.
     """
 
-    def __init__(self, replica: Replica, given: GivenValues) -> None:
+    def __init__(self, replica: Replica, given: SecretInputStore) -> None:
         self._replica, self._given = replica, given
 
     async def serve(self) -> None:

@@ -11,7 +11,7 @@ from typing import Any, Final
 import jwt
 
 from pistage.core.limits import SSO_SUBJECT_CHARS_MAX
-from pistage.core.values.text import beginning_of
+from pistage.core.values.text import truncate_end
 from pistage.errors import Code, PistageError
 
 #: Only asymmetric algorithms are allowed: `none` is no signature, and with HS256 a public key could be misused as the
@@ -52,7 +52,7 @@ def verified_claims(
             return claims
     except (jwt.PyJWTError, ValueError, TypeError, OverflowError) as error:  # OverflowError: invalid timestamps
         reasons = ((reason, hint) for kind, reason, hint in _REASONS if isinstance(error, kind))
-        raise refusal(*next(reasons, (beginning_of(str(error), 200), ""))) from None
+        raise refusal(*next(reasons, (truncate_end(str(error), 200), ""))) from None
     return None
 
 

@@ -15,7 +15,7 @@ from pistage.client.aio import through_proxy
 from pistage.config.addresses import is_loopback
 from pistage.config.services import MasterConfig, SingleSignOn
 from pistage.core import limits
-from pistage.core.values.text import beginning_of
+from pistage.core.values.text import truncate_end
 from pistage.errors import Code, PistageError
 from pistage.files import read_token_file, tls_trusting_file
 from pistage.master.sso.claims import ProviderUser, lacks_claims, user_in
@@ -203,7 +203,7 @@ class IdentityProvider:
         )
 
     def _silence(self, error: Exception) -> PistageError:
-        reason, hint = beginning_of(str(error), 200) or type(error).__name__, _MEANWHILE
+        reason, hint = truncate_end(str(error), 200) or type(error).__name__, _MEANWHILE
         if isinstance(error, aiohttp.ClientConnectorCertificateError):
             reason, hint = (
                 "its certificate is not trusted",
@@ -283,4 +283,4 @@ def _refused_code(body: bytes) -> PistageError:
 def _reason_in(answer: Mapping[str, Any]) -> str:
     """Format the error in an OAuth response as one printable line."""
     said = ": ".join(str(answer[key]) for key in ("error", "error_description") if answer.get(key))
-    return "".join(char if char.isprintable() else " " for char in beginning_of(said, 300))
+    return "".join(char if char.isprintable() else " " for char in truncate_end(said, 300))

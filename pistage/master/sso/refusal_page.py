@@ -40,14 +40,14 @@ _HEADERS: Final = {"Content-Security-Policy": POLICY, "Referrer-Policy": "no-ref
 
 
 @web.middleware
-async def explain_to_people(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def sso_error_page_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Render SSO errors as an HTML page for browsers, since no console script is running to display them."""
     try:
         return await handler(request)
     except PistageError as error:
-        if not (request.path.startswith("/api/v1/sso/") and csrf.is_for_person(request)):
+        if not (request.path.startswith("/api/v1/sso/") and csrf.wants_html(request)):
             raise
-        top = escape(csrf.top_of(request))
+        top = escape(csrf.path_prefix_of(request))
         page = _PAGE.format(top=top, message=_with_code(error.message), hint=_with_code(error.hint or ""))
         return web.Response(text=page, status=error.http_status, content_type="text/html", headers=_HEADERS)
 

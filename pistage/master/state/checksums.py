@@ -1,9 +1,9 @@
 """Page checksums for a SQLite database, stored in a separate file, to detect disk corruption at the next start.
 
 SQLite verifies its write-ahead log (WAL), but not the database file. That file changes only during a checkpoint, which
-only its owner runs, through `PageSums.checkpoint`. Checksums are written before the WAL is truncated, so at any moment
-each page either has a valid checksum or is in the WAL. A page counts as being in the WAL if SQLite will read it from
-there: its frame belongs to a transaction that was committed before the first corrupt frame.
+only its owner runs, through `PageChecksums.checkpoint`. Checksums are written before the WAL is truncated, so at any
+moment each page either has a valid checksum or is in the WAL. A page counts as being in the WAL if SQLite will read it
+from there: its frame belongs to a transaction that was committed before the first corrupt frame.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ REPLACE_HINT = (
 
 
 class ChecksummedConnection(sqlite3.Connection):
-    """A connection to a checksummed database, which deletes the checksums unless it is closed by `PageSums.close`.
+    """A connection to a checksummed database, which deletes the checksums unless it is closed by `PageChecksums.close`.
 
     SQLite runs its own checkpoint when the last connection closes, after which the old checksums would report every
     moved page as corrupt. Without them, the next start computes new ones. That is safe because the file was intact when
@@ -55,7 +55,7 @@ class ChecksummedConnection(sqlite3.Connection):
     """
 
     sums_path: Path | None = None  # checksum file to delete on close; None if it is up to date
-    file = -1  # descriptor for reading the database file directly; see `PageSums.opened`
+    file = -1  # descriptor for reading the database file directly; see `PageChecksums.opened`
 
     def close(self) -> None:
         self._drop_sums()
@@ -85,7 +85,7 @@ def open_read_only(path: Path) -> sqlite3.Connection:
     return sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True, isolation_level=None)
 
 
-class PageSums:
+class PageChecksums:
     """The page checksums of one database file. Not thread-safe: use it from the thread that owns the connection."""
 
     def __init__(self, path: Path) -> None:

@@ -23,7 +23,7 @@ from pistage.core import limits, machine
 from pistage.core.commands import AuditEntry, Command, TurnBack
 from pistage.core.machine import Outcome, Subject
 from pistage.errors import PistageError
-from pistage.master.state.checksums import PageSums, damaged, is_disk_full, open_error, open_read_only
+from pistage.master.state.checksums import PageChecksums, damaged, is_disk_full, open_error, open_read_only
 from pistage.master.state.directories import disk_full, sync_directory
 from pistage.master.state.read_connection import LoopTurn, ReadConnection
 from pistage.master.state.step_budget import OverBudgetError, StepBudget
@@ -68,7 +68,7 @@ class StateDatabase:
         """
         self.path = path
         self._is_stopping = threading.Event()
-        self._sums = PageSums(path)
+        self._sums = PageChecksums(path)
         if (refusal := _damage_path(path)).exists():
             raise damaged(path, refusal.read_text(encoding="utf-8").strip())
         try:
@@ -211,7 +211,7 @@ class StateDatabase:
             case raft.EntryKind.CONFIG:
                 membership = entry.payload.decode()
                 outcome = Outcome(index=entry.index, subjects=(Subject("master"),))
-                machine.forget_all_but(self._db, raft.Membership.decode(entry.payload).members)
+                machine.delete_former_masters(self._db, raft.Membership.decode(entry.payload).members)
             case raft.EntryKind.NOOP:
                 pass
         digest = _digest(position.digest, entry, outcome)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from pistage.client.tls import MASTERS_NAME, trusting
+from pistage.client.tls import MASTERS_NAME, cluster_tls_context
 from pistage.config.services import MasterConfig
 from pistage.errors import Code, PistageError
 from pistage.files import load_key_pair
@@ -43,14 +43,14 @@ class MasterCertificates:
                 hint="`pistage cluster key FILE` writes one; set cluster_key_file on every master",
             )
         keys = read_cluster_keys(settings.cluster_key_file)
-        self.last_keys = LastKeys(settings, [key.fingerprint for key in keys])
+        self.last_keys = RecordedKeyFingerprints(settings, [key.fingerprint for key in keys])
         self._authorities = [ClusterAuthority(key) for key in keys]
         self._hosts = _hosts_of(url)
         self._files = _files_for_browsers(settings)
         self._changed_at: Sequence[int] = ()
         self._made_at = datetime.fromtimestamp(0, UTC)
         self.authority = _text_of(self._authorities)
-        self.to_masters = trusting(self.authority)
+        self.to_masters = cluster_tls_context(self.authority)
         self.server = _server_context()
         self._for_browsers = _server_context()
         if self._files is not None:
@@ -145,7 +145,7 @@ def _changes_of(files: tuple[Path, Path]) -> Sequence[int]:
         return ()
 
 
-class LastKeys:
+class RecordedKeyFingerprints:
     """Detects a wrong cluster key, by comparing `fingerprints` with those recorded in the master's data directory.
 
     The caller must hold the directory's lock.

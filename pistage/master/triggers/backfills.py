@@ -19,7 +19,7 @@ from pistage.errors import TRANSIENT_CODES, PistageError
 from pistage.master.consensus.due_work import DueWork
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.planner import Planner
-from pistage.master.planning.scheduled import load_scheduled_submission, past_time, plan_by_hand
+from pistage.master.planning.scheduled import load_scheduled_submission, past_time, plan_for_manual_run
 from pistage.master.state.queries import schedule_queries
 from pistage.master.state.queries.schedule_queries import DueBackfill
 from pistage.value import replace
@@ -94,4 +94,4 @@ class BackfillTrigger:
         found = await self._planner.plan_unattended(submission, due.project)
         if isinstance(found, PistageError):
             raise found
-        return FirePlan(plan=plan_by_hand(self._replica, submission, found[0].plan), source=found[1])
+        return FirePlan(plan=plan_for_manual_run(self._replica, submission, found[0].plan), source=found[1])

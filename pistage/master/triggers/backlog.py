@@ -36,7 +36,7 @@ class Backlog:
         if about.schedule.catch_up is not CatchUp.ALL or plan.refusal:
             return plan
         group = plan.concurrency or own_group(about.name, overlap)
-        stored = concurrency.stored_group(untrusted.group_space(about.project, None, about.repository_id), group)
+        stored = concurrency.stored_group(untrusted.group_namespace(about.project, None, about.repository_id), group)
         assert stored is not None, "there is a group"
         async with self._replica.reader.single() as snapshot:
             waiting, is_catching_up = await schedule_queries.queue_of(snapshot, stored)

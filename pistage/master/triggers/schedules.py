@@ -18,13 +18,13 @@ from pistage import wire
 from pistage.background import wait_at_most
 from pistage.core import codec, limits
 from pistage.core.commands import Fire, FirePlan, FireSchedules, versions
-from pistage.core.cron import CatchUp, CronError, Due, Missed, Timer, days
+from pistage.core.cron import CatchUp, CronError, DueOccurrences, MissedOccurrences, Timer, days
 from pistage.core.cron.schedules import LATE_MS, default_bounds
 from pistage.core.cron.timeline import Period, Timeline
 from pistage.core.machine import Outcome
-from pistage.core.plans.changes import without_date
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.scheduled_time import ScheduledTime
+from pistage.core.plans.transforms import without_date
 from pistage.core.values.parameters import from_stored
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
 from pistage.master.consensus.due_work import wait_after
@@ -262,7 +262,7 @@ class CronTrigger:
         return entries
 
     async def _planned(
-        self, due: Sequence[tuple[_Entry, Due]], timelines: dict[str, Timeline], now: int
+        self, due: Sequence[tuple[_Entry, DueOccurrences]], timelines: dict[str, Timeline], now: int
     ) -> dict[str, _SizedPlan | PistageError]:
         """Return, for each schedule, the plan for its first due occurrence or the error that prevented planning."""
         by_key = {_key_of(entry.about): (entry.about, one.fires[0] if one.fires else now) for entry, one in due}
@@ -324,7 +324,7 @@ class CronTrigger:
 
     async def _decide(
         self,
-        due: Sequence[tuple[_Entry, Due]],
+        due: Sequence[tuple[_Entry, DueOccurrences]],
         made: dict[str, _SizedPlan | PistageError],
         timelines: dict[str, Timeline],
         now: int,
@@ -381,7 +381,7 @@ class CronTrigger:
         return fire, made if first.scheduled is None else made.with_plan(without_date(made.plan.plan))
 
     async def _admitted(
-        self, backlog: Backlog, entry: _Entry, due: Due, made: _SizedPlan | PistageError | None, now: int
+        self, backlog: Backlog, entry: _Entry, due: DueOccurrences, made: _SizedPlan | PistageError | None, now: int
     ) -> _SizedPlan | PistageError | None:
         if not isinstance(made, _SizedPlan) or not due.fires:
             return made
@@ -390,7 +390,7 @@ class CronTrigger:
         return made if plan is made.plan.plan else made.with_plan(plan)
 
     def _fires(
-        self, entry: _Entry, due: Due, made: _SizedPlan | PistageError | None
+        self, entry: _Entry, due: DueOccurrences, made: _SizedPlan | PistageError | None
     ) -> Iterator[tuple[Fire, _SizedPlan | None]]:
         about = entry.about
         known = Fire(schedule_id=about.id, fence=about.fence, after=about.decided_until, nominal=0)
@@ -410,7 +410,7 @@ class CronTrigger:
                 yield replace(failed, reason=str(made)[: limits.REASON_CHARS_MAX]), None
 
     def _missed(
-        self, entry: _Entry, known: Fire, missed: Missed, made: _SizedPlan | PistageError | None
+        self, entry: _Entry, known: Fire, missed: MissedOccurrences, made: _SizedPlan | PistageError | None
     ) -> tuple[Fire, _SizedPlan | None]:
         """Return the record for a range of missed occurrences.
 
@@ -484,7 +484,7 @@ class _PlanCache:
             self._size -= len(forgotten) + oldest.size
 
 
-def _needs_plan(due: Due) -> bool:
+def _needs_plan(due: DueOccurrences) -> bool:
     return bool(due.fires) or due.missed is not None  # the plan determines who is notified of missed occurrences
 
 

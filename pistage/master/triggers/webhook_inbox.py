@@ -27,7 +27,7 @@ _RETRY_S = 1.0
 _FAILED_KEPT = 20  # how many files to retain of deliveries that hit an internal error
 
 
-class Inbox:
+class WebhookInbox:
     """A master's durable queue of webhook deliveries. `serve` forwards them to the leader, oldest first."""
 
     def __init__(self, directory: Path) -> None:

@@ -32,7 +32,7 @@ class AgentRegister(Protocol):
         """Return the id of the agent that has this secret, or None."""
 
 
-class ClientAdmission(Protocol):
+class ClientAuthorizer(Protocol):
     """The interface that resolves a client's credential to a user and authorizes the request."""
 
     async def admit(
@@ -48,7 +48,7 @@ def require_token(
     agents: AgentRegister | None = None,
     permissions: Permissions | None = None,
     *,
-    gate: ClientAdmission | None = None,
+    gate: ClientAuthorizer | None = None,
 ) -> Middleware:
     """Return middleware that responds 401 to a missing credential and 403 to an insufficient one.
 
@@ -66,12 +66,12 @@ def require_token(
         is_bearer = scheme.lower() == "bearer"
         is_of_user = has_users and is_bearer and shown.startswith(TOKEN_PREFIX)
         if expected is None or masters is None:
-            csrf.refuse_unknown_name(request, names)
-            csrf.refuse_foreign_page(request)
+            csrf.reject_unknown_host(request, names)
+            csrf.reject_cross_origin(request)
             return Credential(CredentialKind.USER_TOKEN, shown) if is_of_user else Credential(CredentialKind.NOT_NEEDED)
         secret = "" if logins is None else _secret_in(request, logins.cookie, needed)
         if logins is not None and secret and (login := await logins.find(secret)):
-            csrf.refuse_foreign_page(request, is_by_cookie=True)
+            csrf.reject_cross_origin(request, is_by_cookie=True)
             request[csrf.LOGIN] = login
             return Credential(CredentialKind.COOKIE, secret)
         digest = (_digest(shown) if is_bearer else None) or b""

@@ -67,7 +67,7 @@ class Caller(Frozen):
         return Role.ADMIN if self.is_operator else self.roles.get(project)
 
 
-NOBODY: Final = Caller(name=ANONYMOUS, credential="none")
+ANONYMOUS_CALLER: Final = Caller(name=ANONYMOUS, credential="none")
 #: The caller of a request, which is set even if the request is rejected. Open and internal routes have none.
 CALLER: Final = web.RequestKey("caller", Caller)
 #: The project of the requested run, once it is resolved. For a cluster administrator, it may differ from the project

@@ -69,7 +69,7 @@ def address_of(request: web.Request) -> str:
     return address
 
 
-def naming_client(request: web.Request) -> dict[str, str]:
+def client_address_header(request: web.Request) -> dict[str, str]:
     """Return the signed header that passes this request's client address to another master."""
     trust = request.get(_TRUST)
     return {} if trust is None else {_NAMED: trust.signed(address_of(request))}

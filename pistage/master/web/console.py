@@ -15,7 +15,7 @@ from typing import Final
 
 from aiohttp import web
 
-from pistage.master.web.csrf import is_for_person, top_of
+from pistage.master.web.csrf import path_prefix_of, wants_html
 from pistage.master.web.http import Handler
 from pistage.value import Frozen
 
@@ -97,7 +97,7 @@ def console_routes(is_outsider: Callable[[web.Request], bool] = lambda _: False)
     async def send_page(request: web.Request) -> web.Response:
         response = await _send_page(request)
         if request.path_qs in _LISTS and not is_outsider(request):
-            top, reads = top_of(request), (_LISTS[request.path_qs], "session")
+            top, reads = path_prefix_of(request), (_LISTS[request.path_qs], "session")
             response.headers["Link"] = ", ".join(_PRELOAD.format(top=top, path=path) for path in reads)
         return response
 
@@ -105,16 +105,16 @@ def console_routes(is_outsider: Callable[[web.Request], bool] = lambda _: False)
 
 
 async def _send_page(request: web.Request) -> web.Response:
-    console, top = await _loaded(), top_of(request)
+    console, top = await _loaded(), path_prefix_of(request)
     page = console.files["index.html"].content.replace(b'"/console/', b'"%b/console/' % top.encode())
     return _answer(request, _file("index.html", page), is_lasting=False)
 
 
 @web.middleware
-async def answer_mistyped(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def serve_not_found_page(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Serve the console's not-found page when a browser requests an unknown path. Other clients get a JSON error."""
     is_unknown = request.match_info.http_exception is not None and request.method in {"GET", "HEAD"}
-    is_person = is_for_person(request) and not request.path.startswith("/api/")
+    is_person = wants_html(request) and not request.path.startswith("/api/")
     if not (is_unknown and is_person):
         return await handler(request)
     response = await _send_page(request)

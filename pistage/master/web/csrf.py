@@ -82,7 +82,7 @@ def origin_of(request: web.Request) -> PageOrigin:
     return PageOrigin.OWN if origin.lower().partition("://")[2] == host_of(request).lower() else PageOrigin.FOREIGN
 
 
-def refuse_foreign_page(request: web.Request, *, is_by_cookie: bool = False) -> None:
+def reject_cross_origin(request: web.Request, *, is_by_cookie: bool = False) -> None:
     """Raise PistageError `forbidden` for a cross-origin modifying request, WebSocket or event stream.
 
     If `is_by_cookie` is true, the request must also state its origin. Event streams are exempt from that: without TLS,
@@ -110,7 +110,7 @@ def is_stream(request: web.Request) -> bool:
     return _EVENTS in request.headers.get(hdrs.ACCEPT, "") or "follow" in request.query
 
 
-def refuse_unknown_name(request: web.Request, names: Collection[str]) -> None:
+def reject_unknown_host(request: web.Request, names: Collection[str]) -> None:
     """Raise PistageError `forbidden` if a browser reaches a master that has no token under an unknown host name.
 
     This prevents DNS rebinding: an attacker's name may resolve to this master, and the browser would then treat the
@@ -139,7 +139,7 @@ def host_of(request: web.Request) -> str:
     return request.headers.get(FORWARDED_HOST, request.host).partition(",")[0].strip()
 
 
-def name_cluster(public_url: str) -> Middleware:
+def attach_public_url(public_url: str) -> Middleware:
     """Return middleware that attaches the cluster's public URL to each request, for `url_of` and `is_over_tls`."""
 
     @web.middleware
@@ -174,7 +174,7 @@ def is_at_public_url(request: web.Request) -> bool:
     return has_public_url(request) and urlsplit(request[_PUBLIC_URL]).netloc.lower() == host_of(request).lower()
 
 
-def top_of(request: web.Request) -> str:
+def path_prefix_of(request: web.Request) -> str:
     """Return the prefix for this master's paths in a response. It is relative unless a proxy reports its prefix."""
     return _prefix_of(request) or "/".join([".."] * (request.rel_url.raw_path.count("/") - 1)) or "."
 
@@ -184,7 +184,7 @@ def _prefix_of(request: web.Request) -> str:
     return said if _PREFIX.fullmatch(said) else ""
 
 
-def is_for_person(request: web.Request) -> bool:
+def wants_html(request: web.Request) -> bool:
     """Return whether the request comes from a browser that will display the response as a page."""
     return "text/html" in request.headers.get(hdrs.ACCEPT, "")
 

@@ -48,7 +48,7 @@ async def begin(request: web.Request, response: web.StreamResponse) -> None:
 
 
 @web.middleware
-async def read_names(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def normalize_path_names(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Replace space-like characters in the path's `name` and `id` with plain spaces, as is done for pipeline names."""
     for key in {"name", "id"} & request.match_info.keys():
         request.match_info[key] = with_plain_spaces(request.match_info[key])
@@ -67,8 +67,8 @@ async def explain_errors(request: web.Request, handler: Handler) -> web.StreamRe
     except web.HTTPException as error:
         if error.status < 400:
             # API clients prepend their server URL to a path, but a browser would drop the proxy's path prefix.
-            if csrf.is_for_person(request) and (to := error.headers.get("Location", "")).startswith("/"):
-                error.headers["Location"] = csrf.top_of(request) + to
+            if csrf.wants_html(request) and (to := error.headers.get("Location", "")).startswith("/"):
+                error.headers["Location"] = csrf.path_prefix_of(request) + to
             raise
         code = {404: Code.NOT_FOUND, 405: Code.USAGE, 413: Code.TOO_LARGE}.get(error.status, Code.USAGE)
         detail = f"{request.method} {request.path}: {error.reason}"

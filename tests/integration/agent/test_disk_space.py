@@ -14,7 +14,7 @@ from pistage.agent.admission import Admission
 from pistage.agent.checkout.mirror import MirrorLimits
 from pistage.agent.checkout.mirrors import Mirrors
 from pistage.agent.disk_space import Housekeeper
-from pistage.agent.files.block_cache import KeptBlocks
+from pistage.agent.files.block_cache import LocalBlockCache
 from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
 from pistage.agent.runtimes.common.packages import Packages
 from pistage.agent.runtimes.docker import pulled_images
@@ -25,8 +25,8 @@ from pistage.core.approvals import variables_of
 from pistage.core.attempt_events import Finished, StepFinished
 from pistage.core.limits import GIB, MIB
 from pistage.core.model import State
-from pistage.core.plans.changes import as_approved
 from pistage.core.plans.plan import FailureClass, Mount, Retry, Task
+from pistage.core.plans.transforms import as_approved
 from pistage.value import replace
 from pistage.wire.git import CheckoutAccess, GitRemote
 from tests.support.agent.fake_master import FakeMaster, an_assign, script, task, volume
@@ -168,7 +168,7 @@ async def test_each_file_system_counts_alone_and_a_broken_cache_stops_no_other(d
 
     with a_small_disk(tmp_path / "other", "10m") as other:
         items = [plant(disk, "files", "old", mib=1, age_s=900), plant(other, "files", "new", mib=8)]
-        caches = [KeptBlocks(one.parent, bytes_max=GIB).disk_cache() for one in items]
+        caches = [LocalBlockCache(one.parent, bytes_max=GIB).disk_cache() for one in items]
         keeper = Housekeeper(disk, None, Admission(), lambda: True)
         async with running(keeper.serve([DiskCache(directory=other, list_unused=broken), *caches])):
             await until(lambda: not items[1].exists())
@@ -200,7 +200,7 @@ async def test_a_large_disk_that_is_full_of_other_data_takes_work_and_keeps_what
     pretend_terabyte(monkeypatch, free_mib=free_mib, inodes=inodes)
     items = [plant(tmp_path, "files", name, mib=0, age_s=age_s) for name, age_s in (("old", 3600), ("new", 0))]
     keeper = Housekeeper(tmp_path, None, Admission(), lambda: True)
-    async with running(keeper.serve([KeptBlocks(items[0].parent, bytes_max=GIB).disk_cache()])):
+    async with running(keeper.serve([LocalBlockCache(items[0].parent, bytes_max=GIB).disk_cache()])):
         assert await keeper.make_room() == ""
     assert {one.name for one in items if one.exists()} == kept
 
@@ -226,7 +226,7 @@ async def test_a_disk_that_cannot_be_measured_is_freed_but_excuses_no_step(
     pretend_terabyte(monkeypatch, free_mib=9000)
     keeper, blocks = (
         Housekeeper(tmp_path, None, Admission(), lambda: True),
-        KeptBlocks(tmp_path / "files", bytes_max=GIB),
+        LocalBlockCache(tmp_path / "files", bytes_max=GIB),
     )
     async with running(keeper.serve([DiskCache(directory=None, list_unused=blocks.disk_cache().list_unused)])):
         await asyncio.sleep(0)  # it has its caches now
@@ -261,7 +261,7 @@ def test_the_images_of_an_engine_are_measured_where_it_stores_them(
 async def test_mirrors_blocks_and_packages_stay_while_they_are_in_use(tmp_path: Path) -> None:
     succeed = partial(asyncio.sleep, 0, True)
     mirrors = Mirrors(tmp_path / "mirrors", MirrorLimits(bytes_max=GIB, timeout_s=60))
-    blocks = KeptBlocks(plant(tmp_path, "files", "block", mib=0).parent, bytes_max=GIB)
+    blocks = LocalBlockCache(plant(tmp_path, "files", "block", mib=0).parent, bytes_max=GIB)
     packages = Packages(tmp_path / "packages", lambda _: succeed())
     caches = [mirrors.disk_cache(), blocks.disk_cache(), DiskCache(directory=None, list_unused=packages.list_unused)]
     await packages.ensure("key", "attempt", is_there=succeed, make=succeed)

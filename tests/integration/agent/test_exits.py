@@ -8,7 +8,7 @@ from aiohttp.test_utils import RawTestServer
 
 from pistage import wire
 from pistage.agent import idleness, service
-from pistage.agent.session.credential import joined
+from pistage.agent.session.credential import join_cluster
 from pistage.config.services import AgentConfig
 from pistage.errors import PistageError
 from pistage.wire.invitations import Invitation
@@ -42,4 +42,4 @@ async def test_an_agent_that_cannot_join_gives_up_after_its_exit_when_idle(tmp_p
         line = Invitation(masters=(f"http://127.0.0.1:{server.port}",), authority="", secret="s" * 43).line()
         settings = AgentConfig.model_validate({"data_dir": tmp_path, "join": line, "exit_when_idle": 0.001})
         with pytest.raises(PistageError, match="could not join within its exit_when_idle"):
-            await joined(settings, None)
+            await join_cluster(settings, None)

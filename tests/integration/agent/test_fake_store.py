@@ -7,7 +7,7 @@ import pytest
 
 from pistage import wire
 from pistage.core import limits
-from pistage.master.logs.writer import Appended, IncomingFrame, OutputLimits, OutputWriter
+from pistage.master.logs.writer import AppendResult, IncomingFrame, OutputLimits, OutputWriter
 from pistage.wire import GapReason, OutputFrame, OutputGap
 from tests.support.agent.fake_store import FakeStore
 
@@ -34,6 +34,6 @@ def test_the_fake_store_answers_as_the_real_one(seed: int, tmp_path: Path, monke
                 frame = OutputGap(offset=offset, length=length, reason=reason, **where)  # type: ignore[arg-type]
             (told,) = real.write([IncomingFrame(run_id, frame, 0)])
             ack = fake.append(frame)
-            assert told == Appended(ack.length, ack.missing, is_gap=ack.is_gap, is_full=ack.is_full), frame
+            assert told == AppendResult(ack.length, ack.missing, is_gap=ack.is_gap, is_full=ack.is_full), frame
     finally:
         real.close()

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from pistage.agent.gpus import Gpu, GpuPool, environment_of, found_below, offered
+from pistage.agent.gpus import Gpu, GpuPool, detect_gpus, environment_of, gpus_to_offer
 from pistage.agent.journal.entries import Journal
 from pistage.agent.runtimes.common import devices
 from pistage.agent.runtimes.common.contract import ExecutionError
@@ -64,7 +64,7 @@ INFORMATION = "Model: \t\t NVIDIA A10\nGPU UUID: \t GPU-{0}{0}{0}{0}{0}{0}{0}{0}
 def test_gpus_are_found_through_their_drivers(
     tmp_path: Path, files: Mapping[str, str], found: list[tuple[str, str]]
 ) -> None:
-    assert [(gpu.vendor, gpu.id) for gpu in found_below(a_root(tmp_path, files))] == found
+    assert [(gpu.vendor, gpu.id) for gpu in detect_gpus(a_root(tmp_path, files))] == found
 
 
 def cards(count: int) -> list[Gpu]:
@@ -72,10 +72,10 @@ def cards(count: int) -> list[Gpu]:
 
 
 def test_the_configuration_limits_the_offered_gpus() -> None:
-    assert offered(cards(2), None) == tuple(cards(2))
-    assert offered(cards(2), 1) == tuple(cards(1))
-    assert offered(cards(1), 3) == tuple(cards(3))
-    assert offered(cards(1), 0) == ()
+    assert gpus_to_offer(cards(2), None) == tuple(cards(2))
+    assert gpus_to_offer(cards(2), 1) == tuple(cards(1))
+    assert gpus_to_offer(cards(1), 3) == tuple(cards(3))
+    assert gpus_to_offer(cards(1), 0) == ()
 
 
 def test_a_plain_process_gets_variables_that_name_its_gpus() -> None:
@@ -162,7 +162,7 @@ async def test_gpus_are_requested_by_the_names_that_the_engine_uses(
         async def info(self) -> dict[str, Any]:
             return info
 
-    monkeypatch.setattr("pistage.agent.gpus.found_below", lambda: (Gpu(vendor="nvidia", id="GPU-0c1d2e3f", index=1),))
+    monkeypatch.setattr("pistage.agent.gpus.detect_gpus", lambda: (Gpu(vendor="nvidia", id="GPU-0c1d2e3f", index=1),))
     runtime = DockerRuntime(AgentConfig(data_dir=tmp_path), new_id)
     runtime.engine = Informed()  # type: ignore[assignment]
     found = await runtime.gpus()
@@ -176,7 +176,7 @@ async def test_gpus_are_requested_by_the_names_that_the_engine_uses(
 
 def test_gpus_that_were_not_found_are_requested_as_those_that_were() -> None:
     found = Gpu(vendor="nvidia", id="GPU-0c1d2e3f", index=0, engine_name="nvidia.com/gpu=0")
-    (request,) = ContainerSpec(image="x", gpus=offered([found], 2)).render()["HostConfig"]["DeviceRequests"]
+    (request,) = ContainerSpec(image="x", gpus=gpus_to_offer([found], 2)).render()["HostConfig"]["DeviceRequests"]
     assert request["DeviceIDs"] == ["nvidia.com/gpu=0", "nvidia.com/gpu=1"]
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from pistage import wire
-from pistage.agent.runs import RunsHere
+from pistage.agent.runs import LocalRuns
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
 from tests.support.agent.fake_master import FakeMaster, script, task
@@ -43,7 +43,7 @@ def welcome(cluster_id: str, *live_runs: str) -> wire.Welcome:
 
 async def tidied(machine: Any, *sessions: wire.Welcome) -> set[str]:
     jobs: list[Any] = []
-    runs = RunsHere(machine, list, jobs.append, machine)
+    runs = LocalRuns(machine, list, jobs.append, machine)
     for one in sessions:
         runs.tidy(one, ())
         while jobs:

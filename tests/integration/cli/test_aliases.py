@@ -4,7 +4,7 @@ import click
 import pytest
 
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.root import VERBS, cli, declared, execute
+from pistage.cli.root import COMMAND_TABLE, cli, execute, load_command
 
 
 def command_of(line: str) -> click.Command | None:
@@ -33,8 +33,8 @@ def test_an_alias_is_the_same_command(alias: str, name: str) -> None:
 
 @pytest.mark.parametrize("pair", [("add", "create"), ("rm", "delete"), ("ls", "list")])
 def test_every_group_with_one_word_of_a_pair_has_both(pair: tuple[str, str]) -> None:
-    for name in (name for name in VERBS if isinstance(declared(name), click.Group)):
-        assert isinstance(declared(name), CommandGroup), name
+    for name in (name for name in COMMAND_TABLE if isinstance(load_command(name), click.Group)):
+        assert isinstance(load_command(name), CommandGroup), name
         assert command_of(f"{name} {pair[0]}") is command_of(f"{name} {pair[1]}"), name
 
 

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from pistage.background import running
-from pistage.cli.process.background import _ServiceThread, beside
+from pistage.cli.process.background import _ServiceThread, run_service_in_thread
 
 
 def test_a_service_that_is_still_closing_after_its_failure_is_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -38,7 +38,7 @@ def test_a_service_that_is_still_closing_after_its_failure_is_the_cause(monkeypa
         raise ConnectionError("cut off")
 
     monkeypatch.setattr(_ServiceThread, "leave", leaving)
-    with pytest.raises(OSError, match="the disk is full"), beside(service(), when_failed=lambda _: None):
+    with pytest.raises(OSError, match="the disk is full"), run_service_in_thread(service(), when_failed=lambda _: None):
         lose_the_connection()
 
 
@@ -50,5 +50,5 @@ def test_a_failure_while_closing_does_not_hide_the_error_of_the_block() -> None:
         finally:
             raise OSError("cannot close")
 
-    with pytest.raises(ValueError, match="wrong"), beside(service(), when_failed=lambda _: None):
+    with pytest.raises(ValueError, match="wrong"), run_service_in_thread(service(), when_failed=lambda _: None):
         raise ValueError("wrong")

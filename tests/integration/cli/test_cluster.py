@@ -168,7 +168,7 @@ def test_status_and_doctor_say_what_it_means_to_have_no_tls(
     ("url", "is_in_clear"), [("http://ci.example.org", True), ("https://ci.example.org", False), (DEAD, False)]
 )
 def test_the_url_of_a_master_that_says_nothing_tells_whether_it_has_tls(url: str, is_in_clear: bool) -> None:
-    assert cluster_status.is_in_clear([{"url": None}, {"url": url}]) is is_in_clear
+    assert cluster_status.is_unencrypted([{"url": None}, {"url": url}]) is is_in_clear
 
 
 @pytest.mark.parametrize(("fmt", "read"), [("json", json.loads), ("yaml", yaml.safe_load)])

@@ -6,7 +6,7 @@ import sys
 import click
 import pytest
 
-from pistage.cli.root import VERBS, execute
+from pistage.cli.root import COMMAND_TABLE, execute
 
 ALL_HELP = """
 import click
@@ -24,7 +24,7 @@ def test_help_is_the_same_without_docstrings() -> None:
         subprocess.run([sys.executable, *flags, "-c", ALL_HELP], capture_output=True, text=True, check=True).stdout
         for flags in ([], ["-OO"])
     )
-    assert usual.count("Usage: pistage") > len(VERBS)
+    assert usual.count("Usage: pistage") > len(COMMAND_TABLE)
     assert optimized == usual
 
 

@@ -6,7 +6,7 @@ import click
 import pytest
 
 from pistage.cli import run_follower
-from pistage.cli.root import VERBS, declared
+from pistage.cli.root import COMMAND_TABLE, load_command
 from tests.support.cli.served_master import Served, Verb, served, verb  # noqa: F401 - fixtures
 
 _GUIDES = "writes files, and says on stderr what to do next"
@@ -28,8 +28,8 @@ def has_json(command: click.Command) -> bool:
 
 def test_every_command_has_json_or_a_reason() -> None:
     commands: dict[str, click.Command] = {}
-    for name in VERBS:
-        found = declared(name)
+    for name in COMMAND_TABLE:
+        found = load_command(name)
         parts = found.commands if isinstance(found, click.Group) else {"": found}
         commands |= {f"{name} {part}".strip(): command for part, command in parts.items()}
     assert {name for name, command in commands.items() if not has_json(command)} == set(EXCEPTIONS)
@@ -90,6 +90,6 @@ def test_json_waits_for_an_agent_as_the_logs_do(served: Served, verb: Verb, monk
     def cancel(task: str, reason: str) -> None:
         served.do(served.api.call("POST", "/api/v1/runs/One%232/cancel"))
 
-    monkeypatch.setattr(run_follower, "say_waiting", cancel)
+    monkeypatch.setattr(run_follower, "print_waiting", cancel)
     said = verb("run one.yaml --json")
     assert (said.code, json.loads(said.out)["state"]) == (3, "cancelled")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from pistage.cli.arguments.options import ConnectionOption
-from pistage.cli.root import CONNECTION_OPTIONS, VERBS, declared, execute, main
+from pistage.cli.root import COMMAND_TABLE, CONNECTION_OPTIONS, execute, load_command, main
 from tests.support.cli.fake_master import FakeMaster, Pistage
 
 HEAVY = {"aiohttp", "msgspec", "rich", "yaml", "asyncio", "msgpack", "jinja2", "pistage.config", "pistage.client"}
@@ -24,10 +24,10 @@ print(sorted({HEAVY!r} & set(sys.modules)), file=sys.stderr)
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=240, check=True)
     assert done.stderr.strip() == "[]"
-    assert all(name in done.stdout for name in VERBS)
+    assert all(name in done.stdout for name in COMMAND_TABLE)
 
 
-@pytest.mark.parametrize("name", VERBS)
+@pytest.mark.parametrize("name", COMMAND_TABLE)
 def test_a_verb_of_the_overview_has_its_help(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert execute([name, "--help"]) == 0
     assert "Usage: pistage" in capsys.readouterr().out
@@ -123,7 +123,7 @@ def test_the_overview_begins_with_the_commands_of_a_first_day(capsys: pytest.Cap
 
 
 def test_connection_options_are_explained_once(capsys: pytest.CaptureFixture[str]) -> None:
-    taken = {one.opts[0] for one in declared("ps").params if isinstance(one, ConnectionOption)}
+    taken = {one.opts[0] for one in load_command("ps").params if isinstance(one, ConnectionOption)}
     assert taken == {option.split()[0] for option in CONNECTION_OPTIONS}
     assert execute(["schedule", "pause", "--help"]) == 0
     told = capsys.readouterr().out

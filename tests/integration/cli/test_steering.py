@@ -7,7 +7,7 @@ import pytest
 from aiohttp import web
 
 from pistage.cli import run_follower
-from pistage.cli.screen.progress import cleaning
+from pistage.cli.screen.progress import format_cleanup
 from tests.support.cli.fake_master import AT, FakeMaster, Pistage
 
 WAITING = {
@@ -206,7 +206,7 @@ def test_cancel_names_cleanup_steps_and_a_second_cancel_ends_them(
 
 def test_no_clean_up_is_promised_once_its_time_is_over() -> None:
     run: Any = {"tasks": [{"name": "tidy", "cleanup_until": "2020-01-01T00:00:00Z"}]}
-    assert cleaning(run) == ""
+    assert format_cleanup(run) == ""
 
 
 def test_a_priority_is_set_and_one_that_cannot_be_is_refused(

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from pistage.client import Client
-from pistage.client.safe_extraction import PlacedFiles
+from pistage.client.safe_extraction import ArtifactExtractor
 from pistage.core.paths.containment import stays_inside
 from pistage.errors import PistageError
 from tests.support import nightly
@@ -106,7 +106,7 @@ def test_a_link_stays_inside_if_it_goes_up_only_through_directories(path: str, t
 
 @pytest.mark.parametrize("path", ["../a", "/a", "a/../../b", "", "a//b"])
 def test_a_path_that_leads_out_is_refused(tmp_path: Path, path: str) -> None:
-    placed = PlacedFiles(tmp_path / "out")
+    placed = ArtifactExtractor(tmp_path / "out")
     with pytest.raises(PistageError):
         placed.expect([{"path": path, "kind": "file", "size": 0, "mode": 0o644}])
     placed.close()
@@ -119,7 +119,7 @@ def test_a_link_that_stands_there_is_not_followed(tmp_path: Path) -> None:
     (tmp_path / "out").mkdir()
     (tmp_path / "out/dir").symlink_to("../secret")
     (tmp_path / "out/file").symlink_to("../secret/file")
-    placed = PlacedFiles(tmp_path / "out")
+    placed = ArtifactExtractor(tmp_path / "out")
     placed.expect([{"path": "file", "kind": "file", "size": 3, "mode": 0o4755}])
     placed.take(b"new")
     with pytest.raises(PistageError):

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 from pistage.client import sockets
-from pistage.client.blocking import done
+from pistage.client.blocking import run_blocking
 from pistage.client.sockets import SocketNetwork
 
 
@@ -29,7 +29,9 @@ def test_a_cut_ends_an_attempt_to_connect(monkeypatch: pytest.MonkeyPatch) -> No
 
         def ask() -> None:
             try:
-                done(network.send("GET", f"http://127.0.0.1:{silent.getsockname()[1]}/", {}, None, silence_s=3600.0))
+                run_blocking(
+                    network.send("GET", f"http://127.0.0.1:{silent.getsockname()[1]}/", {}, None, silence_s=3600.0)
+                )
             except StoppedError as error:
                 errors.append(error)
 

@@ -12,9 +12,9 @@ import pytest
 import trustme
 
 from pistage.client import Client
-from pistage.client.blocking import done
+from pistage.client.blocking import run_blocking
 from pistage.client.sockets import SocketNetwork
-from pistage.client.workers import Tell, Workers
+from pistage.client.workers import SendResult, Workers
 from pistage.errors import PistageError
 
 Serve = Callable[..., int]
@@ -62,7 +62,7 @@ def fetched(client: Client, times: int = 1) -> list[dict[str, object]]:
         async with client:
             return [await client.fetch_cluster() for _ in range(times)]
 
-    return done(fetch())
+    return run_blocking(fetch())
 
 
 def test_a_connection_is_used_again_and_one_that_was_closed_meanwhile_is_no_failure(serve: Serve) -> None:
@@ -121,13 +121,13 @@ def test_workers_end_with_their_block_whatever_they_wait_for(serve: Serve) -> No
     port = serve(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n{")
     before = threading.active_count()
 
-    async def ask(client: Client, _: Tell) -> None:
+    async def ask(client: Client, _: SendResult) -> None:
         await client.fetch_cluster()
 
-    async def sleep(client: Client, _: Tell) -> None:
+    async def sleep(client: Client, _: SendResult) -> None:
         await client.pause(600)
 
-    async def tell(_: Client, tell: Tell) -> None:
+    async def tell(_: Client, tell: SendResult) -> None:
         while True:
             tell("more")
 
@@ -140,5 +140,5 @@ def test_workers_end_with_their_block_whatever_they_wait_for(serve: Serve) -> No
                     assert told == "more"
                     break
 
-    done(work())
+    run_blocking(work())
     assert threading.active_count() <= before

@@ -7,11 +7,11 @@ import pytest
 
 from pistage.client import Client
 from pistage.client.sockets import SocketNetwork
-from pistage.client.workers import Tell, Workers
+from pistage.client.workers import SendResult, Workers
 
 
 def test_an_interrupt_that_another_thread_gets_ends_the_wait_for_reports() -> None:
-    async def get_the_signal(client: Client, _: Tell) -> None:
+    async def get_the_signal(client: Client, _: SendResult) -> None:
         await client.pause(0.1)  # the main thread waits by then
         signal.pthread_kill(threading.get_ident(), signal.SIGUSR1)
         await client.pause(120)

@@ -15,7 +15,7 @@ from aiohttp.test_utils import TestServer
 from pistage import wire
 from pistage.agent.checkout.checkouts import Checkouts
 from pistage.agent.runtimes.process.directory_files import DirectoryTree
-from pistage.agent.runtimes.process.open_directories import Place
+from pistage.agent.runtimes.process.open_directories import MappedDirectory
 from pistage.config.local_mounts import open_tree
 from pistage.config.services import AgentConfig
 from pistage.core.plans.git import Checkout, GitFacts
@@ -145,6 +145,6 @@ class CheckingOut:
         facts = a_push(commit=git) if isinstance(git, str) else git
         assign = an_assign(work or task(script("true")))
         (directory := self.directory / assign.attempt_id).mkdir(parents=True)
-        tree = DirectoryTree([Place(directory=directory)], names=(), home="/")
+        tree = DirectoryTree([MappedDirectory(directory=directory)], names=(), home="/")
         written = await self.checkouts.put(assign, facts, Checkout(**asked), tree)
         return Workspace(directory, written.remarks)

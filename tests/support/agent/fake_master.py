@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from aiohttp import WSMsgType, web
 
 from pistage import wire
-from pistage.client.shells.connection import ShellLine
-from pistage.client.shells.session import ShellSession, begun
+from pistage.client.shells.connection import ShellConnection
+from pistage.client.shells.session import ShellSession, started_session
 from pistage.core import limits
 from pistage.core.commands import ArtifactStored, AttemptEvent, Finished, StepFinished, StepHeld, StepStarted
 from pistage.core.model import AgentInfo, HoldOutcome
@@ -215,9 +215,9 @@ class FakeMaster:
         await self.until(lambda: key in [(e.attempt_id, e.step) for e in self.events if isinstance(e, StepStarted)])
         await self.send(order)
         await self.until(lambda: order.shell_id in self._shells)
-        line = ShellLine(self._shells[order.shell_id], ShellAnswer, PistageError(Code.UNAVAILABLE, "hung up"))
+        line = ShellConnection(self._shells[order.shell_id], ShellAnswer, PistageError(Code.UNAVAILABLE, "hung up"))
         try:
-            async with begun(line, {}) as session:
+            async with started_session(line, {}) as session:
                 yield session
         finally:
             del self._shells[order.shell_id]

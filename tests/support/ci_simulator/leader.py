@@ -21,11 +21,11 @@ from pistage.errors import Code, PistageError
 from pistage.master.planning import scheduled
 from pistage.master.planning.manual_runs import manual_submission
 from pistage.master.planning.planner import Planner
-from pistage.master.planning.runtime_expressions import Resolver
+from pistage.master.planning.runtime_expressions import RuntimeExpressionResolver
 from pistage.master.repositories.deployer import Deployer
 from pistage.master.repositories.history import CommitHistory
 from pistage.master.repositories.manual_commits import read_manual_commit
-from pistage.master.repositories.polling import Looker, LookParts
+from pistage.master.repositories.polling import PollContext, RepositoryPoller
 from pistage.master.repositories.status_poster import StatusPoster
 from pistage.master.state.database import Snapshot
 from pistage.wire.entries import pack_command, unpack_entry
@@ -62,7 +62,7 @@ class Leader:
         self.fuse, mirrors = None, self._directory / "mirrors"
         if not has_mirror:
             shutil.rmtree(mirrors, ignore_errors=True)
-        self._parts = parts = LookParts(
+        self._parts = parts = PollContext(
             replica=me,
             planner=Planner(lambda: self._directory / "no actions are used"),
             remotes=me,
@@ -73,7 +73,7 @@ class Leader:
         )
         self._ancestry: dict[tuple[str, str], bool] = {}
         lister: Any = self._forge
-        self._looker, self._poster = Looker(parts, lister), StatusPoster(me, me, lambda _, run_id: run_id)
+        self._looker, self._poster = RepositoryPoller(parts, lister), StatusPoster(me, me, lambda _, run_id: run_id)
 
     @property
     def repository(self) -> StoredRepository:
@@ -92,7 +92,7 @@ class Leader:
 
     async def resolve(self) -> bool:
         me: Any = self
-        return await Resolver(me)._resolve_due()
+        return await RuntimeExpressionResolver(me)._resolve_due()
 
     async def decide_deployments(self) -> bool:
         me: Any = self
@@ -117,7 +117,7 @@ class Leader:
         submission = replace(submission, scheduled=days.logical_time(None, self.at))
         planned, source = await self._parts.planner.plan(submission, "default")
         about = {"project": "default", "owner": "ada", "schedule": name, "source": source}
-        plan = scheduled.plan_by_hand(me, submission, planned.plan)
+        plan = scheduled.plan_for_manual_run(me, submission, planned.plan)
         await self.propose(c.SubmitRun(**about, run_id=wire.new_id(), plan=plan))
 
     def back_up(self) -> sqlite3.Connection:

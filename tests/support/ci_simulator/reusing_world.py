@@ -18,7 +18,7 @@ from pistage.core.plans.git import BRANCHES
 from pistage.core.plans.reuse import ObservedInputs
 from pistage.core.retention import Drop
 from pistage.errors import PistageError
-from pistage.master.reuse.reuser import Reuser
+from pistage.master.reuse.reuser import ReuseDecider
 from pistage.master.state.queries import artifact_queries, assignment_queries, file_queries
 from tests.support.ci_simulator.builds import (
     DURATIONS_S,
@@ -67,7 +67,7 @@ class ReusingWorld(World):
         self._blocks, self._sessions = SimBlocks(), SimSessions()
         self.truth = ResultOracle(self._blocks, self._sessions, self.reached)
         self.leader.on_apply = self._note_command
-        self._reusers: dict[int, Reuser] = {}  # by term
+        self._reusers: dict[int, ReuseDecider] = {}  # by term
         self._in_flight: list[_Decisions] = []
         self._lateness = 0.2  # the chance that a decision is committed late
         self._open: dict[str, None] = {}  # runs whose ends have not been checked
@@ -226,7 +226,7 @@ class ReusingWorld(World):
     def restore(self) -> None:
         if self._backup is not None:
             super().restore()
-            restores.begin_again(self.leader.db, restores.RestoreMark(at=self.leader.at, state_at=0), skipped=0)
+            restores.mark_restored(self.leader.db, restores.RestoreMark(at=self.leader.at, state_at=0), skipped=0)
             self.truth.note_restore(self._saved)
             self.truth.note_refs({ref for (ref,) in self.leader.rows("SELECT ref FROM head")})
             self._in_flight.clear()

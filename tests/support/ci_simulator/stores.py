@@ -11,7 +11,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.files.bundle_reader import BundleReader
 from pistage.master.reuse.contents import ContentDigests
 from pistage.master.reuse.images import ImageCheck
-from pistage.master.reuse.reuser import Reuser
+from pistage.master.reuse.reuser import ReuseDecider
 from pistage.wire.bundles import BundleEntry, BundleRoot, block_of, pack_entries
 from tests.support.ci_simulator.builds import ArtifactModel
 from tests.support.ci_simulator.forge import SimForge
@@ -20,13 +20,13 @@ from tests.support.ci_simulator.leader import Leader
 
 def new_reuser(
     leader: Leader, forge: SimForge, blocks: SimBlocks, sessions: SimSessions, propose: Callable[[Any], Awaitable[Any]]
-) -> Reuser:
-    """Create the real `Reuser` over these stand-ins. It sends its decisions to `propose`."""
+) -> ReuseDecider:
+    """Create the real `ReuseDecider` over these stand-ins. It sends its decisions to `propose`."""
     parts: Any = SimpleNamespace(history=SimHistory(forge), blocks=blocks, sessions=sessions)
     replica: Any = SimpleNamespace(reader=leader, now_ms=leader.now_ms, on_applied=leader.on_applied, propose=propose)
     replica.command_version = leader.command_version
     contents = ContentDigests(BundleReader(parts.blocks), lambda _: parts.history)
-    return Reuser(replica, contents, lambda: ImageCheck(parts.sessions, is_personal=False))
+    return ReuseDecider(replica, contents, lambda: ImageCheck(parts.sessions, is_personal=False))
 
 
 class SimBlocks:

@@ -55,11 +55,15 @@ class SimTriggers:
         for (name,) in leader.rows("SELECT name FROM schedule"):
             try:
                 row, schedule = await scheduled.load_schedule(leader, "default", name)
-                time = days.time_of(schedule, row["id"], days.time_named(schedule, day.isoformat()), is_backfill=True)
+                time = days.time_of(
+                    schedule, row["id"], days.parse_scheduled_time(schedule, day.isoformat()), is_backfill=True
+                )
                 submission = replace(await scheduled.load_scheduled_submission(leader, "default", name), scheduled=time)
-                submission = await scheduled.with_given(leader.planner, submission, "default", given, is_editor=True)
+                submission = await scheduled.with_user_parameters(
+                    leader.planner, submission, "default", given, is_editor=True
+                )
                 planned, source = await leader.planner.plan(submission, "default")
-                plan = scheduled.plan_by_hand(leader, submission, planned.plan)
+                plan = scheduled.plan_for_manual_run(leader, submission, planned.plan)
                 await leader.propose(c.SubmitRun(**_ABOUT, run_id=run_id, schedule=name, plan=plan, source=source))
             except PistageError:  # the pipeline deploys, or that day is running
                 return False

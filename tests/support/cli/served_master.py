@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from pistage.cli.process.background import beside
+from pistage.cli.process.background import run_service_in_thread
 from pistage.cli.root import execute
 from tests.support.master.fakes import TOKEN, Api, a_master
 
@@ -39,7 +39,7 @@ def served(tmp_path: Path) -> Iterator[Served]:
         async with a_master(tmp_path / "master") as api:
             yield Served(api, asyncio.get_running_loop())
 
-    with beside(serving(), when_failed=lambda _: None) as served:
+    with run_service_in_thread(serving(), when_failed=lambda _: None) as served:
         yield served
 
 

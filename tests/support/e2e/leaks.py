@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from urllib.parse import quote, quote_plus
 
-from pistage.master.logs.compacted_file import SealedFile
+from pistage.master.logs.compacted_file import CompactedFile
 from tests.support.live_files import contents_in, files_in
 
 VALUES = {
@@ -53,7 +53,7 @@ def stored(directory: Path, values: Mapping[str, str] = EVERY) -> list[str]:
     for path, content in contents_in(directory):
         found += [f"{path} holds {name}" for name in secrets_in(content, values)]
     for path in files_in(directory, "*.sealed"):
-        sealed = SealedFile.open(path)
+        sealed = CompactedFile.open(path)
         for step, stream in sealed.streams:
             found += [f"{path} holds {name}" for name in secrets_in(b"".join(sealed.blocks(step, stream)), values)]
     return found

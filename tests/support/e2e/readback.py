@@ -13,7 +13,7 @@ from typing import Any
 import aiohttp
 
 from pistage.master.logs import run_index
-from pistage.master.logs.compacted_file import SealedFile
+from pistage.master.logs.compacted_file import CompactedFile
 from pistage.master.logs.run_index import StreamKey
 from tests.support.e2e.printing import Program, Sum, printed_by, sum_of
 
@@ -184,7 +184,7 @@ def _bytes_of(directory: Path, key: StreamKey) -> Iterator[bytes]:
                 yield part
     except FileNotFoundError:
         if (sealed := directory / f"{attempt_id}.sealed").exists():
-            yield from SealedFile.open(sealed).blocks(step, stream)
+            yield from CompactedFile.open(sealed).blocks(step, stream)
 
 
 def wrong_in_files(directories: Mapping[str, Path], run: Mapping[str, Any], program: Program) -> list[str]:

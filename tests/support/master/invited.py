@@ -11,7 +11,7 @@ import aiohttp
 
 from pistage import wire
 from pistage.core.model import Feature
-from pistage.wire.invitations import JOIN_PATH, digest_of, invitation_in
+from pistage.wire.invitations import JOIN_PATH, digest_of, parse_join_token
 from tests.support.master.fakes import Api, FakeAgent, an_info
 
 INVITATIONS = "/api/v1/agents/invitations"
@@ -26,7 +26,7 @@ async def a_line(api: Api, **grant: Any) -> dict[str, Any]:
 
 async def join(api: Api, made: Mapping[str, Any], agent_id: str, secret: str = "") -> int:
     """The status with which an agent is let in. Its secret is its id, unless said otherwise."""
-    body = {"invitation": invitation_in(made["line"]).secret, "agent_id": agent_id}
+    body = {"invitation": parse_join_token(made["line"]).secret, "agent_id": agent_id}
     return (await api.call("POST", JOIN_PATH, json=body | {"digest": digest_of(secret or agent_id)}))[0]
 
 

@@ -45,7 +45,7 @@ class SqliteMachine:
         config, at, outcomes = self.config, self.at, []
         if entry.kind is raft.EntryKind.CONFIG:
             config = raft.Membership.decode(entry.payload)
-            machine.forget_all_but(self.db, config.members)
+            machine.delete_former_masters(self.db, config.members)
         elif entry.kind is raft.EntryKind.NORMAL:
             for command in commands_in(entry):
                 outcomes.append(machine.apply(self.db, entry.index, command))

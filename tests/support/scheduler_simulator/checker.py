@@ -132,7 +132,7 @@ class Checker:
         for run_id in outcome.runs:
             self._check_run(run_id)
         for change in outcome.changes:
-            if isinstance(change, ch.RunBegun):
+            if isinstance(change, ch.RunActivated):
                 self._begun(change.run_id)
 
     def acknowledged(self, event: c.Finished) -> None:

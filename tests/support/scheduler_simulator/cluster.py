@@ -18,7 +18,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.agents.dispatch import Dispatcher
 from pistage.master.agents.failure_detector import FailureDetector
 from pistage.master.consensus.replica import OUTCOME_WAIT_S, LogClock
-from pistage.master.planning.runtime_expressions import Resolver
+from pistage.master.planning.runtime_expressions import RuntimeExpressionResolver
 from tests.support.databases import open_database
 from tests.support.scheduler_simulator.desk import Sessions
 
@@ -165,7 +165,7 @@ class Master:
         self.dispatch = Dispatcher(self, self.sessions, Logs())  # type: ignore[arg-type]
         self.losses = FailureDetector(self, self.sessions, lease_s=world.lease_s)  # type: ignore[arg-type]
         self.sessions.on_change(self.dispatch.wake)
-        self.resolver = Resolver(self, on_thread=_at_once)  # type: ignore[arg-type]
+        self.resolver = RuntimeExpressionResolver(self, on_thread=_at_once)  # type: ignore[arg-type]
         self._services: list[asyncio.Task[None]] = []
 
     def lead(self) -> None:

@@ -13,7 +13,7 @@ from pistage.core.changes import QueueSettings
 from pistage.core.limits import GIB
 from pistage.core.machine.runs.matrix import MATRIX_NAME
 from pistage.core.model import AgentInfo, Capacity, Feature, State
-from pistage.core.partial_retry import EndedTask, kept_when_retrying_failed
+from pistage.core.partial_retry import RetryCandidate, kept_when_retrying_failed
 from pistage.core.plans.plan import (
     Backoff,
     Concurrency,
@@ -235,7 +235,7 @@ class People:
         """What `retry --failed` keeps."""
         rows = self.world.cluster.db.execute(_ENDED, (run_id,)).fetchall()
         tasks = [
-            EndedTask(
+            RetryCandidate(
                 name=name,
                 state=State(state),
                 needs=tuple(json.loads(needs)),

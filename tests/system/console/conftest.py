@@ -16,7 +16,7 @@ import pytest_asyncio
 from playwright.async_api import Browser, Page, async_playwright, expect
 
 from pistage.cli.local import embedded
-from pistage.cli.local.home import Home
+from pistage.cli.local.home import LocalDataDir
 from pistage.client import Client
 from tests.support.console.pages import PATIENCE_MS, Served, a_page
 from tests.support.e2e.processes import until
@@ -38,7 +38,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Served]:
     monkeypatch.setenv("PISTAGE_BIND_PATHS", "")
     choice = embedded.RuntimeChoice(runtime="host", ignores_images=True)
-    home = Home(tmp_path / "home")
+    home = LocalDataDir(tmp_path / "home")
     with home.lock():
         async with (
             embedded.cluster(home, choice=choice, is_lasting=True) as made,

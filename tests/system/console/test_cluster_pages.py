@@ -10,7 +10,7 @@ from playwright.async_api import Error, Page, Route, expect
 
 from pistage import __version__
 from pistage.agent.service import AgentService
-from pistage.agent.session.credential import joined
+from pistage.agent.session.credential import join_cluster
 from pistage.config.services import AgentConfig
 from tests.support.console.pages import Served
 
@@ -134,7 +134,7 @@ async def test_an_agent_joins_by_a_line_that_is_shown_once_and_is_revoked(
     invited = AgentConfig(
         data_dir=tmp_path / "new", name="new", join=line.split()[-1], runtime="host", allow_host_runtime=True
     )
-    settings, credential = await joined(invited, None)
+    settings, credential = await join_cluster(invited, None)
     agent = AgentService(settings, token=credential)
     card = page.get_by_role("region", name="new")
     async with asyncio.TaskGroup() as group:

@@ -19,7 +19,7 @@ from urllib.parse import quote
 
 import pytest
 
-from pistage.master.logs.compacted_file import SealedFile
+from pistage.master.logs.compacted_file import CompactedFile
 from tests.support import nightly
 from tests.support.chaos.group import Group, until
 from tests.support.e2e.output_places import IS_FULL, WHERE, a_place, assert_exact, submit, witness_of
@@ -158,7 +158,7 @@ def _secrets_stored(group: Group) -> list[str]:
         if not _holds_the_document(path.relative_to(group.directory).parts):
             found += [f"{path} holds {name}" for name in secrets_in(content)]
     for path in sealed_in(group):
-        sealed = SealedFile.open(path)
+        sealed = CompactedFile.open(path)
         for step, stream in sealed.streams:
             found += [f"{path} holds {name}" for name in secrets_in(b"".join(sealed.blocks(step, stream)))]
     return found

@@ -9,7 +9,7 @@ import pytest
 
 from pistage.agent.directory import renew_id
 from pistage.agent.service import AgentService
-from pistage.background import running, together
+from pistage.background import run_concurrently, running
 from pistage.config.services import AgentConfig
 from pistage.core.limits import MIB
 from tests.support import nightly
@@ -74,7 +74,7 @@ async def test_no_task_fails_for_space(runtime: str, tmp_path_factory: pytest.Te
                 tasks.append(attempts)
 
         async with running((agent := AgentService(settings, token=TOKEN)).run()):
-            await together(*map(push, range(AT_ONCE)))
+            await run_concurrently(*map(push, range(AT_ONCE)))
             await until(lambda: not agent.attempt_count)
     print(f"{len(tasks)} tasks; lost attempts:", [one["reason"] for attempts in tasks for one in attempts[:-1]])
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from pistage.agent.runtimes.oci.namespace_holders import Holder
+from pistage.agent.runtimes.oci.namespace_holders import NamespaceHolder
 from tests.support.agent.runtimes.registries import a_registry
 from tests.support.engine import require_engine
 from tests.support.image_archives import Pusher, push_archive
@@ -132,7 +132,7 @@ def test_a_pipeline_gives_what_it_gives_on_docker_and_reaches_outside_only_if_th
     try:
         on_oci = run(home, PIPELINE + REACHING, variables, [*machine, *(() if is_root else as_ordinary_user(home))])
     finally:
-        left = [holder for file in files_in(home, "*.pid") if (holder := Holder.find(file))]
+        left = [holder for file in files_in(home, "*.pid") if (holder := NamespaceHolder.find(file))]
         for holder in left:
             holder.stop()
     assert "(runtime oci)" in on_oci.said

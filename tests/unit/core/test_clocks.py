@@ -6,8 +6,8 @@ from pistage.core.clocks import (
     SETTLING_MS,
     STARTING_MS,
     ClockAgreement,
+    ClockReading,
     ConservativeBase,
-    Reading,
     measure,
     preferred_reading,
 )
@@ -19,16 +19,16 @@ TRUE = 1_700_000_000_000  # when that was
 
 def test_a_round_trip_measures_another_clock_within_half_its_duration() -> None:
     # Asked 100 ms after the start; there it was 7,050 to 7,080; the answer came at 150: 20 ms were on the way.
-    assert measure(100, 7_050, 7_080, 150) == Reading(base_ms=6_940, error_ms=11, at_ms=150)
+    assert measure(100, 7_050, 7_080, 150) == ClockReading(base_ms=6_940, error_ms=11, at_ms=150)
 
 
 def test_the_more_exact_reading_counts_until_the_clock_is_set_or_a_minute_passed() -> None:
-    quick, slow = Reading(5_000, 1, 1_000), Reading(5_080, 100, 2_000)
+    quick, slow = ClockReading(5_000, 1, 1_000), ClockReading(5_080, 100, 2_000)
     assert preferred_reading(None, slow) is slow
     assert preferred_reading(quick, slow) is quick
     assert preferred_reading(slow, quick) is quick
-    assert preferred_reading(quick, was_set := Reading(9_000, 100, 2_000)) is was_set
-    assert preferred_reading(quick, late := Reading(5_080, 100, 70_000)) is late
+    assert preferred_reading(quick, was_set := ClockReading(9_000, 100, 2_000)) is was_set
+    assert preferred_reading(quick, late := ClockReading(5_080, 100, 70_000)) is late
 
 
 @pytest.mark.parametrize(

@@ -6,14 +6,14 @@ from dataclasses import replace
 import pytest
 
 from pistage.core.model import State
-from pistage.core.partial_retry import EndedTask, kept_when_retrying_failed, kept_when_retrying_from
+from pistage.core.partial_retry import RetryCandidate, kept_when_retrying_failed, kept_when_retrying_from
 from pistage.errors import Code, PistageError
 
 
 def ended(
     name: str, state: str = "succeeded", *needs: str, gang: str | None = None, planned: bool = False
-) -> EndedTask:
-    return EndedTask(name=name, state=State(state), needs=needs, gang=gang, is_skip_planned=planned)
+) -> RetryCandidate:
+    return RetryCandidate(name=name, state=State(state), needs=needs, gang=gang, is_skip_planned=planned)
 
 
 DIAMOND = (

@@ -6,7 +6,7 @@ from itertools import islice
 import pytest
 
 from pistage.core import limits
-from pistage.core.retention import DROPS_MAX, EndedRun, Kept, Retention, RetentionDecision, decide
+from pistage.core.retention import DROPS_MAX, EndedRun, RetainedTotals, Retention, RetentionDecision, decide
 from tests.support.claims import each
 
 DAY_MS = 86_400_000
@@ -19,9 +19,9 @@ def a_run(number: int, *, output_bytes: int = 10, days_ago: float = 1, **about: 
     return EndedRun(run_id=f"r{number}", finished_at=finished_at, output_bytes=output_bytes, **about)
 
 
-def kept_of(runs: list[EndedRun]) -> Kept:
+def kept_of(runs: list[EndedRun]) -> RetainedTotals:
     counted = [run for run in runs if not run.is_pinned]
-    return Kept(runs=len(counted), output_bytes=sum(run.output_bytes for run in counted))
+    return RetainedTotals(runs=len(counted), output_bytes=sum(run.output_bytes for run in counted))
 
 
 def decided(retention: Retention, *runs: EndedRun) -> RetentionDecision:
@@ -45,7 +45,7 @@ def test_the_newest_runs_are_kept_up_to_the_limit() -> None:
     decision = decided(Retention(runs_max=2), *runs)
     assert [drop.run_id for drop in decision.drops] == ["r1", "r2", "r3"]
     assert {drop.reason for drop in decision.drops} == {"only the newest 2 runs of its pipeline are kept"}
-    assert decision.kept == Kept(runs=2, output_bytes=20) and decision.is_all
+    assert decision.kept == RetainedTotals(runs=2, output_bytes=20) and decision.is_all
 
 
 def test_the_newest_output_is_kept_up_to_the_size_limit() -> None:
@@ -77,7 +77,7 @@ def test_output_shown_by_a_retry_stays_and_older_output_is_dropped() -> None:
     runs = [a_run(1, days_ago=5), read, a_run(3, days_ago=3), a_run(4)]
     decision = decided(Retention(runs_max=2), *runs)
     assert [drop.run_id for drop in decision.drops] == ["r1"]
-    assert decision.kept == Kept(runs=2, output_bytes=20)  # r3 has its place
+    assert decision.kept == RetainedTotals(runs=2, output_bytes=20)  # r3 has its place
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.commands import versions
 from pistage.core.notices import End, Notify
-from pistage.core.shares import SharedPlaces
+from pistage.core.shares import FairShareSlots
 from pistage.core.trigger_settings import Webhook
 from pistage.errors import PistageError
 from tests.support.core.machine.cluster import Cluster
@@ -68,7 +68,7 @@ def test_the_fullest_project_gives_up_its_notices(cluster: Cluster, monkeypatch:
 
 
 def test_places_are_shared_and_come_back() -> None:
-    places = SharedPlaces("listeners")
+    places = FairShareSlots("listeners")
     for _ in range(2):
         with ExitStack() as held:
             for _ in range(3):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pistage.core.statistics import ReportOfRun, Timing, change, flaky_tests, success_rate, usual_s
+from pistage.core.statistics import ReportOfRun, Timing, change, flaky_tests, success_rate, typical_duration_s
 
 
 def timings(state: str, *seconds: int) -> list[Timing]:
@@ -11,13 +11,13 @@ def timings(state: str, *seconds: int) -> list[Timing]:
 
 def test_what_was_cancelled_or_still_runs_does_not_count() -> None:
     undecided = [*timings("cancelled", 1), Timing.between("running", 5, None)]
-    assert (success_rate(undecided), usual_s(undecided), change(undecided)) == (None, None, None)
+    assert (success_rate(undecided), typical_duration_s(undecided), change(undecided)) == (None, None, None)
     assert success_rate(undecided + timings("succeeded", 1) + timings("lost", 1)) == 0.5
 
 
 def test_failures_give_the_usual_duration_only_if_nothing_succeeded() -> None:
-    assert usual_s(timings("failed", 1, 2, 3) + timings("succeeded", 60)) == 60
-    assert usual_s(timings("failed", 1, 2, 3)) == 2
+    assert typical_duration_s(timings("failed", 1, 2, 3) + timings("succeeded", 60)) == 60
+    assert typical_duration_s(timings("failed", 1, 2, 3)) == 2
 
 
 def test_a_trend_needs_six_successes_and_ignores_an_outlier() -> None:

@@ -4,7 +4,7 @@ from contextlib import closing
 
 from pistage.core import commands as c
 from pistage.core.machine.cluster import restores
-from pistage.master.backup.reverted_changes import undone
+from pistage.master.backup.reverted_changes import describe_reverted_changes
 from tests.support.core.machine.cluster import Cluster, a_plan
 
 
@@ -13,8 +13,8 @@ def said_after(*commands: c.Command) -> str:
     with closing(cluster.db):
         for command in commands:
             assert cluster.apply(command).error is None
-        restores.begin_again(cluster.db, restores.RestoreMark(at=9, state_at=1), skipped=0)
-        return "\n".join(undone(cluster.db))
+        restores.mark_restored(cluster.db, restores.RestoreMark(at=9, state_at=1), skipped=0)
+        return "\n".join(describe_reverted_changes(cluster.db))
 
 
 def test_a_restore_names_the_access_that_it_brings_back() -> None:

@@ -10,7 +10,7 @@ from typing import Final
 from pistage.agent.runtimes.common.contract import ExecutionError, StepCommand, script_argv
 from pistage.core.plans.plan import Context, FailureClass, HealthCheck, Service, Task
 from pistage.core.plans.users import is_root
-from pistage.core.values.text import beginning_of, end_of
+from pistage.core.values.text import end_of, truncate_end
 
 WORKSPACE: Final = "/workspace"
 #: The directory for secret files. It is backed by memory.
@@ -18,7 +18,7 @@ SECRETS: Final = "/dev/shm"
 #: Where a service with links mounts its task's workspace, read-only.
 SERVICE_WORKSPACE: Final = "/.workspace"
 #: How much of a failed service's log is quoted in the error.
-LAST_WORDS_CHARS: Final = 1_200
+LOG_EXCERPT_CHARS: Final = 1_200
 _CHECK_WORDS_CHARS: Final = 500
 #: An image's own health check runs at least this often, since a task is waiting for it.
 _CHECK_EVERY_S: Final = 2.0
@@ -34,7 +34,7 @@ class DirectoryOwner(StrEnum):
     SEVERAL = "*"
 
 
-def words_of(command: StepCommand, entrypoint: Sequence[str], default: Sequence[str]) -> list[str]:
+def container_argv(command: StepCommand, entrypoint: Sequence[str], default: Sequence[str]) -> list[str]:
     """Return the argv of `command` in an image with this entrypoint and default command.
 
     Raises ExecutionError if it is empty.
@@ -96,6 +96,6 @@ def service_failure(service: Service, what: str, printed: bytes, of_check: bytes
     if service.secrets:  # an excerpt may start in the middle of a secret, which would escape masking
         return f"service {service.name} {what}; see its log"
     own, check = (one.decode(errors="replace").strip() for one in (printed, of_check))
-    quotes = [end_of(own, LAST_WORDS_CHARS)] if own else []
-    quotes += [f"{own and 'its health check printed: '}{beginning_of(check, _CHECK_WORDS_CHARS)}"] if check else []
+    quotes = [end_of(own, LOG_EXCERPT_CHARS)] if own else []
+    quotes += [f"{own and 'its health check printed: '}{truncate_end(check, _CHECK_WORDS_CHARS)}"] if check else []
     return f"service {service.name} {what}{': ' * bool(quotes)}{'; '.join(quotes)}"

@@ -1,4 +1,4 @@
-"""The interfaces that every runtime implements (`Runtime`, `Executor`, `Running`), and their errors and values."""
+"""The interfaces of every runtime (`Runtime`, `Executor`, `RunningCommand`), and their errors and values."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from pistage.agent.gpus import Gpu, GpuPool
-from pistage.agent.runtimes.common.file_trees import FileTree, shown
+from pistage.agent.runtimes.common.file_trees import FileTree, display_path
 from pistage.agent.runtimes.common.pulls import AttemptPulls
 from pistage.core import limits
 from pistage.core.model import Capacity, Trait
@@ -34,7 +34,7 @@ _WORD_BYTES_MAX = 120_000  # size limit of one argument; a quarter as many 4-byt
 #: deleted, and raises PistageError if access is denied.
 FetchLogin = Callable[[Assign, str], Awaitable[RegistryLogin | None]]
 #: Reports to the masters, as a sentence, what an attempt is waiting for.
-TellWaiting = Callable[[str], Awaitable[None]]
+ReportWaiting = Callable[[str], Awaitable[None]]
 
 
 async def no_login(_: Assign, registry: str) -> RegistryLogin | None:
@@ -62,7 +62,7 @@ class FileChangedError(ExecutionError):
     """A file changed after it was listed, so the content that was read is unusable."""
 
     def __init__(self, path: str) -> None:
-        super().__init__(FailureClass.FAILURE, f"{shown(path)} changed while it was read")
+        super().__init__(FailureClass.FAILURE, f"{display_path(path)} changed while it was read")
 
 
 def refused(reason: str) -> ExecutionError:
@@ -183,7 +183,7 @@ class Sink(Protocol):
         """
 
 
-class Running(Protocol):
+class RunningCommand(Protocol):
     """A handle to a running command."""
 
     @property
@@ -198,7 +198,7 @@ class Running(Protocol):
 
 
 #: Receives the running command of a service, and reads its log until it exits.
-FollowService = Callable[[Running], None]
+FollowService = Callable[[RunningCommand], None]
 
 
 class ShellPipes(Protocol):
@@ -214,7 +214,7 @@ class ShellPipes(Protocol):
         """Close both pipes, which terminates the supervisor and all its processes."""
 
 
-class ShellPlace(Frozen):
+class ShellLauncher(Frozen):
     """A supervisor process that is ready to start a debug shell in a step's container, as the step's user.
 
     `env` and `workdir` are the environment and working directory for the shell.
@@ -225,7 +225,7 @@ class ShellPlace(Frozen):
     workdir: str
 
 
-class Notebook(Protocol):
+class AttemptNotes(Protocol):
     """An attempt's key-value store in the journal. A restarted agent uses it to find the containers or processes."""
 
     @property
@@ -258,7 +258,7 @@ class Executor(Protocol):
     #: The image pulls that the executor performs itself. A pod's pulls are part of `wait_for_place`.
     pulls: AttemptPulls
 
-    async def wait_for_place(self, tell: TellWaiting) -> bool:
+    async def wait_for_place(self, tell: ReportWaiting) -> bool:
         """Wait until the runtime has capacity for the attempt, reporting the reason for the wait through `tell`.
 
         Returns True if the task's timeout should start only at this point. Raises ExecutionError if capacity will never
@@ -281,10 +281,10 @@ class Executor(Protocol):
         files. Raises ExecutionError on failure.
         """
 
-    async def start(self, context: Context, command: StepCommand) -> Running:
+    async def start(self, context: Context, command: StepCommand) -> RunningCommand:
         """Start `command`, or reattach if an earlier agent process started it. Raises ExecutionError on failure."""
 
-    async def shell(self, context: Context, command: StepCommand) -> ShellPlace:
+    async def shell(self, context: Context, command: StepCommand) -> ShellLauncher:
         """Prepare everything as `start` would for `command`, but start the supervisor's `shell` command instead.
 
         This is called only while a step of `context` has started and not finished. `command` has a unique key and its
@@ -375,7 +375,7 @@ class Runtime(Protocol):
         """Return the GPUs of this machine that can be assigned to steps."""
 
     def executor(
-        self, assign: Assign, notebook: Notebook, gpus: GpuPool, fetch_login: FetchLogin = no_login
+        self, assign: Assign, notebook: AttemptNotes, gpus: GpuPool, fetch_login: FetchLogin = no_login
     ) -> Executor:
         """Return the executor for an attempt, without creating any resources yet.
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from pistage.agent import gpus
 from pistage.agent.gpus import Gpu, GpuPool
-from pistage.agent.runtimes.common.contract import ExecutionError, Notebook
+from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError
 from pistage.core.plans.plan import Context, FailureClass
 
 _NOTE = "gpus:"
@@ -18,7 +18,7 @@ _CHOOSES_DEVICES = frozenset({"NVIDIA_VISIBLE_DEVICES", "AMD_VISIBLE_DEVICES"})
 class AttemptGpus:
     """Allocates GPUs from the agent's pool to an attempt's contexts, and journals each allocation before it is used."""
 
-    def __init__(self, pool: GpuPool, attempt_id: str, notebook: Notebook) -> None:
+    def __init__(self, pool: GpuPool, attempt_id: str, notebook: AttemptNotes) -> None:
         self._pool = pool
         self._attempt_id = attempt_id
         self._notebook = notebook
@@ -73,7 +73,7 @@ def release(pool: GpuPool, attempt_id: str) -> None:
         pool.release(holder)
 
 
-def claim(pool: GpuPool, attempt_id: str, notebook: Notebook, contexts: set[str]) -> None:
+def claim(pool: GpuPool, attempt_id: str, notebook: AttemptNotes, contexts: set[str]) -> None:
     """Restore the GPUs that an earlier agent process assigned to these contexts."""
     for key, ids in notebook.notes(_NOTE):
         if (context_id := key.removeprefix(_NOTE)) in contexts:

@@ -11,7 +11,7 @@ from pistage.value import Frozen
 from pistage.wire.bundles import BundleEntry
 
 #: A chunk of content: either bytes, or a local file that contains them.
-Piece = bytes | bytearray | Path
+ContentChunk = bytes | bytearray | Path
 #: File contents, read in chunks.
 Contents = AsyncGenerator[bytes | bytearray, None]
 
@@ -50,19 +50,19 @@ class FileTree(Protocol):
         Raises FileChangedError if a file changed after it was listed, unless it `is_growing` and has not shrunk.
         """
 
-    async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[Piece]) -> None:
+    async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
         """Create files, directories and links owned by the step's user, replacing existing ones.
 
         `contents` yields the concatenated contents of the files.
         """
 
 
-def shown(path: str) -> str:
+def display_path(path: str) -> str:
     """Format a path for a message, handling invalid UTF-8 and unprintable characters."""
     text = path.encode("utf-8", "surrogateescape").decode("utf-8", "replace")
     return text if text.isprintable() and text == text.strip() and text else repr(text)
 
 
-def in_order(path: str) -> str:
+def path_sort_key(path: str) -> str:
     """Return a sort key that puts each directory directly before its contents."""
     return path.replace("/", "\0")

@@ -10,7 +10,7 @@ from typing import Final
 from pistage.agent.runtimes.common.contract import ExecutionError, Runtime
 from pistage.agent.runtimes.common.registry.logins import auth_of
 from pistage.agent.runtimes.common.registry.tags import ResolvedTag, ResolvingRuntime, TagResolver
-from pistage.background import together
+from pistage.background import run_concurrently
 from pistage.core.plans.plan import RegistryAuth
 from pistage.core.plans.registries import registry_of
 from pistage.value import replace
@@ -21,7 +21,7 @@ _AT_ONCE: Final = 16  # matches the leader's concurrency, so that no query waits
 _RESOLVE_S: Final = 4.0  # below the leader's timeout; a slower engine is downloading a new image
 
 
-class ImageAnswers:
+class ImageQueryResponder:
     """Resolves the leader's image queries concurrently while `pump` runs."""
 
     def __init__(self, runtime: Runtime) -> None:
@@ -40,7 +40,7 @@ class ImageAnswers:
             while True:
                 await send(await self._resolve(await self._asked.get()))
 
-        await together(*(answer() for _ in range(_AT_ONCE)))
+        await run_concurrently(*(answer() for _ in range(_AT_ONCE)))
 
     async def _resolve(self, asked: AskImages) -> ImageIds:
         """Resolve each name to the pinned image that a task would currently get."""
@@ -50,7 +50,7 @@ class ImageAnswers:
             if isinstance(self._runtime, ResolvingRuntime):
                 resolver = self._runtime.tag_resolver()
                 async with asyncio.timeout(_RESOLVE_S):
-                    await together(*(_add_tag(found, resolver, asked, name) for name in asked.names))
+                    await run_concurrently(*(_add_tag(found, resolver, asked, name) for name in asked.names))
         except (ExecutionError, TimeoutError):
             return answer
         ids = {name: one.pin for name, one in found.items() if one.pin}

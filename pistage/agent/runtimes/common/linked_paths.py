@@ -11,7 +11,14 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import ExecutionError, refuse_too_many
-from pistage.agent.runtimes.common.file_trees import Contents, FileTree, FoundFiles, Piece, in_order, shown
+from pistage.agent.runtimes.common.file_trees import (
+    ContentChunk,
+    Contents,
+    FileTree,
+    FoundFiles,
+    display_path,
+    path_sort_key,
+)
 from pistage.core.paths.selection import Selection, leaves
 from pistage.core.plans.plan import FailureClass
 from pistage.value import replace
@@ -55,7 +62,7 @@ class LinkedTree:
                     further[path] = (target + reached.removeprefix(link.path)).strip("/")
             waiting = further
         if waiting:
-            raise ExecutionError(FailureClass.FAILURE, f"{shown(min(waiting))} is a symbolic link loop")
+            raise ExecutionError(FailureClass.FAILURE, f"{display_path(min(waiting))} is a symbolic link loop")
 
     def _target_of(self, link: BundleEntry) -> str | None:
         """Return the path that a link points to, or None if it is outside the tree."""
@@ -77,12 +84,12 @@ class LinkedTree:
             named = (replace(one, path=_moved(one.path, target, root)) for one in there.entries)
             entries += [entry for entry in named if selection.takes(entry.path) and self._followed(entry.path) == root]
         refuse_too_many(len(entries))
-        return FoundFiles(entries=sorted(entries, key=lambda entry: in_order(entry.path)), others=found.others)
+        return FoundFiles(entries=sorted(entries, key=lambda entry: path_sort_key(entry.path)), others=found.others)
 
     def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
         return self._tree.read(self._as_they_are(files), lengths)
 
-    async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[Piece]) -> None:
+    async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
         await self._tree.write([entry for entry in self._as_they_are(entries) if entry.path], contents)
 
     def _as_they_are(self, entries: Sequence[BundleEntry]) -> Sequence[BundleEntry]:

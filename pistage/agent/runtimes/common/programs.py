@@ -43,7 +43,7 @@ def files_of(program: Program) -> dict[str, bytes]:
     return files | ({_STDIN: base64.b64decode(program.stdin)} if program.stdin else {})
 
 
-def words_of(program: Program, command: Sequence[str], directory: str) -> list[str]:
+def script_command(program: Program, command: Sequence[str], directory: str) -> list[str]:
     """Return the argv that runs the script from `directory`. Its stdin is the file from `input_of`."""
     return [*command, f"{directory}/script{program.ending}", *program.args]
 
@@ -77,7 +77,7 @@ def directory_of(command: StepCommand, program: Program) -> str:
 def in_container(command: StepCommand, program: Program, packages: str) -> StepCommand:
     """Return `command` with its script replaced by an argv. The caller must put the files into `directory_of`."""
     directory = directory_of(command, program)
-    words = words_of(program, program.command, directory)
+    words = script_command(program, program.command, directory)
     return replace(
         command,
         program=None,
@@ -129,7 +129,7 @@ def packages_key(program: Program, where: Sequence[str], source: Interpreter) ->
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:32]
 
 
-def install_words(
+def install_argv(
     program: Program, command: Sequence[str], source: Interpreter, *, packages: str, index: str
 ) -> list[str]:
     """Return the argv that installs the requirements into `packages`.

@@ -13,18 +13,18 @@ from pistage.wire import Assign
 #: The pattern for valid volume and network names.
 NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,254}")
 #: The name prefix of the volumes and networks that belong to runs.
-OURS: Final = "pistage-"
+RUN_RESOURCE_PREFIX: Final = "pistage-"
 
 
 def physical_volume(volume: Volume, run_id: str, index: int) -> str:
     """Return the machine's name for a plan's volume. Raises ExecutionError `refused` if tasks may not use it."""
     if volume.is_external:
-        if volume.name.startswith(OURS):
+        if volume.name.startswith(RUN_RESOURCE_PREFIX):
             raise ExecutionError(FailureClass.REFUSED, f"the volume {volume.name} belongs to another run")
         if not NAME.fullmatch(volume.name):
             raise ExecutionError(FailureClass.REFUSED, f"{volume.name!r} is not the name of a volume")
         return volume.name
-    return f"{OURS}{run_id}-{index}"
+    return f"{RUN_RESOURCE_PREFIX}{run_id}-{index}"
 
 
 def volume_names(assign: Assign) -> dict[str, str]:
@@ -39,7 +39,7 @@ def own_volumes(assign: Assign, context: Context | Service) -> tuple[str, ...]:
     return tuple(mount.target for mount in mounts if mount.source in own)
 
 
-def declared(names: Mapping[str, str], name: str, kind: str) -> str:
+def declared_name(names: Mapping[str, str], name: str, kind: str) -> str:
     """Return the machine's name for a volume or network. An undeclared one is rejected, as it may belong to others."""
     if name not in names:
         raise ExecutionError(FailureClass.REFUSED, f"the plan declares no {kind} {name!r}")

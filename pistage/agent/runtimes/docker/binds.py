@@ -63,9 +63,9 @@ class BindPolicy:
         wish = _BindRequest(attempt_id=attempt_id, source=source, root=root, path=path, is_read_only=is_read_only)
         home = self._home()
         try:
-            return mounts.as_seen_from(self._engine_socket, lambda: self._pinned(wish, home))
+            return mounts.call_in_engine_namespace(self._engine_socket, lambda: self._pinned(wish, home))
         except OSError as error:
-            if path == root and mounts.is_given(Path(path)):
+            if path == root and mounts.is_mounted_at_host_path(Path(path)):
                 return path
             cause = f"the engine is in another mount namespace, which this agent cannot enter ({error.strerror})"
             raise refused(f"{source} cannot be mounted: {cause}") from None
@@ -108,7 +108,7 @@ class BindPolicy:
         try:
             mounts.bind(descriptor, target)
             if wish.is_read_only:
-                mounts.close_for_writing(target)
+                mounts.make_read_only(target)
         except OSError as error:
             hint = "bind the directory of bind_paths itself instead"
             raise refused(f"{wish.source} cannot be mounted safely ({error.strerror}): {hint}") from None
@@ -118,7 +118,7 @@ class BindPolicy:
         """Remove the attempt's pinned mounts. Call this once its containers have their own mounts or are gone."""
         if (self._pins / attempt_id).is_dir():
             with contextlib.suppress(OSError):  # the engine is gone; the next sweep removes them
-                mounts.as_seen_from(self._engine_socket, lambda: self._let_go(self._pins / attempt_id))
+                mounts.call_in_engine_namespace(self._engine_socket, lambda: self._let_go(self._pins / attempt_id))
 
     def _let_go(self, directory: Path) -> None:
         for target in directory.iterdir():

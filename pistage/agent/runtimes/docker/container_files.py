@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from pistage.agent.runtimes import supervisor
-from pistage.agent.runtimes.common.file_trees import FoundFiles, Piece, in_order
+from pistage.agent.runtimes.common.file_trees import ContentChunk, FoundFiles, path_sort_key
 from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream
 from pistage.agent.runtimes.docker.engine.attached import close
 from pistage.agent.runtimes.docker.engine.client import Engine
@@ -74,7 +74,7 @@ class ContainerTree(ListedTree):
     def broken(self, what: str) -> Exception:
         return EngineGoneError(what)
 
-    async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[Piece]) -> None:
+    async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
         with translated_errors():
             container, user = await self._opened(), await self._who()
             missing = await self._missing_above(entries)
@@ -88,7 +88,7 @@ class ContainerTree(ListedTree):
         They must be created explicitly, because the engine would make root their owner.
         """
         known = {entry.path for entry in entries if entry.kind is FileKind.DIRECTORY}
-        above = sorted({path for entry in entries for path in _above(entry.path)} - known, key=in_order)
+        above = sorted({path for entry in entries for path in _above(entry.path)} - known, key=path_sort_key)
         there = {path async for path, _ in self._listed_alone(above)}
         return [path for path in above if path not in there]
 

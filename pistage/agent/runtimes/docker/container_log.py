@@ -14,9 +14,9 @@ from collections import deque
 from collections.abc import Mapping
 
 from pistage.agent.journal.entries import JournalError
-from pistage.agent.runtimes.common.contract import STDERR, STDOUT, Notebook, Sink
+from pistage.agent.runtimes.common.contract import STDERR, STDOUT, AttemptNotes, Sink
 from pistage.agent.runtimes.docker.engine.client import Engine
-from pistage.agent.runtimes.docker.engine.loglines import LineMender, time_of
+from pistage.agent.runtimes.docker.engine.loglines import LineReassembler, time_of
 from pistage.core import limits
 from pistage.value import Frozen, Mutable, field
 
@@ -24,7 +24,7 @@ from pistage.value import Frozen, Mutable, field
 _TAIL_BYTES = 64 * limits.KIB
 
 
-class Heard:
+class ReceivedOutput:
     """The total length and the last bytes of the output that an attached client received on one stream."""
 
     def __init__(self, length: int = 0, tail: bytes = b"") -> None:
@@ -50,14 +50,14 @@ class _Absence(Frozen, kw_only=False):
     """An engine outage: when it started (UTC nanoseconds on the agent's clock), and the output received until then."""
 
     at_ns: int
-    heard: Mapping[int, Heard]
+    heard: Mapping[int, ReceivedOutput]
 
 
 class _Walk(Mutable, kw_only=False):
     """The read position of one stream (stdout or stderr) in the container's log."""
 
     stream: int
-    mender: LineMender
+    mender: LineReassembler
     offset: int = 0  # offset of the next output, from the command's start
     crossed: int = 0  # number of outages passed so far
 
@@ -71,7 +71,7 @@ class ContainerLog(Mutable, kw_only=False):
 
     engine: Engine
     container: str
-    notebook: Notebook
+    notebook: AttemptNotes
     key: str
     loses_newlines: bool
     outlives_engine: bool
@@ -84,7 +84,7 @@ class ContainerLog(Mutable, kw_only=False):
 
     def __post_init__(self) -> None:
         for at_ns, *heard in self.notebook.read(self._note) or ():
-            both = {number: Heard(*one) for number, one in zip((STDOUT, STDERR), heard, strict=True)}
+            both = {number: ReceivedOutput(*one) for number, one in zip((STDOUT, STDERR), heard, strict=True)}
             self._absences.append(_Absence(at_ns, both))
 
     @property
@@ -96,11 +96,13 @@ class ContainerLog(Mutable, kw_only=False):
         """Return whether the engine had an outage since the command started."""
         return bool(self._absences)
 
-    def note_absence(self, at_ns: int, heard: Mapping[int, Heard]) -> None:
+    def note_absence(self, at_ns: int, heard: Mapping[int, ReceivedOutput]) -> None:
         """Record an engine outage. `heard` is the output that the attached client had received before it."""
         if self.outlives_engine:
             return
-        self._absences.append(_Absence(at_ns, {number: heard.get(number, Heard()) for number in (STDOUT, STDERR)}))
+        self._absences.append(
+            _Absence(at_ns, {number: heard.get(number, ReceivedOutput()) for number in (STDOUT, STDERR)})
+        )
         notes = [
             [absence.at_ns, *([one.length, one.tail] for one in absence.heard.values())] for absence in self._absences
         ]
@@ -159,5 +161,5 @@ class ContainerLog(Mutable, kw_only=False):
         walk.mender = self._mender()
         walk.crossed += 1
 
-    def _mender(self) -> LineMender:
-        return LineMender(loses_newlines=self.loses_newlines)
+    def _mender(self) -> LineReassembler:
+        return LineReassembler(loses_newlines=self.loses_newlines)

@@ -14,14 +14,14 @@ from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common import output_files
 from pistage.agent.runtimes.common.containers import SERVICE_WORKSPACE, WORKSPACE, workspace_target
 from pistage.agent.runtimes.common.contract import (
+    AttemptNotes,
     ExecutionError,
     FetchLogin,
     FollowService,
-    Notebook,
-    Running,
-    ShellPlace,
+    ReportWaiting,
+    RunningCommand,
+    ShellLauncher,
     StepCommand,
-    TellWaiting,
     no_login,
     script_argv,
 )
@@ -30,7 +30,7 @@ from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.step_users import marked_if_private
-from pistage.agent.runtimes.common.volumes import declared, own_volumes, physical_volume, volume_names
+from pistage.agent.runtimes.common.volumes import declared_name, own_volumes, physical_volume, volume_names
 from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.container_files import ContainerTree
 from pistage.agent.runtimes.docker.container_log import ContainerLog
@@ -43,10 +43,10 @@ from pistage.agent.runtimes.docker.pulled_images import IMAGES_LABEL
 from pistage.agent.runtimes.docker.resources import DockerResources
 from pistage.agent.runtimes.docker.scripts import DockerPrograms
 from pistage.agent.runtimes.docker.services import Services, archive_of_links, refuse_links_over_volumes
-from pistage.agent.runtimes.docker.shared_container import SharedContainer, is_keeper
+from pistage.agent.runtimes.docker.shared_container import SharedContainer, is_supervised_container
 from pistage.agent.runtimes.docker.shell_exec import ShellExec
-from pistage.agent.runtimes.docker.supervised_service import KeptService, needs_keeper
-from pistage.agent.runtimes.supervisor.ports import forward_words, wait_until_forwarding
+from pistage.agent.runtimes.docker.supervised_service import ExecService, needs_supervisor
+from pistage.agent.runtimes.supervisor.ports import forward_argv, wait_until_forwarding
 from pistage.background import all_of
 from pistage.core.plans.env_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, RegistryAuth, Service, Step
@@ -69,7 +69,7 @@ class DockerExecutor:
         self,
         resources: DockerResources,
         assign: Assign,
-        notebook: Notebook,
+        notebook: AttemptNotes,
         pool: GpuPool,
         fetch_login: FetchLogin = no_login,
     ) -> None:
@@ -103,7 +103,7 @@ class DockerExecutor:
         self._programs = DockerPrograms(self._engine, self._images, resources.packages, assign, create=self._create_as)
         self._services = Services(self._engine, self._images, assign, self._create_service, network=self._prefix)
 
-    async def wait_for_place(self, tell: TellWaiting) -> bool:
+    async def wait_for_place(self, tell: ReportWaiting) -> bool:
         """Return at once, because the masters have already reserved capacity for the attempt."""
         return False
 
@@ -124,9 +124,9 @@ class DockerExecutor:
         with translated_errors():
             image = await self._images.ensure(service.image, service.auth)
             refuse_links_over_volumes(service, image)
-            if needs_keeper(service, image):
+            if needs_supervisor(service, image):
                 shared = self._shared_of_service(service, command.key)
-                kept = self._services.kept[name] = KeptService(service, name, shared, image, self._notebook)
+                kept = self._services.kept[name] = ExecService(service, name, shared, image, self._notebook)
                 await kept.start(command, follow)
             else:
                 await self._services.launch(name)
@@ -151,7 +151,7 @@ class DockerExecutor:
         async with self._ports_locks[context.id]:
             if not self._has_ports or self._notebook.read(_FORWARDS + context.id):
                 return
-            if words := forward_words(supervisor.PATH, await self._services.routes()):
+            if words := forward_argv(supervisor.PATH, await self._services.routes()):
                 command = StepCommand(key=f"ports-{context.id}", script=None, entrypoint=words, workdir="/", user="0")
                 await wait_until_forwarding(await self._shared_container(context).start(command))
             self._notebook.write(_FORWARDS + context.id, True)
@@ -193,7 +193,7 @@ class DockerExecutor:
         """
         return self._assign.task.shares_workspace or len(self._assign.task.contexts) > 1
 
-    async def start(self, context: Context, command: StepCommand) -> Running:
+    async def start(self, context: Context, command: StepCommand) -> RunningCommand:
         command = output_files.with_directories(self._assign.task, command)
         with translated_errors():
             if command.program is not None:
@@ -203,7 +203,7 @@ class DockerExecutor:
                 return await self._shared_container(context).start(command)
             return await self._start_own(context, command)
 
-    async def shell(self, context: Context, command: StepCommand) -> ShellPlace:
+    async def shell(self, context: Context, command: StepCommand) -> ShellLauncher:
         command = output_files.with_directories(self._assign.task, command)
         with translated_errors():
             if command.program is not None:  # the shell needs the program's environment variables
@@ -216,7 +216,7 @@ class DockerExecutor:
                     await self._engine.unpack(name, supervisor.archive(self._engine.architecture))
                     self._supervised.add(name)
             pipes = await ShellExec.start(self._engine, name, "")
-        return ShellPlace(pipes=pipes, env=command.env, workdir=command.workdir)
+        return ShellLauncher(pipes=pipes, env=command.env, workdir=command.workdir)
 
     def _has_keeper(self, context: Context) -> bool:
         """Return whether the context always needs the supervisor as its container's main process.
@@ -241,7 +241,7 @@ class DockerExecutor:
         if self._notebook.is_inherited:
             known = await self._engine.inspect(f"{self._prefix}-{context.id}")
             if known is not None:  # follow the decision made before the agent restarted
-                return is_keeper(known)
+                return is_supervised_container(known)
         image = await self._images.ensure(context.image, context.auth)
         is_roots = is_root(command.user or (image.get("Config") or {}).get("User"))
         return not (is_roots and self._resources.has_init) and not brings_init(command, image)
@@ -314,7 +314,7 @@ class DockerExecutor:
                 self._workspace_container = name
         return name
 
-    async def _start_own(self, context: Context, command: StepCommand) -> Running:
+    async def _start_own(self, context: Context, command: StepCommand) -> RunningCommand:
         """Start the command as the container's main process."""
         name = f"{self._prefix}-{context.id}"
         if command.is_resumed:
@@ -345,7 +345,7 @@ class DockerExecutor:
         await self._engine.remove(name)
         return await self._shared_container(context).start(command)
 
-    async def _start_as(self, spec: policy.ContainerSpec, context: Context, command: StepCommand) -> Running:
+    async def _start_as(self, spec: policy.ContainerSpec, context: Context, command: StepCommand) -> RunningCommand:
         container = await self._create_step(context, spec)
         if container is None:
             return await self._found(f"{self._prefix}-{context.id}", command)
@@ -366,7 +366,7 @@ class DockerExecutor:
             outlives_engine=self._resources.log_driver != "local",
         )
 
-    async def _found(self, name: str, command: StepCommand) -> Running:
+    async def _found(self, name: str, command: StepCommand) -> RunningCommand:
         """Reattach to a container that was created before the agent restarted."""
         known = await self._engine.inspect(name)
         if known is None:
@@ -482,7 +482,7 @@ class DockerExecutor:
             for index, network in enumerate(self._assign.networks)
         }
         joined: list[tuple[str, Sequence[str]]] = [
-            (declared(names, attachment.network, "network"), attachment.aliases) for attachment in context.networks
+            (declared_name(names, attachment.network, "network"), attachment.aliases) for attachment in context.networks
         ]
         if self._assign.task.services:
             joined.append((self._prefix, ()))
@@ -498,7 +498,7 @@ class DockerExecutor:
                 source = pin(self._assign.attempt_id, mount.source, is_read_only=mount.is_read_only)
                 vetted.append(source)
             else:
-                source = declared(names, mount.source, "volume")
+                source = declared_name(names, mount.source, "volume")
             mounts.append(
                 policy.VolumeMount(
                     source=source, target=mount.target, is_read_only=mount.is_read_only, is_bind=mount.kind == "bind"

@@ -40,7 +40,7 @@ def is_missing(error: EngineError) -> bool:
     return any(word in error.message for word in _MISSING)
 
 
-def complaint_in(line: bytes) -> str | None:
+def parse_init_error(line: bytes) -> str | None:
     """Return why the engine's init could not start the command, or None if the output line has no such error."""
     found = _COMPLAINT.fullmatch(line.strip())
     return (found[1] or found[2]).decode(errors="replace") if found else None

@@ -17,14 +17,14 @@ from functools import partial
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.cgroups import Cgroup, UsageMeter, resident_bytes
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError, Exit, LaunchGate, Sink
-from pistage.agent.runtimes.docker.container_log import ContainerLog, Heard
+from pistage.agent.runtimes.docker.container_log import ContainerLog, ReceivedOutput
 from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Stream
-from pistage.agent.runtimes.docker.engine.attached import FORGIVEN_S, Attached, close
+from pistage.agent.runtimes.docker.engine.attached import OUTPUT_GRACE_S, AttachedOutput, close
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
-from pistage.agent.runtimes.docker.engine.loglines import untimed
+from pistage.agent.runtimes.docker.engine.loglines import strip_timestamp
 from pistage.agent.runtimes.docker.engine.process_end import process_end
-from pistage.agent.runtimes.docker.inits import complaint_in, is_init
+from pistage.agent.runtimes.docker.inits import is_init, parse_init_error
 from pistage.background import running
 from pistage.core.backoff import Backoff
 from pistage.core.plans.plan import FailureClass
@@ -57,7 +57,7 @@ class MainProcess:
         self.container = log.container
         self._log = log
         self._stream = stream
-        self._heard: dict[int, Heard] = {}
+        self._heard: dict[int, ReceivedOutput] = {}
         self._has_process_ended = False  # state at the time when the stream ended
         self._is_oom = False  # whether the kernel reported an OOM kill
         self._behind_ns = 0  # time when the agent caught up with the output, or 0 if it was not behind
@@ -119,8 +119,8 @@ class MainProcess:
         stream, self._stream = self._stream, None
         if stream is None:
             return False
-        self._heard = {STDOUT: Heard(), STDERR: Heard()}
-        attached = Attached(stream, self._engine.urgent)
+        self._heard = {STDOUT: ReceivedOutput(), STDERR: ReceivedOutput()}
+        attached = AttachedOutput(stream, self._engine.urgent)
         watched = attached.watch(partial(process_end, self._engine, self.container, self._note_kill))
         is_whole = True
         try:
@@ -134,7 +134,7 @@ class MainProcess:
         self._behind_ns = attached.safe_ns if attached.was_behind else 0
         return is_whole and not attached.has_hung_up
 
-    async def _take(self, attached: Attached, sink: Sink) -> None:
+    async def _take(self, attached: AttachedOutput, sink: Sink) -> None:
         while (message := await attached.read_out()) is not None:
             heard = self._heard[message.stream]
             if not attached.has_hung_up:
@@ -150,7 +150,7 @@ class MainProcess:
         except (KeyError, ValueError):
             finished_s = 0.0
         late_s = (safe_ns + await self._engine.clock_ahead_ns()) / 1e9 - finished_s
-        if late_s > FORGIVEN_S:
+        if late_s > OUTPUT_GRACE_S:
             for number in (STDOUT, STDERR):
                 await sink.note_gap(number, sink.length_of(number))
 
@@ -186,7 +186,7 @@ class MainProcess:
             return Exit(code=code)
         if code in _NOT_STARTED:
             async for _, message in self._engine.logs(self.container, is_following=False, tail=1):
-                if (complaint := complaint_in(untimed(message))) is not None:
+                if (complaint := parse_init_error(strip_timestamp(message))) is not None:
                     reason = f"its container could not be started: {complaint}"
                     raise ExecutionError(FailureClass.FAILURE, reason, exit_code=code)
         known = await self._engine.inspect(self.container) or {}

@@ -38,14 +38,14 @@ def bind(descriptor: int, target: Path) -> None:
     _check_errno(_libc.mount(None, os.fsencode(target), None, _PRIVATE | _RECURSIVE, None))
 
 
-def close_for_writing(top: Path) -> None:
+def make_read_only(top: Path) -> None:
     """Make a mount and all its submounts read-only. Docker before version 25 does this only for the top mount."""
     for point in (top, *below(top)):
         flags = _BIND | _REMOUNT | _READ_ONLY | (os.statvfs(point).f_flag & _KEPT)
         _check_errno(_libc.mount(None, os.fsencode(point), None, flags, None))
 
 
-def can_be_closed_at_once() -> bool:
+def supports_recursive_read_only() -> bool:
     """Return whether the kernel supports recursive read-only mounts (Linux 5.12+), which Docker 25 and later use."""
     return tuple(int(part) for part in re.findall(r"\d+", platform.release())[:2]) >= (5, 12)
 
@@ -60,7 +60,7 @@ def below(directory: Path) -> Iterator[Path]:
     return (point for _, point in _mount_points() if directory in point.parents)
 
 
-def is_given(directory: Path) -> bool:
+def is_mounted_at_host_path(directory: Path) -> bool:
     """Return whether `directory` is mounted into the agent's container at the same path that it has on the host.
 
     The kernel reports each mount's root within its file system. For a separate disk, that root is `/`.
@@ -79,7 +79,7 @@ def _mount_points() -> Iterator[tuple[Path, Path]]:
         yield Path(begin), Path(point)
 
 
-def as_seen_from(socket_path: str | None, call: Callable[[], T]) -> T:
+def call_in_engine_namespace(socket_path: str | None, call: Callable[[], T]) -> T:
     """Run `call` in the mount namespace of the process that listens on `socket_path`. Requires root.
 
     The agent may have its own namespace (systemd's PrivateTmp= and ProtectSystem= create one). It then sees different

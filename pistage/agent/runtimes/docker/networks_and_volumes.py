@@ -15,7 +15,7 @@ from pistage.wire.orphans import WorkOwner
 _NOT_FOUND = 404
 
 
-class Objects:
+class NetworksAndVolumes:
     """Manages networks and volumes in the engine. It only removes objects that have the given labels.
 
     `whole` runs an engine call to completion even if its caller is cancelled, so that the created object can still be

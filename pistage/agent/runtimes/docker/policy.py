@@ -12,12 +12,12 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from pistage.agent.gpus import DESCRIBED, KFD, Gpu, device_request
+from pistage.agent.gpus import CDI_GPU_PREFIX, KFD, Gpu, device_request
 from pistage.agent.runtimes.common import volumes
 from pistage.agent.runtimes.common.contract import refused
-from pistage.agent.runtimes.common.volumes import NAME, OURS
+from pistage.agent.runtimes.common.volumes import NAME, RUN_RESOURCE_PREFIX
 from pistage.core import limits
-from pistage.core.plans.alphabets import Alphabet
+from pistage.core.plans.engine_strings import Alphabet
 from pistage.core.plans.plan import HealthCheck, Network, Resources
 from pistage.value import Frozen, field
 
@@ -63,7 +63,7 @@ _HOST_CONFIG = frozenset(
 )
 _MOUNT = frozenset({"Type", "Source", "Target", "ReadOnly"})
 _RENDER_NODE = re.compile(r"/dev/dri/renderD\d{1,4}")
-_GPU_ID = re.compile(rf"(?:{re.escape(DESCRIBED)})?(?:[0-9]{{1,3}}|GPU-[0-9a-fA-F-]{{8,64}})")
+_GPU_ID = re.compile(rf"(?:{re.escape(CDI_GPU_PREFIX)})?(?:[0-9]{{1,3}}|GPU-[0-9a-fA-F-]{{8,64}})")
 _LOG_DRIVERS = frozenset({"local", "json-file"})
 
 
@@ -219,13 +219,13 @@ def physical_network(network: Network, run_id: str, index: int) -> str:
     Raise `ExecutionError` (`refused`) if tasks may not use the network.
     """
     if network.is_external:
-        if network.name.startswith(OURS):
+        if network.name.startswith(RUN_RESOURCE_PREFIX):
             raise refused(f"the network {network.name} belongs to another run")
         _check_network_name(network.name)
         return network.name
     if network.driver not in NETWORK_DRIVERS:
         raise refused(f"network driver {network.driver!r} is not allowed, only {' and '.join(NETWORK_DRIVERS)}")
-    return f"{OURS}{run_id}-{index}"
+    return f"{RUN_RESOURCE_PREFIX}{run_id}-{index}"
 
 
 def may_be_id(network: str) -> bool:

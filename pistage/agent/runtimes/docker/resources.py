@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
 from pistage.agent.journal.entries import JournalError
-from pistage.agent.runtimes.common.contract import ExecutionError, Notebook
+from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError
 from pistage.agent.runtimes.common.pulls import PullProgress
 from pistage.agent.runtimes.common.registry.attempt_images import FindLogin, failed_pull, require_image
 from pistage.agent.runtimes.common.registry.tags import TagResolver
@@ -21,10 +21,10 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 from pistage.agent.runtimes.docker.engine.resource_exhaustion import is_shortage
 from pistage.agent.runtimes.docker.image_source import EngineSource, note_pull_line
-from pistage.agent.runtimes.docker.networks_and_volumes import Objects
+from pistage.agent.runtimes.docker.networks_and_volumes import NetworksAndVolumes
 from pistage.agent.runtimes.docker.pulled_images import OwnImages
 from pistage.agent.runtimes.docker.scripts import DockerPackages
-from pistage.background import begin_in, finish_even_if_cancelled
+from pistage.background import finish_even_if_cancelled, start_in_group
 from pistage.config.local_mounts import opened_paths
 from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import FailureClass, RegistryAuth, Resources
@@ -47,7 +47,7 @@ class DockerResources:
         self.image_source = EngineSource(self.images, self.own_images, settings)
         self.images.on_pulled = partial(self.image_source.find_local, is_pulled=True)
         self.tags = TagResolver(self.image_source, settings.pull)
-        self.objects = Objects(self.engine, self.complete_call)
+        self.objects = NetworksAndVolumes(self.engine, self.complete_call)
         self.binds = BindPolicy(
             settings.bind_paths,
             settings.data_dir / "binds",
@@ -79,7 +79,7 @@ class DockerResources:
         """Run an engine call to completion even if the caller is cancelled, so that what it creates can be removed."""
         assert self._background is not None, "containers are made after `open`"
         try:
-            under_way = begin_in(self._background, _outcome(call))
+            under_way = start_in_group(self._background, _outcome(call))
         except asyncio.CancelledError:
             call.close()
             raise
@@ -88,12 +88,12 @@ class DockerResources:
             raise outcome
         return outcome
 
-    def remove_in_background(self, container: str, notebook: Notebook) -> asyncio.Task[bool]:
+    def remove_in_background(self, container: str, notebook: AttemptNotes) -> asyncio.Task[bool]:
         """Remove a container in the background. The returned task's result is whether the removal succeeded."""
         assert self._background is not None, "containers are made after `open`"
-        return begin_in(self._background, self._removed(container, notebook))
+        return start_in_group(self._background, self._removed(container, notebook))
 
-    async def _removed(self, container: str, notebook: Notebook) -> bool:
+    async def _removed(self, container: str, notebook: AttemptNotes) -> bool:
         try:
             # Persist that its steps have finished. With neither a container nor a journal entry, they would run again.
             await notebook.flush()

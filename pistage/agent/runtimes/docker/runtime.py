@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from pistage.agent import gpus
 from pistage.agent.gpus import Gpu, GpuPool
-from pistage.agent.runtimes.common.contract import Executor, FetchLogin, Notebook, RuntimeOffer, no_login
+from pistage.agent.runtimes.common.contract import AttemptNotes, Executor, FetchLogin, RuntimeOffer, no_login
 from pistage.agent.runtimes.common.disk_caches import DiskCache, NeededImages
 from pistage.agent.runtimes.common.registry.tags import TagResolver
 from pistage.agent.runtimes.docker import mounts
@@ -71,7 +71,9 @@ class DockerRuntime(DockerResources):
         self.image_source.is_podman = is_podman
         self.image_source.digests_prove_origin = not (is_podman or has_containerd_store(self._about))
         self.loses_newlines = self.log_driver == "local" and self.engine.api_version < _KEEPS_NEWLINES
-        self.binds.engine_closes_below = self.engine.api_version >= _CLOSES_BELOW and mounts.can_be_closed_at_once()
+        self.binds.engine_closes_below = (
+            self.engine.api_version >= _CLOSES_BELOW and mounts.supports_recursive_read_only()
+        )
         background.create_task(self.engine.watch())
         log.info("engine=%s version=%s", self.engine.address, version.get("Version"))
 
@@ -100,7 +102,7 @@ class DockerRuntime(DockerResources):
 
     async def gpus(self) -> Sequence[Gpu]:
         """Return this machine's GPUs, or none if the engine is remote."""
-        found = await asyncio.to_thread(gpus.found_below)
+        found = await asyncio.to_thread(gpus.detect_gpus)
         if not found or self.engine.socket_path is None:
             return ()
         try:
@@ -116,7 +118,7 @@ class DockerRuntime(DockerResources):
         return found
 
     def executor(
-        self, assign: Assign, notebook: Notebook, gpus: GpuPool, fetch_login: FetchLogin = no_login
+        self, assign: Assign, notebook: AttemptNotes, gpus: GpuPool, fetch_login: FetchLogin = no_login
     ) -> Executor:
         return DockerExecutor(self, assign, notebook, gpus, fetch_login)
 

@@ -17,7 +17,7 @@ from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
-from pistage.agent.runtimes.docker.engine.loglines import untimed
+from pistage.agent.runtimes.docker.engine.loglines import strip_timestamp
 from pistage.agent.runtimes.docker.failures import translated_errors
 from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import Context, FailureClass, Program, RegistryAuth
@@ -139,7 +139,7 @@ class DockerPrograms:
         The container gets no variables, mounts or commands from the pipeline file, because other runs share the result.
         """
         source = programs.source_of(self._packages.settings, program)
-        words = programs.install_words(
+        words = programs.install_argv(
             program, program.command, source, packages=programs.PACKAGES, index=programs.INDEX
         )
         mounts = [policy.VolumeMount(source=self._packages.volume_of(key), target=programs.PACKAGES)]
@@ -172,5 +172,5 @@ class DockerPrograms:
         await self._engine.start(container)
         if code := await self._engine.wait(container):
             tail = [data async for _, data in self._engine.logs(container, is_following=False, tail=_TAIL_LINES)]
-            await said.write(STDOUT, 0, b"".join(map(untimed, tail)))
+            await said.write(STDOUT, 0, b"".join(map(strip_timestamp, tail)))
         return Exit(code=code)

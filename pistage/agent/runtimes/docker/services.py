@@ -17,7 +17,7 @@ from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError
-from pistage.agent.runtimes.docker.engine.loglines import untimed
+from pistage.agent.runtimes.docker.engine.loglines import strip_timestamp
 from pistage.agent.runtimes.docker.engine.resource_exhaustion import is_shortage, retry_during_shortage
 from pistage.agent.runtimes.supervisor.services import SupervisedService
 from pistage.background import all_of
@@ -149,7 +149,9 @@ class Services:
         return known.get("State") or {}
 
     async def _last_lines(self, name: str) -> bytes:
-        said = [untimed(text) async for _, text in self._engine.logs(name, is_following=False, tail=_LAST_LINES)]
+        said = [
+            strip_timestamp(text) async for _, text in self._engine.logs(name, is_following=False, tail=_LAST_LINES)
+        ]
         return b"".join(said)
 
 

@@ -17,13 +17,13 @@ from functools import partial
 from typing import Any
 
 from pistage.agent.runtimes import supervisor
-from pistage.agent.runtimes.common.containers import owner_of, secret_paths, words_of
+from pistage.agent.runtimes.common.containers import container_argv, owner_of, secret_paths
 from pistage.agent.runtimes.common.contract import (
+    AttemptNotes,
     ExecutionError,
     Exit,
-    Notebook,
-    Running,
-    ShellPlace,
+    RunningCommand,
+    ShellLauncher,
     Sink,
     StepCommand,
 )
@@ -58,7 +58,7 @@ class SharedContainer:
     def __init__(
         self,
         engine: Engine,
-        notebook: Notebook,
+        notebook: AttemptNotes,
         *,
         context_id: str,
         image: Callable[[], Awaitable[dict[str, Any]]],
@@ -85,7 +85,7 @@ class SharedContainer:
         self._container = ""
         self._config: dict[str, Any] = {}
 
-    async def start(self, command: StepCommand) -> Running:
+    async def start(self, command: StepCommand) -> RunningCommand:
         """Start a command in the container, or reattach to it if the journal shows that it was already started."""
         note = f"exec:{command.key}"
         if (nonce := self._notebook.read(note)) is not None:
@@ -105,19 +105,19 @@ class SharedContainer:
                 await self._open()
         return self._container
 
-    async def shell(self, command: StepCommand) -> ShellPlace:
+    async def shell(self, command: StepCommand) -> ShellLauncher:
         container, user = await self.opened(), self._user(command)
         if command.secret_files:
             await secret_files.write_files(self._engine, container, command, user)
         pipes = await ShellExec.start(self._engine, container, user)
-        return ShellPlace(pipes=pipes, env={**command.env, **secret_paths(command)}, workdir=command.workdir)
+        return ShellLauncher(pipes=pipes, env={**command.env, **secret_paths(command)}, workdir=command.workdir)
 
     async def forget_secrets(self, command: StepCommand) -> None:
         """Remove the command's secret files from the container."""
         if self._container:
             await secret_files.remove_files(self._engine, self._container, command, self._user(command))
 
-    async def _start_new(self, command: StepCommand, note: str) -> Running:
+    async def _start_new(self, command: StepCommand, note: str) -> RunningCommand:
         if command.secret_files:
             await secret_files.write_files(self._engine, self._container, command, self._user(command))
         nonce = os.urandom(12).hex()
@@ -126,7 +126,7 @@ class SharedContainer:
         stream = await self._launch(command, nonce)
         return ExecProcess(self._engine, self._container, command.key, nonce, user=self._user(command), stream=stream)
 
-    async def _found(self, command: StepCommand, nonce: str) -> Running:
+    async def _found(self, command: StepCommand, nonce: str) -> RunningCommand:
         try:
             container = await self.opened()
         except _ContainerStoppedError:
@@ -189,7 +189,10 @@ class SharedContainer:
             await self._engine.unpack(self._container, command.archive)
         ours = [supervisor.PATH, "run", command.key, nonce, command.workdir, command.input or "/dev/null"]
         body = {
-            "Cmd": [*ours, *words_of(command, self._config.get("Entrypoint") or (), self._config.get("Cmd") or ())],
+            "Cmd": [
+                *ours,
+                *container_argv(command, self._config.get("Entrypoint") or (), self._config.get("Cmd") or ()),
+            ],
             "Env": [f"{name}={value}" for name, value in {**command.env, **secret_paths(command)}.items()],
             "User": self._user(command),
             "WorkingDir": "/",
@@ -204,7 +207,7 @@ class SharedContainer:
         return command.user or self._config.get("User") or ""
 
 
-def is_keeper(known: Mapping[str, Any]) -> bool:
+def is_supervised_container(known: Mapping[str, Any]) -> bool:
     """Return whether a container's main process only keeps it alive for execs, given its inspect data."""
     words = [known["Path"], *known["Args"]]
     # Older versions used a shell as the main process.

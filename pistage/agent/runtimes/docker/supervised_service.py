@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pistage.agent.runtimes.common.containers import secret_paths
-from pistage.agent.runtimes.common.contract import Exit, Notebook, Running, Sink
+from pistage.agent.runtimes.common.contract import AttemptNotes, Exit, RunningCommand, Sink
 from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration, read_configuration
 from pistage.agent.runtimes.docker.shared_container import SharedContainer
@@ -17,7 +17,7 @@ from pistage.core.plans.users import is_root
 from pistage.value import replace
 
 
-def needs_keeper(service: Service, image: Mapping[str, Any]) -> bool:
+def needs_supervisor(service: Service, image: Mapping[str, Any]) -> bool:
     """Return whether a service must run under the supervisor.
 
     That is the case if it has secrets, or if it has mounts and a non-root user, who cannot write to new volumes.
@@ -26,20 +26,20 @@ def needs_keeper(service: Service, image: Mapping[str, Any]) -> bool:
     return bool(service.secrets or (service.mounts and not is_root(user)))
 
 
-class KeptService(SupervisedService):
+class ExecService(SupervisedService):
     """A service that runs as an exec in a supervised container.
 
-    It also implements `Running`, because only the reader of an exec's output learns when the exec exits.
+    It also implements `RunningCommand`, because only the reader of an exec's output learns when the exec exits.
     """
 
     def __init__(
-        self, service: Service, name: str, shared: SharedContainer, image: Mapping[str, Any], notebook: Notebook
+        self, service: Service, name: str, shared: SharedContainer, image: Mapping[str, Any], notebook: AttemptNotes
     ) -> None:
         super().__init__(service, name, notebook)
         self.container = name
         self._shared = shared
         self._image = read_configuration(json.dumps({"config": image.get("Config")}).encode(), "")
-        self._process: Running | None = None
+        self._process: RunningCommand | None = None
         self._exit: Exit | None = None
         self._said = OutputTail()
 
@@ -50,7 +50,7 @@ class KeptService(SupervisedService):
         command = replace(self.command, entrypoint=tuple(words), command=(), workdir=self._image.workdir or "/")
         self._process = await self._shared.start(command)
 
-    async def found(self) -> Running:
+    async def found(self) -> RunningCommand:
         self._process = self._process or await self._shared.start(self.command)
         return self
 

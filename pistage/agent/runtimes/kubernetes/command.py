@@ -16,7 +16,7 @@ from pistage.agent.runtimes.kubernetes.exec_connection import ContainerLink
 from pistage.agent.runtimes.kubernetes.pod import ENDS, RESTARTED, AttemptPod
 from pistage.agent.runtimes.kubernetes.specs import SPOOLS
 from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorOrder, order
-from pistage.agent.runtimes.supervisor.requests import start_words
+from pistage.agent.runtimes.supervisor.requests import start_arguments
 from pistage.agent.runtimes.supervisor.trailer import TrailerReader
 from pistage.core.plans.plan import FailureClass
 
@@ -48,7 +48,7 @@ class PodCommand:
         launch: LaunchGate | None = None,
     ) -> None:
         """Start the command unless it was already started. The supervisor orders in `before` are sent first."""
-        about = start_words(words, env, key=self._key, nonce=self.nonce, workdir=workdir, stdin=stdin)
+        about = start_arguments(words, env, key=self._key, nonce=self.nonce, workdir=workdir, stdin=stdin)
         start = order(SupervisorOrder.START, *about)
 
         async def send() -> None:

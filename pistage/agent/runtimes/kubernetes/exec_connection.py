@@ -24,7 +24,7 @@ from pistage.agent.runtimes.supervisor.frames import (
     SupervisorOrder,
     order,
 )
-from pistage.agent.runtimes.supervisor.listed_files import VerbOutput
+from pistage.agent.runtimes.supervisor.listed_files import SupervisorCommandOutput
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass
 
@@ -125,12 +125,12 @@ class ContainerLink:
         while (await self.next()).kind is not SupervisorAnswer.VERB:
             pass
 
-    async def read_out(self) -> VerbOutput:
+    async def read_out(self) -> SupervisorCommandOutput:
         while True:
             if printed := self._frames.rest():
-                return VerbOutput(STDOUT, printed)
+                return SupervisorCommandOutput(STDOUT, printed)
             if self._said:
-                return VerbOutput(STDERR, self._said)
+                return SupervisorCommandOutput(STDERR, self._said)
             async with self._lease.patience(_VERB_SILENCE_S):
                 await self._receive()
 

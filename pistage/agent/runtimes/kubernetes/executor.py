@@ -8,17 +8,17 @@ from contextlib import suppress
 from typing import Final, TypeVar
 
 from pistage.agent.runtimes.common import output_files
-from pistage.agent.runtimes.common.containers import WORKSPACE, owner_of, secret_paths, words_of
+from pistage.agent.runtimes.common.containers import WORKSPACE, container_argv, owner_of, secret_paths
 from pistage.agent.runtimes.common.contract import (
     STDOUT,
+    AttemptNotes,
     ExecutionError,
     FetchLogin,
     FollowService,
-    Notebook,
-    Running,
-    ShellPlace,
+    ReportWaiting,
+    RunningCommand,
+    ShellLauncher,
     StepCommand,
-    TellWaiting,
 )
 from pistage.agent.runtimes.common.file_trees import FileTree
 from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
@@ -35,14 +35,14 @@ from pistage.agent.runtimes.kubernetes.command import PodCommand
 from pistage.agent.runtimes.kubernetes.exec_connection import ContainerLink
 from pistage.agent.runtimes.kubernetes.files import PodTree
 from pistage.agent.runtimes.kubernetes.images import NodeSource, PodImages, as_pulled
-from pistage.agent.runtimes.kubernetes.namespace import PodSite, translated_errors
+from pistage.agent.runtimes.kubernetes.namespace import AgentNamespace, translated_errors
 from pistage.agent.runtimes.kubernetes.placement import CREATED, PodPlacement
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
 from pistage.agent.runtimes.kubernetes.scripts import PodScripts
 from pistage.agent.runtimes.kubernetes.services import PodService
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.requests import directory_orders, secret_orders, secret_removals
-from pistage.background import together
+from pistage.background import run_concurrently
 from pistage.core.plans.env_files import ENV
 from pistage.core.plans.plan import Context, FailureClass, OnPartition, Service, Step, Task
 from pistage.core.plans.registries import digest_in
@@ -66,9 +66,9 @@ class KubernetesExecutor:
 
     def __init__(
         self,
-        site: PodSite,
+        site: AgentNamespace,
         assign: Assign,
-        notebook: Notebook,
+        notebook: AttemptNotes,
         *,
         template: Manifest,
         registries: RegistryClient,
@@ -119,12 +119,12 @@ class KubernetesExecutor:
             raise ExecutionError(FailureClass.LOST, "its pod has never started")
         return self._running
 
-    async def wait_for_place(self, tell: TellWaiting | None) -> bool:
+    async def wait_for_place(self, tell: ReportWaiting | None) -> bool:
         """Create the pod and wait until all its containers run. Return False if it was already running."""
         if self._running is not None:
             return False
         specs.refuse_unless_possible(self._assign, self._site.settings)
-        await together(*(self._tags.pin(name, auth) for name, auth in self._tags.used_images().items()))
+        await run_concurrently(*(self._tags.pin(name, auth) for name, auth in self._tags.used_images().items()))
         state = await self._placement.place(tell, self.pulls.tell, self._pinned_task())
         for one in self._containers.values():
             pulled = as_pulled(one.image, state.containers[one.name].image_id)
@@ -163,7 +163,7 @@ class KubernetesExecutor:
             for container, service in zip(containers, self._assign.task.services, strict=True)
         ]
 
-    async def start(self, context: Context, command: StepCommand) -> Running:
+    async def start(self, context: Context, command: StepCommand) -> RunningCommand:
         container = self._containers[context.id]
         running = PodCommand(self._pod(), container.name, command.key)
         if self._notebook.read(_STARTED + command.key):
@@ -173,7 +173,7 @@ class KubernetesExecutor:
         is_complete = command.script is not None or command.entrypoint is not None
         image = ImageConfiguration(digest="") if is_complete else await self._image(container)
         await running.start(
-            words_of(command, image.entrypoint, image.command),
+            container_argv(command, image.entrypoint, image.command),
             command.env,
             workdir=command.workdir,
             stdin=command.input,
@@ -184,11 +184,11 @@ class KubernetesExecutor:
         self._furnished.add(container.name)
         return running
 
-    async def shell(self, context: Context, command: StepCommand) -> ShellPlace:
+    async def shell(self, context: Context, command: StepCommand) -> ShellLauncher:
         container = self._containers[context.id]
         command, before = await self._prepared(container, context, command)
         pipes = await ShellLink.start(self._pod(), container.name, b"".join(before))
-        return ShellPlace(pipes=pipes, env=command.env, workdir=command.workdir)
+        return ShellLauncher(pipes=pipes, env=command.env, workdir=command.workdir)
 
     async def _prepared(
         self, container: specs.PodContainer, context: Context, command: StepCommand

@@ -7,19 +7,19 @@ from contextlib import AbstractAsyncContextManager, aclosing
 from functools import partial
 
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.common.file_trees import Contents, FoundFiles, Piece
+from pistage.agent.runtimes.common.file_trees import ContentChunk, Contents, FoundFiles
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.exec_connection import ContainerLink
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
 from pistage.agent.runtimes.kubernetes.specs import SPOOLS
-from pistage.agent.runtimes.supervisor.file_requests import AttendedTree
+from pistage.agent.runtimes.supervisor.file_requests import SupervisorFileTree
 from pistage.core.paths.selection import Selection
 from pistage.core.plans.plan import FailureClass
 from pistage.wire.bundles import BundleEntry
 
 
-class PodTree(AttendedTree):
-    """An `AttendedTree` for the files in a pod's container. Read operations are retried if the connection breaks."""
+class PodTree(SupervisorFileTree):
+    """A `SupervisorFileTree` for a pod's container. Reads are retried if the connection breaks."""
 
     def __init__(self, pod: AttemptPod, container: str, *, top: str, become: bytes = b"") -> None:
         super().__init__(top, spools=SPOOLS, become=become)
@@ -56,7 +56,7 @@ class PodTree(AttendedTree):
             except KubernetesGoneError as gone:
                 await self._pod.recover(gone)
 
-    async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[Piece]) -> None:
+    async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
         """Write files into the container. A broken connection is fatal, because `contents` can be read only once."""
         link = await self._pod.persist(lambda: self._pod.open(self._container))
         try:

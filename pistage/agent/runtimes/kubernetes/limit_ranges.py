@@ -8,7 +8,7 @@ from fractions import Fraction
 from typing import Final
 
 from pistage.agent.runtimes.kubernetes.api.client import Manifest
-from pistage.agent.runtimes.kubernetes.quotas import amount_of
+from pistage.agent.runtimes.kubernetes.quotas import parse_quantity
 from pistage.value import Frozen
 
 #: Amounts are integers, in millicores and bytes.
@@ -52,7 +52,7 @@ class ResourceRange(Frozen):
         self._write(resources, "requests", request)
 
     def _read(self, resources: Manifest, part: str) -> int:
-        return math.ceil((amount_of(resources[part].get(self.name)) or 0) * _UNITS[self.name][0])
+        return math.ceil((parse_quantity(resources[part].get(self.name)) or 0) * _UNITS[self.name][0])
 
     def _write(self, resources: Manifest, part: str, amount: int) -> None:
         if amount != self._read(resources, part):
@@ -64,7 +64,7 @@ def range_in(ranges: Sequence[Manifest], name: str) -> ResourceRange:
     items = [item for one in ranges for item in (one.get("spec") or {}).get("limits") or ()]
 
     def exact(key: str, *kinds: str) -> list[Fraction]:
-        found = (amount_of((item.get(key) or {}).get(name)) for item in items if item["type"] in kinds)
+        found = (parse_quantity((item.get(key) or {}).get(name)) for item in items if item["type"] in kinds)
         return [one for one in found if one]
 
     def whole(key: str, kind: str = "Container") -> list[int]:

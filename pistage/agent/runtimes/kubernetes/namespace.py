@@ -14,15 +14,15 @@ from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.api.pod_states import LABEL
 from pistage.agent.runtimes.kubernetes.api.watch import PodWatch
-from pistage.agent.runtimes.kubernetes.owner_job import Anchor
-from pistage.background import begin_in
+from pistage.agent.runtimes.kubernetes.owner_job import OwnerJob
+from pistage.background import start_in_group
 from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import FailureClass
 
 _EXECS_BEGUN_MAX: Final = 16  # concurrent exec starts per node, so that a hung node blocks no other
 
 
-class PodSite:
+class AgentNamespace:
     """The shared Kubernetes resources of one agent id in its namespace.
 
     `lease_left_s` returns the time remaining on the agent's own lease.
@@ -42,7 +42,7 @@ class PodSite:
         self.lease_left_s = lease_left_s
         self.selector = f"{LABEL}agent={agent_id}"
         self.watch = PodWatch(api, self.selector)
-        self.anchor = Anchor(api, agent_id, keep_s=settings.kubernetes_abandon_after)
+        self.anchor = OwnerJob(api, agent_id, keep_s=settings.kubernetes_abandon_after)
         self.admission = PodAdmission(api, settings)
         self.pending = asyncio.Semaphore(settings.kubernetes_pending_max)
         self.claims: dict[str, dict[str, bool]] = {}  # run id -> claim name -> whether its creation is confirmed
@@ -56,7 +56,7 @@ class PodSite:
     def begin(self, job: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
         """Run a coroutine in the background and return its task, or None if the agent is shutting down."""
         with suppress(asyncio.CancelledError):
-            return begin_in(self._background, job)
+            return start_in_group(self._background, job)
         return None
 
 

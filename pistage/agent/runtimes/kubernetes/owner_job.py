@@ -23,7 +23,7 @@ from pistage.value import replace
 _OVER: Final = frozenset({"Failed", "FailureTarget", "Complete"})
 
 
-class Anchor:
+class OwnerJob:
     """The Job that owns all Kubernetes objects of one agent. `owner` is None until `renew` has succeeded."""
 
     def __init__(self, api: KubernetesApi, agent_id: str, *, keep_s: float) -> None:

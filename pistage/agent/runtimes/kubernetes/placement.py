@@ -8,13 +8,13 @@ from contextlib import suppress
 from http import HTTPStatus
 from typing import Final
 
-from pistage.agent.runtimes.common.contract import ExecutionError, Notebook, TellWaiting
+from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError, ReportWaiting
 from pistage.agent.runtimes.common.registry.logins import AttemptLogins, mask_password
 from pistage.agent.runtimes.kubernetes import specs
 from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState, PodState
-from pistage.agent.runtimes.kubernetes.namespace import PodSite
+from pistage.agent.runtimes.kubernetes.namespace import AgentNamespace
 from pistage.core.backoff import Backoff
 from pistage.core.plans.plan import FailureClass, RegistryAuth, Task
 from pistage.core.plans.registries import registry_of
@@ -50,7 +50,7 @@ class PodPlacement:
     """
 
     def __init__(
-        self, site: PodSite, assign: Assign, notebook: Notebook, logins: AttemptLogins, template: Manifest
+        self, site: AgentNamespace, assign: Assign, notebook: AttemptNotes, logins: AttemptLogins, template: Manifest
     ) -> None:
         self._site, self._api = site, site.api
         self._assign = assign
@@ -62,13 +62,13 @@ class PodPlacement:
         self._auths: list[tuple[str, RegistryAuth]] = []
         self._made_logins: set[str] = set()
         self._throttled: set[str] = set()  # containers whose image pull is throttled
-        self._tell: TellWaiting | None = None
-        self._tell_progress: TellWaiting | None = None
+        self._tell: ReportWaiting | None = None
+        self._tell_progress: ReportWaiting | None = None
         self._is_stuck = False  # whether the last reported reason was a fault
         self._told = ("", 0, 0.0)  # last reported reason, number of reports, time of the last report
 
     async def place(
-        self, tell: TellWaiting | None, tell_progress: TellWaiting | None = None, task: Task | None = None
+        self, tell: ReportWaiting | None, tell_progress: ReportWaiting | None = None, task: Task | None = None
     ) -> PodState:
         """Create the pod, and return its state once all containers run. Raise `ExecutionError` if they never will.
 
@@ -136,7 +136,7 @@ class PodPlacement:
             await self._ensure_claim(claim, owner)
         for name, (registry, auth) in zip(logins, self._auths, strict=True):
             if name not in self._made_logins:
-                await self._api.create("secrets", specs.login_of(name, registry, auth, owner))
+                await self._api.create("secrets", specs.pull_secret_of(name, registry, auth, owner))
                 self._made_logins.add(name)
         if site.watch.follow(self._name).state is not None:
             return  # an earlier try created the pod, and a quota would count it twice

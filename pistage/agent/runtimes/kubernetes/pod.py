@@ -18,7 +18,7 @@ from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState, PodState, state_of
 from pistage.agent.runtimes.kubernetes.exec_connection import SILENCE_S, ContainerLink
-from pistage.agent.runtimes.kubernetes.namespace import PodSite
+from pistage.agent.runtimes.kubernetes.namespace import AgentNamespace
 from pistage.agent.runtimes.kubernetes.pod_lease import PodLease
 from pistage.agent.runtimes.kubernetes.specs import PROGRAM
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
@@ -48,7 +48,7 @@ class AttemptPod:
 
     def __init__(
         self,
-        site: PodSite,
+        site: AgentNamespace,
         name: str,
         uid: str,
         containers: Sequence[str],

@@ -23,7 +23,7 @@ _UNITS: Final = {unit: Fraction(1000) ** (power - 3) for power, unit in enumerat
 }
 
 
-def amount_of(quantity: object) -> Fraction | None:
+def parse_quantity(quantity: object) -> Fraction | None:
     """Parse a Kubernetes quantity such as 500m or 2Gi. Return None if it is invalid."""
     found = _QUANTITY.fullmatch(str(quantity))
     if found is None or (found[2] is None and found[3] not in _UNITS):
@@ -37,7 +37,7 @@ def capacity_in(settings: AgentConfig, quotas: Sequence[Manifest]) -> Capacity:
     bounds = [spec.get("hard") or {} for spec in specs if not (spec.get("scopes") or spec.get("scopeSelector"))]
 
     def least(*names: str, times: int = 1, otherwise: int, most: int) -> int:
-        amounts = [amount_of(hard.get(name)) for hard in bounds for name in names]
+        amounts = [parse_quantity(hard.get(name)) for hard in bounds for name in names]
         return min(most, min((math.floor(times * one) for one in amounts if one is not None), default=otherwise))
 
     cpus = least("cpu", "requests.cpu", "limits.cpu", times=1000, otherwise=_CPUS_MILLI_ANY, most=_CPUS_MILLI_ANY)

@@ -12,7 +12,7 @@ from typing import Final
 
 from pistage.agent.gpus import Gpu, GpuPool
 from pistage.agent.runtimes.common.containers import WORKSPACE
-from pistage.agent.runtimes.common.contract import Executor, FetchLogin, Notebook, RuntimeOffer, no_login
+from pistage.agent.runtimes.common.contract import AttemptNotes, Executor, FetchLogin, RuntimeOffer, no_login
 from pistage.agent.runtimes.common.registry.client import RegistryClient
 from pistage.agent.runtimes.common.registry.known_digests import KnownDigests
 from pistage.agent.runtimes.common.registry.tags import TagResolver
@@ -23,7 +23,7 @@ from pistage.agent.runtimes.kubernetes.api.kubeconfig import find_access
 from pistage.agent.runtimes.kubernetes.api.pod_states import LABEL
 from pistage.agent.runtimes.kubernetes.executor import KubernetesExecutor
 from pistage.agent.runtimes.kubernetes.images import NodeSource
-from pistage.agent.runtimes.kubernetes.namespace import PodSite, translated_errors
+from pistage.agent.runtimes.kubernetes.namespace import AgentNamespace, translated_errors
 from pistage.agent.runtimes.kubernetes.quotas import capacity_in
 from pistage.agent.runtimes.kubernetes.template import load_template
 from pistage.config.services import AgentConfig
@@ -56,7 +56,7 @@ class KubernetesRuntime:
         self._tags = TagResolver(source, settings.pull)
         self._capacity = capacity_in(settings, ())
         self._background: asyncio.TaskGroup | None = None
-        self._site: PodSite | None = None
+        self._site: AgentNamespace | None = None
         self._services: list[asyncio.Task[None]] = []
         self._trouble = ""
         self._is_swept = False
@@ -71,14 +71,14 @@ class KubernetesRuntime:
         return RuntimeOffer(
             capacity=self._capacity,
             labels={"arch": specs.architecture_of(self._settings, self._template.pod)} | self._template.labels,
-            refuses=specs.refused_by(self._settings),
+            refuses=specs.unsupported_traits(self._settings),
             lease_s=math.ceil(self._settings.kubernetes_lease),
         )
 
     async def open(self, background: asyncio.TaskGroup) -> None:
         """Wait until the API server is reachable and the agent has its permissions. Log the first problem once."""
         self._background = self._tags.background = background
-        site = PodSite(self._api, self._settings, self._agent_id(), background, self._lease_left_s)
+        site = AgentNamespace(self._api, self._settings, self._agent_id(), background, self._lease_left_s)
         while True:
             try:
                 await site.watch.relist()
@@ -90,18 +90,20 @@ class KubernetesRuntime:
         self._serve(site)
         log.info("kubernetes=%s namespace=%s", self._api.address, self._api.namespace)
 
-    def _serve(self, site: PodSite) -> None:
+    def _serve(self, site: AgentNamespace) -> None:
         self._site = site
         self._services += filter(None, (site.begin(site.watch.serve()), site.begin(self._keep_tending(site))))
 
-    def _current_site(self) -> PodSite:
-        """Return the `PodSite` for the agent's current id.
+    def _current_site(self) -> AgentNamespace:
+        """Return the `AgentNamespace` for the agent's current id.
 
         An agent that turns out to be a clone gets a new id, and from then on has its own pods and owner Job.
         """
         assert self._site is not None and self._background is not None, "it was opened"
         if self._site.agent_id != self._agent_id():
-            self._serve(PodSite(self._api, self._settings, self._agent_id(), self._background, self._lease_left_s))
+            self._serve(
+                AgentNamespace(self._api, self._settings, self._agent_id(), self._background, self._lease_left_s)
+            )
         return self._site
 
     def _note_trouble(self, error: Exception) -> None:
@@ -110,7 +112,7 @@ class KubernetesRuntime:
             log.warning("%s; will retry. Run `pistage doctor --kubernetes` for details.", trouble)
         self._trouble = trouble
 
-    async def _keep_tending(self, site: PodSite) -> None:
+    async def _keep_tending(self, site: AgentNamespace) -> None:
         every_s = min(_TEND_EVERY_S, self._settings.kubernetes_abandon_after / 5)
         while site is self._site:
             await asyncio.sleep(_RETRY_S if self._trouble or site.anchor.owner is None else every_s)
@@ -120,12 +122,12 @@ class KubernetesRuntime:
             except (KubernetesError, KubernetesGoneError) as error:
                 self._note_trouble(error)
 
-    async def _tend(self, site: PodSite) -> None:
+    async def _tend(self, site: AgentNamespace) -> None:
         await site.anchor.renew()
         self._capacity = capacity_in(self._settings, await self._api.listed("resourcequotas"))
         self._trouble = ""
 
-    async def _remove_strays(self, site: PodSite) -> None:
+    async def _remove_strays(self, site: AgentNamespace) -> None:
         """Delete pods that had no attempt in two consecutive checks.
 
         Such a pod remains if its node is gone, or if a cancelled request created it after all.
@@ -184,7 +186,7 @@ class KubernetesRuntime:
         return [Gpu(vendor="amd" if is_amd else "nvidia", id=str(at), index=at) for at in range(self._capacity.gpus)]
 
     def executor(
-        self, assign: Assign, notebook: Notebook, gpus: GpuPool, fetch_login: FetchLogin = no_login
+        self, assign: Assign, notebook: AttemptNotes, gpus: GpuPool, fetch_login: FetchLogin = no_login
     ) -> Executor:
         template, site = self._template.of(assign.task), self._current_site()
         return KubernetesExecutor(

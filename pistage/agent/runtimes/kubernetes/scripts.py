@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 from pistage.agent.runtimes.common import programs
 from pistage.agent.runtimes.common.contract import ExecutionError, Exit, Sink, StepCommand
-from pistage.agent.runtimes.common.file_trees import Piece
+from pistage.agent.runtimes.common.file_trees import ContentChunk
 from pistage.agent.runtimes.kubernetes.command import PodCommand
 from pistage.agent.runtimes.kubernetes.files import PodTree
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
@@ -58,7 +58,7 @@ class PodScripts:
 
     async def _run_installer(self, program: Program, source: Interpreter, key: str, packages: str) -> None:
         index = f"{programs.INDEX}/{key}"
-        words = programs.install_words(program, program.command, source, packages=packages, index=index)
+        words = programs.install_argv(program, program.command, source, packages=packages, index=index)
         command = PodCommand(self._pod, self._container, f"install-{key}")
 
         async def run(said: Sink) -> Exit:
@@ -77,7 +77,7 @@ class PodScripts:
                 reason = f"the agent's package directory {directory} has more than 1 GiB: set `index` instead"
                 raise ExecutionError(FailureClass.REFUSED, reason)
 
-            async def contents() -> AsyncIterator[Piece]:
+            async def contents() -> AsyncIterator[ContentChunk]:
                 for file, size in sizes.items():
                     if size:
                         yield file

@@ -12,15 +12,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from pistage.agent.runtimes.common.containers import LAST_WORDS_CHARS, secret_paths
+from pistage.agent.runtimes.common.containers import LOG_EXCERPT_CHARS, secret_paths
 from pistage.agent.runtimes.common.contract import (
     STDERR,
     STDOUT,
+    AttemptNotes,
     ExecutionError,
     Exit,
     FollowService,
-    Notebook,
-    Running,
+    RunningCommand,
     Sink,
     StepCommand,
 )
@@ -32,7 +32,7 @@ from pistage.agent.runtimes.kubernetes.images import PodImages
 from pistage.agent.runtimes.kubernetes.pod import AttemptPod
 from pistage.agent.runtimes.kubernetes.specs import HOME, PROGRAM, SPOOLS, PodContainer
 from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorOrder, order
-from pistage.agent.runtimes.supervisor.ports import forward_words, wait_until_forwarding
+from pistage.agent.runtimes.supervisor.ports import forward_argv, wait_until_forwarding
 from pistage.agent.runtimes.supervisor.requests import link_orders, secret_orders
 from pistage.agent.runtimes.supervisor.services import KEY, SupervisedService
 from pistage.agent.runtimes.supervisor.trailer import TrailerReader
@@ -53,7 +53,7 @@ class PodService(SupervisedService):
     """A service that runs under the supervisor in its own container of the attempt's pod."""
 
     def __init__(
-        self, pod: AttemptPod, container: PodContainer, service: Service, images: PodImages, notebook: Notebook
+        self, pod: AttemptPod, container: PodContainer, service: Service, images: PodImages, notebook: AttemptNotes
     ) -> None:
         super().__init__(service, container.name, notebook)
         self._pod = pod
@@ -136,7 +136,7 @@ class PodService(SupervisedService):
     async def launch(self, words: Sequence[str]) -> None:
         # The containers of a pod share localhost, so a port only needs forwarding if it is mapped to another number.
         routes = ((port, "127.0.0.1") for port in self._service.ports if port.local != port.target)
-        if forward := forward_words(PROGRAM, routes):
+        if forward := forward_argv(PROGRAM, routes):
             forwarder = PodCommand(self._pod, self._container.name, "ports")
             await forwarder.start(forward, {}, workdir="/")
             await wait_until_forwarding(forwarder)
@@ -146,7 +146,7 @@ class PodService(SupervisedService):
         await self._command.start(words, self._environment(), workdir=self._workdir, before=before)
         self._command.let_go()
 
-    async def found(self) -> Running:
+    async def found(self) -> RunningCommand:
         return self._command
 
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
@@ -173,7 +173,7 @@ class PodService(SupervisedService):
         return ended, said.text
 
     async def _read_ends(self, sizes: dict[int, int]) -> tuple[TrailerReader, OutputTail]:
-        offsets = {number: max(0, size - LAST_WORDS_CHARS) for number, size in sizes.items()}
+        offsets = {number: max(0, size - LOG_EXCERPT_CHARS) for number, size in sizes.items()}
         said, has_begun = OutputTail(), False
         reader = TrailerReader(self._command.nonce, said)
         if any(sizes.values()):

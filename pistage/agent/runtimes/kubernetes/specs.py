@@ -20,7 +20,7 @@ from pistage.agent.runtimes.common.containers import SECRETS, SERVICE_WORKSPACE,
 from pistage.agent.runtimes.common.contract import refused
 from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.agent.runtimes.kubernetes.api.pod_states import LABEL
-from pistage.agent.runtimes.kubernetes.quotas import amount_of
+from pistage.agent.runtimes.kubernetes.quotas import parse_quantity
 from pistage.agent.runtimes.kubernetes.template import merged
 from pistage.config.services import AgentConfig
 from pistage.core import limits
@@ -129,7 +129,7 @@ def pull_policy_in(template: Manifest) -> str | None:
     return policy
 
 
-def refused_by(settings: AgentConfig) -> tuple[Trait, ...]:
+def unsupported_traits(settings: AgentConfig) -> tuple[Trait, ...]:
     """Return the task features that this agent's pods cannot provide."""
     is_restricted = settings.kubernetes_security == "restricted"
     return (Trait.BINDS, Trait.NETWORKS, Trait.SHARED_GPUS, Trait.SAME_PORTS, *([Trait.USERS] if is_restricted else []))
@@ -141,7 +141,7 @@ def refuse_unless_possible(assign: Assign, settings: AgentConfig) -> None:
     The masters know most of these restrictions, and do not assign such tasks.
     """
     task = assign.task
-    if trait := next((one for one in traits_of(task) if one in refused_by(settings)), None):
+    if trait := next((one for one in traits_of(task) if one in unsupported_traits(settings)), None):
         raise refused(f"an agent on Kubernetes {REFUSALS[trait]}")
     joined = {one.network for context in task.contexts for one in context.networks}
     if external := next((one.name for one in assign.networks if one.is_external and one.name in joined), None):
@@ -217,7 +217,7 @@ def claim_of(name: str, assign: Assign, owner: ObjectOwner, settings: AgentConfi
     return {"metadata": owner.metadata(name, cluster=assign.cluster_id, run=assign.run_id), "spec": spec}
 
 
-def login_of(name: str, registry: str, auth: RegistryAuth, owner: ObjectOwner) -> Manifest:
+def pull_secret_of(name: str, registry: str, auth: RegistryAuth, owner: ObjectOwner) -> Manifest:
     """Return the manifest of an image pull Secret for a registry."""
     address = "https://index.docker.io/v1/" if registry == DOCKER_HUB else registry
     pair = base64.b64encode(f"{auth.username}:{auth.password}".encode()).decode()
@@ -408,8 +408,8 @@ def _resources(
         bounds = dict(model.get("limits") or {}) | {name: str(amount) for name, amount in asked.items() if amount}
         requests = dict(model.get("requests") or {})
         for name, rest in left.items():
-            share = max(rest, amount_of(requests.get(name)) or Fraction(0))
-            share = min(share, amount_of(bounds.get(name)) or share)
+            share = max(rest, parse_quantity(requests.get(name)) or Fraction(0))
+            share = min(share, parse_quantity(bounds.get(name)) or share)
             left[name] = max(Fraction(0), rest - share)
             requests[name] = f"{math.floor(share * 1000)}m" if name == "cpu" else str(math.floor(share))
         found[container.name] = model | {"requests": requests, "limits": bounds}

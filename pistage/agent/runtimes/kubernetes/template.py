@@ -69,13 +69,13 @@ def load_template(file: Path | None) -> PodTemplate:
     if file is None:
         return PodTemplate()
     try:
-        return template_in(read_yaml(file, "kubernetes_template"))
+        return parse_pod_template(read_yaml(file, "kubernetes_template"))
     except ValueError as error:
         hint = "the keys are `pod` and `labels`; `pod` and each entry of `labels` have a pod's `metadata` and `spec`"
         raise PistageError(Code.USAGE, f"kubernetes_template {file}: {error}", hint=hint) from None
 
 
-def template_in(document: Mapping[str, Any]) -> PodTemplate:
+def parse_pod_template(document: Mapping[str, Any]) -> PodTemplate:
     """Build a `PodTemplate` from parsed YAML. Raise `ValueError` if it is invalid."""
     _refuse_others(document, "", {"pod", "labels"})
     if not isinstance(labelled := document.get("labels") or {}, dict):

@@ -7,19 +7,19 @@ from __future__ import annotations
 
 from typing import Final
 
-from pistage.agent.runtimes.oci.cgroups import LIMITS_TAKE
+from pistage.agent.runtimes.oci.cgroups import LIMITS_REQUIREMENTS
 from pistage.agent.runtimes.oci.images.store import StoredImage
 from pistage.agent.runtimes.oci.machine import OciMachine
 from pistage.core.plans.plan import Network, Resources, Volume
 from pistage.value import replace
 from pistage.wire import Assign
 
-_NO_LIMITS: Final = f"`cpus` and `memory` are reserved, but NOT enforced: {LIMITS_TAKE}"
+_NO_LIMITS: Final = f"`cpus` and `memory` are reserved, but NOT enforced: {LIMITS_REQUIREMENTS}"
 _ONLY_ROOT: Final = "steps run as root in their containers, regardless of the image's user: see `pistage doctor`"
 _NO_DRIVERS: Final = "external networks and drivers need an engine: the run has plain networks and volumes instead"
 
 
-def notes_of_effort(assign: Assign, machine: OciMachine) -> tuple[str, ...]:
+def best_effort_notes(assign: Assign, machine: OciMachine) -> tuple[str, ...]:
     """Return a note for each requested feature that the attempt runs without."""
     lacks = {
         _NO_LIMITS: any(possible_resources(one.resources, machine) != one.resources for one in assign.task.containers),

@@ -10,12 +10,13 @@ from typing import Final
 from pistage.agent.runtimes.common.cgroups import has_killed_for_memory
 from pistage.value import Frozen
 
-LIMITS_TAKE: Final = (
+LIMITS_REQUIREMENTS: Final = (
     "this requires the controllers `cpu`, `memory` and `pids`, and root or a delegated cgroup v2 "
     "(`systemd-run --user --scope pistage …`)"
 )
 NO_CGROUPS: Final = (
-    "containers have no CPU and memory limits, so tasks that set `cpus` or `memory` go to other agents: " + LIMITS_TAKE
+    "containers have no CPU and memory limits, so tasks that set `cpus` or `memory` go to other agents: "
+    + LIMITS_REQUIREMENTS
 )
 _TOP: Final = "sys/fs/cgroup"
 _OURS: Final = "pistage"
@@ -24,7 +25,7 @@ _MOVES_MAX: Final = 5  # several rounds, because processes may fork during the m
 _NEEDED: Final = frozenset({"cpu", "memory", "pids"})
 
 
-class ContainerGroups(Frozen):
+class ContainerCgroups(Frozen):
     """The location and capabilities of the cgroups for containers.
 
     They are created below `parent`, a path in the cgroup hierarchies that are mounted at `top`.
@@ -38,7 +39,7 @@ class ContainerGroups(Frozen):
     can_limit: bool = True
 
     @classmethod
-    def find(cls, *, is_rootless: bool, root: Path = Path("/")) -> ContainerGroups | None:
+    def find(cls, *, is_rootless: bool, root: Path = Path("/")) -> ContainerCgroups | None:
         """Find the cgroups for containers on this machine, or return None if this user cannot create any.
 
         System files are read below `root`. If the agent runs in a container, this moves that container's processes to a
@@ -67,7 +68,7 @@ class ContainerGroups(Frozen):
 
 
 def would_move_processes(root: Path = Path("/")) -> bool:
-    """Return whether `ContainerGroups.find` would move processes to another cgroup, which is never undone."""
+    """Return whether `ContainerCgroups.find` would move processes to another cgroup, which is never undone."""
     return bool(_in_the_way(root / _TOP)) and os.access(root / _TOP, os.W_OK)
 
 

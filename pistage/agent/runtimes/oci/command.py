@@ -21,7 +21,7 @@ from pistage.agent.runtimes.oci.machine import is_full
 from pistage.agent.runtimes.oci.specification import HOME
 from pistage.agent.runtimes.oci.supervisor_connection import LinkBrokenError, SocketLink
 from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorOrder, order
-from pistage.agent.runtimes.supervisor.requests import start_words
+from pistage.agent.runtimes.supervisor.requests import start_arguments
 from pistage.agent.runtimes.supervisor.trailer import TrailerReader, TrailerScanner
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass
@@ -56,7 +56,7 @@ class OciCommand:
         self, words: Sequence[str], env: Mapping[str, str], *, workdir: str, stdin: str = "", before: Sequence[bytes]
     ) -> None:
         """Start the command unless it was already started. The supervisor orders in `before` are sent first."""
-        about = start_words(words, env, key=self._key, nonce=self._nonce, workdir=workdir, stdin=stdin)
+        about = start_arguments(words, env, key=self._key, nonce=self._nonce, workdir=workdir, stdin=stdin)
         try:
             self._link = await self._linked(*before, order(SupervisorOrder.RUN, *about))
         except LinkBrokenError:

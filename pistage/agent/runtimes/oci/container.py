@@ -19,8 +19,8 @@ from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.oci import runc
 from pistage.agent.runtimes.oci.images.store import StoredImage
-from pistage.agent.runtimes.oci.machine import OciMachine, make_directory, no_room
-from pistage.agent.runtimes.oci.specification import HOME, ContainerWish, specification_of
+from pistage.agent.runtimes.oci.machine import OciMachine, container_creation_error, make_directory
+from pistage.agent.runtimes.oci.specification import HOME, OciContainerOptions, specification_of
 from pistage.agent.runtimes.oci.supervisor_connection import LinkBrokenError, SocketLink, is_listening, listen
 from pistage.agent.runtimes.oci.tools import ToolError
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
@@ -29,7 +29,7 @@ from pistage.core.plans.users import is_root
 from pistage.value import replace
 
 #: The networks that a container joins, as pairs of a network name and the container's aliases in it.
-Joined = Sequence[tuple[str, Sequence[str]]]
+JoinedNetworks = Sequence[tuple[str, Sequence[str]]]
 _GONE_S: Final = 60.0
 _AGAIN_S: Final = 0.05
 
@@ -47,7 +47,7 @@ class OciContainer:
         self.bundle = machine.attempts / attempt_id / name
         self.home = self.bundle / "home"  # mounted in the container as the supervisor's directory
 
-    async def start(self, image: StoredImage, wish: ContainerWish, networks: Joined | None) -> None:
+    async def start(self, image: StoredImage, wish: OciContainerOptions, networks: JoinedNetworks | None) -> None:
         """Create and start the container, replacing any leftovers, and wait until its supervisor responds.
 
         If `networks` is None, the container has no network at all.
@@ -67,12 +67,12 @@ class OciContainer:
             with listen(self.bundle) as listener:
                 self._child = self._machine.runc.run(self.id, self.bundle, image, wish.mounts, listener.fileno())
         except OSError as error:
-            raise no_room(error) from None
+            raise container_creation_error(error) from None
         if not await self.answers():
             await self.stop()
             raise runc.failed_start(self.bundle)
 
-    def _write_bundle(self, wish: ContainerWish, specification: str) -> None:
+    def _write_bundle(self, wish: OciContainerOptions, specification: str) -> None:
         for name in ("root", "upper", "work"):
             make_directory(self.bundle / name)
         program = make_directory(self.home, 0o1777) / os.path.basename(supervisor.PATH)  # noqa: PTH119 - not of here

@@ -12,12 +12,12 @@ import os
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from pistage.agent.runtimes.common.contract import ExecutionError, Notebook
+from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError
 from pistage.agent.runtimes.oci.command import OciCommand
 from pistage.agent.runtimes.oci.container import OciContainer
 from pistage.agent.runtimes.oci.machine import OciMachine
 from pistage.agent.runtimes.oci.mounts import WORKSPACE_DIRECTORY
-from pistage.background import all_of, begin_in
+from pistage.background import all_of, start_in_group
 from pistage.core import ids
 from pistage.core.plans.plan import FailureClass
 
@@ -33,7 +33,7 @@ class AttemptContainers:
     There is one per context, `sN` for each service, `files` for workspace access, and one per package installation.
     """
 
-    def __init__(self, machine: OciMachine, attempt_id: str, notebook: Notebook) -> None:
+    def __init__(self, machine: OciMachine, attempt_id: str, notebook: AttemptNotes) -> None:
         assert ids.is_id(attempt_id), "the directory is named by an id of ours"
         self._machine = machine
         self._attempt_id = attempt_id
@@ -85,7 +85,7 @@ class AttemptContainers:
     def remove_in_background(self, name: str) -> None:
         """Start removing a container that the attempt has finished using."""
         if name not in self._removals:
-            self._removals[name] = begin_in(self._machine.background, self._try_to_remove(self.named(name)))
+            self._removals[name] = start_in_group(self._machine.background, self._try_to_remove(self.named(name)))
 
     async def _try_to_remove(self, container: OciContainer) -> None:
         try:

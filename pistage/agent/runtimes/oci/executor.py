@@ -9,37 +9,37 @@ from typing import Final
 
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common import output_files, programs
-from pistage.agent.runtimes.common.containers import WORKSPACE, DirectoryOwner, owner_of, secret_paths, words_of
+from pistage.agent.runtimes.common.containers import WORKSPACE, DirectoryOwner, container_argv, owner_of, secret_paths
 from pistage.agent.runtimes.common.contract import (
+    AttemptNotes,
     ExecutionError,
     FetchLogin,
     FollowService,
-    Notebook,
-    Running,
-    ShellPlace,
+    ReportWaiting,
+    RunningCommand,
+    ShellLauncher,
     StepCommand,
-    TellWaiting,
 )
-from pistage.agent.runtimes.common.file_trees import FileTree, Piece
+from pistage.agent.runtimes.common.file_trees import ContentChunk, FileTree
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.registry.documents import RegistryError
 from pistage.agent.runtimes.common.step_users import marked_if_private
-from pistage.agent.runtimes.common.volumes import OURS, declared, own_volumes
+from pistage.agent.runtimes.common.volumes import RUN_RESOURCE_PREFIX, declared_name, own_volumes
 from pistage.agent.runtimes.oci.best_effort import possible_resources, with_possible_user
 from pistage.agent.runtimes.oci.command import OciCommand
-from pistage.agent.runtimes.oci.container import Joined, OciContainer
+from pistage.agent.runtimes.oci.container import JoinedNetworks, OciContainer
 from pistage.agent.runtimes.oci.containers import AttemptContainers
 from pistage.agent.runtimes.oci.images.store import StoredImage
 from pistage.agent.runtimes.oci.machine import OciMachine
 from pistage.agent.runtimes.oci.mounts import empty_volumes, mounts_of
 from pistage.agent.runtimes.oci.scripts import OciPackages
 from pistage.agent.runtimes.oci.services import OciService
-from pistage.agent.runtimes.oci.specification import HOME, ContainerWish
+from pistage.agent.runtimes.oci.specification import HOME, OciContainerOptions
 from pistage.agent.runtimes.oci.supervisor_connection import LinkBrokenError, SocketLink
-from pistage.agent.runtimes.supervisor.file_requests import AttendedTree
+from pistage.agent.runtimes.supervisor.file_requests import SupervisorFileTree
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
-from pistage.agent.runtimes.supervisor.ports import forward_words, wait_until_forwarding
+from pistage.agent.runtimes.supervisor.ports import forward_argv, wait_until_forwarding
 from pistage.agent.runtimes.supervisor.requests import directory_orders, program_orders, secret_orders, secret_removals
 from pistage.agent.runtimes.supervisor.socket_pipes import SocketPipes
 from pistage.core.plans.env_files import ENV
@@ -56,7 +56,12 @@ class OciExecutor:
     """The `Executor` of the oci runtime. Each context has a container from its first command to its last."""
 
     def __init__(
-        self, machine: OciMachine, packages: OciPackages, assign: Assign, notebook: Notebook, fetch_login: FetchLogin
+        self,
+        machine: OciMachine,
+        packages: OciPackages,
+        assign: Assign,
+        notebook: AttemptNotes,
+        fetch_login: FetchLogin,
     ) -> None:
         self._machine = machine
         self._packages = packages
@@ -73,7 +78,7 @@ class OciExecutor:
             for index, service in enumerate(assign.task.services)
         ]
 
-    async def wait_for_place(self, tell: TellWaiting) -> bool:
+    async def wait_for_place(self, tell: ReportWaiting) -> bool:
         """Return at once, because the masters have already reserved capacity for the attempt."""
         return False
 
@@ -89,14 +94,14 @@ class OciExecutor:
     async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
         await self._services[index].start(command, follow)
 
-    async def start(self, context: Context, command: StepCommand) -> Running:
+    async def start(self, context: Context, command: StepCommand) -> RunningCommand:
         running = self._containers.command(context.id, command.key)
         if self._notebook.is_inherited and (self._notebook.read(_STARTED + command.key) or running.has_spool):
             return running
         command, before = await self._prepared(context, command)
         await self._forward_ports(context)
         image = await self._image(context)
-        words = words_of(command, image.configuration.entrypoint, image.configuration.command)
+        words = container_argv(command, image.configuration.entrypoint, image.configuration.command)
         self._containers.note_use(context.id)
         self._commands.append(running)
         command.launch.begin()
@@ -109,12 +114,12 @@ class OciExecutor:
 
         Repeated calls are safe, because the supervisor never starts a command twice.
         """
-        if words := forward_words(supervisor.PATH, (route for one in self._services for route in one.routes())):
+        if words := forward_argv(supervisor.PATH, (route for one in self._services for route in one.routes())):
             forwarder = self._containers.command(context.id, "ports")
             await forwarder.start(words, {}, workdir="/", before=())
             await wait_until_forwarding(forwarder)
 
-    async def shell(self, context: Context, command: StepCommand) -> ShellPlace:
+    async def shell(self, context: Context, command: StepCommand) -> ShellLauncher:
         command, before = await self._prepared(context, command)
         link = SocketLink(self._containers.named(context.id).bundle)
         try:
@@ -122,7 +127,7 @@ class OciExecutor:
         except BaseException:
             link.close()
             raise
-        return ShellPlace(pipes=SocketPipes(link.socket), env=command.env, workdir=command.workdir)
+        return ShellLauncher(pipes=SocketPipes(link.socket), env=command.env, workdir=command.workdir)
 
     async def _prepared(self, context: Context, command: StepCommand) -> tuple[StepCommand, list[bytes]]:
         """Return the command with its full environment, and the orders that write its files and switch user."""
@@ -165,13 +170,16 @@ class OciExecutor:
         ]
         with mounts_of(self._machine, self._assign, context) as mounts:
             resources = possible_resources(context.resources, self._machine)
-            wish = ContainerWish(mounts=[*mounts, *packages], resources=resources, shm_bytes=context.shm_bytes)
+            wish = OciContainerOptions(mounts=[*mounts, *packages], resources=resources, shm_bytes=context.shm_bytes)
             await container.start(image, wish, self._networks(context))
 
-    def _networks(self, context: Context) -> Joined:
+    def _networks(self, context: Context) -> JoinedNetworks:
         plans = {network.name: network for network in self._assign.networks}
-        names = {one.name: f"{OURS}{self._assign.run_id}-{index}" for index, one in enumerate(self._assign.networks)}
-        joined = [(declared(names, one.network, "network"), one.aliases) for one in context.networks]
+        names = {
+            one.name: f"{RUN_RESOURCE_PREFIX}{self._assign.run_id}-{index}"
+            for index, one in enumerate(self._assign.networks)
+        }
+        joined = [(declared_name(names, one.network, "network"), one.aliases) for one in context.networks]
         for network in (plans[one.network] for one in context.networks):
             if network.is_external or network.driver != "bridge":
                 what = "is external" if network.is_external else f"has the driver {network.driver!r}"
@@ -208,7 +216,7 @@ class OciExecutor:
         async def make(container: OciContainer) -> None:
             with mounts_of(self._machine, self._assign, context) as mounts:
                 below = [one for one in mounts if f"{one.target}/".startswith(f"{WORKSPACE}/")]
-                await container.start(await self._image(context), ContainerWish(mounts=below), None)
+                await container.start(await self._image(context), OciContainerOptions(mounts=below), None)
             own = [one for one in own_volumes(self._assign, context) if f"{one}/".startswith(f"{WORKSPACE}/")]
             owner = owner_of(one.user or user for one in self._assign.task.steps_in(context))
             own += await self._marked(context, [WORKSPACE])
@@ -251,8 +259,8 @@ class OciExecutor:
         self._packages.shelf.let_go(self._assign.attempt_id)
 
 
-class OciTree(AttendedTree):
-    """An `AttendedTree` for the files in an OCI container. `opened` must return the running container."""
+class OciTree(SupervisorFileTree):
+    """A `SupervisorFileTree` for the files in an OCI container. `opened` must return the running container."""
 
     def __init__(self, opened: Callable[[], Awaitable[OciContainer]], *, top: str, become: bytes = b"") -> None:
         super().__init__(top, spools=HOME, become=become)
@@ -266,6 +274,6 @@ class OciTree(AttendedTree):
     def broken(self, what: str) -> Exception:
         return LinkBrokenError(what)
 
-    async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[Piece]) -> None:
+    async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
         async with self.linked() as link:
             await self.write_by(link, entries, contents)

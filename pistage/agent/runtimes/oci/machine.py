@@ -83,7 +83,7 @@ def is_full(directory: Path) -> bool:
     return room.f_bavail * room.f_frsize < _FULL_BYTES
 
 
-def no_room(error: OSError) -> ExecutionError:
+def container_creation_error(error: OSError) -> ExecutionError:
     """Convert an `OSError` from creating a container's files into an `ExecutionError`."""
     failure = FailureClass.LOST if error.errno in SHORTAGE_ERRNOS else FailureClass.FAILURE
     return ExecutionError(failure, f"its container could not be created: {error}")

@@ -10,9 +10,9 @@ from pathlib import Path
 from pistage.agent.runtimes.common import binds
 from pistage.agent.runtimes.common.containers import SERVICE_WORKSPACE, workspace_target
 from pistage.agent.runtimes.common.contract import refused
-from pistage.agent.runtimes.common.volumes import declared, volume_names
+from pistage.agent.runtimes.common.volumes import declared_name, volume_names
 from pistage.agent.runtimes.docker.engine.address import engine_address, socket_path
-from pistage.agent.runtimes.oci.machine import OciMachine, make_directory, no_room
+from pistage.agent.runtimes.oci.machine import OciMachine, container_creation_error, make_directory
 from pistage.agent.runtimes.oci.specification import DirectoryMount
 from pistage.config.local_mounts import opened_paths
 from pistage.core.plans.plan import Context, Mount, Service
@@ -38,7 +38,7 @@ def mounts_of(machine: OciMachine, assign: Assign, context: Context | Service) -
                 shared = make_directory(machine.attempts / assign.attempt_id / WORKSPACE_DIRECTORY)
                 mounts.append(DirectoryMount(source=shared, target=target, is_read_only=target == SERVICE_WORKSPACE))
         except OSError as error:
-            raise no_room(error) from None
+            raise container_creation_error(error) from None
         yield mounts
 
 
@@ -59,7 +59,7 @@ def _is_empty(directory: Path) -> bool:
 
 
 def _volume(machine: OciMachine, assign: Assign, mount: Mount) -> DirectoryMount:
-    name = declared(volume_names(assign), mount.source, "volume")
+    name = declared_name(volume_names(assign), mount.source, "volume")
     volume = next(one for one in assign.volumes if one.name == mount.source)
     if volume.driver != "local" and not volume.is_external:
         raise refused(f"volume driver {volume.driver!r} needs an engine: the oci runtime supports only local")

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from pistage.agent.runtimes.oci.tools import ToolError, said_by, tool_environment
+from pistage.agent.runtimes.oci.tools import ToolError, output_summary, tool_environment
 from pistage.value import Frozen
 from pistage.wire.clock import boot_id
 
@@ -33,12 +33,12 @@ while sleep 30 && read -r pid rest <"$2" && [ "$pid" = $$ ]; do :; done
 """
 
 
-def holding(file: Path, setup: str = "") -> list[str]:
+def holder_command(file: Path, setup: str = "") -> list[str]:
     """Return the command line of a holder that runs the shell commands in `setup`, then idles."""
     return ["/bin/sh", "-ec", _HOLD.format(setup=setup), "pistage-holder", str(file.parent), file.name]
 
 
-class Holder(Frozen):
+class NamespaceHolder(Frozen):
     """A detached process that keeps a namespace alive. `birth` identifies it even if its pid is reused."""
 
     file: Path
@@ -46,7 +46,7 @@ class Holder(Frozen):
     birth: str
 
     @classmethod
-    def find(cls, file: Path) -> Holder | None:
+    def find(cls, file: Path) -> NamespaceHolder | None:
         """Return the holder recorded in a PID file, or None if it is not running or the directory is a copy."""
         try:
             pid, birth, place = file.read_text(encoding="ascii").split()
@@ -57,7 +57,7 @@ class Holder(Frozen):
         return holder if is_here and holder.is_alive else None
 
     @classmethod
-    def start(cls, file: Path, argv: Sequence[str]) -> Holder:
+    def start(cls, file: Path, argv: Sequence[str]) -> NamespaceHolder:
         """Start a holder, and block until it signals readiness by writing a byte to stdout.
 
         Raise `ToolError` if it does not become ready.
@@ -77,7 +77,9 @@ class Holder(Frozen):
                 if _read(it.stdout.fileno(), 1, _START_TIMEOUT_S):
                     return holder
                 holder.stop()
-                raise ToolError(said_by(_read(it.stderr.fileno(), 4096, 1.0)) or f"{argv[0]} did not become ready")
+                raise ToolError(
+                    output_summary(_read(it.stderr.fileno(), 4096, 1.0)) or f"{argv[0]} did not become ready"
+                )
         except OSError as error:
             raise ToolError(f"{error.filename or argv[0]}: {error.strerror}") from None
 

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from pistage.agent.runtimes.oci.namespace_holders import Holder, holding
+from pistage.agent.runtimes.oci.namespace_holders import NamespaceHolder, holder_command
 from pistage.agent.runtimes.oci.tools import ToolError, call_tool, find_tool
 from pistage.background import run_in_thread
 from pistage.errors import Code, PistageError
@@ -37,7 +37,7 @@ class Privileges(Frozen):
     `pistage doctor` and for the notes of attempts.
     """
 
-    holder: Holder | None = None
+    holder: NamespaceHolder | None = None
     uids: int = 2**32 - 1
     gids: int = 2**32 - 1
     lacks: tuple[str, ...] = ()
@@ -51,7 +51,7 @@ class Privileges(Frozen):
         if os.geteuid() == 0:
             return cls(uids=_mapped("self", "uid_map"), gids=_mapped("self", "gid_map"))
         file, why = _file_in(directory), ""
-        holder = Holder.find(file)
+        holder = NamespaceHolder.find(file)
         # An agent was killed while creating the namespace.
         if holder is not None and not _mapped(str(holder.pid), "gid_map"):
             await run_in_thread(holder.stop)
@@ -143,7 +143,7 @@ def _file_in(directory: Path) -> Path:
     return directory.absolute() / "user.pid"
 
 
-async def _new_namespace(file: Path) -> tuple[Holder, str]:
+async def _new_namespace(file: Path) -> tuple[NamespaceHolder, str]:
     """Create a user namespace with all ids that the user may have.
 
     Return its holder, and the reason if mapping the subordinate ids failed.
@@ -152,7 +152,7 @@ async def _new_namespace(file: Path) -> tuple[Holder, str]:
     try:
         uids, gids = _ranges_in("subuid"), _ranges_in("subgid")
         if uids and gids and find_tool("newuidmap"):
-            holder = await run_in_thread(Holder.start, file, [*_UNSHARE, *holding(file)])
+            holder = await run_in_thread(NamespaceHolder.start, file, [*_UNSHARE, *holder_command(file)])
             try:
                 await call_tool(["newuidmap", str(holder.pid), *_map_of(os.geteuid(), uids)])
                 await call_tool(["newgidmap", str(holder.pid), *_map_of(os.getegid(), gids)])
@@ -163,7 +163,9 @@ async def _new_namespace(file: Path) -> tuple[Holder, str]:
                 why = f"its subordinate ids cannot be used ({error})"
             else:
                 return holder, ""
-        return await run_in_thread(Holder.start, file, [*_UNSHARE, "--map-root-user", *holding(file)]), why
+        return await run_in_thread(
+            NamespaceHolder.start, file, [*_UNSHARE, "--map-root-user", *holder_command(file)]
+        ), why
     except ToolError as error:
         raise PistageError(
             Code.USAGE,

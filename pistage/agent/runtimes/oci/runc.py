@@ -20,7 +20,7 @@ from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.oci.images.store import StoredImage
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.specification import DirectoryMount
-from pistage.agent.runtimes.oci.tools import find_tool, said_by, tool_environment
+from pistage.agent.runtimes.oci.tools import find_tool, output_summary, tool_environment
 from pistage.core.plans.plan import FailureClass
 from pistage.value import Frozen, field
 
@@ -97,7 +97,7 @@ def failed_start(bundle: Path) -> ExecutionError:
         output = (bundle / _ERRORS).read_bytes()
     except OSError:
         output = b""
-    said = said_by(_MESSAGE.sub(rb"\1", output).replace(b'\\"', b'"'))
+    said = output_summary(_MESSAGE.sub(rb"\1", output).replace(b'\\"', b'"'))
     failure = FailureClass.LOST if not said or any(one in said.lower() for one in _SHORTAGES) else FailureClass.FAILURE
     if "OOM-killed" in said:
         failure = FailureClass.OOM

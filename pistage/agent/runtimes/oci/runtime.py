@@ -12,20 +12,20 @@ from pathlib import Path
 from pistage.agent.capacity import architecture
 from pistage.agent.gpus import Gpu, GpuPool
 from pistage.agent.runtimes.common.contract import (
+    AttemptNotes,
     ExecutionError,
     Executor,
     FetchLogin,
-    Notebook,
     RuntimeOffer,
     no_login,
 )
 from pistage.agent.runtimes.common.disk_caches import DiskCache, NeededImages
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
 from pistage.agent.runtimes.common.registry.tags import TagResolver
-from pistage.agent.runtimes.common.volumes import OURS
+from pistage.agent.runtimes.common.volumes import RUN_RESOURCE_PREFIX
 from pistage.agent.runtimes.oci import owners
-from pistage.agent.runtimes.oci.best_effort import notes_of_effort, with_possible_drivers
-from pistage.agent.runtimes.oci.cgroups import NO_CGROUPS, ContainerGroups
+from pistage.agent.runtimes.oci.best_effort import best_effort_notes, with_possible_drivers
+from pistage.agent.runtimes.oci.cgroups import NO_CGROUPS, ContainerCgroups
 from pistage.agent.runtimes.oci.container import OciContainer
 from pistage.agent.runtimes.oci.containers import remove_attempt
 from pistage.agent.runtimes.oci.executor import OciExecutor
@@ -35,7 +35,7 @@ from pistage.agent.runtimes.oci.network.networks import Networks
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.runc import Runc
 from pistage.agent.runtimes.oci.scripts import OciPackages
-from pistage.agent.runtimes.oci.specification import ContainerHost, ContainerWish, throttle_counters
+from pistage.agent.runtimes.oci.specification import ContainerHost, OciContainerOptions, throttle_counters
 from pistage.agent.runtimes.oci.tools import find_programs
 from pistage.agent.runtimes.process.tree_removal import remove_tree
 from pistage.background import run_in_thread
@@ -131,7 +131,7 @@ class OciRuntime:
         if is_full(self._root) and is_full(self._settings.images_dir or self._root):
             await images.tidy(bytes_max=0)  # regular disk cleanup only covers images once the runtime is open
         await networks.open(background)
-        groups = ContainerGroups.find(is_rootless=privileges.is_rootless)
+        groups = ContainerCgroups.find(is_rootless=privileges.is_rootless)
         if groups is not None and self._is_trial:  # runc would leave the containers' parent cgroup behind
             groups = replace(groups, parent=groups.parent.parent)
         machine = OciMachine(
@@ -171,7 +171,7 @@ class OciRuntime:
             await privileges.release()
 
     def notes(self, assign: Assign) -> tuple[str, ...]:
-        return (*self._machine.networks.lacks, *notes_of_effort(assign, self._machine))
+        return (*self._machine.networks.lacks, *best_effort_notes(assign, self._machine))
 
     def languages(self) -> tuple[str, ...]:
         """Return no script languages, because interpreters come from the images."""
@@ -192,7 +192,7 @@ class OciRuntime:
         return ()
 
     def executor(
-        self, assign: Assign, notebook: Notebook, gpus: GpuPool, fetch_login: FetchLogin = no_login
+        self, assign: Assign, notebook: AttemptNotes, gpus: GpuPool, fetch_login: FetchLogin = no_login
     ) -> Executor:
         assert self._opened is not None, "work comes after `open`"
         machine, packages = self._opened
@@ -226,14 +226,14 @@ class OciRuntime:
                 await remove_attempt(machine, directory.name, partial(OciContainer, machine, directory.name))
         machine.networks.sweep(attempts)
         machine.images.sweep(attempts)
-        for volume in list(machine.volumes.glob(f"{OURS}*")):
-            if volume.name.removeprefix(OURS).rpartition("-")[0] not in runs:
+        for volume in list(machine.volumes.glob(f"{RUN_RESOURCE_PREFIX}*")):
+            if volume.name.removeprefix(RUN_RESOURCE_PREFIX).rpartition("-")[0] not in runs:
                 await machine.remove(volume)
 
     async def release(self, run_id: str) -> None:
         """Remove a run's volumes. Its networks are only names and need no cleanup."""
-        for volume in list(self._machine.volumes.glob(f"{OURS}*")):
-            if volume.name.startswith(f"{OURS}{run_id}-"):
+        for volume in list(self._machine.volumes.glob(f"{RUN_RESOURCE_PREFIX}*")):
+            if volume.name.startswith(f"{RUN_RESOURCE_PREFIX}{run_id}-"):
                 await self._machine.remove(volume)
 
 
@@ -249,7 +249,7 @@ async def _with_working_program(machine: OciMachine, programs: Sequence[str]) ->
         layer = make_directory(machine.root / "empty")
         image = StoredImage(id="", configuration=ImageConfiguration(digest=""), directory=layer, layers=(".",))
         try:
-            await container.start(image, ContainerWish(), None)
+            await container.start(image, OciContainerOptions(), None)
         except ExecutionError as error:
             reasons.append(f"{path}: {error.reason.partition(': ')[2] or error.reason}")
         else:

@@ -15,9 +15,9 @@ from pistage.agent.runtimes.common.packages import Packages
 from pistage.agent.runtimes.oci.command import OciCommand
 from pistage.agent.runtimes.oci.container import OciContainer
 from pistage.agent.runtimes.oci.images.store import StoredImage
-from pistage.agent.runtimes.oci.machine import OciMachine, make_directory, no_room
+from pistage.agent.runtimes.oci.machine import OciMachine, container_creation_error, make_directory
 from pistage.agent.runtimes.oci.mounts import WORKSPACE_DIRECTORY
-from pistage.agent.runtimes.oci.specification import ContainerWish, DirectoryMount
+from pistage.agent.runtimes.oci.specification import DirectoryMount, OciContainerOptions
 from pistage.core.plans.plan import Program
 
 
@@ -58,7 +58,7 @@ class OciPackages:
         try:
             await self.shelf.ensure(key, holder, is_there=is_there, make=make)
         except OSError as error:
-            raise no_room(error) from None
+            raise container_creation_error(error) from None
         return DirectoryMount(source=directory, target=self.path_of(program, image), is_read_only=True)
 
     def _key(self, program: Program, image: StoredImage) -> str:
@@ -70,13 +70,13 @@ class OciPackages:
     ) -> None:
         """Install a script's packages. Nothing else from the pipeline file is used, since runs share the result."""
         source = programs.source_of(self._machine.settings, program)
-        words = programs.install_words(
+        words = programs.install_argv(
             program, program.command, source, packages=programs.PACKAGES, index=programs.INDEX
         )
         mounts = [packages]
         if source.packages is not None:
             mounts.append(DirectoryMount(source=source.packages.absolute(), target=programs.INDEX, is_read_only=True))
-        await installer.start(image, ContainerWish(mounts=mounts), ())
+        await installer.start(image, OciContainerOptions(mounts=mounts), ())
         command = OciCommand(installer, "install", os.urandom(12).hex())
 
         async def run(said: Sink) -> Exit:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pistage.agent.runtimes.common.containers import LAST_WORDS_CHARS, DirectoryOwner, owner_of, secret_paths
-from pistage.agent.runtimes.common.contract import Exit, Notebook, Running, Sink
+from pistage.agent.runtimes.common.containers import LOG_EXCERPT_CHARS, DirectoryOwner, owner_of, secret_paths
+from pistage.agent.runtimes.common.contract import AttemptNotes, Exit, RunningCommand, Sink
 from pistage.agent.runtimes.common.registry.attempt_images import AttemptImages
 from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
 from pistage.agent.runtimes.common.volumes import own_volumes
@@ -16,7 +16,7 @@ from pistage.agent.runtimes.oci.containers import AttemptContainers
 from pistage.agent.runtimes.oci.images.store import StoredImage
 from pistage.agent.runtimes.oci.machine import OciMachine
 from pistage.agent.runtimes.oci.mounts import empty_volumes, mounts_of
-from pistage.agent.runtimes.oci.specification import ContainerWish
+from pistage.agent.runtimes.oci.specification import OciContainerOptions
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
 from pistage.agent.runtimes.supervisor.requests import link_orders, secret_orders
 from pistage.agent.runtimes.supervisor.services import KEY, SupervisedService
@@ -35,7 +35,7 @@ class OciService(SupervisedService):
         name: str,
         containers: AttemptContainers,
         images: AttemptImages[StoredImage],
-        notebook: Notebook,
+        notebook: AttemptNotes,
         *,
         machine: OciMachine,
         assign: Assign,
@@ -67,14 +67,14 @@ class OciService(SupervisedService):
             )
             (await self._started(KEY, words, *secret_orders(self.command))).let_go()
 
-    async def found(self) -> Running:
+    async def found(self) -> RunningCommand:
         return self._containers.command(self._name, KEY)
 
     async def _make(self, container: OciContainer) -> None:
         image = await self._images.ensure(self._service.image, self._service.auth)
         with mounts_of(self._machine, self._assign, self._service) as mounts:
             resources = possible_resources(self._service.resources, self._machine)
-            wish = ContainerWish(mounts=mounts, resources=resources, shm_bytes=self._service.shm_bytes)
+            wish = OciContainerOptions(mounts=mounts, resources=resources, shm_bytes=self._service.shm_bytes)
             await container.start(image, wish, [(self._containers.network, (self._service.name,))])
 
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
@@ -89,7 +89,7 @@ class OciService(SupervisedService):
         return command
 
     async def look(self) -> tuple[Exit | None, bytes]:
-        ended, said = self._containers.command(self._name, KEY).last_words(LAST_WORDS_CHARS)
+        ended, said = self._containers.command(self._name, KEY).last_words(LOG_EXCERPT_CHARS)
         if ended is None and self._containers.is_used(self._name) and not self._containers.named(self._name).is_there:
             ended = Exit(code=_KILLED)
         return ended, said

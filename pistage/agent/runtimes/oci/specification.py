@@ -1,6 +1,6 @@
 """Builds a container's config.json (OCI Runtime Specification). No other module defines container settings.
 
-`ContainerWish` can express only what a task is allowed to request. Namespaces, capabilities, devices, the seccomp
+`OciContainerOptions` can express only what a task is allowed to request. Namespaces, capabilities, devices, the seccomp
 profile and the masked paths are constants that match Docker's defaults. As in Docker, `noNewPrivileges` is off, so that
 `sudo` and `ping` work as users expect.
 """
@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import refused
-from pistage.agent.runtimes.oci.cgroups import NO_CGROUPS, ContainerGroups
+from pistage.agent.runtimes.oci.cgroups import NO_CGROUPS, ContainerCgroups
 from pistage.agent.runtimes.oci.network.networks import ContainerEndpoint
 from pistage.agent.runtimes.oci.seccomp import seccomp_profile
 from pistage.core import limits
@@ -60,7 +60,7 @@ class DirectoryMount(Frozen):
     descriptor: int | None = None
 
 
-class ContainerWish(Frozen):
+class OciContainerOptions(Frozen):
     """The settings that can be requested for an OCI container. Without `endpoint`, it has no network."""
 
     env: Mapping[str, str] = field(default_factory=dict)
@@ -77,7 +77,7 @@ class ContainerHost(Frozen):
     """
 
     architecture: str
-    groups: ContainerGroups | None
+    groups: ContainerCgroups | None
     gids: int
     masked: tuple[str, ...] = ()  # machine-specific paths to mask, in addition to the standard ones
 
@@ -87,7 +87,7 @@ class ContainerHost(Frozen):
         return self.groups is not None and self.groups.can_limit
 
 
-def specification_of(wish: ContainerWish, host: ContainerHost, *, name: str, hostname: str) -> dict[str, Any]:
+def specification_of(wish: OciContainerOptions, host: ContainerHost, *, name: str, hostname: str) -> dict[str, Any]:
     """Return the config.json for container `name`. Raise `ExecutionError` (`refused`) for unsupported requests.
 
     The bundle must contain the directories `root` and `home`, and `binds/N` for each mount that has a descriptor.
@@ -159,7 +159,7 @@ def _limits(wanted: Resources, host: ContainerHost, name: str) -> dict[str, Any]
     return {"cgroupsPath": groups.path_of(name), "resources": held}
 
 
-def _own_mounts(wish: ContainerWish, host: ContainerHost) -> list[dict[str, Any]]:
+def _own_mounts(wish: OciContainerOptions, host: ContainerHost) -> list[dict[str, Any]]:
     terminals = ["newinstance", "ptmxmode=0666", "mode=0620"]
     terminals += [f"gid={_TERMINALS_GROUP}"] if host.gids > _TERMINALS_GROUP else []
     return [
@@ -173,7 +173,7 @@ def _own_mounts(wish: ContainerWish, host: ContainerHost) -> list[dict[str, Any]
     ]
 
 
-def _wished_mounts(wish: ContainerWish) -> list[dict[str, Any]]:
+def _wished_mounts(wish: OciContainerOptions) -> list[dict[str, Any]]:
     binds, pinned = {}, 0
     for target, file in wish.endpoint.files.items() if wish.endpoint else ():
         binds[target] = _bind(str(file), target)

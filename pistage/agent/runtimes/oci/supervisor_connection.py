@@ -18,7 +18,7 @@ from pistage.agent.runtimes.supervisor.frames import (
     SupervisorOrder,
     order,
 )
-from pistage.agent.runtimes.supervisor.listed_files import VerbOutput
+from pistage.agent.runtimes.supervisor.listed_files import SupervisorCommandOutput
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass
 
@@ -97,9 +97,9 @@ class SocketLink:
     async def turn_into(self, *words: str, before: bytes = b"") -> None:
         await self.ask(SupervisorAnswer.VERB, before, order(SupervisorOrder.VERB, *words))
 
-    async def read_out(self) -> VerbOutput:
+    async def read_out(self) -> SupervisorCommandOutput:
         kind, data = await self._next()
-        return VerbOutput(STDERR if kind is SupervisorAnswer.STDERR else STDOUT, data)
+        return SupervisorCommandOutput(STDERR if kind is SupervisorAnswer.STDERR else STDOUT, data)
 
     async def has_rung(self) -> bool:
         """Wait until the command may have new output, and return False once its wrapper has exited.

@@ -39,7 +39,7 @@ def find_programs() -> list[str]:
     return [path for name in ("runc", "crun") if (path := find_tool(name)) is not None]
 
 
-def said_by(output: bytes) -> str:
+def output_summary(output: bytes) -> str:
     """Return the end of a program's output as a single line."""
     return end_of("; ".join(output.decode("utf-8", "replace").strip().splitlines()), _SAID_CHARS)
 
@@ -64,5 +64,5 @@ async def call_tool(argv: Sequence[str], *, stdin: bytes = b"", timeout_s: float
             raise ToolError(f"{argv[0]} did not end within {timeout_s:g} s") from None
         raise
     if process.returncode:
-        raise ToolError(said_by(errors) or f"{argv[0]} ended with exit code {process.returncode}")
+        raise ToolError(output_summary(errors) or f"{argv[0]} ended with exit code {process.returncode}")
     return output

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import FileChangedError
-from pistage.agent.runtimes.common.file_trees import Piece
-from pistage.agent.runtimes.process.open_directories import DIRECTORY, OpenDirectories, Place, failure_of
+from pistage.agent.runtimes.common.file_trees import ContentChunk
+from pistage.agent.runtimes.process.open_directories import DIRECTORY, MappedDirectory, OpenDirectories, failure_of
 from pistage.core import limits
 from pistage.wire.bundles import BundleEntry, FileKind
 
@@ -44,7 +44,7 @@ class _OpenFile:
 class ContentReader(_OpenFile):
     """Reads the concatenated contents of local files, and detects files that change meanwhile."""
 
-    def __init__(self, places: Sequence[Place], files: Sequence[BundleEntry]) -> None:
+    def __init__(self, places: Sequence[MappedDirectory], files: Sequence[BundleEntry]) -> None:
         super().__init__(OpenDirectories(places))
         self._files = (file for file in files if file.size)
         self._file: BundleEntry | None = None
@@ -96,14 +96,14 @@ class ContentReader(_OpenFile):
 class ContentWriter(_OpenFile):
     """Creates local files, directories and links from a list of entries, as their contents arrive."""
 
-    def __init__(self, places: Sequence[Place], entries: Sequence[BundleEntry]) -> None:
+    def __init__(self, places: Sequence[MappedDirectory], entries: Sequence[BundleEntry]) -> None:
         super().__init__(OpenDirectories(places, makes=True))
         self._entries = iter(entries)
         self._made: list[BundleEntry] = []  # directories, whose modes and times are set last
         self._file: BundleEntry | None = None
         self._left = 0
 
-    def take(self, piece: Piece) -> None:
+    def take(self, piece: ContentChunk) -> None:
         """Write the next chunk of the concatenated file contents."""
         if isinstance(piece, Path):
             try:

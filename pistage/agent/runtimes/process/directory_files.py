@@ -9,9 +9,9 @@ from contextlib import suppress
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import refuse_too_many
-from pistage.agent.runtimes.common.file_trees import Contents, FoundFiles, Piece, in_order
+from pistage.agent.runtimes.common.file_trees import ContentChunk, Contents, FoundFiles, path_sort_key
 from pistage.agent.runtimes.process.directory_contents import ContentReader, ContentWriter
-from pistage.agent.runtimes.process.open_directories import OpenDirectories, Place, explained
+from pistage.agent.runtimes.process.open_directories import MappedDirectory, OpenDirectories, translate_read_errors
 from pistage.background import run_in_thread
 from pistage.core.paths.selection import Selection
 from pistage.wire.bundles import BundleEntry, FileKind, Inode
@@ -22,7 +22,7 @@ _KINDS: Final = {stat.S_IFREG: FileKind.FILE, stat.S_IFDIR: FileKind.DIRECTORY, 
 class DirectoryTree:
     """A `FileTree` made of local directories. If several `places` contain a path, the most specific one is used."""
 
-    def __init__(self, places: Sequence[Place], *, names: Sequence[str], home: str) -> None:
+    def __init__(self, places: Sequence[MappedDirectory], *, names: Sequence[str], home: str) -> None:
         self._places = sorted(places, key=lambda place: -len(place.path))
         self._home = home
         self.names = names
@@ -43,7 +43,7 @@ class DirectoryTree:
                 else:
                     entries.append(found)
                 refuse_too_many(len(entries))
-        return FoundFiles(entries=sorted(entries, key=lambda entry: in_order(entry.path)), others=sorted(others))
+        return FoundFiles(entries=sorted(entries, key=lambda entry: path_sort_key(entry.path)), others=sorted(others))
 
     async def look_at(self, paths: Sequence[str]) -> Sequence[BundleEntry]:
         return await run_in_thread(self._look_at, paths)
@@ -60,7 +60,7 @@ class DirectoryTree:
         finally:
             reader.close()
 
-    async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[Piece]) -> None:
+    async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
         writer = ContentWriter(self._places, entries)
         try:
             async for piece in contents:
@@ -81,7 +81,7 @@ def _found(directories: OpenDirectories, selection: Selection) -> Iterator[Bundl
             waiting.append(root)
     while waiting:
         directory = waiting.pop()
-        with suppress(FileNotFoundError, NotADirectoryError), explained(directory):
+        with suppress(FileNotFoundError, NotADirectoryError), translate_read_errors(directory):
             opened, _ = directories.above(f"{directory}/." if directory else ".")
             with os.scandir(opened) as names:
                 for one in names:
@@ -94,7 +94,7 @@ def _found(directories: OpenDirectories, selection: Selection) -> Iterator[Bundl
 
 
 def _entry_at(directories: OpenDirectories, path: str) -> BundleEntry | str | None:
-    with suppress(FileNotFoundError, NotADirectoryError), explained(path):
+    with suppress(FileNotFoundError, NotADirectoryError), translate_read_errors(path):
         above, name = directories.above(path)
         known = os.stat(name, dir_fd=above, follow_symlinks=directories.are_shared)  # a home directory may be a link
         return _entry(path, above, name, known)

@@ -12,14 +12,14 @@ from pistage.agent.gpus import GpuPool
 from pistage.agent.runtimes.common import output_files
 from pistage.agent.runtimes.common.contract import (
     SHORTAGE_ERRNOS,
+    AttemptNotes,
     ExecutionError,
     FollowService,
-    Notebook,
-    Running,
+    ReportWaiting,
+    RunningCommand,
     RuntimeOffer,
-    ShellPlace,
+    ShellLauncher,
     StepCommand,
-    TellWaiting,
 )
 from pistage.agent.runtimes.common.devices import AttemptGpus
 from pistage.agent.runtimes.common.disk_caches import DiskCache, NeededImages
@@ -28,7 +28,7 @@ from pistage.agent.runtimes.common.pulls import AttemptPulls
 from pistage.agent.runtimes.process.child import ChildProcess
 from pistage.agent.runtimes.process.directory_files import DirectoryTree
 from pistage.agent.runtimes.process.interpreters import Interpreters
-from pistage.agent.runtimes.process.open_directories import Place
+from pistage.agent.runtimes.process.open_directories import MappedDirectory
 from pistage.agent.runtimes.process.scripts import ProcessPrograms
 from pistage.agent.runtimes.process.secret_files import SecretFiles
 from pistage.agent.runtimes.process.tree_removal import remove_tree
@@ -110,7 +110,7 @@ class ProcessExecutor(ABC):
     It is registered in `ProcessResources.executors` until it is closed.
     """
 
-    def __init__(self, resources: ProcessResources, assign: Assign, notebook: Notebook, gpus: GpuPool) -> None:
+    def __init__(self, resources: ProcessResources, assign: Assign, notebook: AttemptNotes, gpus: GpuPool) -> None:
         self._resources = resources
         self._gpus = AttemptGpus(gpus, assign.attempt_id, notebook)
         self._assign = assign
@@ -126,7 +126,7 @@ class ProcessExecutor(ABC):
         """Start `command`. `directory` is its context's directory, which contains `workspace` and `tmp`."""
 
     @abstractmethod
-    async def launch_shell(self, directory: Path, context: Context, command: StepCommand) -> ShellPlace:
+    async def launch_shell(self, directory: Path, context: Context, command: StepCommand) -> ShellLauncher:
         """Start the supervisor for a debug shell, in the environment where `launch` would start `command`."""
 
     @abstractmethod
@@ -144,7 +144,7 @@ class ProcessExecutor(ABC):
         """Return `command` with PISTAGE_ENV referring to the local `directory`."""
 
     @abstractmethod
-    def places(self, directory: Path, step: Step) -> Sequence[Place]:
+    def places(self, directory: Path, step: Step) -> Sequence[MappedDirectory]:
         """Return the directories other than the workspace that a step can write to. `directory` is its context's."""
 
     @abstractmethod
@@ -162,7 +162,7 @@ class ProcessExecutor(ABC):
     async def resolve_tags(self) -> None:  # noqa: B027 - no subclass has images
         """Do nothing, since process runtimes have no images."""
 
-    async def wait_for_place(self, tell: TellWaiting) -> bool:
+    async def wait_for_place(self, tell: ReportWaiting) -> bool:
         """Return False immediately, since the masters have already reserved capacity on this machine."""
         return False
 
@@ -181,7 +181,7 @@ class ProcessExecutor(ABC):
     async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
         raise AssertionError("`prepare` refuses a task with services")
 
-    async def start(self, context: Context, command: StepCommand) -> Running:
+    async def start(self, context: Context, command: StepCommand) -> RunningCommand:
         note = f"process:{command.key}"
         is_of_before = self._notebook.is_inherited and not self._notebook.is_of_this_boot
         if command.is_resumed or is_of_before or self._notebook.read(note):
@@ -202,7 +202,7 @@ class ProcessExecutor(ABC):
         self._children.append(child)
         return child
 
-    async def shell(self, context: Context, command: StepCommand) -> ShellPlace:
+    async def shell(self, context: Context, command: StepCommand) -> ShellLauncher:
         with _room():
             directory, command = await self._furnished(context, command)
             return await self.launch_shell(directory, context, command)
@@ -245,7 +245,7 @@ class ProcessExecutor(ABC):
         with _room():
             for path in (self._root, shared):
                 path.mkdir(exist_ok=True)
-        return DirectoryTree([Place(directory=shared)], names=(WORKSPACE, str(shared)), home=WORKSPACE)
+        return DirectoryTree([MappedDirectory(directory=shared)], names=(WORKSPACE, str(shared)), home=WORKSPACE)
 
     async def known_user(self, step: Step) -> str | None:
         """Return "", since all steps run as the same user."""
@@ -256,7 +256,7 @@ class ProcessExecutor(ABC):
         with _room():
             self._make_room(directory)
         shared = self._root if self._assign.task.shares_workspace else directory
-        workspace = Place(path=WORKSPACE.strip("/"), directory=shared / "workspace")
+        workspace = MappedDirectory(path=WORKSPACE.strip("/"), directory=shared / "workspace")
         return DirectoryTree([workspace, *self.places(directory, step)], names=("/",), home=self.home_of(step))
 
     async def outputs(self, context: Context) -> Mapping[str, bytes]:

@@ -9,14 +9,21 @@ import signal
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from pistage.agent.gpus import Gpu, GpuPool, found_below
+from pistage.agent.gpus import Gpu, GpuPool, detect_gpus
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common import output_files
-from pistage.agent.runtimes.common.contract import Executor, FetchLogin, Notebook, ShellPlace, StepCommand, no_login
+from pistage.agent.runtimes.common.contract import (
+    AttemptNotes,
+    Executor,
+    FetchLogin,
+    ShellLauncher,
+    StepCommand,
+    no_login,
+)
 from pistage.agent.runtimes.process.child import PATH, ChildProcess, ProcessSpec, argv_of, started_at
 from pistage.agent.runtimes.process.executor import ProcessExecutor, ProcessRuntime
 from pistage.agent.runtimes.process.interpreters import Interpreters
-from pistage.agent.runtimes.process.open_directories import Place
+from pistage.agent.runtimes.process.open_directories import MappedDirectory
 from pistage.agent.runtimes.process.shell_child import ShellChild
 from pistage.config.services import AgentConfig
 from pistage.core.plans.env_files import ENV
@@ -43,10 +50,10 @@ class HostRuntime(ProcessRuntime):
 
         Isolation is advisory: tools respect the variables, but a process can use any GPU.
         """
-        return await asyncio.to_thread(found_below)
+        return await asyncio.to_thread(detect_gpus)
 
     def executor(
-        self, assign: Assign, notebook: Notebook, gpus: GpuPool, fetch_login: FetchLogin = no_login
+        self, assign: Assign, notebook: AttemptNotes, gpus: GpuPool, fetch_login: FetchLogin = no_login
     ) -> Executor:
         return HostExecutor(self._resources, assign, notebook, gpus)
 
@@ -85,10 +92,10 @@ class HostExecutor(ProcessExecutor):
     async def launch(self, directory: Path, context: Context, command: StepCommand) -> ChildProcess:
         return await ChildProcess.launch(await self._spec(directory, context, command))
 
-    async def launch_shell(self, directory: Path, context: Context, command: StepCommand) -> ShellPlace:
+    async def launch_shell(self, directory: Path, context: Context, command: StepCommand) -> ShellLauncher:
         step = await self._spec(directory, context, command)
         pipes = ShellChild(ProcessSpec(argv=(str(supervisor.of_this_machine()), "shell"), env={}, directory=directory))
-        return ShellPlace(pipes=pipes, env=step.env, workdir=str(step.directory.absolute()))
+        return ShellLauncher(pipes=pipes, env=step.env, workdir=str(step.directory.absolute()))
 
     async def _spec(self, directory: Path, context: Context, command: StepCommand) -> ProcessSpec:
         where = Path(command.workdir)
@@ -109,9 +116,9 @@ class HostExecutor(ProcessExecutor):
     def with_variables(self, command: StepCommand, directory: Path) -> StepCommand:
         return replace(command, env={**command.env, ENV: str(directory)})
 
-    def places(self, directory: Path, step: Step) -> Sequence[Place]:
+    def places(self, directory: Path, step: Step) -> Sequence[MappedDirectory]:
         """Return the machine's entire file system, which steps can access with the same rights as the agent."""
-        return (Place(directory=Path("/"), is_shared=True),)
+        return (MappedDirectory(directory=Path("/"), is_shared=True),)
 
     def home_of(self, step: Step) -> str:
         return step.env.get("HOME") or os.environ.get("HOME") or "/"

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from pistage.agent.runtimes.common.contract import SHORTAGE_ERRNOS, ExecutionError
-from pistage.agent.runtimes.common.file_trees import shown
+from pistage.agent.runtimes.common.file_trees import display_path
 from pistage.core.plans.plan import FailureClass
 from pistage.value import Frozen
 
@@ -21,7 +21,7 @@ DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC  # flags for open
 _DEPTH_MAX: Final = 500  # each level uses a file descriptor
 
 
-class Place(Frozen):
+class MappedDirectory(Frozen):
     """A local directory, and the path at which a step sees it in its file tree ("" for the root).
 
     If the directory `is_shared` with other users of the machine, existing files are never changed. Only missing ones
@@ -40,10 +40,10 @@ class Place(Frozen):
 class OpenDirectories:
     """Caches open descriptors for the ancestors of the last accessed file, since the next one is usually nearby."""
 
-    def __init__(self, places: Sequence[Place], *, makes: bool = False) -> None:
+    def __init__(self, places: Sequence[MappedDirectory], *, makes: bool = False) -> None:
         self._places = places
         self._makes = makes
-        self._place: Place | None = None
+        self._place: MappedDirectory | None = None
         self._way: list[tuple[str, int]] = []
 
     def __enter__(self) -> OpenDirectories:
@@ -85,7 +85,7 @@ class OpenDirectories:
             self._way.append((part, self._opened(part, place)))
         return self._way[-1][1], name or "."
 
-    def _opened(self, name: str, place: Place) -> int:
+    def _opened(self, name: str, place: MappedDirectory) -> int:
         flags, above = DIRECTORY | (0 if place.is_shared else os.O_NOFOLLOW), self._way[-1][1]
         try:
             return os.open(name, flags, dir_fd=above)
@@ -101,7 +101,7 @@ class OpenDirectories:
 
 
 @contextmanager
-def explained(path: str) -> Iterator[None]:
+def translate_read_errors(path: str) -> Iterator[None]:
     """Convert OSError to ExecutionError, except for errors that mean the path no longer exists."""
     try:
         yield
@@ -113,4 +113,4 @@ def explained(path: str) -> Iterator[None]:
 
 def failure_of(path: str, what: str, error: OSError) -> ExecutionError:
     failure = FailureClass.LOST if what == "written" and error.errno in SHORTAGE_ERRNOS else FailureClass.FAILURE
-    return ExecutionError(failure, f"{shown(path)} cannot be {what}: {error.strerror or error}")
+    return ExecutionError(failure, f"{display_path(path)} cannot be {what}: {error.strerror or error}")

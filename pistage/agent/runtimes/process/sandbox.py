@@ -16,10 +16,10 @@ from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common import output_files
 from pistage.agent.runtimes.common.contract import (
     SETS_BIND_PATHS,
+    AttemptNotes,
     Executor,
     FetchLogin,
-    Notebook,
-    ShellPlace,
+    ShellLauncher,
     StepCommand,
     no_login,
 )
@@ -27,7 +27,7 @@ from pistage.agent.runtimes.process.child import PATH, ChildProcess, ProcessSpec
 from pistage.agent.runtimes.process.executor import ProcessExecutor, ProcessResources, ProcessRuntime
 from pistage.agent.runtimes.process.interpreters import Interpreters
 from pistage.agent.runtimes.process.namespaces import SYSTEM, SandboxMounts, Wrapper, bubblewrapped, unshared
-from pistage.agent.runtimes.process.open_directories import Place
+from pistage.agent.runtimes.process.open_directories import MappedDirectory
 from pistage.agent.runtimes.process.shell_child import ShellChild
 from pistage.agent.runtimes.process.tree_removal import remove_tree
 from pistage.config.services import AgentConfig
@@ -68,7 +68,7 @@ class SandboxRuntime(ProcessRuntime):
         return ()
 
     def executor(
-        self, assign: Assign, notebook: Notebook, gpus: GpuPool, fetch_login: FetchLogin = no_login
+        self, assign: Assign, notebook: AttemptNotes, gpus: GpuPool, fetch_login: FetchLogin = no_login
     ) -> Executor:
         return SandboxExecutor(self._resources, assign, notebook, gpus, wrapper=self._wrapper)
 
@@ -88,7 +88,7 @@ class SandboxExecutor(ProcessExecutor):
     """Executes an attempt in sandboxes, with a workspace and a /tmp per context and a directory per volume."""
 
     def __init__(
-        self, resources: ProcessResources, assign: Assign, notebook: Notebook, gpus: GpuPool, *, wrapper: Wrapper
+        self, resources: ProcessResources, assign: Assign, notebook: AttemptNotes, gpus: GpuPool, *, wrapper: Wrapper
     ) -> None:
         super().__init__(resources, assign, notebook, gpus)
         self._volumes = resources.root / _VOLUMES / assign.run_id
@@ -111,12 +111,12 @@ class SandboxExecutor(ProcessExecutor):
         argv = self._wrapper(self._room(directory, context, command), _in_directory(command.workdir, words))
         return await ChildProcess.launch(ProcessSpec(argv=argv, env=env, directory=directory, depth=_DEPTH))
 
-    async def launch_shell(self, directory: Path, context: Context, command: StepCommand) -> ShellPlace:
+    async def launch_shell(self, directory: Path, context: Context, command: StepCommand) -> ShellLauncher:
         """Start the shell's supervisor in a separate sandbox with the step's files, as for every command."""
         room = replace(self._room(directory, context, command), has_terminals=True)
         argv = self._wrapper(room, _in_directory(command.workdir, [supervisor.PATH, "shell"]))
         pipes = ShellChild(ProcessSpec(argv=argv, env={"PATH": PATH}, directory=directory))
-        return ShellPlace(pipes=pipes, env=_variables_of(command), workdir=".")
+        return ShellLauncher(pipes=pipes, env=_variables_of(command), workdir=".")
 
     def _room(self, directory: Path, context: Context, command: StepCommand) -> SandboxMounts:
         binds = [(source, target, True) for source, target in command.binds]
@@ -135,13 +135,15 @@ class SandboxExecutor(ProcessExecutor):
         env = {**command.env, ENV: output_files.variables_directory(command.variables_of)}
         return replace(command, env=env, variables=directory)
 
-    def places(self, directory: Path, step: Step) -> Sequence[Place]:
+    def places(self, directory: Path, step: Step) -> Sequence[MappedDirectory]:
         """Return /tmp and the writable volumes."""
         mounts = self._mounts(self._assign.task.context_of(step))
         volumes = [
-            Place(path=target.strip("/"), directory=source) for source, target, is_closed in mounts if not is_closed
+            MappedDirectory(path=target.strip("/"), directory=source)
+            for source, target, is_closed in mounts
+            if not is_closed
         ]
-        return [Place(path="tmp", directory=directory / "tmp"), *volumes]
+        return [MappedDirectory(path="tmp", directory=directory / "tmp"), *volumes]
 
     def home_of(self, step: Step) -> str:
         return step.env.get("HOME") or _ENVIRONMENT["HOME"]

@@ -70,7 +70,7 @@ class ProcessPrograms:
         return replace(
             command,
             program=None,
-            command=tuple(programs.words_of(program, words, seen)),
+            command=tuple(programs.script_command(program, words, seen)),
             env=programs.variables_of(program, command.env, packages),
             binds=tuple(binds) if self._is_sandboxed else (),
             input=programs.input_of(program, seen),
@@ -105,7 +105,7 @@ class ProcessPrograms:
     ) -> None:
         index = programs.INDEX if self._is_sandboxed else str(source.packages or "")
         seen = programs.PACKAGES if self._is_sandboxed else str(files)
-        argv = programs.install_words(program, words, source, packages=seen, index=index)
+        argv = programs.install_argv(program, words, source, packages=seen, index=index)
         volumes = [(files, programs.PACKAGES, False)]
         if source.packages is not None:
             if not source.packages.is_dir():

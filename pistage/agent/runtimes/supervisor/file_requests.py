@@ -11,9 +11,9 @@ from typing import Final, Protocol
 
 from pistage.agent.runtimes.common import output_files
 from pistage.agent.runtimes.common.contract import FileChangedError
-from pistage.agent.runtimes.common.file_trees import Piece
+from pistage.agent.runtimes.common.file_trees import ContentChunk
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, frame, order
-from pistage.agent.runtimes.supervisor.listed_files import ListedTree, VerbOutput
+from pistage.agent.runtimes.supervisor.listed_files import ListedTree, SupervisorCommandOutput
 from pistage.agent.runtimes.supervisor.requests import PIECE_BYTES, file_orders
 from pistage.background import run_in_thread
 from pistage.core import limits
@@ -35,14 +35,14 @@ class SupervisorLink(Protocol):
     async def turn_into(self, *words: str, before: bytes = b"") -> None:
         """Switch the connection to the raw streams of a supervisor file command. `before` is sent first."""
 
-    async def read_out(self) -> VerbOutput:
+    async def read_out(self) -> SupervisorCommandOutput:
         """Return the file command's next output."""
 
     async def write_in(self, data: bytes) -> None:
         """Write to the file command's stdin."""
 
 
-class AttendedTree(ListedTree):
+class SupervisorFileTree(ListedTree):
     """A `FileTree` for the directory `top` in a container, accessed through requests to its supervisor.
 
     `become` is the request that switches to the user who should own new files. `spools` is the supervisor's own
@@ -83,7 +83,7 @@ class AttendedTree(ListedTree):
         return self._home
 
     async def write_by(
-        self, link: SupervisorLink, entries: Sequence[BundleEntry], contents: AsyncIterator[Piece]
+        self, link: SupervisorLink, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]
     ) -> None:
         """Implement `FileTree.write` over the connection `link`."""
         batch, size = [self._become], 0
@@ -145,7 +145,7 @@ class AttendedTree(ListedTree):
 class _ContentCutter:
     """Re-splits a stream of file contents that arrives in chunks of any size."""
 
-    def __init__(self, contents: AsyncIterator[Piece]) -> None:
+    def __init__(self, contents: AsyncIterator[ContentChunk]) -> None:
         self._contents = contents
         self._rest = memoryview(b"")
 

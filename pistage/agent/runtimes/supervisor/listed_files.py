@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager, aclosing
 from typing import Final, NamedTuple, Protocol
 
 from pistage.agent.runtimes.common.contract import STDERR, FileChangedError, refuse_too_many
-from pistage.agent.runtimes.common.file_trees import Contents, FoundFiles, in_order
+from pistage.agent.runtimes.common.file_trees import Contents, FoundFiles, path_sort_key
 from pistage.core.paths.selection import Selection
 from pistage.wire.bundles import BundleEntry, FileKind, Inode
 
@@ -18,7 +18,7 @@ _ROW_BYTES_MAX: Final = 65_536
 _GROWING: Final = 1_000_000_000  # as in files.c
 
 
-class Printed(Protocol):
+class OutputChunkLike(Protocol):
     """The protocol for a chunk of a supervisor command's output, with its stream number."""
 
     @property
@@ -28,17 +28,17 @@ class Printed(Protocol):
     def data(self) -> bytes: ...
 
 
-class VerbOutput(NamedTuple):
+class SupervisorCommandOutput(NamedTuple):
     """A chunk of a supervisor command's output, with its stream number."""
 
     stream: int
     data: bytes
 
 
-class VerbStreams(Protocol):
+class SupervisorCommandStreams(Protocol):
     """The stdin and output streams of a running supervisor command."""
 
-    async def read_out(self) -> Printed | None:
+    async def read_out(self) -> OutputChunkLike | None:
         """Return the command's next output, or None at the end."""
 
     async def write_in(self, data: bytes) -> None:
@@ -53,11 +53,11 @@ class ListedTree(ABC):
         self.names: Sequence[str] = (top,)
 
     @abstractmethod
-    def listing(self, words: Sequence[str]) -> AbstractAsyncContextManager[VerbStreams]:
+    def listing(self, words: Sequence[str]) -> AbstractAsyncContextManager[SupervisorCommandStreams]:
         """Run the supervisor's `list` command with these arguments. It is stopped when the block exits."""
 
     @abstractmethod
-    def reading(self, rows: bytes) -> AbstractAsyncContextManager[VerbStreams]:
+    def reading(self, rows: bytes) -> AbstractAsyncContextManager[SupervisorCommandStreams]:
         """Run the supervisor's `contents` command for the files described by `rows`.
 
         It is stopped when the block exits.
@@ -79,7 +79,7 @@ class ListedTree(ABC):
                 else:
                     entries.append(found)
                 refuse_too_many(len(entries))
-        return FoundFiles(entries=sorted(entries, key=lambda entry: in_order(entry.path)), others=sorted(others))
+        return FoundFiles(entries=sorted(entries, key=lambda entry: path_sort_key(entry.path)), others=sorted(others))
 
     async def look_at(self, paths: Sequence[str]) -> Sequence[BundleEntry]:
         return [found async for _, found in self._listed_alone(paths) if found is not None]
@@ -151,7 +151,7 @@ class ListedTree(ABC):
 class _Contents:
     """Reads the output of the `contents` command in chunks of a requested length."""
 
-    def __init__(self, stream: VerbStreams, tree: ListedTree) -> None:
+    def __init__(self, stream: SupervisorCommandStreams, tree: ListedTree) -> None:
         self._tree = tree
         self._stream = stream
         self._rest = memoryview(b"")

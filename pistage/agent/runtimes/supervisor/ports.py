@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from ipaddress import IPv4Address
 
-from pistage.agent.runtimes.common.contract import ExecutionError, Running
+from pistage.agent.runtimes.common.contract import ExecutionError, RunningCommand
 from pistage.agent.runtimes.common.output_tail import OutputTail
 from pistage.core.plans.plan import FailureClass, ServicePort
 
 
-def forward_words(program: str, routes: Iterable[tuple[ServicePort, str]]) -> tuple[str, ...]:
+def forward_argv(program: str, routes: Iterable[tuple[ServicePort, str]]) -> tuple[str, ...]:
     """Return the argv that forwards each port to its service's address, or () if there is nothing to forward.
 
     A service that has exited has no address, and is skipped.
@@ -19,7 +19,7 @@ def forward_words(program: str, routes: Iterable[tuple[ServicePort, str]]) -> tu
     return (program, "forward", *map(str, numbers)) if numbers else ()
 
 
-async def wait_until_forwarding(command: Running) -> None:
+async def wait_until_forwarding(command: RunningCommand) -> None:
     """Wait until the `forward` command is listening. Raises ExecutionError if it cannot listen."""
     if (await command.ended(said := OutputTail())).code != 0:
         text = said.text.decode(errors="replace").strip()

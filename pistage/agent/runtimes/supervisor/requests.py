@@ -15,7 +15,7 @@ from pistage.core.plans.plan import Context, Program, Service, Task
 PIECE_BYTES: Final = 256 * limits.KIB
 
 
-def start_words(
+def start_arguments(
     words: Sequence[str], env: Mapping[str, str], *, key: str, nonce: str, workdir: str, stdin: str = ""
 ) -> list[object]:
     """Return the arguments of a request that starts a command."""

@@ -9,13 +9,13 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
 from typing import Final
 
-from pistage.agent.runtimes.common.containers import own_check, service_command, service_failure, words_of
+from pistage.agent.runtimes.common.containers import container_argv, own_check, service_command, service_failure
 from pistage.agent.runtimes.common.contract import (
+    AttemptNotes,
     ExecutionError,
     Exit,
     FollowService,
-    Notebook,
-    Running,
+    RunningCommand,
     Sink,
     StepCommand,
 )
@@ -35,7 +35,7 @@ _CHECK_HANGS_S: Final = 30.0
 class SupervisedService(ABC):
     """Base class for one service that the supervisor runs in the container named `container`."""
 
-    def __init__(self, service: Service, container: str, notebook: Notebook) -> None:
+    def __init__(self, service: Service, container: str, notebook: AttemptNotes) -> None:
         self._service = service
         self._note = _READY + container
         self._notebook = notebook
@@ -50,7 +50,7 @@ class SupervisedService(ABC):
     async def launch(self, words: Sequence[str]) -> None:
         """Start the service's command under `KEY`, unless it has already been started."""
 
-    async def found(self) -> Running:
+    async def found(self) -> RunningCommand:
         """Return the service's command, which this or an earlier agent process launched."""
         raise NotImplementedError
 
@@ -67,7 +67,7 @@ class SupervisedService(ABC):
         self.command, was_ready = command or self.command, self._notebook.read(self._note)
         if not was_ready:
             image = await self.image()
-            await self.launch(words_of(self.command, image.entrypoint, image.command))
+            await self.launch(container_argv(self.command, image.entrypoint, image.command))
         if follow is not None:
             follow(await self.found())
         if not was_ready:

@@ -10,7 +10,7 @@ import struct
 from collections.abc import Sequence
 from typing import Final
 
-from pistage.agent.runtimes.common.contract import ShellPlace
+from pistage.agent.runtimes.common.contract import ShellLauncher
 from pistage.errors import Code, PistageError
 from pistage.wire import ShellTerminal
 from pistage.wire.shells import DATA_BYTES_MAX, ShellAnswer, ShellFrame, unpack_shell_frame
@@ -30,7 +30,7 @@ class ShellGoneError(PistageError):
 class SupervisedShell:
     """A debug shell in a step's container. It sends request frames to the supervisor and reads its responses."""
 
-    def __init__(self, place: ShellPlace) -> None:
+    def __init__(self, place: ShellLauncher) -> None:
         self._place = place
         self._buffer = bytearray()
 

@@ -8,8 +8,8 @@ from typing import Any, Final
 import click
 
 from pistage.cli.arguments import options
-from pistage.cli.arguments.timestamps import moment_option, second_of
-from pistage.cli.connection import ask
+from pistage.cli.arguments.timestamps import format_timestamp, timestamp_option
+from pistage.cli.connection import call_cluster
 from pistage.cli.screen import stdio
 from pistage.client import Client
 from pistage.config.client import ClientConfig
@@ -18,7 +18,7 @@ from pistage.core import limits
 
 _ROWS_DEFAULT: Final = 50
 _COLUMNS: Final[dict[str, stdio.Cell]] = {
-    "TIME": lambda row: second_of(row["at"]),
+    "TIME": lambda row: format_timestamp(row["at"]),
     "USER": lambda row: row["user"] or "-",
     "ADDRESS": lambda row: row["address"] or "-",
     "PROJECT": lambda row: row["project"] or "-",
@@ -35,8 +35,8 @@ _COLUMNS: Final[dict[str, stdio.Cell]] = {
     Cluster administrators see all entries. Project admins see the entries of their project.
     """,
 )
-@moment_option("--since", "since", "Only entries since this time: 2026-01-31T09:30:00Z, or an age such as 7d.")
-@moment_option("--until", "until", "Only entries before this time.")
+@timestamp_option("--since", "since", "Only entries since this time: 2026-01-31T09:30:00Z, or an age such as 7d.")
+@timestamp_option("--until", "until", "Only entries before this time.")
 @click.option("--user", metavar="NAME", help="Only entries of this user, agent:NAME or webhook:NAME.")
 @click.option("--action", metavar="ACTION", help="Only this action, such as login or secrets.give.")
 @click.option("--outcome", type=click.Choice(["done", "refused", "failed"]), help="Only this outcome.")
@@ -47,10 +47,10 @@ _COLUMNS: Final[dict[str, stdio.Cell]] = {
 @options.client_options
 def audit_verb(*, limit: int | None, fmt: str, config: Config[ClientConfig], **wanted: str | None) -> None:
     most = limit or (math.inf if wanted["since"] else _ROWS_DEFAULT)
-    rows, has_more = ask(config, lambda client: _fetch(client, wanted, most))
+    rows, has_more = call_cluster(config, lambda client: _fetch(client, wanted, most))
     stdio.print_items(rows, _COLUMNS, fmt=fmt)
     if has_more:
-        stdio.say(f"these are the newest {len(rows)} rows; --since or --limit shows more")
+        stdio.print_message(f"these are the newest {len(rows)} rows; --since or --limit shows more")
 
 
 async def _fetch(client: Client, wanted: dict[str, str | None], most: float) -> tuple[list[Any], bool]:

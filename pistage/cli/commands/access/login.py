@@ -19,7 +19,7 @@ from pistage.cli.screen import stdio, terminal
 from pistage.config.addresses import is_loopback
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config, read_authority
-from pistage.config.saved_tokens import KeptLogin, login_for, origin_of_login, read_logins, write_logins
+from pistage.config.saved_tokens import SavedLogin, login_for, origin_of_login, read_logins, write_logins
 from pistage.core import limits
 from pistage.errors import Code, PistageError
 from pistage.files import read_text
@@ -66,7 +66,7 @@ def login_verb(*, link: str | None, user: str | None, has_browser: bool | None, 
             return await client.log_in(password, user=user, invitation=invitation, project=project)
 
     made = signals.run(ask())
-    login = KeptLogin(servers, authorities, made["user"], made["id"], made["token"])
+    login = SavedLogin(servers, authorities, made["user"], made["id"], made["token"])
     replaced = [one for one in read_logins(file) if set(one.servers) <= set(servers)]
     write_logins(file, [login, *(one for one in read_logins(file) if one not in replaced)])
     _tell_of(login, made)
@@ -74,7 +74,7 @@ def login_verb(*, link: str | None, user: str | None, has_browser: bool | None, 
         try:
             signals.run(_revoke(one._replace(tls_ca=authorities)))
         except PistageError as error:
-            stdio.say(f"note: {error}", fg="yellow")
+            stdio.print_message(f"note: {error}", fg="yellow")
 
 
 @click.command("logout", help="Revoke and delete the token that `pistage login` saved for a cluster.")
@@ -83,13 +83,13 @@ def logout_verb(*, config: Config[ClientConfig]) -> None:
     file, servers = options.logins_file(), config.settings.server
     logins = read_logins(file)
     if (login := login_for(servers, logins)) is None:
-        stdio.say(f"you are not logged in to {', '.join(servers)}" if servers else "you are not logged in")
+        stdio.print_message(f"you are not logged in to {', '.join(servers)}" if servers else "you are not logged in")
         return
     write_logins(file, [one for one in logins if one is not login])
     signals.run(_revoke(login._replace(tls_ca=read_authority(config.settings))))
-    stdio.say(f"{login.user} is logged out of {', '.join(login.servers)}")
+    stdio.print_message(f"{login.user} is logged out of {', '.join(login.servers)}")
     if config.origins["server"] == origin_of_login(file) and (left := read_logins(file)):
-        stdio.say(f"note: commands go to {', '.join(left[0].servers)} now, where you are also logged in")
+        stdio.print_message(f"note: commands go to {', '.join(left[0].servers)} now, where you are also logged in")
 
 
 def _servers_in(config: Config[ClientConfig]) -> list[str]:
@@ -136,13 +136,13 @@ async def _refuse_unless_users(client: Client) -> None:
 async def _by_code(client: Client, project: str | None, *, has_browser: bool | None) -> TerminalToken:
     asked = await client.begin_device_login(project)
     url = terminal.one_line(asked.get("url") or client.server + asked["path"])
-    stdio.say(f"your code is {asked['code']}", bold=True)
-    stdio.say(f"confirm it within {asked['expires_in_s'] // 60} minutes at {url}")
+    stdio.print_message(f"your code is {asked['code']}", bold=True)
+    stdio.print_message(f"confirm it within {asked['expires_in_s'] // 60} minutes at {url}")
     if has_browser or (has_browser is None and has_display(os.environ, sys.platform)):
         import webbrowser
 
         if not webbrowser.open(url):
-            stdio.say("could not start a browser: open the URL yourself")
+            stdio.print_message("could not start a browser: open the URL yourself")
     while (made := await client.fetch_device_token(asked["secret"])) is None:
         await client.pause(asked["interval_s"])
     return made
@@ -151,7 +151,7 @@ async def _by_code(client: Client, project: str | None, *, has_browser: bool | N
 def _warn_if_in_clear(servers: Sequence[str]) -> None:
     urls = [urlsplit(server) for server in servers]
     if any(url.scheme == "http" and not is_loopback(url.hostname or "") for url in urls):
-        stdio.say("note: without https://, the password crosses the network unencrypted", fg="yellow")
+        stdio.print_message("note: without https://, the password crosses the network unencrypted", fg="yellow")
 
 
 def _new_password() -> str:
@@ -178,19 +178,21 @@ def _password(prompt: str) -> str:
     return password
 
 
-def _tell_of(login: KeptLogin, made: TerminalToken) -> None:
+def _tell_of(login: SavedLogin, made: TerminalToken) -> None:
     scope = f"project {made['project']}" if made["project"] else "all your projects"
     until = f", until {ends[:10]}" if (ends := made["expires_at"]) else ""
-    stdio.say(f"logged in to {', '.join(login.servers)} as {login.user}, for {scope}{until}")
+    stdio.print_message(f"logged in to {', '.join(login.servers)} as {login.user}, for {scope}{until}")
     usual = options.load_client(None, {})
     if login_for(usual.settings.server, [login]) is None or not usual.settings.server:
-        stdio.say(f"note: commands are configured for another cluster; add --server {login.servers[0]}", fg="yellow")
+        stdio.print_message(
+            f"note: commands are configured for another cluster; add --server {login.servers[0]}", fg="yellow"
+        )
     elif usual.settings.token != login.token:
         key = "token" if usual.settings.token else "token_file"
-        stdio.say(f"note: commands use another token, from {usual.origins[key]}", fg="yellow")
+        stdio.print_message(f"note: commands use another token, from {usual.origins[key]}", fg="yellow")
 
 
-async def _revoke(login: KeptLogin) -> None:
+async def _revoke(login: SavedLogin) -> None:
     """Revoke the token of a saved login, unless it is already invalid. Raise PistageError if it remains valid."""
     try:
         async with client_of(login.servers, login.token, login.tls_ca) as client:

@@ -10,8 +10,8 @@ import click
 from pistage.cli import completion
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.commands.access.offboarding import for_each_leaver
-from pistage.cli.commands.access.requests import ROLE_CHOICE, ask
+from pistage.cli.commands.access.offboarding import offboarding_command
+from pistage.cli.commands.access.requests import ROLE_CHOICE, call_with_accounts
 from pistage.cli.screen import stdio
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
@@ -36,10 +36,12 @@ member_verb = CommandGroup("member", help="Manage the members of a project and t
 @stdio.result_option
 @options.client_options
 def add_member(*, name: str, role: str, config: Config[ClientConfig], fmt: str = "table") -> None:
-    member = ask(config, lambda client: client.put_member(name, role))
-    stdio.say(f"{name}: {member['role']} of {member['project']}")
+    member = call_with_accounts(config, lambda client: client.put_member(name, role))
+    stdio.print_message(f"{name}: {member['role']} of {member['project']}")
     if member["is_operator"]:
-        stdio.say(f"{name} is a cluster administrator and has all permissions regardless of the role", fg="yellow")
+        stdio.print_message(
+            f"{name} is a cluster administrator and has all permissions regardless of the role", fg="yellow"
+        )
     stdio.print_result(member, fmt=fmt)
 
 
@@ -54,7 +56,9 @@ def list_members(*, fmt: str, config: Config[ClientConfig]) -> None:
         "KIND": lambda one: str(one["kind"]),
         "ROLE": lambda one: f"{one['role']}{', from a group' * one['is_by_group']}{', operator' * one['is_operator']}",
     }
-    stdio.print_items(ask(config, lambda client: all_items(client.fetch_members)), columns, fmt=fmt, name="name")
+    stdio.print_items(
+        call_with_accounts(config, lambda client: all_items(client.fetch_members)), columns, fmt=fmt, name="name"
+    )
 
 
 @member_verb.command(
@@ -66,14 +70,14 @@ def list_members(*, fmt: str, config: Config[ClientConfig]) -> None:
     """,
 )
 @click.argument("names", nargs=-1, required=True, shell_complete=completion.complete_member)
-@for_each_leaver(Client.fetch_member_dependents)
+@offboarding_command(Client.fetch_member_dependents)
 async def remove_members(client: Client, name: str, heir: str | None) -> Sequence[UserDependent]:
     if heir is not None:
         transferred = await client.transfer_member(name, heir)
-        stdio.say(f"{name}: the directly assigned role is removed")
+        stdio.print_message(f"{name}: the directly assigned role is removed")
         return transferred
     if left := await client.remove_member(name):
-        stdio.say(f"{name}: still {left['role']}, through an SSO group", fg="yellow")
+        stdio.print_message(f"{name}: still {left['role']}, through an SSO group", fg="yellow")
     else:
-        stdio.say(f"{name}: removed from the project")
+        stdio.print_message(f"{name}: removed from the project")
     return []

@@ -10,7 +10,7 @@ import click
 
 from pistage.cli import completion
 from pistage.cli.arguments import options
-from pistage.cli.commands.access.requests import ask
+from pistage.cli.commands.access.requests import call_with_accounts
 from pistage.cli.screen import stdio, terminal
 from pistage.client import Client
 from pistage.config.client import ClientConfig
@@ -21,7 +21,9 @@ if TYPE_CHECKING:
     from pistage.api_types.access import UserDependent
 
 
-def for_each_leaver(fetch_dependents: Callable[[Client, str], Awaitable[Sequence[UserDependent]]]) -> options.Decorator:
+def offboarding_command(
+    fetch_dependents: Callable[[Client, str], Awaitable[Sequence[UserDependent]]],
+) -> options.Decorator:
     """Return a decorator that turns `async def remove(client, name, heir)` into a command for removing users.
 
     For each name, the command lists what depends on the user and then calls `remove`. `heir` is the user given by
@@ -56,7 +58,7 @@ def for_each_leaver(fetch_dependents: Callable[[Client, str], Awaitable[Sequence
                         print_renewed(transferred, fmt=fmt)
 
             try:
-                ask(config, remove_all)
+                call_with_accounts(config, remove_all)
             finally:  # print even after an error, because new secrets cannot be fetched again
                 stdio.print_result(result, fmt=fmt)
 
@@ -77,13 +79,13 @@ async def _announce(
         return []  # Older masters lack this endpoint. If the name is wrong, the removal itself reports that.
     for one in dependents:
         fate = f"goes to {heir}" if heir and one["is_transferable"] else "will stop"
-        stdio.say(f"{name}: {_described(one)} {fate}", fg="yellow")
+        stdio.print_message(f"{name}: {_described(one)} {fate}", fg="yellow")
     if heir is None and any(one["is_transferable"] for one in dependents):
-        stdio.say("--transfer-to USER transfers triggers and the tokens of service accounts")
+        stdio.print_message("--transfer-to USER transfers triggers and the tokens of service accounts")
     if is_dry_run:
-        stdio.say(f"{name}: not removed{'' if dependents else '; nothing would stop'}")
+        stdio.print_message(f"{name}: not removed{'' if dependents else '; nothing would stop'}")
         if heir is not None:
-            stdio.say(f"a dry run does not check that {heir} exists and has the required roles")
+            stdio.print_message(f"a dry run does not check that {heir} exists and has the required roles")
     elif dependents and not is_sure and terminal.is_interactive() and not terminal.confirms(f"Remove {name}?"):
         raise PistageError(Code.CONFLICT, f"{name} was not removed")
     return dependents
@@ -93,7 +95,7 @@ def print_renewed(transferred: Sequence[UserDependent], *, fmt: str = "table") -
     """Print the new secrets of transferred objects, then raise PistageError if any secret could not be renewed."""
     for one in transferred:
         if "secret" in one and fmt == "table":
-            stdio.say(f"{_described(one)} has a new secret, which is not shown again:")
+            stdio.print_message(f"{_described(one)} has a new secret, which is not shown again:")
             terminal.echo(terminal.one_line(f"{one['kind']} {one['project'] or '-'} {one['name']} {one['secret']}"))
     if failed := [f"{_described(one)}: {one['problem']}" for one in transferred if "problem" in one]:
         raise PistageError(Code.CONFLICT, f"no new secret for {'; '.join(failed)}", hint="set each of them up again")

@@ -19,10 +19,12 @@ T = TypeVar("T")
 ROLE_CHOICE: Final = click.Choice([role.value for role in Role])
 
 
-def ask(config: Config[ClientConfig], question: Callable[[Client], Awaitable[T]], *, lasting: str = "") -> T:
-    """Call `connection.ask`, and turn a 404 for an unknown endpoint into an error that explains the cause."""
+def call_with_accounts(
+    config: Config[ClientConfig], question: Callable[[Client], Awaitable[T]], *, lasting: str = ""
+) -> T:
+    """Call `connection.call_cluster`, and turn a 404 for an unknown endpoint into an error that explains the cause."""
     try:
-        return connection.ask(config, question, lasting=lasting)
+        return connection.call_cluster(config, question, lasting=lasting)
     except PistageError as error:
         if error.code is Code.NOT_FOUND and error.message.endswith(": Not Found"):  # no such endpoint
             if "//" in error.message or "/: " in error.message:  # a segment of the URL path is empty

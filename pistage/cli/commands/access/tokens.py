@@ -11,7 +11,7 @@ import click
 from pistage.cli import completion
 from pistage.cli.arguments import options, timestamps
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.commands.access.requests import ROLE_CHOICE, ask
+from pistage.cli.commands.access.requests import ROLE_CHOICE, call_with_accounts
 from pistage.cli.screen import stdio
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
@@ -64,7 +64,7 @@ def create_token(
     project = config.settings.project if config.origins["project"] == "flag" else None
     if is_for_all and project is not None:
         raise PistageError(Code.USAGE, "--all-projects and --project cannot be used together")
-    made = ask(
+    made = call_with_accounts(
         config,
         lambda client: client.create_token(
             user=user, project=project, is_for_all_projects=is_for_all, role=role, age_s=age_s, name=name
@@ -96,7 +96,9 @@ def list_tokens(*, user: str | None, fmt: str, config: Config[ClientConfig]) -> 
         "USED": stdio.age_of("used_at"),
         "NAME": lambda one: str(one["name"]),
     }
-    stdio.print_items(ask(config, lambda client: all_items(partial(client.fetch_tokens, user=user))), columns, fmt=fmt)
+    stdio.print_items(
+        call_with_accounts(config, lambda client: all_items(partial(client.fetch_tokens, user=user))), columns, fmt=fmt
+    )
 
 
 @token_verb.command(
@@ -120,30 +122,32 @@ def revoke_tokens(
     async def revoke(client: Client) -> None:
         for token_id in token_ids:
             await client.revoke_token(token_id, ends_joins=ends_joins)
-            stdio.say(f"{token_id}: revoked")
+            stdio.print_message(f"{token_id}: revoked")
 
-    ask(config, revoke)
+    call_with_accounts(config, revoke)
     stdio.print_result({"removed": list(token_ids)}, fmt=fmt)
 
 
 def _describe(made: NewToken) -> None:
     where = "all projects" if made["project"] is None else f"project {made['project']}"
-    until = timestamps.second_of(made["expires_at"] or "")
-    stdio.say(f"token {made['id']} of {made['user']}: {made['allows'] or 'no role'} in {where}, until {until}")
+    until = timestamps.format_timestamp(made["expires_at"] or "")
+    stdio.print_message(
+        f"token {made['id']} of {made['user']}: {made['allows'] or 'no role'} in {where}, until {until}"
+    )
     if made.get("ends_with_groups"):
-        stdio.say(
+        stdio.print_message(
             "in a strict project, the token expires with the user's SSO group role; use a service account", fg="yellow"
         )
     elif made["is_shortened"]:
-        stdio.say(
+        stdio.print_message(
             "the token expires with the token that created it; use the console for a longer lifetime", fg="yellow"
         )
     if made["allows"] is None:
         project = "" if made["project"] is None else f" --project {made['project']}"
-        stdio.say(f"to grant a role: pistage member add {made['user']} --role ROLE{project}", fg="yellow")
+        stdio.print_message(f"to grant a role: pistage member add {made['user']} --role ROLE{project}", fg="yellow")
 
 
 def _expiry(token: Any) -> str:
     if (at := stdio.parse_time(token["expires_at"])) is None:
         return "never"
-    return "expired" if at <= datetime.now(UTC) else timestamps.second_of(token["expires_at"])
+    return "expired" if at <= datetime.now(UTC) else timestamps.format_timestamp(token["expires_at"])

@@ -10,13 +10,13 @@ import click
 from pistage.cli import completion
 from pistage.cli.arguments import options, timestamps
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.commands.access.offboarding import for_each_leaver
-from pistage.cli.commands.access.requests import ask
+from pistage.cli.commands.access.offboarding import offboarding_command
+from pistage.cli.commands.access.requests import call_with_accounts
 from pistage.cli.screen import stdio, terminal
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
-from pistage.core.access import refuse_bad_user_name
+from pistage.core.access import check_user_name
 from pistage.errors import Code, PistageError
 from pistage.files import read_text
 
@@ -62,7 +62,7 @@ def add_user(
     config: Config[ClientConfig],
     fmt: str = "table",
 ) -> None:
-    refuse_bad_user_name(name)
+    check_user_name(name)
     if is_service and password_file is not None:
         raise PistageError(
             Code.USAGE, "a service account has no password", hint="`pistage token create` creates a token"
@@ -79,11 +79,11 @@ def add_user(
         role = (
             " as a cluster administrator" if is_operator else f"; to give a role: pistage member add {name} --role ROLE"
         )
-        stdio.say(f"{name}: added{role}")
+        stdio.print_message(f"{name}: added{role}")
         link = await client.invite_user(name) if is_invited else None
         stdio.print_result({**user, "invitation": link}, fmt=fmt, text=None if link is None else _announced(name, link))
 
-    ask(config, add, lasting=_LASTING if is_invited else "")
+    call_with_accounts(config, add, lasting=_LASTING if is_invited else "")
 
 
 @user_verb.command(
@@ -97,7 +97,7 @@ def add_user(
 @stdio.result_option
 @options.client_options
 def invite_user(*, name: str, config: Config[ClientConfig], fmt: str = "table") -> None:
-    link = ask(config, lambda client: client.invite_user(name), lasting=_LASTING)
+    link = call_with_accounts(config, lambda client: client.invite_user(name), lasting=_LASTING)
     stdio.print_result(link, fmt=fmt, text=_announced(name, link))
 
 
@@ -113,7 +113,9 @@ def list_users(*, fmt: str, config: Config[ClientConfig]) -> None:
         "ROLES": _roles,
         "ACCOUNTS": _accounts,
     }
-    stdio.print_items(ask(config, lambda client: all_items(client.fetch_users)), columns, fmt=fmt, name="name")
+    stdio.print_items(
+        call_with_accounts(config, lambda client: all_items(client.fetch_users)), columns, fmt=fmt, name="name"
+    )
 
 
 @user_verb.command("set", help="Grant or revoke a user's cluster administrator rights.")
@@ -126,8 +128,8 @@ def list_users(*, fmt: str, config: Config[ClientConfig]) -> None:
 def set_user(*, name: str, is_operator: bool | None, config: Config[ClientConfig], fmt: str = "table") -> None:
     if is_operator is None:
         raise PistageError(Code.USAGE, "nothing to set", hint="give --operator or --no-operator")
-    user = ask(config, lambda client: client.set_operator(name, is_operator=is_operator))
-    stdio.say(f"{name}: {_roles(user)}")
+    user = call_with_accounts(config, lambda client: client.set_operator(name, is_operator=is_operator))
+    stdio.print_message(f"{name}: {_roles(user)}")
     stdio.print_result(user, fmt=fmt)
 
 
@@ -144,9 +146,9 @@ def set_user(*, name: str, is_operator: bool | None, config: Config[ClientConfig
 @stdio.result_option
 @options.client_options
 def rename_user(*, name: str, new_name: str, config: Config[ClientConfig], fmt: str = "table") -> None:
-    refuse_bad_user_name(new_name)
-    user = ask(config, lambda client: client.rename_user(name, new_name))
-    stdio.say(f"{name}: renamed to {new_name}")
+    check_user_name(new_name)
+    user = call_with_accounts(config, lambda client: client.rename_user(name, new_name))
+    stdio.print_message(f"{name}: renamed to {new_name}")
     stdio.print_result(user, fmt=fmt)
 
 
@@ -167,8 +169,8 @@ def rename_user(*, name: str, new_name: str, config: Config[ClientConfig], fmt: 
 @stdio.result_option
 @options.client_options
 def link_account(*, name: str, config: Config[ClientConfig], fmt: str = "table", **account: str) -> None:
-    user = ask(config, lambda client: client.link_account(name, **account))
-    stdio.say(f"{name}: {_accounts(user)}")
+    user = call_with_accounts(config, lambda client: client.link_account(name, **account))
+    stdio.print_message(f"{name}: {_accounts(user)}")
     stdio.print_result(user, fmt=fmt)
 
 
@@ -187,8 +189,8 @@ def link_account(*, name: str, config: Config[ClientConfig], fmt: str = "table",
 @stdio.result_option
 @options.client_options
 def unlink_account(*, name: str, config: Config[ClientConfig], fmt: str = "table", **account: str) -> None:
-    user = ask(config, lambda client: client.unlink_account(name, **account))
-    stdio.say(f"{name}: {_accounts(user) or 'no linked account'}")
+    user = call_with_accounts(config, lambda client: client.unlink_account(name, **account))
+    stdio.print_message(f"{name}: {_accounts(user) or 'no linked account'}")
     stdio.print_result(user, fmt=fmt)
 
 
@@ -202,21 +204,23 @@ def unlink_account(*, name: str, config: Config[ClientConfig], fmt: str = "table
     """,
 )
 @click.argument("names", nargs=-1, required=True, shell_complete=completion.complete_user)
-@for_each_leaver(Client.fetch_user_dependents)
+@offboarding_command(Client.fetch_user_dependents)
 async def remove_users(client: Client, name: str, heir: str | None) -> Sequence[UserDependent]:
     if heir is None:
         await client.remove_user(name)
     transferred = [] if heir is None else await client.transfer_user(name, heir)
-    stdio.say(f"{name}: removed")
+    stdio.print_message(f"{name}: removed")
     return transferred
 
 
 def _announced(name: str, link: LoginLink) -> str:
     """Print how to use an invitation link, and return its URL."""
     if link["expires_at"] is None:
-        stdio.say("this cluster has no token, so no login is required")
+        stdio.print_message("this cluster has no token, so no login is required")
     else:
-        stdio.say(f"send this link only to {name}; it works once, until {timestamps.second_of(link['expires_at'])}")
+        stdio.print_message(
+            f"send this link only to {name}; it works once, until {timestamps.format_timestamp(link['expires_at'])}"
+        )
     return terminal.one_line(link["url"])
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from pistage.cli.arguments import options, timestamps
-from pistage.cli.commands.access.requests import ask
+from pistage.cli.commands.access.requests import call_with_accounts
 from pistage.cli.screen import stdio, terminal
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 @stdio.format_option()
 @options.client_options
 def whoami_verb(*, fmt: str, config: Config[ClientConfig]) -> None:
-    session = ask(config, lambda client: client.fetch_session())
+    session = call_with_accounts(config, lambda client: client.fetch_session())
     if fmt not in {"table", "name"}:
         stdio.print_value(session, fmt=fmt)
         return
@@ -45,4 +45,4 @@ def _facts(session: BrowserSession, chosen: str | None) -> Iterator[tuple[str, s
     if credential := session.get("credential"):
         yield "by", credential
     if session["expires_at"]:
-        yield "expires", timestamps.second_of(session["expires_at"])
+        yield "expires", timestamps.format_timestamp(session["expires_at"])

@@ -13,7 +13,7 @@ import click
 from pistage.cli import cluster_status, completion
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.connection import ask, connected
+from pistage.cli.connection import call_cluster, connected
 from pistage.cli.screen import stdio
 from pistage.client import Client
 from pistage.config.client import ClientConfig
@@ -122,13 +122,13 @@ def drain_agent(
         agent = await _find(client, name)
         await client.drain_agent(agent["id"], deadline_s=deadline_s)
         until = f"; running tasks are stopped after {stdio.duration(deadline_s)}" if deadline_s is not None else ""
-        stdio.say(f"{agent['name']}: accepts no new tasks{until}")
+        stdio.print_message(f"{agent['name']}: accepts no new tasks{until}")
         if is_waiting:
             await _until_idle(client, agent, timeout_s)
-            stdio.say(f"{agent['name']}: is idle")
+            stdio.print_message(f"{agent['name']}: is idle")
         await _print_changed(client, agent, fmt)
 
-    ask(config, drain)
+    call_cluster(config, drain)
 
 
 async def _until_idle(client: Client, agent: Agent, timeout_s: float | None) -> None:
@@ -142,7 +142,7 @@ async def _until_idle(client: Client, agent: Agent, timeout_s: float | None) -> 
             return
         if count != told:
             told = count
-            stdio.say(f"{agent['name']}: {_tasks(count)} left")
+            stdio.print_message(f"{agent['name']}: {_tasks(count)} left")
         left_s = _LOOK_EVERY_S if deadline is None else deadline - time.monotonic()
         if left_s <= 0:
             raise PistageError(
@@ -160,7 +160,7 @@ async def _until_idle(client: Client, agent: Agent, timeout_s: float | None) -> 
 async def resume_agent(client: Client, *, name: str, fmt: str = "table") -> None:
     agent = await _find(client, name)
     await client.resume_agent(agent["id"])
-    stdio.say(f"{agent['name']}: accepts tasks again")
+    stdio.print_message(f"{agent['name']}: accepts tasks again")
     await _print_changed(client, agent, fmt)
 
 
@@ -187,8 +187,8 @@ def assign_agent(
         agent = await _find(client, name)
         return await client.assign_agent(agent["id"], projects or None)
 
-    agent = ask(config, assign)
-    stdio.say(f"{agent['name']}: {'is shared' if is_shared else f'runs only tasks of {projects_of(agent)}'}")
+    agent = call_cluster(config, assign)
+    stdio.print_message(f"{agent['name']}: {'is shared' if is_shared else f'runs only tasks of {projects_of(agent)}'}")
     stdio.print_result(agent, fmt=fmt)
 
 
@@ -208,9 +208,9 @@ async def remove_agent(client: Client, *, name: str, is_forced: bool, fmt: str =
     agent = await _find(client, name)
     removed = await client.remove_agent(agent["id"], is_forced=is_forced)
     lost = len(removed["attempts_lost"])
-    stdio.say(f"{removed['name']}: removed{f', {_tasks(lost)} abandoned' if lost else ''}")
+    stdio.print_message(f"{removed['name']}: removed{f', {_tasks(lost)} abandoned' if lost else ''}")
     if removed["was_connected"]:
-        stdio.say("the agent was connected: stop it, or it registers again", fg="yellow")
+        stdio.print_message("the agent was connected: stop it, or it registers again", fg="yellow")
     stdio.print_result(removed, fmt=fmt)
 
 
@@ -257,7 +257,7 @@ def make_token(
     config: Config[ClientConfig],
     fmt: str = "table",
 ) -> None:
-    made = ask(
+    made = call_cluster(
         config,
         lambda client: client.make_agent_token(
             agents=agents, age_s=age_s, name=name, labels=labels_in(labels), projects=projects, is_once=is_once
@@ -265,7 +265,7 @@ def make_token(
     )
     stdio.print_result(made, fmt=fmt, text=made["line"])
     who = "one agent" if agents == 1 else f"{agents} agents"
-    stdio.say(f"for {who}, until {made['expires_at']}")
+    stdio.print_message(f"for {who}, until {made['expires_at']}")
 
 
 @agent_verb.command(
@@ -281,7 +281,7 @@ def make_token(
 async def revoke_agent(client: Client, *, name: str, fmt: str = "table") -> None:
     agent = await _find(client, name)
     await client.revoke_agent(agent["id"])
-    stdio.say(f"{agent['name']}: revoked, together with its join token")
+    stdio.print_message(f"{agent['name']}: revoked, together with its join token")
     stdio.print_result({"removed": [agent["id"]]}, fmt=fmt)
 
 

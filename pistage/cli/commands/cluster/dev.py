@@ -16,9 +16,9 @@ from pistage.cli import run_follower
 from pistage.cli.arguments import options
 from pistage.cli.connection import Connection
 from pistage.cli.local import embedded
-from pistage.cli.local.home import Home
+from pistage.cli.local.home import LocalDataDir
 from pistage.cli.process import signals
-from pistage.cli.process.background import beside
+from pistage.cli.process.background import run_service_in_thread
 from pistage.cli.screen import stdio
 from pistage.client import Client
 from pistage.client.sockets import SocketNetwork
@@ -77,7 +77,7 @@ def dev_verb(
     with long_lived():
         embedded.load_services(needs_agent=True)
     start_logging(verbose, quiet=True)
-    home = Home(config.settings.data_dir)
+    home = LocalDataDir(config.settings.data_dir)
     try:
         open_paths = [str(expand_home(Path(path.strip())).resolve()) for path in bind_paths.split(",") if path.strip()]
     except ValueError as error:
@@ -92,7 +92,7 @@ def dev_verb(
 
 
 async def _dev(
-    home: Home,
+    home: LocalDataDir,
     config: Config[ClientConfig],
     choose: Callable[[], embedded.RuntimeChoice],
     *,
@@ -114,7 +114,7 @@ async def _dev(
         await _own(stack, home)
         choice = choose()
         service = embedded.cluster(home, choice=choice, listen=listen, token=given, is_lasting=True)
-        cluster = stack.enter_context(beside(service, when_failed=stop))
+        cluster = stack.enter_context(run_service_in_thread(service, when_failed=stop))
         _greet(home, cluster, choice, is_demo=has_demo)
         if not is_left:
             await _show_link(cluster)
@@ -123,16 +123,16 @@ async def _dev(
                 code = await _demo(client, is_plain=is_plain)
             if is_left:
                 return code
-            stdio.say(f"pistage dev keeps running at {cluster.url} (Ctrl-C stops it)")
+            stdio.print_message(f"pistage dev keeps running at {cluster.url} (Ctrl-C stops it)")
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda number, _: stops.append(number))
         while not stops:  # Poll, because a signal delivered to another thread does not wake this thread.
             time.sleep(_STOP_CHECK_S)  # noqa: ASYNC251 - the cluster runs in its own thread
-        stdio.say("stopping")
+        stdio.print_message("stopping")
     return 0
 
 
-async def _own(stack: AsyncExitStack, home: Home) -> None:
+async def _own(stack: AsyncExitStack, home: LocalDataDir) -> None:
     """Take ownership of the data directory, waiting for a current owner that has no agent to exit.
 
     Raises PistageError `conflict` if another process runs a cluster with an agent there.
@@ -146,17 +146,17 @@ async def _own(stack: AsyncExitStack, home: Home) -> None:
             )
 
 
-def _greet(home: Home, cluster: embedded.Cluster, choice: embedded.RuntimeChoice, *, is_demo: bool) -> None:
-    stdio.say(f"pistage dev: {cluster.url}, runtime {choice.runtime}, data in {home.path}", bold=True)
+def _greet(home: LocalDataDir, cluster: embedded.Cluster, choice: embedded.RuntimeChoice, *, is_demo: bool) -> None:
+    stdio.print_message(f"pistage dev: {cluster.url}, runtime {choice.runtime}, data in {home.path}", bold=True)
     if choice.note:
-        stdio.say(f"note: {choice.note}", fg="yellow", bold=True)
-    stdio.say(f"the token is in {home.token_file}")
+        stdio.print_message(f"note: {choice.note}", fg="yellow", bold=True)
+    stdio.print_message(f"the token is in {home.token_file}")
     if not is_demo:
         from pistage.config.client import ClientConfig
 
         if home.path != ClientConfig().data_dir:
-            stdio.say(f"for other commands to find it: export PISTAGE_DATA_DIR={shlex.quote(str(home.path))}")
-        stdio.say(f"{NEXT_COMMANDS}\n{_over_http(cluster.url, home)}")
+            stdio.print_message(f"for other commands to find it: export PISTAGE_DATA_DIR={shlex.quote(str(home.path))}")
+        stdio.print_message(f"{NEXT_COMMANDS}\n{_over_http(cluster.url, home)}")
 
 
 async def _show_link(cluster: embedded.Cluster) -> None:
@@ -164,10 +164,10 @@ async def _show_link(cluster: embedded.Cluster) -> None:
         try:
             url = (await client.make_login_link())["url"]
         except PistageError as error:  # for example on a full disk, where reads still work
-            stdio.say(f"note: no link to the console: {error}", fg="yellow", bold=True)
+            stdio.print_message(f"note: no link to the console: {error}", fg="yellow", bold=True)
             return
-    stdio.say(f"open {url}", fg="cyan", bold=True)
-    stdio.say("  this login link works once, within ten minutes; `pistage open` creates a new one")
+    stdio.print_message(f"open {url}", fg="cyan", bold=True)
+    stdio.print_message("  this login link works once, within ten minutes; `pistage open` creates a new one")
 
 
 NEXT_COMMANDS = """in another terminal:
@@ -178,7 +178,7 @@ NEXT_COMMANDS = """in another terminal:
   pistage --help          everything else"""
 
 
-def _over_http(url: str, home: Home) -> str:
+def _over_http(url: str, home: LocalDataDir) -> str:
     token = f"Authorization: Bearer $(cat {shlex.quote(str(home.token_file))})"
     return f'or over HTTP:\n  curl -H "{token}" --data-binary @FILE {url}/api/v1/runs'
 

@@ -44,11 +44,13 @@ def write_configuration(directory: Path, masters: Sequence[str]) -> None:
     files["client.yaml"] = _client(directory, urls, authority)
     for name, text in files.items():
         _write(directory / name, text)
-    stdio.say(f"{directory}: token, cluster-key, {', '.join(files)}")
-    stdio.say("keep a copy of cluster-key separate from your backups: without it the secrets of the cluster are lost")
-    stdio.say(f"start each master:   pistage serve --role master --config {directory}/master-1.yaml")
-    stdio.say(f"check the cluster:   pistage cluster status --config {directory}/client.yaml")
-    stdio.say(f"add an agent:        pistage agent token --config {directory}/client.yaml")
+    stdio.print_message(f"{directory}: token, cluster-key, {', '.join(files)}")
+    stdio.print_message(
+        "keep a copy of cluster-key separate from your backups: without it the secrets of the cluster are lost"
+    )
+    stdio.print_message(f"start each master:   pistage serve --role master --config {directory}/master-1.yaml")
+    stdio.print_message(f"check the cluster:   pistage cluster status --config {directory}/client.yaml")
+    stdio.print_message(f"add an agent:        pistage agent token --config {directory}/client.yaml")
 
 
 def _url_of(text: str) -> str:

@@ -50,7 +50,7 @@ async def revoke_invitation(client: Client, *, invitation_id: str, with_agents: 
     answer = await client.revoke_invitation(invitation_id, with_agents=with_agents)
     count = len(answer["revoked"])
     agents = f"{count} agent{'s' * (count != 1)} revoked" if with_agents else "agents that joined with it keep working"
-    stdio.say(f"{invitation_id}: revoked; {agents}")
+    stdio.print_message(f"{invitation_id}: revoked; {agents}")
     stdio.print_result(answer, fmt=fmt)
 
 

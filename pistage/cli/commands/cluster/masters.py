@@ -16,7 +16,7 @@ import click
 from pistage.cli import cluster_status as group_status
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.connection import ask, connected
+from pistage.cli.connection import call_cluster, connected
 from pistage.cli.process import signals
 from pistage.cli.screen import stdio, terminal
 from pistage.client import Client
@@ -53,9 +53,9 @@ async def cluster_status(client: Client, *, fmt: str) -> None:
         stdio.print_value(picture, fmt=fmt)
         return
     stdio.print_items(picture["masters"], group_status.columns(picture["masters"]), fmt=fmt)
-    stdio.say(group_status.outlook(picture))
+    stdio.print_message(group_status.health_summary(picture))
     if picture["restore"]:
-        stdio.say(group_status.restore_note(picture["restore"]), fg="yellow")
+        stdio.print_message(group_status.restore_note(picture["restore"]), fg="yellow")
 
 
 @cluster_verb.command("transfer", help="Transfer leadership to MASTER. Default: the most up-to-date master.")
@@ -64,7 +64,7 @@ async def cluster_status(client: Client, *, fmt: str) -> None:
 @connected()
 async def transfer(client: Client, *, master: str, fmt: str = "table") -> None:
     leads = await client.transfer_leadership(master)
-    stdio.say(f"master {leads['leader']} at {leads['leader_url']} is the leader")
+    stdio.print_message(f"master {leads['leader']} at {leads['leader_url']} is the leader")
     stdio.print_result(leads, fmt=fmt)
 
 
@@ -81,8 +81,10 @@ async def transfer(client: Client, *, master: str, fmt: str = "table") -> None:
 async def remove(client: Client, *, master: str, fmt: str = "table") -> None:
     answer = await client.remove_master(master)
     gone, left = answer["removed"], sum(one["is_voter"] for one in answer["masters"])
-    stdio.say(f"master {gone['id']} at {gone['url'] or 'an unknown address'} is removed; voters left: {left}")
-    stdio.say("stop the master if it is running; `pistage cluster join` on its machine adds it again as a new member")
+    stdio.print_message(f"master {gone['id']} at {gone['url'] or 'an unknown address'} is removed; voters left: {left}")
+    stdio.print_message(
+        "stop the master if it is running; `pistage cluster join` on its machine adds it again as a new member"
+    )
     stdio.print_result(answer, fmt=fmt)
 
 
@@ -113,13 +115,13 @@ def backup(*, directory: Path, config: Config[ClientConfig], fmt: str = "table")
 
     if not directory.absolute().parent.is_dir():
         raise PistageError(Code.USAGE, f"there is no directory {directory.absolute().parent}")
-    taken, keys = ask(config, take)
+    taken, keys = call_cluster(config, take)
     counts = {"runs": taken.runs, "artifacts": taken.artifacts, "fetched_bytes": taken.fetched_bytes}
     result = {"path": str(taken.path), **counts, "unreadable": list(map(str, taken.unreadable)), "cluster_keys": keys}
     unreadable = "\n".join(terminal.one_line(f"cannot read {one}") for one in taken.unreadable)
     stdio.print_result(result, fmt=fmt, text=unreadable or None)
     holds = f"the state, the logs of {taken.runs} runs, {taken.artifacts} artifacts"
-    stdio.say(f"{taken.path}: {holds}; {stdio.size(taken.fetched_bytes)} were fetched")
+    stdio.print_message(f"{taken.path}: {holds}; {stdio.size(taken.fetched_bytes)} were fetched")
     _print_keys(keys)
     if taken.unreadable:
         raise PistageError(
@@ -144,9 +146,11 @@ async def confirm(client: Client, fmt: str = "table", *, new_environments: bool 
     from pistage.client.backup import BackupCalls
 
     is_confirmed = await BackupCalls(client).confirm_restore(new_environments=new_environments)
-    stdio.say("confirmed: retention deletes old data again" if is_confirmed else "there is no restore to confirm")
+    stdio.print_message(
+        "confirmed: retention deletes old data again" if is_confirmed else "there is no restore to confirm"
+    )
     if new_environments:
-        stdio.say("the first deployment to a new environment needs no admin's approval")
+        stdio.print_message("the first deployment to a new environment needs no admin's approval")
     stdio.print_result({"is_confirmed": is_confirmed}, fmt=fmt)
 
 
@@ -173,15 +177,17 @@ def snapshot(*, file: Path, stale: bool, config: Config[ClientConfig], fmt: str 
 
     if not file.absolute().parent.is_dir():
         raise PistageError(Code.USAGE, f"there is no directory {file.absolute().parent}")
-    size, keys = ask(config, save)
-    stdio.say(f"{file}: {stdio.size(size)}")
+    size, keys = call_cluster(config, save)
+    stdio.print_message(f"{file}: {stdio.size(size)}")
     _print_keys(keys)
     stdio.print_result({"file": str(file), "size": size, "cluster_keys": keys}, fmt=fmt)
 
 
 def _print_keys(keys: list[str]) -> None:
     if keys:
-        stdio.say(f"secrets are encrypted with the cluster key {' and '.join(keys)}: back up the key file too")
+        stdio.print_message(
+            f"secrets are encrypted with the cluster key {' and '.join(keys)}: back up the key file too"
+        )
 
 
 @cluster_verb.command(
@@ -221,11 +227,15 @@ def make_key(*, file: Path, replace: bool, fmt: str = "table") -> None:
     from pistage.master.secrets import cluster_key
 
     key = cluster_key.replace_key(file) if replace else cluster_key.make_key_file(file)
-    stdio.say(f"{file}: cluster key {key.fingerprint}")
+    stdio.print_message(f"{file}: cluster key {key.fingerprint}")
     if replace:
-        stdio.say("copy the file to every master and restart them one at a time; then run `pistage secret rotate-key`")
-        stdio.say(f"with TLS, set tls_ca on agents and clients to the output of `pistage cluster authority {file}`")
-        stdio.say("after that, remove the file's second line on every master, and restart them one at a time")
+        stdio.print_message(
+            "copy the file to every master and restart them one at a time; then run `pistage secret rotate-key`"
+        )
+        stdio.print_message(
+            f"with TLS, set tls_ca on agents and clients to the output of `pistage cluster authority {file}`"
+        )
+        stdio.print_message("after that, remove the file's second line on every master, and restart them one at a time")
     stdio.print_result({"file": str(file), "fingerprint": key.fingerprint}, fmt=fmt)
 
 
@@ -301,8 +311,10 @@ def join(*, replace: bool, settings: MasterConfig) -> None:
             settings.data_dir, recovery.GroupDescription(group_id=group_id, members=members), is_replaced=replace
         )
     _print_backup_location(made.aside)
-    stdio.say(f"{settings.data_dir} is ready: master {made.identity.node_id} joins the cluster when it starts")
-    stdio.say("now start it: `pistage serve --role master` with this configuration")
+    stdio.print_message(
+        f"{settings.data_dir} is ready: master {made.identity.node_id} joins the cluster when it starts"
+    )
+    stdio.print_message("now start it: `pistage serve --role master` with this configuration")
 
 
 @cluster_verb.command(
@@ -364,7 +376,7 @@ def restore(
 )
 @master_options
 def recover(*, force_new: bool, settings: MasterConfig) -> None:
-    from pistage.cli.commands.cluster.restore import tell_next_steps, tell_of_undone
+    from pistage.cli.commands.cluster.restore import print_next_steps, print_reverted_changes
     from pistage.master import recovery
     from pistage.master.consensus.bootstrap import advertised_url
 
@@ -387,9 +399,9 @@ def recover(*, force_new: bool, settings: MasterConfig) -> None:
             )
         made = recovery.recover(settings.data_dir, own)
     _print_backup_location(made.aside)
-    stdio.say(f"{settings.data_dir} is master {made.identity.node_id} now, the only master of its cluster")
-    tell_of_undone(settings.data_dir)
-    tell_next_steps()
+    stdio.print_message(f"{settings.data_dir} is master {made.identity.node_id} now, the only master of its cluster")
+    print_reverted_changes(settings.data_dir)
+    print_next_steps()
 
 
 def _recoverable(data_dir: Path) -> MasterFiles:
@@ -409,11 +421,11 @@ def _recoverable(data_dir: Path) -> MasterFiles:
 
 
 def _explain_recovery(data_dir: Path, holding: MasterFiles) -> None:
-    stdio.say(
+    stdio.print_message(
         f"{data_dir} holds master {holding.identity.node_id}, one of {len(holding.membership.voters)} voters;"
         f" its log ends at {holding.last_index}, its state is at {holding.applied_index}"
     )
-    stdio.say(
+    stdio.print_message(
         "warning: --force-new makes this master the only voter. Changes committed without it are lost, even if they"
         " were acknowledged; changes that it received but that were never acknowledged take effect. Masters of the"
         " old cluster must never run again except through `pistage cluster join`",
@@ -424,4 +436,4 @@ def _explain_recovery(data_dir: Path, holding: MasterFiles) -> None:
 
 def _print_backup_location(aside: Path | None) -> None:
     if aside is not None:
-        stdio.say(f"the old data is in {aside}; delete it when you no longer need it")
+        stdio.print_message(f"the old data is in {aside}; delete it when you no longer need it")

@@ -11,8 +11,8 @@ import click
 from pistage.cli import completion
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.arguments.parsed import Parsed
-from pistage.cli.connection import ask, connected
+from pistage.cli.arguments.parsed import ParsedParamType
+from pistage.cli.connection import call_cluster, connected
 from pistage.cli.permissive_defaults import lines_of
 from pistage.cli.screen import stdio, terminal
 from pistage.client import Client
@@ -34,9 +34,9 @@ def _number(value: str) -> int:
 
 
 def _cores(value: str) -> int:
-    from pistage.core.definition.document.units import milli_of
+    from pistage.core.definition.document.units import parse_millicores
 
-    if (milli := milli_of(value)) is not None:
+    if (milli := parse_millicores(value)) is not None:
         return milli
     return 1000 * _number(value)  # a project's quota may exceed the maximum for a single task
 
@@ -75,8 +75,8 @@ _LIMITS: Final = {
 }
 
 
-def _or_none(parse: Callable[[str], int]) -> Parsed:
-    return Parsed(lambda value: _NONE if value.lower() == "none" else parse(value.strip()))
+def _or_none(parse: Callable[[str], int]) -> ParsedParamType:
+    return ParsedParamType(lambda value: _NONE if value.lower() == "none" else parse(value.strip()))
 
 
 def _setting_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -133,7 +133,7 @@ async def add_project(client: Client, *, name: str, fmt: str = "table", **settin
         hint = f"`pistage project set {shlex.quote(name)}` changes it"
         raise PistageError(Code.CONFLICT, f"project {name} exists", hint=hint)
     added = await client.put_project(name, _body_of(settings))
-    stdio.say(f"{name}: added; {_describe(added)}")
+    stdio.print_message(f"{name}: added; {_describe(added)}")
     stdio.print_result(added, fmt=fmt)
 
 
@@ -163,18 +163,20 @@ def set_project(
         return await client.put_project(name, _body_of(settings))
 
     if settings.get("is_strict"):
-        strictness = ask(config, lambda client: client.fetch_strictness(name), may_found=True)
+        strictness = call_cluster(config, lambda client: client.fetch_strictness(name), may_found=True)
         effects = lines_of(strictness["items"], "effect")
-        stdio.say(f"with --strict in {name}:" if effects else f"with --strict, nothing in {name} stops working")
+        stdio.print_message(
+            f"with --strict in {name}:" if effects else f"with --strict, nothing in {name} stops working"
+        )
         for line in effects:
-            stdio.say(f"  {terminal.one_line(line)}", fg="yellow")
+            stdio.print_message(f"  {terminal.one_line(line)}", fg="yellow")
         if is_dry:
             stdio.print_result(strictness, fmt=fmt)
             return 0
         if effects and not strictness["is_strict"] and terminal.is_interactive() and not terminal.confirms("Continue?"):
             return 1
-    project = ask(config, change, may_found=True)
-    stdio.say(f"{name}: {_describe(project)}")
+    project = call_cluster(config, change, may_found=True)
+    stdio.print_message(f"{name}: {_describe(project)}")
     stdio.print_result(project, fmt=fmt)
     return 0
 
@@ -191,7 +193,7 @@ def set_project(
 @connected()
 async def remove_project(client: Client, *, name: str, is_purged: bool, fmt: str = "table") -> None:
     await client.remove_project(name, is_purged=is_purged)
-    stdio.say(f"{name}: removed")
+    stdio.print_message(f"{name}: removed")
     stdio.print_result({"removed": [name]}, fmt=fmt)
 
 

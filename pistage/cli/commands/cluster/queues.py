@@ -9,8 +9,8 @@ import click
 from pistage.cli import completion
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.arguments.parsed import Parsed
-from pistage.cli.connection import ask, connected
+from pistage.cli.arguments.parsed import ParsedParamType
+from pistage.cli.connection import call_cluster, connected
 from pistage.cli.screen import stdio
 from pistage.client import Client
 from pistage.config.client import ClientConfig
@@ -62,7 +62,7 @@ def _limit(value: str) -> int:
 @click.option("--priority", type=click.IntRange(0, 1000), help="Added to the priority of the queue's runs.")
 @click.option(
     "--limit",
-    type=Parsed(_limit),
+    type=ParsedParamType(_limit),
     metavar="RUNS|none",
     help="Maximum concurrent runs per project, or none for no limit.",
 )
@@ -100,11 +100,11 @@ def set_queue(
             allows_untrusted=allows_untrusted,
         )
 
-    queue = ask(config, put, may_found=True)
+    queue = call_cluster(config, put, may_found=True)
     most = (
         "any number of runs" if queue["limit"] is None else f"{queue['limit']} run{'s' * (queue['limit'] != 1)} at once"
     )
-    stdio.say(f"{queue['name']}: priority {queue['priority']}, {most}, placing {queue['placing']}")
+    stdio.print_message(f"{queue['name']}: priority {queue['priority']}, {most}, placing {queue['placing']}")
     stdio.print_result(queue, fmt=fmt)
 
 
@@ -114,5 +114,5 @@ def set_queue(
 @connected()
 async def remove_queue(client: Client, *, name: str, fmt: str = "table") -> None:
     await client.delete_queue(name)
-    stdio.say(f"{name}: reset to the defaults")
+    stdio.print_message(f"{name}: reset to the defaults")
     stdio.print_result({"removed": [name]}, fmt=fmt)

@@ -16,7 +16,7 @@ from pistage.core.machine import meta
 from pistage.errors import Code, PistageError
 from pistage.master import recovery
 from pistage.master.backup.restore import RestoredContents, find_backup
-from pistage.master.backup.reverted_changes import undone
+from pistage.master.backup.reverted_changes import describe_reverted_changes
 from pistage.master.consensus.bootstrap import advertised_url
 from pistage.master.secrets.cluster_key import read_cluster_keys
 from pistage.master.secrets.needed_keys import needed_keys, try_keys
@@ -36,7 +36,7 @@ def restore_backup(
     """
     own, source = advertised_url(settings), find_backup(path)
     if not recovery.has_checksum(source.snapshot):
-        stdio.say(f"warning: {source.snapshot} has no checksum, so damage may go unnoticed", fg="yellow")
+        stdio.print_message(f"warning: {source.snapshot} has no checksum, so damage may go unnoticed", fg="yellow")
     contents = RestoredContents(settings.data_dir, source.directory, settings.archive, reads_all=choices.is_trial)
     with recovery.hold(settings.data_dir):
         alive = None if choices.is_trial else _living_master(source.snapshot, settings, authorities)
@@ -55,46 +55,54 @@ def restore_backup(
             fill=contents.bring_back,
         )
         _tell_of_contents(settings.data_dir, source.directory or source.snapshot, contents)
-        tell_of_undone(settings.data_dir)
+        print_reverted_changes(settings.data_dir)
     if made.aside is not None:
-        stdio.say(f"the old data is in {made.aside}; delete it when you no longer need it")
+        stdio.print_message(f"the old data is in {made.aside}; delete it when you no longer need it")
     if alive:
-        stdio.say(f"warning: the cluster of this backup is running at {alive}, so this is a test restore", fg="yellow")
+        stdio.print_message(
+            f"warning: the cluster of this backup is running at {alive}, so this is a test restore", fg="yellow"
+        )
     if not (choices.is_trial or alive):
-        return tell_next_steps()
+        return print_next_steps()
     serve = f"pistage serve --role master --data-dir {shlex.quote(str(settings.data_dir))}"
-    stdio.say(f"to inspect the test restore: `{serve}` with this configuration, and its own --listen and --advertise")
-    stdio.say(f"it starts no runs, sends no notifications and deletes nothing; remove {settings.data_dir} afterwards")
+    stdio.print_message(
+        f"to inspect the test restore: `{serve}` with this configuration, and its own --listen and --advertise"
+    )
+    stdio.print_message(
+        f"it starts no runs, sends no notifications and deletes nothing; remove {settings.data_dir} afterwards"
+    )
     if choices.is_trial and contents.unreadable:
         raise PistageError(
             Code.STORAGE, f"the test restore could not read everything: {len(contents.unreadable)} listed"
         )
 
 
-def tell_of_undone(data_dir: Path) -> None:
+def print_reverted_changes(data_dir: Path) -> None:
     """Print the changes that a restore or recovery has reverted. The caller must hold the lock on `data_dir`."""
     (state,) = find_states(data_dir)
     with closing(backup_queries.open_snapshot(state)) as db:
-        for line in undone(db):
-            stdio.say(line)
+        for line in describe_reverted_changes(db):
+            stdio.print_message(line)
 
 
-def tell_next_steps() -> None:
+def print_next_steps() -> None:
     """Print the steps that turn the single restored master into a working cluster."""
-    stdio.say("now start it: `pistage serve --role master` with this configuration")
-    stdio.say("then, for each other master: `pistage cluster join --replace` with its configuration, and start it")
-    stdio.say(f"then check the cluster: {CONFIRM}")
+    stdio.print_message("now start it: `pistage serve --role master` with this configuration")
+    stdio.print_message(
+        "then, for each other master: `pistage cluster join --replace` with its configuration, and start it"
+    )
+    stdio.print_message(f"then check the cluster: {CONFIRM}")
 
 
 def _tell_of_contents(data_dir: Path, source: Path, contents: RestoredContents) -> None:
     for one in contents.unreadable:
         terminal.echo(terminal.one_line(f"cannot read {one}"))
-    stdio.say(f"{data_dir} holds {source}, as a cluster with one master")
-    stdio.say(f"intact: the logs of {contents.runs} runs, and {contents.artifacts} artifacts")
+    stdio.print_message(f"{data_dir} holds {source}, as a cluster with one master")
+    stdio.print_message(f"intact: the logs of {contents.runs} runs, and {contents.artifacts} artifacts")
     if contents.unreadable:
-        stdio.say(f"warning: {len(contents.unreadable)} listed items could not be read", fg="yellow")
+        stdio.print_message(f"warning: {len(contents.unreadable)} listed items could not be read", fg="yellow")
     if contents.later_runs:
-        stdio.say(
+        stdio.print_message(
             f"warning: {contents.later_runs} later runs have logs here: is there a newer backup?",
             fg="yellow",
         )
@@ -126,7 +134,7 @@ def _try_cluster_key(state: Path, *, settings: MasterConfig, is_lost: bool) -> N
                 f"the backup's secrets need the cluster key {' and '.join(needed)}, and cluster_key_file is not set",
                 hint="name the file with that key; if it is lost, add --without-key",
             )
-        stdio.say(
+        stdio.print_message(
             f"the secrets are lost: start the master with a new key and lost_cluster_keys: {','.join(needed)}",
             fg="yellow",
         )

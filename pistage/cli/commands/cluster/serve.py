@@ -28,7 +28,7 @@ from pistage.errors import Code, PistageError
 log = logging.getLogger("pistage")
 #: File descriptors that a master needs: for log files, agent connections, log readers (`limits.READERS_MAX`) and the
 #: files that they read.
-MASTER_FILES: Final = 16_384
+MASTER_OPEN_FILES: Final = 16_384
 
 
 @click.command(
@@ -67,7 +67,7 @@ def serve_verb(role: str, config_file: Path | None, flags: Mapping[str, object],
 
 
 def _load_settings(role: str, file: Path | None, flags: Mapping[str, object]) -> MasterConfig | AgentConfig:
-    section = options.section_of(role)
+    section = options.config_class_of(role)
     for key, value in flags.items():
         if value is not None and key not in section.model_fields:
             raise click.UsageError(
@@ -108,7 +108,7 @@ async def serve_agent(settings: AgentConfig) -> None:
     with long_lived():
         from pistage.agent.runtimes import refuse_unless_allowed
         from pistage.agent.service import AgentService
-        from pistage.agent.session.credential import joined
+        from pistage.agent.session.credential import join_cluster
 
     refuse_unless_allowed(settings)  # before a join token is used up
     health = None
@@ -116,8 +116,8 @@ async def serve_agent(settings: AgentConfig) -> None:
         from pistage.agent.health import HealthPort
 
         health = HealthPort(settings.data_dir)
-    async with signals.one_error(), health.listening(settings.health_listen) if health else nullcontext():
-        settings, token = await joined(settings, read_token(settings))
+    async with signals.unwrap_exception_group(), health.listening(settings.health_listen) if health else nullcontext():
+        settings, token = await join_cluster(settings, read_token(settings))
         agent = AgentService(settings, token=token)
         if health:
             health.agent = agent
@@ -152,7 +152,7 @@ async def until_stopped() -> AsyncIterator[None]:
         block.cancel()
 
     try:
-        async with signals.one_error(), asyncio.TaskGroup() as group:
+        async with signals.unwrap_exception_group(), asyncio.TaskGroup() as group:
             watching = group.create_task(watch())
             yield
             watching.cancel()
@@ -171,7 +171,7 @@ def stop_event() -> asyncio.Event:
     return stopped
 
 
-def allow_many_open_files(wanted: int = MASTER_FILES) -> int:
+def allow_many_open_files(wanted: int = MASTER_OPEN_FILES) -> int:
     """Raise the soft limit on open files, usually 1,024, to `wanted` if possible. Return the limit obtained.
 
     A master that runs out of file descriptors stops, because its next write may need to open a file.

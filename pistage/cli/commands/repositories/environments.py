@@ -101,7 +101,7 @@ async def set_environment(client: Client, *, name: str, is_cleared: bool, fmt: s
     if is_cleared == any(rule.values()):
         raise click.UsageError("give either --repo, with any --branch and --tag, or --no-rule")
     shown = await client.put_environment(name, **rule)
-    stdio.say(terminal.one_line(f"{name}: {_rule_text(shown['rule'])}"))
+    stdio.print_message(terminal.one_line(f"{name}: {_rule_text(shown['rule'])}"))
     stdio.print_result(shown, fmt=fmt)
 
 
@@ -129,7 +129,9 @@ async def _roll_back(config: Config[ClientConfig], name: str, to: str | None, fo
         target = None if to is None else await references.with_run(client.fetch_run, to)
         run = await client.roll_back(name, to=None if target is None else target["id"])
         target = target or await client.fetch_run(str(run["retry_of"]))
-        stdio.say(terminal.one_line(f"{references.title_of(run)} rolls {name} back to {references.title_of(target)}"))
+        stdio.print_message(
+            terminal.one_line(f"{references.title_of(run)} rolls {name} back to {references.title_of(target)}")
+        )
         from pistage.cli.foreground import follow_or_detach
 
         return await follow_or_detach(connection, run, follow)
@@ -143,5 +145,5 @@ async def _roll_back(config: Config[ClientConfig], name: str, to: str | None, fo
 @connected()
 async def remove_environment(client: Client, *, name: str, fmt: str) -> None:
     await client.delete_environment(name)
-    stdio.say(terminal.one_line(f"{name}: removed"))
+    stdio.print_message(terminal.one_line(f"{name}: removed"))
     stdio.print_result({"removed": [name]}, fmt=fmt)

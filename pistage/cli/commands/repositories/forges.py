@@ -10,7 +10,7 @@ import click
 
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.connection import ask, connected
+from pistage.cli.connection import call_cluster, connected
 from pistage.cli.screen import stdio
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
@@ -104,14 +104,14 @@ def add_forge(
         "clone_token": read_token_file(clone_token_file) if clone_token_file else "",
         "authority": read_certificates(ca_file) if ca_file else "",
     }
-    added = ask(
+    added = call_cluster(
         config, lambda client: client.put_forge(name, body), lasting="a Git provider can start runs at any time"
     )
     for warning in added["warnings"]:
-        stdio.say(warning, fg="yellow")
-    stdio.say(f"forge {name}: {'added' if added['is_new'] else 'replaced'}; {url} accepted the credentials")
+        stdio.print_message(warning, fg="yellow")
+    stdio.print_message(f"forge {name}: {'added' if added['is_new'] else 'replaced'}; {url} accepted the credentials")
     if added["is_new"]:
-        stdio.say(f"add a repository: pistage repo add {name}/OWNER/REPOSITORY")
+        stdio.print_message(f"add a repository: pistage repo add {name}/OWNER/REPOSITORY")
     stdio.print_result(added, fmt=fmt)
 
 
@@ -121,5 +121,5 @@ def add_forge(
 @connected()
 async def remove_forge(client: Client, *, name: str, fmt: str = "table") -> None:
     await client.delete_forge(name)
-    stdio.say(f"{name}: removed")
+    stdio.print_message(f"{name}: removed")
     stdio.print_result({"removed": [name]}, fmt=fmt)

@@ -62,17 +62,17 @@ async def run_and_follow(config: Config[ClientConfig], target: str, body: dict[s
     """Start a repository's pipeline, follow the run or detach from it, and return the exit code."""
     async with connect(config, needs_agent=True, runtime=follow.runtime) as connection:
         require_detachable(connection, follow)
-        if (run := await start_if_of_repository(connection.client, target, body)) is None:
+        if (run := await start_repository_pipeline(connection.client, target, body)) is None:
             hint = "write REPOSITORY/PIPELINE, such as shop/prices/Release; see pistage repo ls"
             raise PistageError(Code.NOT_FOUND, f"{target[:200]!r} is not a pipeline of any repository", hint=hint)
         for finding in run.get("warnings") or []:
-            stdio.say(findings.line(finding, target), fg="yellow")
+            stdio.print_message(findings.line(finding, target), fg="yellow")
         from pistage.cli.foreground import follow_or_detach
 
         return await follow_or_detach(connection, run, follow)
 
 
-async def start_if_of_repository(client: Client, target: str, body: dict[str, Any]) -> Run | None:
+async def start_repository_pipeline(client: Client, target: str, body: dict[str, Any]) -> Run | None:
     """Start the pipeline named REPOSITORY/PIPELINE. Return None if `target` does not start with a repository's name."""
     names = (one["name"] for one in await all_items(client.fetch_repositories))
     if not (repository := max((name for name in names if target.startswith(f"{name}/")), key=len, default="")):
@@ -81,9 +81,9 @@ async def start_if_of_repository(client: Client, target: str, body: dict[str, An
         raise PistageError(
             Code.USAGE, "--only, --from, --mount and --untrusted cannot be used with a repository's pipeline"
         )
-    with pipeline_files.named(target, is_file=False):
+    with pipeline_files.naming_file_in_errors(target, is_file=False):
         run = await client.run_pipeline(repository, body | {"pipeline": target.removeprefix(f"{repository}/")})
     if run.get("is_untrusted"):
         why = "the repository distrusts its branch or author, or the commit was never the branch's head"
-        stdio.say(terminal.one_line(f"{target} runs untrusted, without secrets: {why}"), fg="yellow")
+        stdio.print_message(terminal.one_line(f"{target} runs untrusted, without secrets: {why}"), fg="yellow")
     return run

@@ -10,7 +10,7 @@ import click
 from pistage.cli import completion
 from pistage.cli.arguments import options
 from pistage.cli.commands.repositories.forges import FILE
-from pistage.cli.connection import ask, connected
+from pistage.cli.connection import call_cluster, connected
 from pistage.cli.permissive_defaults import HOW_TO_CLOSE, fetch_risks
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.client import Client
@@ -97,26 +97,28 @@ def add_repository(
     async def put(client: Client) -> tuple[AddedRepository, list[str]]:
         return await client.put_repository(called, body), await fetch_risks(client)
 
-    added, risks = ask(config, put, lasting="a repository can start runs at any time")
-    stdio.say(f"repository {called}: {'added' if added['is_new'] else 'updated'}, at {added['url']}")
+    added, risks = call_cluster(config, put, lasting="a repository can start runs at any time")
+    stdio.print_message(f"repository {called}: {'added' if added['is_new'] else 'updated'}, at {added['url']}")
     stdio.print_result(added, fmt=fmt)
     if former := added.get("moved_from"):
-        stdio.say(f"it has moved from {former}, and keeps its runs, secrets, caches and schedules", fg="yellow")
+        stdio.print_message(
+            f"it has moved from {former}, and keeps its runs, secrets, caches and schedules", fg="yellow"
+        )
     if added["hook"] is not None:
         _say_hook(added["hook"])
     if added["poll_s"] is not None:
         until = "" if added["hook"] is None else ", until this command is repeated and a delivery arrives"
-        stdio.say(f"the masters poll for changes every {added['poll_s']:g} s{until}")
+        stdio.print_message(f"the masters poll for changes every {added['poll_s']:g} s{until}")
     for warning in added["warnings"]:
-        stdio.say(warning, fg="yellow")
+        stdio.print_message(warning, fg="yellow")
     if added["problem"]:
         message = f"the repository was saved, but could not be read: {added['problem']}"
         raise PistageError(Code.CONFLICT, message, hint="the masters keep retrying")
     _say_files(added)
     if risks:
-        stdio.say("the project is not strict, so these permissive defaults apply:", fg="yellow")
+        stdio.print_message("the project is not strict, so these permissive defaults apply:", fg="yellow")
         for line in (*risks, HOW_TO_CLOSE):
-            stdio.say(f"  {terminal.one_line(line)}")
+            stdio.print_message(f"  {terminal.one_line(line)}")
 
 
 def _forge_and_path(target: str) -> tuple[str, str]:
@@ -130,29 +132,39 @@ def _forge_and_path(target: str) -> tuple[str, str]:
 def _say_hook(hook: AddedHook) -> None:
     outcome = "a test delivery has arrived" if hook["has_arrived"] else hook["problem"]
     said = f"{'webhook' if hook['is_made'] else 'no webhook was created for'} {hook['url']}: {outcome}"
-    stdio.say(said, fg=None if hook["has_arrived"] else "yellow")
+    stdio.print_message(said, fg=None if hook["has_arrived"] else "yellow")
     for hint in filter(None, hook["hint"].split("; ")):
-        stdio.say(f"  {hint}")
+        stdio.print_message(f"  {hint}")
     if not hook["is_public_url"]:
         if hook["has_arrived"]:
-            stdio.say("  the webhook calls only this master; with several masters, set public_url and run this again")
+            stdio.print_message(
+                "  the webhook calls only this master; with several masters, set public_url and run this again"
+            )
         else:
-            stdio.say("  to change the URL, set public_url (PISTAGE_PUBLIC_URL for `dev`) and run this again")
+            stdio.print_message("  to change the URL, set public_url (PISTAGE_PUBLIC_URL for `dev`) and run this again")
 
 
 def _say_files(added: AddedRepository) -> None:
     if added["branch"] is None:
-        stdio.say("the repository is empty; push a file such as .pistage/ci.yaml, which `pistage init` writes")
-        stdio.say("if it has branches, make one the default: `git symbolic-ref HEAD refs/heads/main` on its server")
+        stdio.print_message(
+            "the repository is empty; push a file such as .pistage/ci.yaml, which `pistage init` writes"
+        )
+        stdio.print_message(
+            "if it has branches, make one the default: `git symbolic-ref HEAD refs/heads/main` on its server"
+        )
     elif not added["files"]:
-        stdio.say(f"{added['branch']} has no .pistage/*.yaml yet; `pistage init` in a working tree writes one")
+        stdio.print_message(
+            f"{added['branch']} has no .pistage/*.yaml yet; `pistage init` in a working tree writes one"
+        )
     for file in added["files"]:
         for finding in file["findings"]:
-            stdio.say(findings.line(finding, file["path"]), fg="red" if finding["severity"] == "error" else "yellow")
+            stdio.print_message(
+                findings.line(finding, file["path"]), fg="red" if finding["severity"] == "error" else "yellow"
+            )
         if not findings.has_error(file["findings"]):
-            stdio.say(f"{file['path']}: ok")
+            stdio.print_message(f"{file['path']}: ok")
     if added["files"] and added["is_new"]:
-        stdio.say("the next push starts runs")
+        stdio.print_message("the next push starts runs")
 
 
 @click.command(
@@ -163,7 +175,7 @@ def _say_files(added: AddedRepository) -> None:
 @connected()
 async def remove_repository(client: Client, *, name: str, fmt: str = "table") -> None:
     removed = await client.delete_repository(name)
-    stdio.say(f"{name}: removed")
+    stdio.print_message(f"{name}: removed")
     for warning in removed["warnings"]:
-        stdio.say(warning, fg="yellow")
+        stdio.print_message(warning, fg="yellow")
     stdio.print_result({"removed": [name], "warnings": removed["warnings"]}, fmt=fmt)

@@ -31,7 +31,7 @@ async def list_repositories(client: Client, *, fmt: str) -> None:
     }
     stdio.print_items(found, columns, fmt=fmt, name="name")
     if not found and fmt == "table":
-        stdio.say("there is no repository yet: see pistage repo add --help")
+        stdio.print_message("there is no repository yet: see pistage repo add --help")
 
 
 @click.command(
@@ -60,7 +60,7 @@ async def show_repository(client: Client, *, name: str, branch: str | None, limi
             terminal.echo()
             stdio.print_items(page["items"], _COLUMNS[key], fmt="table")
         if page["next"]:
-            stdio.say(f"there are more {key.replace('_', ' ')}: raise --limit")
+            stdio.print_message(f"there are more {key.replace('_', ' ')}: raise --limit")
 
 
 def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
@@ -129,7 +129,9 @@ def _title_of(one: Any) -> str:
     """Format the name of a ref, or the number and title of a pull request, for a table row."""
     if about := one.get("pull_request"):
         fork = " (fork)" if about["is_fork"] else ""
-        return terminal.fitted(terminal.one_line(f"#{about['number']}{fork} {about['title']}"), _TITLE_WIDTH_MAX)
+        return terminal.truncate_to_width(
+            terminal.one_line(f"#{about['number']}{fork} {about['title']}"), _TITLE_WIDTH_MAX
+        )
     return {"tag": "tag ", "pull_request": "#"}.get(one["kind"], "") + str(one["name"] or "-")
 
 

@@ -11,7 +11,7 @@ import click
 
 from pistage.cli import completion, pipeline_files, references
 from pistage.cli.arguments import options
-from pistage.cli.connection import ask, connect
+from pistage.cli.connection import call_cluster, connect
 from pistage.cli.process import signals
 from pistage.cli.screen import approvals, captions, commits, stdio, terminal
 from pistage.client import Client, all_items
@@ -45,11 +45,11 @@ def approve_verb(
     if what is None:
         if is_rejected or pairs or comment:
             raise click.UsageError("name a RUN/TASK; `pistage approve` alone lists the pending approvals")
-        ask(config, lambda client: _list_waiting(client, fmt))
+        call_cluster(config, lambda client: _list_waiting(client, fmt))
         return
     if is_rejected and pairs:
         raise click.UsageError("--reject cannot be used with --with; give a reason with --comment")
-    run = signals.run(_decide(config, what, pipeline_files.texts(pairs), comment, is_rejected=is_rejected))
+    run = signals.run(_decide(config, what, pipeline_files.parse_pairs(pairs), comment, is_rejected=is_rejected))
     if fmt != "table":
         stdio.print_value(run, fmt=fmt)
 
@@ -120,9 +120,11 @@ async def _decide(
                 run = await client.approve_task(run["id"], task, inputs=inputs, comment=comment)
         said = "is rejected" if is_rejected else "is approved"
         said = "has your approval, and waits for a second" if task in (run.get("awaits_approval") or ()) else said
-        stdio.say(terminal.one_line(f"{title}/{task} {said}"))
+        stdio.print_message(terminal.one_line(f"{title}/{task} {said}"))
         if connection.is_embedded and not run.get("finished_at"):
-            stdio.say(terminal.one_line(f"no agent is running here; to continue: pistage watch {shlex.quote(title)}"))
+            stdio.print_message(
+                terminal.one_line(f"no agent is running here; to continue: pistage watch {shlex.quote(title)}")
+            )
         return run
 
 

@@ -78,10 +78,10 @@ async def get_artifacts(client: Client, *, run: str, artifact: str, into: Path |
         if len(found) > 1:
             place = place / _directory(one["task"]) / _directory(one["name"])
         saved = await client.save_artifact(run, one["task"], one["name"], place)
-        stdio.say(f"{_title(one)}: {_files(saved.files)}, {stdio.size(saved.size)}, in {place}")
+        stdio.print_message(f"{_title(one)}: {_files(saved.files)}, {stdio.size(saved.size)}, in {place}")
         downloaded.append(one | {"directory": str(place), "left_out": list(saved.left_out)})
         for link in saved.left_out:
-            stdio.say(f"skipped a link that points outside the artifact: {link}", fg="yellow")
+            stdio.print_message(f"skipped a link that points outside the artifact: {link}", fg="yellow")
     if is_json:
         stdio.print_value(downloaded, fmt="json")
 
@@ -98,7 +98,7 @@ async def remove_artifacts(client: Client, *, run: str, artifact: str, fmt: str 
             Code.CONFLICT, f"{artifact!r} matches several artifacts", hint=f"use one of {_titles(found)}"
         )
     await client.remove_artifact(run, found[0]["task"], found[0]["name"])
-    stdio.say(f"{_title(found[0])}: removed")
+    stdio.print_message(f"{_title(found[0])}: removed")
     stdio.print_result({"removed": [_title(found[0])]}, fmt=fmt)
 
 

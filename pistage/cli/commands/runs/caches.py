@@ -10,7 +10,7 @@ import click
 
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.connection import ask
+from pistage.cli.connection import call_cluster
 from pistage.cli.screen import stdio
 from pistage.client import all_items
 from pistage.config.client import ClientConfig
@@ -47,7 +47,7 @@ def list_caches(
     *, pipeline: str | None, fmt: str, config: Config[ClientConfig], repository: str | None = None, **named: Any
 ) -> None:
     wanted: dict[str, Any] = {"pipeline": pipeline, "repository": repository, "ref": _ref_in(**named)}
-    caches = ask(config, lambda client: all_items(partial(client.fetch_caches, **wanted)))
+    caches = call_cluster(config, lambda client: all_items(partial(client.fetch_caches, **wanted)))
     columns: dict[str, stdio.Cell] = {
         "PIPELINE": lambda one: str(one["pipeline"]),
         "KEY": lambda one: str(one["key"]),
@@ -74,8 +74,8 @@ def remove_caches(
     *, pipeline: str, key: str | None, config: Config[ClientConfig], fmt: str = "table", **named: Any
 ) -> None:
     ref = _ref_in(**named)
-    count = ask(config, lambda client: client.remove_caches(pipeline, key=key, ref=ref))
-    stdio.say(f"{pipeline}: {count:,} cache{'s' * (count != 1)} removed")
+    count = call_cluster(config, lambda client: client.remove_caches(pipeline, key=key, ref=ref))
+    stdio.print_message(f"{pipeline}: {count:,} cache{'s' * (count != 1)} removed")
     stdio.print_result({"count": count}, fmt=fmt)
 
 

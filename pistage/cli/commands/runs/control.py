@@ -12,11 +12,19 @@ import click
 
 from pistage.cli import completion, references
 from pistage.cli.arguments import options, timestamps
-from pistage.cli.connection import ask, connected
+from pistage.cli.connection import call_cluster, connected
 from pistage.cli.screen import captions, commits, findings, holds, stdio, terminal
 from pistage.cli.screen.approvals import approval_lines, awaited_approvals
 from pistage.cli.screen.artifacts_and_caches import lines_of_report
-from pistage.cli.screen.progress import OVER, RETRIES, awaited, cleaning, ended, is_retried_unasked, waits
+from pistage.cli.screen.progress import (
+    FINISHED_STATES,
+    RETRIES,
+    format_background_wait,
+    format_cleanup,
+    format_state,
+    format_waiting,
+    is_retried_by_default,
+)
 from pistage.client import Client
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
@@ -58,7 +66,7 @@ _BEFORE_REASON = 28  # terminal columns for the commit, if a reason follows it
     type=click.Choice(["push", "tag", "pull_request", "schedule", "manual", "local"]),
     help="Only runs of this event.",
 )
-@timestamps.moment_option(
+@timestamps.timestamp_option(
     "--since", "since", "Only runs created since this time: a date, an age such as 7d, or RFC 3339."
 )
 @click.option("--limit", type=click.IntRange(1, 500), default=50, show_default=True, help="Maximum runs to list.")
@@ -78,7 +86,7 @@ def ps_verb(
     config: Config[ClientConfig],
     **git: str | int | None,
 ) -> None:
-    page = ask(
+    page = call_cluster(
         config,
         lambda client: client.fetch_runs(
             state=state, name=name, queue=queue, limit=limit, cursor=cursor, git=git, since=since, awaits_person=waiting
@@ -87,7 +95,7 @@ def ps_verb(
     columns = _columns_of(page["items"], is_wide=fmt == "wide" or not sys.stdout.isatty())
     stdio.print_items(page["items"], columns, fmt="table" if fmt == "wide" else fmt)
     if page.get("next"):
-        stdio.say(f"more runs: --cursor {page['next']}")
+        stdio.print_message(f"more runs: --cursor {page['next']}")
 
 
 @click.command(
@@ -112,7 +120,7 @@ def show_verb(run: str, fmt: str, config: Config[ClientConfig]) -> None:
                     raise
         _print_run(found, fmt, reports)
 
-    ask(config, show)
+    call_cluster(config, show)
 
 
 @click.command(
@@ -136,10 +144,12 @@ async def cancel_verb(client: Client, what: str, is_now: bool, fmt: str) -> None
     if name is not None:
         state = next(task["state"] for task in cancelled["tasks"] if task["name"] == name)
         title = f"{title}/{name}"
-    if state in OVER and state != "cancelled":
-        stdio.say(f"{title} had already finished: {state}")
+    if state in FINISHED_STATES and state != "cancelled":
+        stdio.print_message(f"{title} had already finished: {state}")
     else:
-        stdio.say(f"{title} is {state if state in OVER else 'being cancelled'}{cleaning(cancelled, name)}")
+        stdio.print_message(
+            f"{title} is {state if state in FINISHED_STATES else 'being cancelled'}{format_cleanup(cancelled, name)}"
+        )
     if fmt != "table":
         _print_run(cancelled, fmt)
 
@@ -158,7 +168,7 @@ async def cancel_verb(client: Client, what: str, is_now: bool, fmt: str) -> None
 async def priority_verb(client: Client, run: str, priority: int, fmt: str = "table") -> None:
     old = await references.with_run(client.fetch_run, run)
     new = await client.set_run_priority(old["id"], priority)
-    stdio.say(f"{references.title_of(new)}: priority {new['priority']}, was {old['priority']}")
+    stdio.print_message(f"{references.title_of(new)}: priority {new['priority']}, was {old['priority']}")
     stdio.print_result(new, fmt=fmt)
 
 
@@ -167,11 +177,11 @@ def _columns_of(runs: Sequence[Any], *, is_wide: bool) -> dict[str, stdio.Cell]:
 
     def ref(run: Any) -> str:
         text = terminal.one_line(commits.ref_of(run.get("git")))
-        return text if is_wide else terminal.fitted(text, _REF_WIDTH_MAX)
+        return text if is_wide else terminal.truncate_to_width(text, _REF_WIDTH_MAX)
 
     def caption(run: Any) -> str:
         text = terminal.one_line(captions.caption_of(run)) or "-"
-        return text if is_wide else terminal.fitted(text, max(_CAPTION_WIDTH_MIN, terminal.columns() // 4))
+        return text if is_wide else terminal.truncate_to_width(text, max(_CAPTION_WIDTH_MIN, terminal.columns() // 4))
 
     has_commits, has_captions = any(run.get("git") for run in runs), any(map(captions.caption_of, runs))
     beside = _BESIDE_RUN + (max(terminal.width(ref(run)) for run in runs) + 2 if has_commits else 0)
@@ -213,7 +223,7 @@ def _reason_of(run: Any) -> str:
 
 def _commit_and_reason_of(run: Any) -> str:
     commit, reason = commits.commit_of(run["git"]) if run.get("git") else "", _reason_of(run)
-    return f"{terminal.fitted(commit, _BEFORE_REASON)}: {reason}" if commit and reason else commit or reason
+    return f"{terminal.truncate_to_width(commit, _BEFORE_REASON)}: {reason}" if commit and reason else commit or reason
 
 
 def _print_run(run: Run, fmt: str, reports: Sequence[Any] = ()) -> None:
@@ -230,7 +240,7 @@ def _print_run(run: Run, fmt: str, reports: Sequence[Any] = ()) -> None:
 def _described(run: Run, reports: Sequence[Any] = ()) -> Iterator[str]:
     yield _line(f"{run['name']}#{run['number']}", run["state"], stdio.elapsed_of(run), run.get("reason") or "")
     if run.get("is_cancelling"):
-        yield terminal.styled(f"  cancel   being cancelled{cleaning(run)}", fg="yellow")
+        yield terminal.styled(f"  cancel   being cancelled{format_cleanup(run)}", fg="yellow")
     yield from captions.caption_lines(run)
     yield from commits.git_lines(run.get("git"))
     yield f"  id       {run['id']}"
@@ -258,7 +268,7 @@ def _described(run: Run, reports: Sequence[Any] = ()) -> Iterator[str]:
         yield terminal.styled(f"  note     {terminal.one_line(note)}", fg="yellow", bold=True)
     yield from findings.warning_lines(run)
     if any(
-        is_retried_unasked(task.get("retry_limits"), attempt.get("failure"))
+        is_retried_by_default(task.get("retry_limits"), attempt.get("failure"))
         for task in run.get("tasks") or []
         for attempt in (task.get("attempts") or [])[: None if task["state"] == "queued" else -1]
     ):
@@ -277,7 +287,7 @@ def _started(run: Run) -> str:
     name = terminal.one_line(by.get("name") or "")
     match by.get("kind"):
         case "schedule":
-            return f"by schedule {name} for {timestamps.second_of(by['nominal'] or '')}"
+            return f"by schedule {name} for {timestamps.format_timestamp(by['nominal'] or '')}"
         case "webhook":
             return f"by webhook {name}"
         case "repository":
@@ -330,8 +340,8 @@ def _place_of(run: Any) -> str:
 def _task_lines(task: Task, title: str) -> Iterator[str]:
     attempts = task.get("attempts") or []
     needs = f" (after {', '.join(task['needs'])})" if task.get("needs") else ""
-    waiting = waits(task["waiting"]) if task["state"] == "queued" and task.get("waiting") else ""
-    waiting = waiting or (awaited(steps) if (steps := task.get("background_steps")) else "")
+    waiting = format_waiting(task["waiting"]) if task["state"] == "queued" and task.get("waiting") else ""
+    waiting = waiting or (format_background_wait(steps) if (steps := task.get("background_steps")) else "")
     state, waiting = ("held", "") if task.get("holds") else (task["state"], waiting)
     reuse = task.get("reuse")
     saved = f", saved {stdio.duration(saved_s)}" if reuse and (saved_s := reuse["saved_s"]) else ""
@@ -400,11 +410,11 @@ def _used(usage: ShownUsage) -> str:
 
 def _line(name: str, state: str, elapsed: str, reason: str) -> str:
     indent = name[: len(name) - len(name.lstrip())]
-    about = ended(state, elapsed.replace("-", ""), terminal.one_line(reason))
+    about = format_state(state, elapsed.replace("-", ""), terminal.one_line(reason))
     return f"{indent}{terminal.one_line(name)}  {terminal.styled(about, fg=stdio.STATE_COLOURS.get(state))}"
 
 
 def _title_within(run: Mapping[str, Any], room: float) -> str:
     """Format `name#number`, truncating the name so that the result takes at most `room` terminal columns."""
     number = f"#{run['number']}"
-    return terminal.fitted(terminal.one_line(run["name"]), max(room - len(number), _NAME_WIDTH_MIN)) + number
+    return terminal.truncate_to_width(terminal.one_line(run["name"]), max(room - len(number), _NAME_WIDTH_MIN)) + number

@@ -14,7 +14,7 @@ from pistage.cli.arguments import options
 from pistage.cli.connection import connect
 from pistage.cli.process import signals
 from pistage.cli.screen import stdio
-from pistage.cli.screen.holds import UNLESS_BACK, absent_agent
+from pistage.cli.screen.holds import AGENT_RECONNECT_NOTE, absent_agent
 from pistage.core.holds import hint_without_hold
 from pistage.errors import Code, PistageError
 
@@ -80,12 +80,14 @@ async def _wait_for_agent(client: Client, run: Run, task: str) -> None:
     told: Any = (await client.fetch_why(run["id"], task=task))["tasks"][0]
     if not (absent := absent_agent(told)):
         return
-    stdio.say(f"note: {absent}; waiting for it (Ctrl-C: do not wait)", fg="yellow")
+    stdio.print_message(f"note: {absent}; waiting for it (Ctrl-C: do not wait)", fg="yellow")
     title, number = references.title_of(run), told["running"]["attempt"]
     deadline = time.monotonic() + _AGENT_WAIT_S
     while absent_agent(told):
         if time.monotonic() >= deadline:
-            raise PistageError(Code.UNAVAILABLE, absent, hint=f"start the agent, or check its log: {UNLESS_BACK}")
+            raise PistageError(
+                Code.UNAVAILABLE, absent, hint=f"start the agent, or check its log: {AGENT_RECONNECT_NOTE}"
+            )
         await client.pause(_LOOK_EVERY_S)
         told = (await client.fetch_why(run["id"], task=task))["tasks"][0]
         attempt: Any = next((one for one in told["attempts"] if one["number"] == number), {})

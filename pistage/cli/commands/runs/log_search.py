@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from pistage.cli.connection import connect
 from pistage.cli.screen import stdio
-from pistage.cli.screen.log_lines import FoundPrinter, print_object
+from pistage.cli.screen.log_lines import SearchResultPrinter, print_object
 from pistage.client import Line, Searched, Unread
-from pistage.client.logs import found_of
+from pistage.client.logs import search_result_of
 
 if TYPE_CHECKING:
     from pistage.cli.commands.runs.log_selection import LogOptions
@@ -22,28 +22,28 @@ if TYPE_CHECKING:
 
 async def search(config: Config[ClientConfig], wanted: LogOptions) -> None:
     """Print the matching log lines, newest run first, and then the cursor for further results."""
-    printer = FoundPrinter(shown=wanted.shown, has_times=wanted.has_times)
+    printer = SearchResultPrinter(shown=wanted.shown, has_times=wanted.has_times)
     count, end = 0, Searched(runs=0, next=None)
     async with connect(config) as connection:
         try:
             async with aclosing(_found(connection.client, wanted)) as values:
                 async for value in values:
-                    found = found_of(value)
+                    found = search_result_of(value)
                     if wanted.fmt == "json":
                         print_object(value)
                     elif isinstance(found, Line):
                         sys.stdout.writelines(printer.lines(found))
                     elif isinstance(found, Unread):
-                        stdio.say(f"{found.title}: {found.text}", fg="yellow")
+                        stdio.print_message(f"{found.title}: {found.text}", fg="yellow")
                     sys.stdout.flush()
                     count += isinstance(found, Line)
                     end = found if isinstance(found, Searched) else end
         finally:
             sys.stdout.flush()
     if not count:
-        stdio.say(f"no match in {end.runs} runs" if end.runs != 1 else "no match in 1 run")
+        stdio.print_message(f"no match in {end.runs} runs" if end.runs != 1 else "no match in 1 run")
     if end.next is not None:
-        stdio.say(f"more results: --cursor {end.next}")
+        stdio.print_message(f"more results: --cursor {end.next}")
 
 
 def _found(client: Client, wanted: LogOptions) -> AsyncGenerator[dict[str, Any], None]:

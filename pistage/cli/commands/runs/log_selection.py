@@ -10,7 +10,7 @@ from pistage.cli.screen import terminal
 from pistage.client import Pattern
 
 if TYPE_CHECKING:
-    from pistage.cli.screen.log_lines import Shown
+    from pistage.cli.screen.log_lines import LineSanitizer
 
 
 @dataclass(frozen=True)
@@ -58,7 +58,7 @@ class LogOptions:
         return {"pattern": self.pattern, "tail": self.tail, "limit": self.limit, "is_followed": self.is_followed}
 
     @property
-    def shown(self) -> Shown:
+    def shown(self) -> LineSanitizer:
         """Return the function that strips control sequences from a line, as far as `--ansi` and `--raw` allow."""
         if self.is_raw:
             return str

@@ -11,14 +11,14 @@ import click
 
 from pistage.cli import completion, references, run_follower
 from pistage.cli.arguments import options
-from pistage.cli.arguments.timestamps import moment_option
+from pistage.cli.arguments.timestamps import timestamp_option
 from pistage.cli.commands.runs import log_search
 from pistage.cli.commands.runs.log_selection import LogOptions
 from pistage.cli.connection import connect
 from pistage.cli.process import signals
 from pistage.cli.screen import log_gaps, stdio
 from pistage.cli.screen.log_lines import Printer, print_object
-from pistage.cli.screen.progress import OVER, RunProgress
+from pistage.cli.screen.progress import FINISHED_STATES, RunProgress
 from pistage.client import Client, Selection
 from pistage.client.workers import Workers
 from pistage.config.client import ClientConfig
@@ -41,8 +41,8 @@ if TYPE_CHECKING:
 )
 @click.argument("what", metavar="[RUN[/TASK[/STEP]]]", required=False, shell_complete=completion.complete_run)
 @click.option("-f", "--follow", "is_followed", is_flag=True, help="Follow the logs until the run finishes.")
-@moment_option("--since", "since", "Only logs since this time: RFC 3339, or an age such as 10m, 2h or 1d.")
-@moment_option("--until", "until", "Only logs before this time.")
+@timestamp_option("--since", "since", "Only logs since this time: RFC 3339, or an age such as 10m, 2h or 1d.")
+@timestamp_option("--until", "until", "Only logs before this time.")
 @click.option("-n", "--tail", type=click.IntRange(min=0), metavar="LINES", help="Start with the last LINES lines.")
 @click.option("--limit", type=click.IntRange(min=1), metavar="LINES", help="At most LINES lines.")
 @click.option("--grep", metavar="TEXT", help="Only lines that contain TEXT. Without RUN, search all runs.")
@@ -77,15 +77,15 @@ async def _logs(config: Config[ClientConfig], what: str, wanted: LogOptions) -> 
         run, rest = await references.find_run(client, what, is_reading=True)
         progress = RunProgress(run, await client.fetch_plan(run["id"]))
         selection, is_single = _select(progress, rest, wanted)
-        is_over = run["state"] in OVER
+        is_over = run["state"] in FINISHED_STATES
         if wanted.tail == 0 and (is_over or not wanted.is_followed):
             return
         if wanted.is_all and wanted.fmt == "text":
             for note in log_gaps.notes_of_steps(run, progress, selection):
-                stdio.say(note)
+                stdio.print_message(note)
         with Workers(client) as workers:
             if wanted.is_followed and not is_over:
-                workers.start(lambda own, _: run_follower.say_requests(own, run))
+                workers.start(lambda own, _: run_follower.report_pending_actions(own, run))
             await _print(client, run, progress, selection, wanted, is_single=is_single)
 
 
@@ -99,9 +99,9 @@ async def _print(
             await _print_lines(client, progress, selection, wanted, is_single=is_single)
         else:
             count = await _print_bytes(client, progress, selection, wanted)
-            ended = run if run["state"] in OVER else await client.fetch_run(run["id"])
+            ended = run if run["state"] in FINISHED_STATES else await client.fetch_run(run["id"])
             for warning in log_gaps.gap_warnings(ended, progress, selection, count if wanted.is_all else None):
-                stdio.say(warning, fg="yellow")
+                stdio.print_message(warning, fg="yellow")
     finally:
         sys.stdout.flush()
 
@@ -183,10 +183,10 @@ def _task_and_step(progress: RunProgress, rest: str) -> tuple[str, str | None]:
         return rest, None
     task = max((name for name in tasks if rest.startswith(f"{name}/")), key=len, default=None)
     if task is None:
-        raise references.unknown("task", rest, list(tasks))
+        raise references.unknown_name_error("task", rest, list(tasks))
     wanted = rest.removeprefix(f"{task}/")
     names = {step_id: step.name for step_id, step in tasks[task].steps.items()} | tasks[task].services
     for step_id, name in names.items():
         if wanted in {step_id, name}:
             return task, step_id
-    raise references.unknown("step", wanted, [f"{step_id} ({name})" for step_id, name in names.items()])
+    raise references.unknown_name_error("step", wanted, [f"{step_id} ({name})" for step_id, name in names.items()])

@@ -12,7 +12,7 @@ from pistage.cli.arguments import options
 from pistage.cli.connection import connect
 from pistage.cli.process import signals
 from pistage.cli.screen import stdio, terminal
-from pistage.cli.screen.holds import UNLESS_BACK, absent_agent
+from pistage.cli.screen.holds import AGENT_RECONNECT_NOTE, absent_agent
 from pistage.core.holds import hint_without_hold
 from pistage.errors import Code, PistageError
 
@@ -52,15 +52,15 @@ async def _resume(config: Config[ClientConfig], what: str, step: str | None, *, 
         run = await connection.client.resume_task(run["id"], task, step=step_id, is_failed=is_failed)
         how = "no agent is running here; to continue" if connection.is_embedded else "to follow it"
         done = "will fail" if is_failed else "is resumed"
-        stdio.say(terminal.one_line(f"{title}/{task} {done}; {how}: pistage watch {shlex.quote(title)}"))
+        stdio.print_message(terminal.one_line(f"{title}/{task} {done}; {how}: pistage watch {shlex.quote(title)}"))
         if not is_failed and run.get("debugged") and (run.get("git") or {}).get("repository"):
             clean = f"for a result that counts, push the fix, or run: pistage retry {shlex.quote(title)}"
-            stdio.say(
+            stdio.print_message(
                 terminal.one_line(f"note: the run was debugged in a shell, so its check cannot turn green; {clean}"),
                 fg="yellow",
             )
         if absent and not connection.is_embedded:
-            stdio.say(f"note: {absent}, so nothing happens yet; {UNLESS_BACK}", fg="yellow")
+            stdio.print_message(f"note: {absent}, so nothing happens yet; {AGENT_RECONNECT_NOTE}", fg="yellow")
         return run
 
 
@@ -81,5 +81,5 @@ def _id_of(run: Run, task: str, step: str) -> str:
     found = [one["id"] for one in shown["steps"] if one["id"] == step]
     found = found or [one["id"] for one in shown["steps"] if one["name"] == step]
     if not found:
-        raise references.unknown("step", step, (f"{one['id']} ({one['name']})" for one in shown["steps"]))
+        raise references.unknown_name_error("step", step, (f"{one['id']} ({one['name']})" for one in shown["steps"]))
     return next((one for one in found if one in held), found[0])

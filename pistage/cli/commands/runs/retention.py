@@ -9,8 +9,8 @@ import click
 from pistage.cli import completion, references
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.arguments.parsed import Parsed
-from pistage.cli.connection import ask, connected
+from pistage.cli.arguments.parsed import ParsedParamType
+from pistage.cli.connection import call_cluster, connected
 from pistage.cli.screen import stdio
 from pistage.client import Client
 from pistage.config.client import ClientConfig
@@ -100,14 +100,22 @@ def _number(value: str) -> int:
 )
 @click.argument("name")
 @click.option(
-    "--age", type=Parsed(_age), metavar="DURATION|none", help="Keep logs this long after a run finishes, such as 30d."
+    "--age",
+    type=ParsedParamType(_age),
+    metavar="DURATION|none",
+    help="Keep logs this long after a run finishes, such as 30d.",
 )
-@click.option("--size", type=Parsed(_size), metavar="SIZE|none", help="Maximum size of the logs, such as 10Gi.")
-@click.option("--runs", type=Parsed(_number), metavar="N|none", help="Keep the logs of the newest N runs.")
 @click.option(
-    "--history", type=Parsed(_history), metavar="DURATION|none", help="Remove the runs themselves after this time."
+    "--size", type=ParsedParamType(_size), metavar="SIZE|none", help="Maximum size of the logs, such as 10Gi."
 )
-@click.option("--history-runs", type=Parsed(_number), metavar="N|none", help="Keep at most this many runs.")
+@click.option("--runs", type=ParsedParamType(_number), metavar="N|none", help="Keep the logs of the newest N runs.")
+@click.option(
+    "--history",
+    type=ParsedParamType(_history),
+    metavar="DURATION|none",
+    help="Remove the runs themselves after this time.",
+)
+@click.option("--history-runs", type=ParsedParamType(_number), metavar="N|none", help="Keep at most this many runs.")
 @stdio.result_option
 @options.client_options
 def set_retention(*, name: str, config: Config[ClientConfig], fmt: str = "table", **bounds: float | None) -> None:
@@ -130,10 +138,10 @@ def set_retention(*, name: str, config: Config[ClientConfig], fmt: str = "table"
             **history,
         )
 
-    said = ask(config, put, may_found=True)
+    said = call_cluster(config, put, may_found=True)
     for finding in said.get("warnings", ()):
-        stdio.say(f"warning: {finding['message']} ({finding['hint']})", fg="yellow")
-    stdio.say(f"{said['name']}: {_describe(said)}")
+        stdio.print_message(f"warning: {finding['message']} ({finding['hint']})", fg="yellow")
+    stdio.print_message(f"{said['name']}: {_describe(said)}")
     stdio.print_result(said, fmt=fmt)
 
 
@@ -148,7 +156,7 @@ def set_retention(*, name: str, config: Config[ClientConfig], fmt: str = "table"
 @connected()
 async def remove_retention(client: Client, *, name: str, fmt: str = "table") -> None:
     await client.delete_retention(name)
-    stdio.say(f"{name}: kept for 90 days" if name == ALL_PIPELINES else f"{name}: follows the setting of '*'")
+    stdio.print_message(f"{name}: kept for 90 days" if name == ALL_PIPELINES else f"{name}: follows the setting of '*'")
     stdio.print_result({"removed": [name]}, fmt=fmt)
 
 
@@ -174,10 +182,10 @@ async def rm_verb(client: Client, runs: tuple[str, ...], fmt: str = "table") -> 
             refusals.append(refusal)
         else:
             removed.append(run)
-            stdio.say(f"{run}: removed")
+            stdio.print_message(f"{run}: removed")
     stdio.print_result({"removed": removed}, fmt=fmt)
     for one in refusals[:-1]:
-        stdio.say(f"{one.message}; {one.hint}")
+        stdio.print_message(f"{one.message}; {one.hint}")
     if refusals:
         raise refusals[-1]
 
@@ -188,7 +196,7 @@ async def rm_verb(client: Client, runs: tuple[str, ...], fmt: str = "table") -> 
 @connected()
 async def pin_verb(client: Client, run: str, fmt: str = "table") -> None:
     pinned = await references.with_run(client.pin_run, run)
-    stdio.say(f"{references.title_of(pinned)}: its logs are kept, regardless of retention")
+    stdio.print_message(f"{references.title_of(pinned)}: its logs are kept, regardless of retention")
     stdio.print_result(pinned, fmt=fmt)
 
 
@@ -198,7 +206,7 @@ async def pin_verb(client: Client, run: str, fmt: str = "table") -> None:
 @connected()
 async def unpin_verb(client: Client, run: str, fmt: str = "table") -> None:
     unpinned = await references.with_run(client.unpin_run, run)
-    stdio.say(f"{references.title_of(unpinned)}: its logs are subject to retention again")
+    stdio.print_message(f"{references.title_of(unpinned)}: its logs are subject to retention again")
     stdio.print_result(unpinned, fmt=fmt)
 
 

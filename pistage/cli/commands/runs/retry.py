@@ -72,9 +72,9 @@ async def _retry(
         require_detachable(connection, follow)
         old = await references.with_run(connection.client.fetch_run, name)
         run = await connection.client.retry_run(old["id"], is_failed_only=is_failed_only, start=start, hold_s=hold_s)
-        stdio.say(f"{references.title_of(run)} retries {references.title_of(old)}{_kept(run)}")
+        stdio.print_message(f"{references.title_of(run)} retries {references.title_of(old)}{_kept(run)}")
         if is_failed_only and (again := _done_again(old, run)):
-            stdio.say(f"{again} had succeeded and will run again: {_WHY_AGAIN}")
+            stdio.print_message(f"{again} had succeeded and will run again: {_WHY_AGAIN}")
         from pistage.cli.foreground import follow_or_detach
 
         return await follow_or_detach(connection, run, follow)

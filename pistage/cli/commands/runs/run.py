@@ -12,10 +12,10 @@ import click
 
 from pistage.cli import completion, pipeline_files
 from pistage.cli.arguments import options
-from pistage.cli.arguments.parsed import Parsed
+from pistage.cli.arguments.parsed import ParsedParamType
 from pistage.cli.connection import Connection, connect
 from pistage.cli.follow_options import FollowOptions, add_follow_options, fresh_option, hold_option, require_detachable
-from pistage.cli.local.home import Home
+from pistage.cli.local.home import LocalDataDir
 from pistage.cli.local.tree_paths import tree_of
 from pistage.cli.process import signals
 from pistage.cli.screen import findings, stdio, terminal
@@ -68,7 +68,7 @@ _DECLINED = 3  # the same exit code as for a cancelled run
     "mounts",
     multiple=True,
     metavar="PATH:/WHERE[:ro]",
-    type=Parsed(pipeline_files.mount),
+    type=ParsedParamType(pipeline_files.mount),
     help="Mount a directory or file of this machine into every step, such as .:/src; repeatable.",
 )
 @click.option("--untrusted", "is_untrusted", is_flag=True, help="Run now as an untrusted run, without secrets.")
@@ -161,7 +161,7 @@ async def _run(
     ) as connection:
         _check_options(connection, follow)
         try:
-            with pipeline_files.named(target):
+            with pipeline_files.naming_file_in_errors(target):
                 if connection.is_embedded and not is_now:
                     _refuse_triggers(target, body, again)
                 connection.meanwhile(_load_screen)
@@ -169,11 +169,11 @@ async def _run(
         except PistageError as refusal:
             run = await _start_instead(connection.client, body, refusal)
         if run is None:
-            stdio.say(f"nothing changed, and nothing ran; to run it now: {once}")
+            stdio.print_message(f"nothing changed, and nothing ran; to run it now: {once}")
             return _DECLINED
         warnings = run.warnings if isinstance(run, Triggers) else run.get("warnings") or []
         for finding in warnings:
-            stdio.say(findings.line(finding, target), fg="yellow")
+            stdio.print_message(findings.line(finding, target), fg="yellow")
         if isinstance(run, Triggers):
             from pistage.cli.commands.triggers import afters, schedules
             from pistage.cli.screen.trigger_changes import print_changes
@@ -191,10 +191,10 @@ async def _run(
 async def _start_instead(client: Client, body: dict[str, Any], refusal: PistageError) -> Run:
     """Start the repository pipeline with the name of an action that was not found, or else raise `refusal`."""
     if refusal.code is Code.NOT_FOUND and "/" in body.get("action", ""):
-        from pistage.cli.commands.repositories.manual_runs import start_if_of_repository
+        from pistage.cli.commands.repositories.manual_runs import start_repository_pipeline
 
         rest = {key: value for key, value in body.items() if key != "action"}
-        if (run := await start_if_of_repository(client, body["action"], rest)) is not None:
+        if (run := await start_repository_pipeline(client, body["action"], rest)) is not None:
             return run
     raise refusal
 
@@ -215,7 +215,7 @@ async def _submit(client: Client, body: dict[str, Any], again: str) -> Run | Tri
         from pistage.cli.screen.trigger_changes import print_changes
 
         print_changes(changes, "this starts no run, but changes")
-        stdio.say(f"to run it once instead: {again}")
+        stdio.print_message(f"to run it once instead: {again}")
         if not terminal.confirms("Apply these changes to all future runs?"):
             return None
     return await client.submit(body)
@@ -232,27 +232,33 @@ async def _run_tree(top: Path, files: TreeFiles, more: dict[str, Any], follow: F
         files.config, needs_agent=True, may_found=True, runtime=follow.runtime, open_paths=open_paths
     ) as connection:
         _check_options(connection, follow)
-        open_tree(agent_dir := Home(files.config.settings.data_dir).agent_dir, top)  # this also fixes the tree's name
+        open_tree(
+            agent_dir := LocalDataDir(files.config.settings.data_dir).agent_dir, top
+        )  # this also fixes the tree's name
         bodies = {file: body_of(with_name(commit, agent_dir)) | more for file, commit in files.commits.items()}
         for file, body in bodies.items() if len(bodies) > 1 else ():  # validate all files before starting any
-            with pipeline_files.named(file):
+            with pipeline_files.naming_file_in_errors(file):
                 await connection.client.plan(body)
         for file, body in bodies.items():
-            with pipeline_files.named(file):
+            with pipeline_files.naming_file_in_errors(file):
                 run = await connection.client.submit_run(body)
             for finding in run.get("warnings") or []:
-                stdio.say(findings.line(finding, file), fg="yellow")
+                stdio.print_message(findings.line(finding, file), fg="yellow")
             codes[file] = await follow_or_detach(connection, run, follow)
     failed = [file for file, code in codes.items() if code]
     if failed and len(codes) > 1:
-        stdio.say(terminal.one_line(f"{len(failed)} of {len(codes)} did not succeed: {', '.join(failed)}"), fg="red")
+        stdio.print_message(
+            terminal.one_line(f"{len(failed)} of {len(codes)} did not succeed: {', '.join(failed)}"), fg="red"
+        )
     return codes[failed[0]] if failed else 0
 
 
 def _check_options(connection: Connection, follow: FollowOptions) -> None:
     require_detachable(connection, follow)
     if follow.runtime and not connection.is_embedded:
-        stdio.say(f"note: --runtime {follow.runtime} is ignored: the running cluster has its own agents", fg="yellow")
+        stdio.print_message(
+            f"note: --runtime {follow.runtime} is ignored: the running cluster has its own agents", fg="yellow"
+        )
 
 
 def _load_screen() -> None:

@@ -99,7 +99,7 @@ def script_verb(
     _refuse_undecodable(args)
     code, name = _code(file)
     body = {key: value for key, value in given.items() if value} | {"script": code, "file": name, "args": list(args)}
-    body["env"] = pipeline_files.texts(pairs, flag="--env")
+    body["env"] = pipeline_files.parse_pairs(pairs, flag="--env")
     body["agent"] = list(labels)
     body["timeout"] = None if timeout_s is None else f"{timeout_s:g}s"
     if data := b"" if file == "-" else _standard_input(has_stdin):
@@ -119,19 +119,19 @@ async def _run(
 ) -> int:
     async with connect(config, needs_agent=True, may_found=True, runtime=follow.runtime) as connection:
         require_detachable(connection, follow)
-        with pipeline_files.named(file):
+        with pipeline_files.naming_file_in_errors(file):
             run = await connection.client.submit_script(body)
         for finding in run.get("warnings") or []:
-            stdio.say(findings.line(finding, file), fg="yellow")
+            stdio.print_message(findings.line(finding, file), fg="yellow")
         title = f"{run['name']}#{run['number']}"
         if follow.is_detached:
             terminal.echo(run["id"])
-            stdio.say(f"to follow it: pistage watch {shlex.quote(title)}")
+            stdio.print_message(f"to follow it: pistage watch {shlex.quote(title)}")
             return 0
         from pistage.cli.foreground import follow_to_end
 
         if is_verbose:
-            stdio.say(f"run {title} {run['id']}")
+            stdio.print_message(f"run {title} {run['id']}")
         return _report_end(await follow_to_end(connection, run, follow), is_verbose=is_verbose)
 
 
@@ -143,10 +143,10 @@ def _report_end(run: Run, *, is_verbose: bool) -> int:
     if run["state"] == "failed" and last.get("failure") in {"failure", "oom"} and code:
         is_its_own = last["failure"] == "failure" and f"exit code {code}" in reason
         if not is_its_own or is_verbose or sys.stderr.isatty():
-            stdio.say(f"{title}: {reason}", fg=None if is_its_own else "red")
+            stdio.print_message(f"{title}: {reason}", fg=None if is_its_own else "red")
         return int(code)
     if run["state"] != "succeeded" or is_verbose:
-        stdio.say(f"{title}: {reason}", fg="red" if run["state"] != "succeeded" else None)
+        stdio.print_message(f"{title}: {reason}", fg="red" if run["state"] != "succeeded" else None)
     is_late = run["state"] == "failed" and last.get("failure") == "timeout"
     return TIMED_OUT if is_late else EXIT_CODES.get(run["state"], 1)
 
@@ -182,7 +182,9 @@ def _standard_input(has_stdin: bool | None) -> bytes:
         has_stdin = stat.S_ISREG(mode) or stat.S_ISFIFO(mode)
     if not has_stdin:
         return b""
-    said = threading.Timer(_SLOW_S, stdio.say, ["waiting for the end of standard input (--no-stdin passes none)"])
+    said = threading.Timer(
+        _SLOW_S, stdio.print_message, ["waiting for the end of standard input (--no-stdin passes none)"]
+    )
     said.daemon = True
     said.start()
     try:

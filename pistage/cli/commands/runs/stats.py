@@ -9,7 +9,7 @@ import click
 
 from pistage.cli import completion
 from pistage.cli.arguments import options, timestamps
-from pistage.cli.connection import ask
+from pistage.cli.connection import call_cluster
 from pistage.cli.screen import stdio, terminal
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
@@ -49,7 +49,7 @@ def stats_verb(*, pipeline: str | None, branch: str | None, last: int, fmt: str,
             return await client.fetch_statistics(pipeline, branch=branch, last=last)
         return await all_items(partial(client.fetch_pipelines, last=last))
 
-    found = ask(config, fetch)
+    found = call_cluster(config, fetch)
     if not pipeline or fmt == "name":
         items = [found] if pipeline else found
         stdio.print_items(items, _used(_PIPELINE, items), fmt=fmt, name="name")
@@ -77,7 +77,7 @@ def _print_details(pipeline: PipelineDetails) -> None:
             terminal.echo("")
             stdio.print_items(items, columns, fmt="table")
     if more := pipeline["more_tasks"]:
-        stdio.say(f"{more:,} shorter tasks are not shown")
+        stdio.print_message(f"{more:,} shorter tasks are not shown")
 
 
 def _used(columns: dict[str, stdio.Cell], items: Sequence[Any]) -> dict[str, stdio.Cell]:
@@ -108,7 +108,7 @@ _PIPELINE: Final[dict[str, stdio.Cell]] = {
     "WITH HITS": _cell("usual_with_hits_s", stdio.duration),
     **_REUSE,
     "WAIT": _cell("usual_wait_s", stdio.duration),
-    "NEXT": _cell("next_at", timestamps.second_of),
+    "NEXT": _cell("next_at", timestamps.format_timestamp),
 }
 _TASK: Final[dict[str, stdio.Cell]] = {"TASK": _cell("name", str), **_FIGURES, **_REUSE}
 _STEP: Final[dict[str, stdio.Cell]] = {

@@ -74,7 +74,7 @@ async def _wait(config: Config[ClientConfig], name: str, timeout_s: float | None
         run = await references.with_run(connection.client.fetch_run, name, is_reading=True)
         try:
             with Workers(connection.client) as workers:
-                return await run_follower.wait_until_over(
+                return await run_follower.wait_until_finished(
                     workers, run, is_alone=connection.is_embedded, timeout_s=timeout_s
                 )
         except TimeoutError:

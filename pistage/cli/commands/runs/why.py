@@ -9,11 +9,11 @@ import click
 
 from pistage.cli import completion, references
 from pistage.cli.arguments import options
-from pistage.cli.connection import ask
+from pistage.cli.connection import call_cluster
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.cli.screen.approvals import approval_lines
-from pistage.cli.screen.holds import UNLESS_BACK, absent_agent, command_lines, held_text
-from pistage.cli.screen.progress import RETRIES, awaited, ended, is_retried_unasked, shortened
+from pistage.cli.screen.holds import AGENT_RECONNECT_NOTE, absent_agent, command_lines, held_text
+from pistage.cli.screen.progress import RETRIES, format_background_wait, format_state, is_retried_by_default, shortened
 from pistage.client import Client
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
@@ -35,7 +35,7 @@ _NO_OBSTACLE = "suitable, the task is waiting for its turn"
 @stdio.format_option("table", "json", "yaml")
 @options.client_options
 def why_verb(*, what: str, fmt: str, config: Config[ClientConfig]) -> None:
-    told, is_of_task = ask(config, lambda client: _fetch(client, what))
+    told, is_of_task = call_cluster(config, lambda client: _fetch(client, what))
     if fmt != "table":
         stdio.print_value(told, fmt=fmt)
         return
@@ -51,12 +51,14 @@ async def _fetch(client: Client, what: str) -> tuple[Why, bool]:
 def _lines(told: Why, *, is_of_task: bool) -> Iterator[str]:
     title = terminal.one_line(references.title_of(told))
     again = f", a retry of {told['name']}#{told['retry_of_number']}" if told.get("retry_of_number") else ""
-    yield _coloured(f"{title}  {terminal.one_line(ended(told['state'], '', told.get('reason') or ''))}{again}", told)
+    yield _coloured(
+        f"{title}  {terminal.one_line(format_state(told['state'], '', told.get('reason') or ''))}{again}", told
+    )
     yield from findings.warning_lines(told)
     for task in told["tasks"]:
         yield from _task_lines(task, title)
     if any(
-        attempt.get("retried_at") and is_retried_unasked(task.get("retry_limits"), attempt.get("failure"))
+        attempt.get("retried_at") and is_retried_by_default(task.get("retry_limits"), attempt.get("failure"))
         for task in told["tasks"]
         for attempt in task["attempts"]
     ):
@@ -77,7 +79,7 @@ def _state(task: Any) -> str:
     running, waiting = task.get("running"), task.get("waiting")
     if task["state"] == "pending" and not task.get("approval") and not task.get("reason"):
         needs = [f"{need['task']} ({need['state']})" for need in task["needs"] if need["state"] != "succeeded"]
-        return f"pending: needs {', '.join(needs)}" if needs else ended("pending", "", "")
+        return f"pending: needs {', '.join(needs)}" if needs else format_state("pending", "", "")
     if running:
         return _state_on_agent(task, running)
     if waiting:
@@ -87,7 +89,7 @@ def _state(task: Any) -> str:
         return (f"queued for {stdio.duration(since_s)}" if since_s >= 0 else "queued") + gives_up
     if task["state"] == "queued":
         return "queued: the reason is not known yet; try again"
-    return ended(task["state"], "", task.get("reason") or "")
+    return format_state(task["state"], "", task.get("reason") or "")
 
 
 def _state_on_agent(task: Any, running: Any) -> str:
@@ -112,9 +114,9 @@ def _ways(task: Any) -> Iterator[str]:
     Agents with the same reasons share a line.
     """
     if absent := absent_agent(task):
-        yield f"{absent}: {UNLESS_BACK}"
+        yield f"{absent}: {AGENT_RECONNECT_NOTE}"
     if steps := (task.get("running") or {}).get("background_steps"):
-        yield awaited(steps)
+        yield format_background_wait(steps)
     waiting = task.get("waiting")
     if not waiting:
         return
@@ -147,7 +149,7 @@ def _history(task: Any) -> Iterator[str]:
             where = attempt.get("agent_name") or attempt["agent_id"]
             elapsed = stdio.elapsed_of(attempt).replace("-", "")
             state = "moved" if attempt.get("is_returned") else attempt["state"]
-            about = ended(state, elapsed, attempt.get("reason") or "")
+            about = format_state(state, elapsed, attempt.get("reason") or "")
             memory = attempt.get("memory_bytes_then")
             more = f"; retried with {stdio.size(memory)} of memory" if memory else ""
             yield f"attempt {attempt['number']} on {where}: {about}{more}"

@@ -10,7 +10,7 @@ import click
 
 from pistage.cli import completion
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.arguments.timestamps import second_of
+from pistage.cli.arguments.timestamps import format_timestamp
 from pistage.cli.connection import connected
 from pistage.cli.screen import stdio, terminal
 from pistage.client import Client, all_items
@@ -45,7 +45,7 @@ async def list_afters(client: Client, *, fmt: str) -> None:
 @connected()
 async def remove_after(client: Client, *, name: str, fmt: str = "table") -> None:
     await client.delete_after(name)
-    stdio.say(f"{name}: no longer runs after other runs")
+    stdio.print_message(f"{name}: no longer runs after other runs")
     stdio.print_result({"removed": [name]}, fmt=fmt)
 
 
@@ -55,11 +55,11 @@ def print_registered(after: Mapping[str, Any] | None, target: str, *, again: str
     The suggested command is `again`, or else one that is built from `target`.
     """
     if after is not None:
-        stdio.say(f"{after['name']}: runs after {_afters(after)}")
+        stdio.print_message(f"{after['name']}: runs after {_afters(after)}")
         if fmt == "table":
             terminal.echo(after["name"])
         if again or target != "-":
-            stdio.say(f"nothing ran; to run it now: {again or f'pistage run --now {shlex.quote(target)}'}")
+            stdio.print_message(f"nothing ran; to run it now: {again or f'pistage run --now {shlex.quote(target)}'}")
 
 
 def _afters(one: Any) -> str:
@@ -75,4 +75,4 @@ def _describe_latest(latest: Any) -> str:
     run = latest["run"]
     what = f"{latest['outcome']}: {latest['reason']}" if latest["reason"] else str(latest["outcome"])
     made = what if run is None else f"{run['name']}#{run['number']} {run['state']}"
-    return f"{second_of(latest['at'])} {made}"
+    return f"{format_timestamp(latest['at'])} {made}"

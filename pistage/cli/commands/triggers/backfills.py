@@ -9,7 +9,7 @@ import click
 
 from pistage.cli import completion
 from pistage.cli.arguments import options
-from pistage.cli.connection import ask
+from pistage.cli.connection import call_cluster
 from pistage.cli.screen import stdio, terminal
 from pistage.client import Client
 from pistage.config.client import ClientConfig
@@ -70,17 +70,17 @@ def backfill_verb(
         found = await client.start_backfill(name, body) if body else await _latest(client, name)
         return await _follow(client, name, found) if is_followed else found
 
-    found = ask(config, begin, lasting="a backfill runs on the server")
+    found = call_cluster(config, begin, lasting="a backfill runs on the server")
     stdio.print_result(found, fmt=fmt)
     if more["dry_run"]:
         for at in found["times"] if fmt == "table" else ():
             terminal.echo(at)
-        stdio.say(f"{name}: times to run: {found['total']}; nothing was started")
+        stdio.print_message(f"{name}: times to run: {found['total']}; nothing was started")
         return
-    stdio.say(f"{name}: backfill {progress_of(found)}")
+    stdio.print_message(f"{name}: backfill {progress_of(found)}")
     if is_followed and (found["failed"] or found["state"] != "finished"):
         goal = "run the failed times again" if found["state"] == "finished" else "continue"
-        stdio.say(f"to {goal}: pistage schedule backfill {shlex.quote(name)} --resume")
+        stdio.print_message(f"to {goal}: pistage schedule backfill {shlex.quote(name)} --resume")
         raise click.exceptions.Exit(1)
 
 
@@ -103,7 +103,7 @@ async def _follow(client: Client, name: str, found: Backfill) -> Backfill:
     said, followed = "", found["id"]
     while found["state"] == "running" or found["running"]:
         if said != (said := progress_of(found)):
-            stdio.say(f"{name}: backfill {said}")
+            stdio.print_message(f"{name}: backfill {said}")
         await client.pause(_POLL_S)
         if (found := await _latest(client, name))["id"] != followed:
             raise PistageError(

@@ -10,7 +10,7 @@ import click
 from pistage.cli import completion
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.connection import ask, connected
+from pistage.cli.connection import call_cluster, connected
 from pistage.cli.screen import findings, stdio
 from pistage.client import Client
 from pistage.config.client import ClientConfig
@@ -115,11 +115,11 @@ def add_receiver(
     asked |= {"pipelines": list(pipelines)} if pipelines or when_named else {}
     asked |= {"body": read_text(body_file, code=Code.USAGE)} if body_file is not None else {}
     asked |= {"secret": read_secret(secret_file)} if secret_file is not None else {}
-    said = ask(config, lambda client: client.put_receiver(name, asked), may_found=True)
+    said = call_cluster(config, lambda client: client.put_receiver(name, asked), may_found=True)
     for finding in said.get("warnings") or []:
-        stdio.say(findings.line(finding, name), fg="yellow")
+        stdio.print_message(findings.line(finding, name), fg="yellow")
     events = ", ".join(said["on"]) + (f" (format: {_format_of(said)})" if "format" in said else "")
-    stdio.say(f"{name}: {said['url']} is notified of {events}; to test it: pistage notification test {name}")
+    stdio.print_message(f"{name}: {said['url']} is notified of {events}; to test it: pistage notification test {name}")
     stdio.print_result(said, fmt=fmt)
 
 
@@ -129,7 +129,7 @@ def add_receiver(
 @stdio.result_option
 @connected()
 async def remove_receiver(client: Client, *, name: str, force: bool, fmt: str = "table") -> None:
-    stdio.say_removed(name, await client.delete_receiver(name, is_forced=force))
+    stdio.print_removed(name, await client.delete_receiver(name, is_forced=force))
     stdio.print_result({"removed": [name]}, fmt=fmt)
 
 
@@ -144,9 +144,9 @@ async def test_receiver(client: Client, *, name: str, fmt: str = "table") -> int
     said = await client.test_receiver(name)
     stdio.print_result(said, fmt=fmt)
     if not said["is_delivered"]:
-        stdio.say(f"{name}: not delivered: {said['reason']}", fg="red")
+        stdio.print_message(f"{name}: not delivered: {said['reason']}", fg="red")
         return 1
-    stdio.say(f"{name}: delivered, HTTP status {said['status']}")
+    stdio.print_message(f"{name}: delivered, HTTP status {said['status']}")
     return 0
 
 

@@ -14,9 +14,9 @@ import click
 from pistage.cli import completion, pipeline_files
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.arguments.timestamps import second_of
+from pistage.cli.arguments.timestamps import format_timestamp
 from pistage.cli.commands.triggers.backfills import backfill_verb, progress_of
-from pistage.cli.connection import ask, connected
+from pistage.cli.connection import call_cluster, connected
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.cli.screen.trigger_changes import print_changes
 from pistage.client import Client, all_items
@@ -78,7 +78,7 @@ async def show_schedule(client: Client, *, name: str, fmt: str = "table") -> Non
         "overlap": one["overlap"],
         "catch-up": one["catch_up"]["mode"],
         "owner": one["owner"],
-        "next": second_of(one["next"][0]) if one["next"] else f"never{_why_not(one)}",
+        "next": format_timestamp(one["next"][0]) if one["next"] else f"never{_why_not(one)}",
         "last": "-" if one["last"] is None else _last_cell(one["last"]),
         "backfill": f"by {one['backfill']['owner']}, {progress_of(one['backfill'])}" if one.get("backfill") else "-",
         "gaps": _gaps_cell(one.get("gaps", [])),
@@ -130,12 +130,12 @@ def add_schedule(
     schedule |= {"enabled": not paused, "once": once} | ({"with": to_request(parameters)} if parameters else {})
 
     async def put(client: Client) -> Schedule:
-        with pipeline_files.named(target):
+        with pipeline_files.naming_file_in_errors(target):
             return await client.put_schedule(name, body | {"schedule": schedule})
 
-    made = ask(config, put, lasting=f"{name} runs on a schedule")
+    made = call_cluster(config, put, lasting=f"{name} runs on a schedule")
     for finding in made.get("warnings") or []:
-        stdio.say(findings.line(finding, target), fg="yellow")
+        stdio.print_message(findings.line(finding, target), fg="yellow")
     print_changes(made.get("changes"))
     print_registered([made], fmt=fmt)
     stdio.print_result(made, fmt=fmt)
@@ -148,14 +148,14 @@ def print_registered(schedules: Sequence[Schedule], target: str = "-", *, again:
     """
     for one in schedules:
         upcoming = one["next"]
-        first = f"next {second_of(upcoming[0])}" if upcoming else "will not run" + _why_not(one)
-        stdio.say(f"schedule {one['name']}: {one['cron']} in {one['timezone']}, {first}")
+        first = f"next {format_timestamp(upcoming[0])}" if upcoming else "will not run" + _why_not(one)
+        stdio.print_message(f"schedule {one['name']}: {one['cron']} in {one['timezone']}, {first}")
         if fmt == "table":
             terminal.echo(one["name"])
     if schedules:
         name = schedules[0]["name"]
         verb = f"run --now {shlex.quote(target)}" if target != "-" else f"schedule run {shlex.quote(name)}"
-        stdio.say(f"nothing ran; to run it now: {again or f'pistage {verb}'}")
+        stdio.print_message(f"nothing ran; to run it now: {again or f'pistage {verb}'}")
 
 
 @cron_verb.command("rm", help="Delete a schedule. Existing runs are kept.")
@@ -164,7 +164,7 @@ def print_registered(schedules: Sequence[Schedule], target: str = "-", *, again:
 @connected()
 async def remove_schedule(client: Client, *, name: str, fmt: str = "table") -> None:
     await client.delete_schedule(name)
-    stdio.say(f"{name}: removed")
+    stdio.print_message(f"{name}: removed")
     stdio.print_result({"removed": [name]}, fmt=fmt)
 
 
@@ -174,9 +174,11 @@ async def remove_schedule(client: Client, *, name: str, fmt: str = "table") -> N
 @connected()
 async def pause_schedule(client: Client, *, name: str, fmt: str = "table") -> None:
     schedule = await client.enable_schedule(name, is_enabled=False)
-    stdio.say(f"{name}: paused")
+    stdio.print_message(f"{name}: paused")
     if (backfill := schedule.get("backfill")) and backfill["state"] == "running":
-        stdio.say(f"its backfill continues; to cancel it: pistage schedule backfill {shlex.quote(name)} --cancel")
+        stdio.print_message(
+            f"its backfill continues; to cancel it: pistage schedule backfill {shlex.quote(name)} --cancel"
+        )
     stdio.print_result(schedule, fmt=fmt)
 
 
@@ -187,7 +189,7 @@ async def pause_schedule(client: Client, *, name: str, fmt: str = "table") -> No
 async def resume_schedule(client: Client, *, name: str, fmt: str = "table") -> None:
     schedule = await client.enable_schedule(name, is_enabled=True)
     upcoming = schedule["next"]
-    stdio.say(f"{name}: next {second_of(upcoming[0]) if upcoming else 'never'}")
+    stdio.print_message(f"{name}: next {format_timestamp(upcoming[0]) if upcoming else 'never'}")
     _suggest_backfills(schedule)
     stdio.print_result(schedule, fmt=fmt)
 
@@ -206,10 +208,10 @@ async def run_schedule(
     given = to_request(pipeline_files.parameters(pairs, ())) if pairs else None
     made = await client.run_schedule(name, at=at, parameters=given)
     for finding in made.get("warnings") or [] if pairs else ():
-        stdio.say(findings.line(finding, name), fg="yellow")
+        stdio.print_message(findings.line(finding, name), fg="yellow")
     started = f"{made['name']}#{made['number']}"
     stdio.print_result(made, fmt=fmt, text=started)
-    stdio.say(f"to follow it: pistage logs -f {shlex.quote(started)}")
+    stdio.print_message(f"to follow it: pistage logs -f {shlex.quote(started)}")
 
 
 @cron_verb.command(
@@ -228,25 +230,25 @@ def next_times(*, subject: str, timezone: str, count: int, config: Config[Client
     if subject.startswith("@") or "*" in subject or len(subject.split()) in _FIELDS:
         times, zone, why = _times_of(subject, timezone, count), timezone, _NO_TIME
     else:
-        schedule = ask(config, lambda client: client.fetch_schedule(subject, count=count))
+        schedule = call_cluster(config, lambda client: client.fetch_schedule(subject, count=count))
         times, zone = [_parsed(text) for text in schedule["next"]], schedule["timezone"]
         why = _why_not(schedule)
     if not times:
-        stdio.say(f"{subject} will not run{why}")
+        stdio.print_message(f"{subject} will not run{why}")
     elif fmt == "table":
         stdio.print_table([zone, "UTC"], [[_local(at, zone), at.strftime("%Y-%m-%d %H:%M:%S UTC")] for at in times])
     stdio.print_result({"timezone": zone, "next": [at.strftime("%Y-%m-%dT%H:%M:%SZ") for at in times]}, fmt=fmt)
 
 
 def _times_of(expression: str, timezone: str, count: int) -> list[datetime]:
-    from pistage.core.cron import CronError, next_after, parse_cron, remarks_on, zone_named
+    from pistage.core.cron import CronError, cron_step_warnings, next_after, parse_cron, zone_named
 
     try:
         cron, zone = parse_cron(expression), zone_named(timezone)
     except CronError as error:
         raise PistageError(Code.USAGE, error.message, hint=error.hint) from None
-    for remark in remarks_on(cron):
-        stdio.say(f"{remark.message} ({remark.hint})", fg="yellow")
+    for remark in cron_step_warnings(cron):
+        stdio.print_message(f"{remark.message} ({remark.hint})", fg="yellow")
     times: list[datetime] = []
     at = next_after(cron, zone, int(datetime.now(UTC).timestamp() * 1000))
     while at is not None and len(times) < count:
@@ -262,8 +264,8 @@ def _times_of(expression: str, timezone: str, count: int) -> list[datetime]:
 @connected()
 async def show_history(client: Client, *, name: str, count: int, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
-        "TIME": lambda one: second_of(one["nominal"]),
-        "UNTIL": lambda one: "-" if one["until"] == one["nominal"] else second_of(one["until"]),
+        "TIME": lambda one: format_timestamp(one["nominal"]),
+        "UNTIL": lambda one: "-" if one["until"] == one["nominal"] else format_timestamp(one["until"]),
         "COUNT": lambda one: "many" if one["count"] is None else str(one["count"]),
         "OUTCOME": lambda one: str(one["outcome"]),
         "RUN": lambda one: "-" if one["run"] is None else _run_told(one["run"]),
@@ -281,7 +283,7 @@ def _suggest_backfills(schedule: Schedule) -> None:
         if gaps:
             dates = f"--from {gaps[0]['date']} --to {max(gaps[-1]['date'], gaps[-1]['at'][:10])}"
             command = f"pistage schedule backfill {shlex.quote(schedule['name'])} {dates} --only {only}"
-            stdio.say(f"to run the {only} times: {command}")
+            stdio.print_message(f"to run the {only} times: {command}")
 
 
 def _gaps_cell(gaps: list[dict[str, str]]) -> str:
@@ -309,7 +311,9 @@ def _parameters_cell(schedule: dict[str, Any]) -> str:
 def _next_cell(one: Any) -> str:
     if one.get("stopped"):
         return "stopped"
-    return second_of(one["next"][0]) if one["next"] else f"never{_why_not(one)}" if one["is_enabled"] else "paused"
+    return (
+        format_timestamp(one["next"][0]) if one["next"] else f"never{_why_not(one)}" if one["is_enabled"] else "paused"
+    )
 
 
 def _why_not(one: Any) -> str:
@@ -320,7 +324,7 @@ def _why_not(one: Any) -> str:
 
 def _last_cell(fire: Any) -> str:
     run = fire["run"]
-    return f"{second_of(fire['nominal'])} {fire['outcome'] if run is None else _run_told(run)}"
+    return f"{format_timestamp(fire['nominal'])} {fire['outcome'] if run is None else _run_told(run)}"
 
 
 def _run_told(run: Any) -> str:

@@ -14,7 +14,7 @@ import click
 from pistage.cli import completion, pipeline_files
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.connection import ask, connected
+from pistage.cli.connection import call_cluster, connected
 from pistage.cli.screen import findings, stdio
 from pistage.client import Client, all_items
 from pistage.config.client import ClientConfig
@@ -147,20 +147,20 @@ def add_webhook(
         made = None
         if secret_file is None and not await _keeps_secret(client, name):
             made = body["secret"] = secrets.token_urlsafe(32)
-        with pipeline_files.named(target):
+        with pipeline_files.naming_file_in_errors(target):
             return await client.put_webhook(name, body), made
 
-    shown, made = ask(config, put, lasting=f"{name} must accept requests at any time")
+    shown, made = call_cluster(config, put, lasting=f"{name} must accept requests at any time")
     for finding in shown.get("warnings") or []:
-        stdio.say(findings.line(finding, target), fg="yellow")
+        stdio.print_message(findings.line(finding, target), fg="yellow")
     which = f"the event {' or '.join(shown['events'])}" if shown["events"] else "any event"
-    stdio.say(
+    stdio.print_message(
         f"webhook {name}: POST {shown['path']} for {which}, signed as X-Hub-Signature-256 or X-Pistage-Signature-256"
     )
     if not shown["is_new"]:
-        stdio.say(f"it replaces the previous webhook {name}")
+        stdio.print_message(f"it replaces the previous webhook {name}")
     if made is not None:
-        stdio.say("the secret, which is not shown again:")
+        stdio.print_message("the secret, which is not shown again:")
     stdio.print_result({**shown, "secret": made}, fmt=fmt, text=made)
 
 
@@ -170,7 +170,7 @@ def add_webhook(
 @connected()
 async def remove_webhook(client: Client, *, name: str, fmt: str = "table") -> None:
     await client.delete_webhook(name)
-    stdio.say(f"{name}: removed")
+    stdio.print_message(f"{name}: removed")
     stdio.print_result({"removed": [name]}, fmt=fmt)
 
 

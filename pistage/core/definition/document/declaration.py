@@ -21,7 +21,7 @@ Reader = Callable[[DocumentReport, Node, str], Any]
 PlanField = tuple[type[Plan | Task | Step], str]
 
 
-class Where(Flag):
+class KeyPlacement(Flag):
     """The levels at which a key is allowed, in the `run`/`uses` syntax or in pipeline JSON."""
 
     INSIDE_A_KEY = 0
@@ -42,7 +42,7 @@ class KeySpec(Frozen, kw_only=False):
     name: str
     help: str  # shown in editors and the manual
     schema: Schema
-    places: Where = Where.INSIDE_A_KEY
+    places: KeyPlacement = KeyPlacement.INSIDE_A_KEY
     read: Reader | None = None  # None if the planner reads the key, because it depends on other keys or parameters
     # Field that receives the value; if None and `read` is set, it goes to `SharedSettings`.
     sets: PlanField | None = None

@@ -16,9 +16,9 @@ from pistage.core.definition.document.declaration import NOTE, Level
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.misplaced_work import MISPLACED_EVENT, check_values, find_work, has_events
 from pistage.core.definition.document.names import HINT, problem_of_name, with_plain_spaces
-from pistage.core.definition.document.units import words_of
+from pistage.core.definition.document.units import split_command_line
 from pistage.core.definition.document.unknown_keys import explain_unknown_key
-from pistage.core.plans.alphabets import Alphabet
+from pistage.core.plans.engine_strings import Alphabet
 from pistage.core.values.durations import seconds_of
 from pistage.core.values.nodes import (
     ListNode,
@@ -78,7 +78,7 @@ def text_field(report: DocumentReport, node: Node | None, label: str) -> str | N
     return node.text
 
 
-def word_field(report: DocumentReport, node: Node | None, label: str) -> str | None:
+def scalar_field(report: DocumentReport, node: Node | None, label: str) -> str | None:
     """Read any scalar as a string, as needed for environment variables, where numbers and booleans are strings."""
     if node is None or _is_unknown(node):
         return None
@@ -163,7 +163,7 @@ def duration_field(report: DocumentReport, node: Node | None, label: str) -> flo
 
 def user_field(report: DocumentReport, node: Node | None, label: str = "user") -> str | None:
     """Read a container user: a name or a number, optionally with a group."""
-    text = word_field(report, node, label)
+    text = scalar_field(report, node, label)
     if text is None or node is None:
         return None
     if not text or not Alphabet.USER.allows(text) or len(text) > 100:
@@ -174,15 +174,15 @@ def user_field(report: DocumentReport, node: Node | None, label: str = "user") -
     return text
 
 
-def words_field(report: DocumentReport, node: Node | None, label: str) -> tuple[str, ...] | None:
+def command_line_field(report: DocumentReport, node: Node | None, label: str) -> tuple[str, ...] | None:
     """Read a command line, given as a list of arguments or as a string that is split as a shell would split it."""
     if node is None or _is_unknown(node):
         return None
     if isinstance(node, ListNode):
-        words = [word_field(report, item, f"an argument of {label}") for item in node.items]
+        words = [scalar_field(report, item, f"an argument of {label}") for item in node.items]
         return None if None in words else tuple(word for word in words if word is not None)
     text = text_field(report, node, label)
-    words_of_text = None if text is None else words_of(text)
+    words_of_text = None if text is None else split_command_line(text)
     if text is not None and words_of_text is None:
         report.error(node, "bad-command", f"{label} has an unclosed quote", "close it, or write a list of arguments")
     return words_of_text
@@ -214,7 +214,7 @@ def list_field(report: DocumentReport, node: Node | None, label: str, expected: 
     return ()
 
 
-def texts_field(report: DocumentReport, node: Node | None, label: str) -> tuple[str, ...] | None:
+def strings_field(report: DocumentReport, node: Node | None, label: str) -> tuple[str, ...] | None:
     """Read a string or a list of strings. Return None if the node is absent or any item is invalid or unknown."""
     if node is None or _is_unknown(node):
         return None
@@ -273,7 +273,7 @@ def check_keys(report: DocumentReport, node: MapNode, level: Level) -> None:
     check_values(report, node, level)
 
 
-def with_first_spellings(report: DocumentReport, node: MapNode, spellings: Iterable[tuple[str, ...]]) -> MapNode:
+def with_canonical_keys(report: DocumentReport, node: MapNode, spellings: Iterable[tuple[str, ...]]) -> MapNode:
     """Return the mapping with each alias replaced by its canonical key, the first of its row in `spellings`.
 
     Using two spellings of the same key is an error.

@@ -6,7 +6,7 @@ import re
 from collections import Counter
 from functools import cached_property
 
-from pistage.core.values.nodes import MapNode, Node, ScalarNode, below
+from pistage.core.values.nodes import MapNode, Node, ScalarNode, walk_nodes
 from pistage.core.values.text import with_newlines
 
 
@@ -49,6 +49,6 @@ class SourceText:
 
     @cached_property
     def _uses(self) -> Counter[tuple[type, int, int]]:
-        nodes = list(below(self._root))
+        nodes = list(walk_nodes(self._root))
         nodes += [key for node in nodes if isinstance(node, MapNode) for key in node.keys.values()]
         return Counter((type(node), node.line, node.column) for node in nodes)

@@ -41,7 +41,7 @@ def bytes_of(text: str) -> int | None:
     return amount if MEMORY_BYTES_MIN <= amount < 2**53 else None
 
 
-def milli_of(text: str) -> int | None:
+def parse_millicores(text: str) -> int | None:
     """Parse a CPU amount such as `0.5`, `2` or `500m` into thousandths of a core. Return None if it is invalid."""
     if _MILLI.fullmatch(text):
         milli = int(text[:-1])
@@ -52,7 +52,7 @@ def milli_of(text: str) -> int | None:
     return milli if 1 <= milli <= _CPUS_MAX * 1000 else None
 
 
-def words_of(text: str) -> tuple[str, ...] | None:
+def split_command_line(text: str) -> tuple[str, ...] | None:
     """Split a command line into arguments as a shell would. Return None if a quote is not closed."""
     try:
         return tuple(shlex.split(text))

@@ -44,7 +44,7 @@ def explain_unknown_key(
 ) -> UnknownKey:
     """Return the diagnostic for a `key` that is not valid at `level`. `value` is the key's value if it is a scalar."""
     homes = homes or {}
-    if key in LATER:
+    if key in UNSUPPORTED_KEYS:
         return UnknownKey("not-yet", f"'{key}' is not supported yet", _ADVICE[_plain(key)].hint, "error")
     if (home := homes.get(key)) is not None and home.only:
         message = f"'{key}' has no effect in {level.what}: it belongs to {home.only}"
@@ -127,7 +127,7 @@ def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping
 
 
 #: Keys of features that do not exist yet. They are always errors, since silently ignoring them would be wrong.
-LATER: Final = frozenset({"triggers"})
+UNSUPPORTED_KEYS: Final = frozenset({"triggers"})
 #: Keys that define what runs, in both dialects.
 WORK: Final = frozenset(
     {"run", "script", "command", "entrypoint", "entryPoint", "dep", "steps", "tasks", "pipelineTasks"}
@@ -161,7 +161,7 @@ def _rows(*rows: tuple[str, str, str]) -> Mapping[str, _Advice]:
 
 
 #: The hint for the trigger keys of other tools.
-STARTS: Final = (
+TRIGGERS_HINT: Final = (
     "to run on pushes, write on: {push: main} at the top of a file in .pistage/; use 'schedule' for times,"
     " 'after' to follow other pipelines, and pistage webhook add for other events"
 )
@@ -241,7 +241,7 @@ _TABLE: Final = (
     ("schedule", "run_once", "write schedule: {cron: '30 2 * * *', once: true}"),
     ("", "start_node", "specify it when you start the run: pistage run --from TASK"),
     ("schedule", "catchup depends_on_past", "write schedule: {cron: '30 2 * * *', catch_up: last}"),
-    ("", "on trigger triggers events workflow", STARTS),
+    ("", "on trigger triggers events workflow", TRIGGERS_HINT),
     (
         "may_fail",
         "continue_on_error continue_on allow_failure allow_failures soft_fail failure",
@@ -305,7 +305,9 @@ _CONDITIONS: Final = "when if condition only except branch branches"
 _ONLY_IF: Final = f"put the condition in 'when' of the pipeline, a task or a step: {ON_MAIN}"
 #: Advice that applies to one level only, keyed by `Level.what`.
 _OWN: Final[Mapping[str, Mapping[str, _Advice]]] = {
-    "on": _rows(("", "push pull_request merge_request release tag schedule workflow_dispatch workflow_call", STARTS)),
+    "on": _rows(
+        ("", "push pull_request merge_request release tag schedule workflow_dispatch workflow_call", TRIGGERS_HINT)
+    ),
     "a schedule": _rows(
         ("timezone", "tz zone", "write for example timezone: Europe/Berlin"),
         ("enabled", "paused disabled suspend suspended active", "write enabled: false to pause it"),

@@ -11,7 +11,6 @@ from pistage.core.definition.importers.rules import (
     Entries,
     ForeignKey,
     Rule,
-    gone,
     items_of,
     lines_of,
     list_node,
@@ -21,6 +20,7 @@ from pistage.core.definition.importers.rules import (
     ported_step,
     text_at,
     texts_of,
+    unsupported_key,
 )
 from pistage.core.values.nodes import MapNode, Node, shortened
 
@@ -90,11 +90,13 @@ def _retry(key: ForeignKey) -> Entries:
     return key.is_called("retry", f"write retry: {{limit: {shortened(text_at(key.value, 'limit')) or 1}{backoff}}}")
 
 
-_PRECONDITIONS: Final = gone(
+_PRECONDITIONS: Final = unsupported_key(
     "'when' cannot run commands, only compare parameters and outputs: write the value as an output of an earlier task"
 )
-_TO_FILE: Final = gone("remove it, or let the script write the file; pistage logs shows what steps print")
-_HANDLERS: Final = gone("write each handler as a task that needs all others, with when: failure, success or always")
+_TO_FILE: Final = unsupported_key("remove it, or let the script write the file; pistage logs shows what steps print")
+_HANDLERS: Final = unsupported_key(
+    "write each handler as a task that needs all others, with when: failure, success or always"
+)
 _BOTH: Final[Mapping[str, Rule]] = {"env": _env, "precondition": _PRECONDITIONS, "preconditions": _PRECONDITIONS}
 _TOP: Final[Mapping[str, Rule]] = {
     **_BOTH,
@@ -103,7 +105,9 @@ _TOP: Final[Mapping[str, Rule]] = {
     "handlerOn": _HANDLERS,
     "handler_on": _HANDLERS,
 }
-_SUB_DAG: Final = gone("register that DAG with pistage action put, and write dep: NAME; its 'params' are 'with'")
+_SUB_DAG: Final = unsupported_key(
+    "register that DAG with pistage action put, and write dep: NAME; its 'params' are 'with'"
+)
 _STEP: Final[Mapping[str, Rule]] = {
     **_BOTH,
     "command": _command,
@@ -113,7 +117,9 @@ _STEP: Final[Mapping[str, Rule]] = {
     "dir": lambda key: key.is_called("workdir", "write it with an absolute path in the container", key.value),
     "retryPolicy": _retry,
     "retry_policy": _retry,
-    "executor": gone("for docker write 'image'; for mail, HTTP and SSH see pistage action ls, or write the command"),
+    "executor": unsupported_key(
+        "for docker write 'image'; for mail, HTTP and SSH see pistage action ls, or write the command"
+    ),
     "call": _SUB_DAG,
     "stdout": _TO_FILE,
     "stderr": _TO_FILE,

@@ -30,7 +30,7 @@ from pistage.core.definition.importers.github_expressions import (
     planned_text,
 )
 from pistage.core.definition.importers.github_jobs import WorkflowJobs, defaults_in, drop_permissions, set_variables
-from pistage.core.values.nodes import MapNode, Node, ScalarNode, below, shortened
+from pistage.core.values.nodes import MapNode, Node, ScalarNode, shortened, walk_nodes
 from pistage.core.values.scalars import ScalarKind
 
 _HINTS: Final = {
@@ -65,7 +65,7 @@ def converted_workflow(root: MapNode, conversion: Conversion) -> Draft:
         "jobs": lambda node: draft.update(tasks=jobs.tasks_of(as_mapping(node))),
     }
     conversion.apply(root, rules, draft, {})
-    for one in below(root):
+    for one in walk_nodes(root):
         if isinstance(one, ScalarNode) and one.kind is ScalarKind.FLOAT and one.text.endswith("0"):
             conversion.change(
                 one, f"{one.text} stays as it is written; GitHub reads it as a number, without the last 0"
@@ -121,7 +121,7 @@ def _set_events(node: Node, root: MapNode, scope: ExpressionScope, contexts: Wor
                 raise NotConvertedError(_HINTS.get(event, "see pistage webhook add for events that have no commit"))
     draft["on"] = on
     if any(one != paths[0] for one in paths):
-        if any("secrets." in one.text for one in below(root) if isinstance(one, ScalarNode)):
+        if any("secrets." in one.text for one in walk_nodes(root) if isinstance(one, ScalarNode)):
             raise NotConvertedError("'paths' applies to all events of a file: write one list, or a file for each event")
         conversion.change(node, "'paths' differs between the events, so the file runs whatever has changed")
     elif paths and paths[0]:

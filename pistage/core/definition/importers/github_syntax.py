@@ -27,7 +27,7 @@ _TOKENS_MAX: Final = 200
 _BRACKETS_MAX: Final = 40
 
 
-class SpeltNumber(float):
+class VerbatimNumber(float):
     """A number that preserves its spelling. GitHub would print the version 3.10 as 3.1, which is never intended."""
 
     text = ""
@@ -115,7 +115,7 @@ def value_of(node: Node) -> Any:
     if isinstance(node, ListNode):
         return [value_of(item) for item in node.items]
     if node.kind in {ScalarKind.INTEGER, ScalarKind.FLOAT}:
-        number = SpeltNumber(number_of(node.text))
+        number = VerbatimNumber(number_of(node.text))
         number.text = node.text
         return number
     return node.text if node.kind is ScalarKind.TEXT else _WORDS.get(node.text.lower())

@@ -35,7 +35,7 @@ from pistage.core.definition.importers.variables import is_of_system
 from pistage.core.definition.importers.writer import ORIGINAL
 from pistage.core.plans.compat import is_set_by
 from pistage.core.plans.plan import Compat
-from pistage.core.values.nodes import MapNode, Node, ScalarNode, below, shortened, text_values
+from pistage.core.values.nodes import MapNode, Node, ScalarNode, shortened, text_values, walk_nodes
 from pistage.value import Mutable, field, replace
 
 _PULL_POLICIES: Final = {"always": "always", "if-not-present": "missing", "never": "never"}
@@ -75,7 +75,7 @@ def converted_pipeline(root: MapNode, conversion: Conversion) -> Draft:
     has_lfs = "filter=lfs" in (conversion.read(".gitattributes") or "")
     draft["checkout"] = {"depth": 20} | ({"lfs": True} if has_lfs else {})  # the defaults of GitLab's runner
     root = whole_document(root, conversion, draft)
-    texts = " ".join(one.text for one in below(root) if isinstance(one, ScalarNode))
+    texts = " ".join(one.text for one in walk_nodes(root) if isinstance(one, ScalarNode))
     draft["on"] |= {"pull_request": True} if "merge_request" in texts.lower() else {}
     draft["on"] |= {"manual": True} if re.search(r"\bweb\b(?![/.-])", texts) else {}
     if re.search(r"\bschedules?\b", texts):

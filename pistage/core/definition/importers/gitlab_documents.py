@@ -14,7 +14,7 @@ from pistage.core.definition.importers.conversion import (
     as_texts,
     read_foreign,
 )
-from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, below, shortened
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, shortened, walk_nodes
 from pistage.value import replace
 
 _LEVELS_MAX: Final = 11  # nesting depth of `extends` and `include`
@@ -51,7 +51,7 @@ def _with_includes(root: MapNode, conversion: Conversion, draft: Draft, chain: t
             is_local = not isinstance(item, MapNode) or item.entries.keys() == {"local"}
             path = as_text(item.get("local") if isinstance(item, MapNode) else item).lstrip("/") if is_local else ""
             if not path or path in chain or len(chain) > _LEVELS_MAX or (text := conversion.read(path)) is None:
-                named = " ".join(one.text for one in below(item) if isinstance(one, ScalarNode))
+                named = " ".join(one.text for one in walk_nodes(item) if isinstance(one, ScalarNode))
                 raise NotConvertedError(f"only plain local files are read: copy the jobs of {shortened(named)} here")
             conversion.spend(len(text) // 5 + 1_000)
             other = _with_includes(as_mapping(_placed(read_foreign(text), item)), conversion, draft, (*chain, path))

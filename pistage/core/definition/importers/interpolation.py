@@ -20,7 +20,7 @@ from pistage.core.definition.templates.template import is_template
 from pistage.core.plans.compat import is_set_by
 from pistage.core.plans.env_vars import matrix_variable_of, variable_of
 from pistage.core.plans.plan import Compat
-from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, below, shortened
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, shortened, walk_nodes
 from pistage.value import Frozen, replace
 
 
@@ -146,7 +146,7 @@ def _use_of(key: str, owner: MapNode, tool: OtherTool | None) -> _Use | None:
     if key == "variables" and tool is OtherTool.WOODPECKER:
         return _Use.UNREAD  # YAML anchors, which are checked where they are used
     if key == "command" and tool is None and not owner.entries.keys() & {"entrypoint", "entryPoint"}:
-        words = " ".join(one.text for one in below(owner.entries[key]) if isinstance(one, ScalarNode))
+        words = " ".join(one.text for one in walk_nodes(owner.entries[key]) if isinstance(one, ScalarNode))
         return _Use.SCRIPT if _HAS_CODE.search(words) else _Use.LITERAL
     return _USES.get(key)
 
@@ -156,14 +156,16 @@ def _all_variables_in(root: MapNode) -> frozenset[str]:
 
     Scopes are ignored, because each tool has its own scoping rules.
     """
-    keys = {key for node in below(root) if isinstance(node, MapNode) for key in node.entries}
-    return frozenset(keys.union(*(_assigned_in(node.text) for node in below(root) if isinstance(node, ScalarNode))))
+    keys = {key for node in walk_nodes(root) if isinstance(node, MapNode) for key in node.entries}
+    return frozenset(
+        keys.union(*(_assigned_in(node.text) for node in walk_nodes(root) if isinstance(node, ScalarNode)))
+    )
 
 
 def _matrix_names_in(root: MapNode) -> frozenset[str]:
-    matrices = (node.entries["matrix"] for node in below(root) if isinstance(node, MapNode) and node.get("matrix"))
+    matrices = (node.entries["matrix"] for node in walk_nodes(root) if isinstance(node, MapNode) and node.get("matrix"))
     return frozenset(
-        key for one in matrices for node in below(one) if isinstance(node, MapNode) for key in node.entries
+        key for one in matrices for node in walk_nodes(one) if isinstance(node, MapNode) for key in node.entries
     )
 
 

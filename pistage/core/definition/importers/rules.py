@@ -10,7 +10,16 @@ from typing import Final
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.foreign_hints import IN_REPOSITORY, ON_MAIN
 from pistage.core.definition.keys.levels import COMMANDS
-from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, below, is_null, shortened
+from pistage.core.values.nodes import (
+    ListNode,
+    MapNode,
+    Node,
+    ScalarNode,
+    SourcePosition,
+    is_null,
+    shortened,
+    walk_nodes,
+)
 from pistage.value import Frozen, replace
 
 Entries = dict[str, Node]
@@ -51,12 +60,12 @@ class ForeignKey(Frozen, kw_only=False):
 Rule = Callable[[ForeignKey], Entries]
 
 
-def called(name: str, hint: str) -> Rule:
+def renamed_to(name: str, hint: str) -> Rule:
     """Return a rule for a key that only has a different name in Pistage."""
     return lambda key: key.is_called(name, hint, key.value)
 
 
-def gone(hint: str) -> Rule:
+def unsupported_key(hint: str) -> Rule:
     """Return a rule for a key that Pistage does not support."""
     return lambda key: key.changes(hint)
 
@@ -131,7 +140,7 @@ def texts_of(node: Node | None) -> list[str]:
 
 def lines_of(node: Node) -> Node:
     """Flatten all commands in `node` into one list, in the form that `run` accepts."""
-    lines = [text_node(one, one.text) for one in below(node) if isinstance(one, ScalarNode) and one.text.strip()]
+    lines = [text_node(one, one.text) for one in walk_nodes(node) if isinstance(one, ScalarNode) and one.text.strip()]
     return list_node(node, lines or [text_node(node, "true")])
 
 

@@ -17,7 +17,6 @@ from pistage.core.definition.importers.rules import (
     all_of,
     any_of,
     ask_for_events,
-    gone,
     is_branch,
     items_of,
     lines_of,
@@ -29,6 +28,7 @@ from pistage.core.definition.importers.rules import (
     ported_step,
     text_at,
     texts_of,
+    unsupported_key,
     with_entries,
     workdir,
 )
@@ -134,7 +134,11 @@ def _matrix(key: ForeignKey) -> Entries:
 
 
 def _services(key: ForeignKey) -> Entries:
-    rules = {"environment": _environment, "commands": gone("write command: [sh, -c, …]"), "when": gone("remove it")}
+    rules = {
+        "environment": _environment,
+        "commands": unsupported_key("write command: [sh, -c, …]"),
+        "when": unsupported_key("remove it"),
+    }
     if isinstance(key.value, MapNode):
         named = {name: ported(one, rules, key.report) for name, one in key.value.entries.items()}
         return {"services": with_entries(key.value, named)}
@@ -148,7 +152,7 @@ def _order(key: ForeignKey) -> Entries:
     return key.changes(hint, "is not needed: the steps of a task run in order")
 
 
-_TAKE_OUT: Final = gone("remove it")
+_TAKE_OUT: Final = unsupported_key("remove it")
 _TOP: Final[Mapping[str, Rule]] = {
     "steps": _steps,
     "pipeline": _steps,
@@ -158,12 +162,12 @@ _TOP: Final[Mapping[str, Rule]] = {
     "services": _services,
     "environment": _environment,
     "variables": lambda key: key.is_called("x-variables", "keys that start with x- are notes, and may have anchors"),
-    "clone": gone("write for example checkout: {depth: 0, submodules: true, lfs: true}"),
+    "clone": unsupported_key("write for example checkout: {depth: 0, submodules: true, lfs: true}"),
     "skip_clone": _TAKE_OUT,
-    "workspace": gone("remove it: the steps of a task share the checkout in /workspace"),
-    "volumes": gone("write volumes: ['name:/path'] in the steps that mount it"),
-    "depends_on": gone("merge both files into one, as tasks with 'needs'"),
-    "labels": gone("remove it, or choose a machine by its labels: agent: gpu=true"),
+    "workspace": unsupported_key("remove it: the steps of a task share the checkout in /workspace"),
+    "volumes": unsupported_key("write volumes: ['name:/path'] in the steps that mount it"),
+    "depends_on": unsupported_key("merge both files into one, as tasks with 'needs'"),
+    "labels": unsupported_key("remove it, or choose a machine by its labels: agent: gpu=true"),
 }
 _STEP: Final[Mapping[str, Rule]] = {
     "commands": lambda key: key.is_called("run", "write 'run', with all lines in one list", lines_of(key.value)),
@@ -171,9 +175,9 @@ _STEP: Final[Mapping[str, Rule]] = {
     "secrets": _secrets,
     "when": _when,
     "depends_on": _order,
-    "group": gone("remove it: the steps of a task run in order"),
+    "group": unsupported_key("remove it: the steps of a task run in order"),
     "directory": workdir,
     "failure": lambda key: key.is_called("may_fail", f"write may_fail: {str(key.text == 'ignore').lower()}"),
-    "detach": gone("write it as one of 'services', which are reached by their names and end with the task"),
-    "pull": gone("remove it: tags are resolved for every task"),
+    "detach": unsupported_key("write it as one of 'services', which are reached by their names and end with the task"),
+    "pull": unsupported_key("remove it: tags are resolved for every task"),
 }

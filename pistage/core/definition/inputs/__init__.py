@@ -16,7 +16,14 @@ Rules that are easy to miss:
 - Null means absent, as everywhere.
 """
 
-from pistage.core.definition.inputs.checking import FAULT_CODES, Checked, InputFault, chars_in, check_inputs, value_in
-from pistage.core.definition.inputs.declaration import Domain, Input, Inputs, InputType
+from pistage.core.definition.inputs.checking import (
+    FAULT_CODES,
+    CheckedInputs,
+    InputFault,
+    chars_in,
+    check_inputs,
+    convert_input_value,
+)
+from pistage.core.definition.inputs.declaration import Input, InputDomain, Inputs, InputType
 from pistage.core.definition.inputs.parsing import inputs_field
 from pistage.core.definition.inputs.schema import schema_of

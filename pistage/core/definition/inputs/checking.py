@@ -8,8 +8,8 @@ from collections.abc import Collection, Mapping, Sequence
 from math import isfinite
 
 from pistage.core import limits
-from pistage.core.cron.days import date_in
-from pistage.core.definition.inputs.declaration import VERSION_PATTERN, Domain, Inputs, InputType
+from pistage.core.cron.days import parse_iso_date
+from pistage.core.definition.inputs.declaration import VERSION_PATTERN, InputDomain, Inputs, InputType
 from pistage.core.definition.templates.secret_values import SecretText
 from pistage.core.definition.templates.values import Boolean, Number, Value
 from pistage.core.values.nodes import describe_text, shortened
@@ -39,7 +39,7 @@ class InputFault(Frozen, kw_only=False):
     hint: str
 
 
-class Checked(Frozen, kw_only=False):
+class CheckedInputs(Frozen, kw_only=False):
     """The result of validating inputs: the valid supplied or default values, and the errors, which prevent a run."""
 
     values: Mapping[str, Value]
@@ -48,7 +48,7 @@ class Checked(Frozen, kw_only=False):
 
 def check_inputs(
     declared: Inputs, given: Mapping[str, object], *, pending: Collection[str] = (), whose: str = ""
-) -> Checked:
+) -> CheckedInputs:
     """Validate and convert the values in `given` according to the `declared` inputs.
 
     The values come from JSON or a pipeline file, and no value causes an exception. Inputs in `pending` will get a value
@@ -66,7 +66,7 @@ def check_inputs(
         label = f"the input '{shortened(name)}'{whose}"
         value = given.get(name)
         if value is not None:
-            made, wrong = value_in(one.domain, value, label, (name,))
+            made, wrong = convert_input_value(one.domain, value, label, (name,))
             is_secret = one.is_secret or isinstance(value, SecretText)
             faults += [_hidden(fault, one.domain, label) for fault in wrong] if is_secret else wrong
             if not wrong:
@@ -77,7 +77,7 @@ def check_inputs(
         elif one.default is not None:
             values[name] = one.default
         elif one.is_required:
-            what = expected(one.domain)
+            what = describe_domain(one.domain)
             faults.append(InputFault((name,), MISSING, f"{label} is required", f"provide {what}"))
         if len(faults) >= limits.FINDINGS_MAX:
             break
@@ -85,12 +85,12 @@ def check_inputs(
     strange = [name for name in dict.fromkeys(coming) if name not in declared.entries]
     for number, name in enumerate(strange[: limits.FINDINGS_MAX]):
         faults.append(_unknown(name, declared, whose, looks_near=number < _NEAR_MAX))
-    return Checked(values, tuple(faults[: limits.FINDINGS_MAX]))
+    return CheckedInputs(values, tuple(faults[: limits.FINDINGS_MAX]))
 
 
-def _hidden(fault: InputFault, domain: Domain, label: str) -> InputFault:
+def _hidden(fault: InputFault, domain: InputDomain, label: str) -> InputFault:
     """Rewrite the error for a secret value so that it does not reveal the value."""
-    wanted = expected(domain)
+    wanted = describe_domain(domain)
     if domain.length_min is not None or domain.length_max is not None:
         unit = "item" if domain.type is InputType.LIST else "character"
         wanted += f" of {_span(domain.length_min, domain.length_max, unit)}"
@@ -120,7 +120,7 @@ def _unknown(name: str, declared: Inputs, whose: str, *, looks_near: bool) -> In
     return InputFault((name,), UNKNOWN, f"there is no input '{shortened(name)}'{whose}", hint)
 
 
-def value_in(domain: Domain, value: object, label: str, at: At = ()) -> tuple[Value, list[InputFault]]:
+def convert_input_value(domain: InputDomain, value: object, label: str, at: At = ()) -> tuple[Value, list[InputFault]]:
     """Convert `value` to the type of `domain`, and return it with its errors. It is valid only if there are none."""
     problem = _problem_of(value)
     if problem is not None:
@@ -157,7 +157,7 @@ def _too_long(came: str) -> tuple[str, str]:
 # --- one value ---------------------------------------------------------------------------------------------
 
 
-def _text_in(domain: Domain, value: object, label: str, at: At) -> tuple[Value, list[InputFault]]:
+def _text_in(domain: InputDomain, value: object, label: str, at: At) -> tuple[Value, list[InputFault]]:
     text = _written(value)
     if text is None:
         return None, [_wrong(domain, value, label, at, "write a single string")]
@@ -174,17 +174,17 @@ def _text_in(domain: Domain, value: object, label: str, at: At) -> tuple[Value, 
     return text, faults
 
 
-def _formatted_in(domain: Domain, value: object, label: str, at: At) -> tuple[Value, list[InputFault]]:
+def _formatted_in(domain: InputDomain, value: object, label: str, at: At) -> tuple[Value, list[InputFault]]:
     if domain.type is InputType.VERSION:
         text = _written(value) or ""
         found, examples = text if re.fullmatch(VERSION_PATTERN, text) else None, "1.4, v1.4.0 or 1.4.0-rc.1"
     else:
-        day = date_in(value) if isinstance(value, str) else None
+        day = parse_iso_date(value) if isinstance(value, str) else None
         found, examples = day.isoformat() if day else None, "2026-03-31"
     return found, [] if found else [_wrong(domain, value, label, at, f"write it as {examples}")]
 
 
-def _number_in(domain: Domain, value: object, label: str, at: At) -> tuple[Value, list[InputFault]]:
+def _number_in(domain: InputDomain, value: object, label: str, at: At) -> tuple[Value, list[InputFault]]:
     number = _number_of(value)
     if number is not None and domain.type is InputType.INTEGER:
         number = _whole(number)
@@ -204,7 +204,7 @@ def _number_in(domain: Domain, value: object, label: str, at: At) -> tuple[Value
     return number, []
 
 
-def _boolean_in(domain: Domain, value: object, label: str, at: At) -> tuple[Value, list[InputFault]]:
+def _boolean_in(domain: InputDomain, value: object, label: str, at: At) -> tuple[Value, list[InputFault]]:
     if isinstance(value, bool | Boolean):
         return value if isinstance(value, bool) else value.value, []
     if isinstance(value, str) and kind_of(value.strip()) is ScalarKind.BOOLEAN:
@@ -212,7 +212,7 @@ def _boolean_in(domain: Domain, value: object, label: str, at: At) -> tuple[Valu
     return None, [_wrong(domain, value, label, at, "write true or false")]
 
 
-def _list_in(domain: Domain, value: object, label: str, at: At) -> tuple[Value, list[InputFault]]:
+def _list_in(domain: InputDomain, value: object, label: str, at: At) -> tuple[Value, list[InputFault]]:
     items = _items_of(value)
     if items is None:
         hint = 'separate the items with commas, or use JSON: ["a", "b"]'
@@ -222,10 +222,10 @@ def _list_in(domain: Domain, value: object, label: str, at: At) -> tuple[Value, 
     if not _is_between(len(items), domain.length_min, most):
         spoken = _span(domain.length_min, most if len(items) > most else domain.length_max, "item")
         faults.append(InputFault(at, WRONG, f"{label} must have {spoken}, not {len(items)}", "add or remove items"))
-    of_items = domain.items or Domain()
+    of_items = domain.items or InputDomain()
     values = []
     for number, item in enumerate(items[: limits.INPUT_ITEMS_MAX]):
-        made, wrong = value_in(of_items, item, f"item {number + 1} of {label}", (*at, number))
+        made, wrong = convert_input_value(of_items, item, f"item {number + 1} of {label}", (*at, number))
         values.append(made)
         faults += wrong
         if len(faults) >= limits.FINDINGS_MAX:
@@ -328,7 +328,7 @@ def _size(value: Value) -> int:
 # --- message formatting ---
 
 
-def expected(domain: Domain) -> str:  # noqa: PLR0911  # one return for each kind of domain
+def describe_domain(domain: InputDomain) -> str:  # noqa: PLR0911  # one return for each kind of domain
     """Describe the valid values of a domain for an error message."""
     match domain.type:
         case _ if domain.options:
@@ -374,11 +374,11 @@ def describe_value(value: object) -> str:  # noqa: PLR0911  # one return for eac
             return f"a {type(value).__name__}"
 
 
-def _wrong(domain: Domain, value: object, label: str, at: At, hint: str) -> InputFault:
-    return InputFault(at, WRONG, f"{label} must be {expected(domain)}, not {describe_value(value)}", hint)
+def _wrong(domain: InputDomain, value: object, label: str, at: At, hint: str) -> InputFault:
+    return InputFault(at, WRONG, f"{label} must be {describe_domain(domain)}, not {describe_value(value)}", hint)
 
 
-def _nearest_option(text: str, domain: Domain) -> str:
+def _nearest_option(text: str, domain: InputDomain) -> str:
     options = [option for option in domain.options if isinstance(option, str)]
     near = closest_match(text, options)
     return f"did you mean '{shortened(near, 40)}'?" if near else "choose one of them"
@@ -388,7 +388,7 @@ def _is_between(count: int, least: int | None, most: int | None) -> bool:
     return (least is None or count >= least) and (most is None or count <= most)
 
 
-def _has_both(domain: Domain) -> bool:
+def _has_both(domain: InputDomain) -> bool:
     return domain.least is not None and domain.most is not None
 
 

@@ -28,7 +28,7 @@ class InputType(StrEnum):
     VERSION = "version"
 
 
-class Domain(Frozen):
+class InputDomain(Frozen):
     """The set of valid values for an input or a list item: a type and its constraints.
 
     `length_min` and `length_max` count the characters of a string or the items of a list.
@@ -41,7 +41,7 @@ class Domain(Frozen):
     most: Number | None = None
     length_min: int | None = None
     length_max: int | None = None
-    items: Domain | None = None  # only for lists
+    items: InputDomain | None = None  # only for lists
 
     @property
     def is_free_text(self) -> bool:
@@ -67,7 +67,7 @@ class Input(Frozen, not_compared="declared"):
     """
 
     name: str
-    domain: Domain = Domain()
+    domain: InputDomain = InputDomain()
     is_required: bool = False
     is_secret: bool = False
     default: Value = None

@@ -16,14 +16,14 @@ from pistage.core.definition.document.fields import (
     describe_node,
     list_field,
     map_field,
+    scalar_field,
     text_field,
-    with_first_spellings,
-    word_field,
+    with_canonical_keys,
     wrong_kind,
 )
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.inputs.checking import value_in
-from pistage.core.definition.inputs.declaration import Domain, Input, Inputs, InputType
+from pistage.core.definition.inputs.checking import convert_input_value
+from pistage.core.definition.inputs.declaration import Input, InputDomain, Inputs, InputType
 from pistage.core.definition.inputs.pattern import InputPattern, PatternError
 from pistage.core.definition.templates.parameter_checks import check_names
 from pistage.core.definition.templates.schedule_values import days_added_in, name_alone_in
@@ -32,7 +32,7 @@ from pistage.core.definition.templates.secret_values import FROM_SECRET, SecretT
 from pistage.core.definition.templates.template import is_template
 from pistage.core.definition.templates.values import Number, Value, value_of
 from pistage.core.values.json_writer import dumps
-from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, below, is_null, shortened, text_values
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, is_null, shortened, text_values, walk_nodes
 from pistage.core.values.scalars import ScalarKind
 from pistage.errors import closest_match
 from pistage.value import replace
@@ -177,7 +177,7 @@ def _input(report: DocumentReport, name: str, mapping: MapNode, what: str, has_t
             hint = f"write {{type: {node.text}}}"
         wrong_kind(report, node, label, "a mapping", hint or "give it 'type', 'default', 'description' and so on")
         return Input(name=name, place=place)
-    node = with_first_spellings(report, node, INPUT_SPELLINGS)
+    node = with_canonical_keys(report, node, INPUT_SPELLINGS)
     check_keys(report, node, INPUT)
     domain = _domain(report, node, label)
     is_secret = boolean_field(report, node.get("secret"), f"{label}.secret")
@@ -200,14 +200,14 @@ def _input(report: DocumentReport, name: str, mapping: MapNode, what: str, has_t
             report.error(node.entries["type"], "wrong-kind", message, "remove 'type'")
     return Input(
         name=name,
-        domain=domain or Domain(),
+        domain=domain or InputDomain(),
         is_secret=is_secret,
         is_required=is_required and default is None and not of_schedule,
         of_schedule=of_schedule,
         days_added=days_added_in(node.get("default")),
         default=default,
-        title=word_field(report, node.get("title"), f"{label}.title") or "",
-        description=word_field(report, node.get("description"), f"{label}.description") or "",
+        title=scalar_field(report, node.get("title"), f"{label}.title") or "",
+        description=scalar_field(report, node.get("description"), f"{label}.description") or "",
         declared=dumps({key: value_of(item) for key, item in node.entries.items() if key in {"type", *_ALL_KEYS}}),
         place=place,
     )
@@ -216,7 +216,7 @@ def _input(report: DocumentReport, name: str, mapping: MapNode, what: str, has_t
 # --- types and constraints ---
 
 
-def _domain(report: DocumentReport, node: MapNode, label: str, *, of_items: bool = False) -> Domain | None:
+def _domain(report: DocumentReport, node: MapNode, label: str, *, of_items: bool = False) -> InputDomain | None:
     """Read the type and constraints of an input or list item. Return None if the type is invalid."""
     type_ = _type_of(report, node, label)
     if type_ is None:
@@ -228,7 +228,7 @@ def _domain(report: DocumentReport, node: MapNode, label: str, *, of_items: bool
     for key in node.keys.keys() & (_ALL_KEYS - own):
         if node.get(key) is not None:
             _note_without_effect(report, node, key, type_, label)
-    domain = Domain(type=type_)
+    domain = InputDomain(type=type_)
     match type_:
         case InputType.LIST:
             low, high = _counts(report, node, label, "items", limits.INPUT_ITEMS_MAX)
@@ -281,19 +281,19 @@ def _note_without_effect(report: DocumentReport, node: MapNode, key: str, type_:
     report.error(node.keys[key], "no-effect", f"'{node.keys[key].text}' has no effect for {article} {type_}", hint)
 
 
-def _items(report: DocumentReport, node: Node | None, label: str) -> Domain:
+def _items(report: DocumentReport, node: Node | None, label: str) -> InputDomain:
     """Read the `items` of a list input: a type name such as `integer`, or a mapping like that of an input."""
     if node is None:
-        return Domain()
+        return InputDomain()
     if isinstance(node, ScalarNode):
         at = {"type": node}
         node = MapNode(entries=dict(at), keys=dict(at), line=node.line, column=node.column, path=node.path)
     mapping = map_field(report, node, f"{label}.items", "a type or a mapping")
     if mapping is None:
-        return Domain()
-    mapping = with_first_spellings(report, mapping, INPUT_SPELLINGS)
+        return InputDomain()
+    mapping = with_canonical_keys(report, mapping, INPUT_SPELLINGS)
     check_keys(report, mapping, ITEMS)
-    return _domain(report, mapping, f"{label}.items", of_items=True) or Domain()
+    return _domain(report, mapping, f"{label}.items", of_items=True) or InputDomain()
 
 
 def _counts(report: DocumentReport, node: MapNode, label: str, what: str, most: int) -> tuple[int | None, int | None]:
@@ -332,7 +332,7 @@ def _pattern(report: DocumentReport, node: Node | None, label: str) -> InputPatt
         return None
 
 
-def _options(report: DocumentReport, node: MapNode, domain: Domain, label: str) -> tuple[Value, ...]:
+def _options(report: DocumentReport, node: MapNode, domain: InputDomain, label: str) -> tuple[Value, ...]:
     """Read the `options` of an input. Each must satisfy the input's other constraints."""
     item = node.get("options")
     if item is None:
@@ -351,7 +351,7 @@ def _options(report: DocumentReport, node: MapNode, domain: Domain, label: str) 
         if not isinstance(option, ScalarNode) or is_null(option):
             wrong_kind(report, option, f"an item of {label}", "a single value", "write one string, number or boolean")
             continue
-        value, faults = value_in(domain, value_of(option), f"an item of {label}")
+        value, faults = convert_input_value(domain, value_of(option), f"an item of {label}")
         for fault in faults:
             report.error(option, "bad-option", fault.message, fault.hint)
         key = value.value if isinstance(value, Number) else value
@@ -367,10 +367,10 @@ def _options(report: DocumentReport, node: MapNode, domain: Domain, label: str) 
 # --- defaults ---
 
 
-def _default(report: DocumentReport, node: Node | None, domain: Domain, label: str) -> Value:
+def _default(report: DocumentReport, node: Node | None, domain: InputDomain, label: str) -> Value:
     if node is None:
         return None
-    for scalar in below(node):
+    for scalar in walk_nodes(node):
         if isinstance(scalar, ScalarNode) and scalar.kind is ScalarKind.TEXT and is_template(scalar.text):
             report.warn(
                 scalar,
@@ -378,7 +378,7 @@ def _default(report: DocumentReport, node: Node | None, domain: Domain, label: s
                 f"{label}.default is used literally: the template in it is not rendered",
                 "define computed values in 'with', where templates can use the inputs",
             )
-    value, faults = value_in(domain, value_of(node), f"{label}.default")
+    value, faults = convert_input_value(domain, value_of(node), f"{label}.default")
     for fault in faults:
         report.error(_item_at(node, fault.at), "bad-default", fault.message, fault.hint)
     return None if faults else value

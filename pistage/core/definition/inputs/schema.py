@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pistage.core import limits
-from pistage.core.definition.inputs.declaration import VERSION_PATTERN, Domain, Input, Inputs, InputType
+from pistage.core.definition.inputs.declaration import VERSION_PATTERN, Input, InputDomain, Inputs, InputType
 from pistage.core.definition.templates.values import Number, Value
 
 _DIALECT = "https://json-schema.org/draft/2020-12/schema"
@@ -37,7 +37,7 @@ def _property(one: Input) -> dict[str, object]:
     return schema if one.default is None or one.is_secret else schema | {"default": _plain(one.default)}
 
 
-def _values(domain: Domain) -> dict[str, object]:
+def _values(domain: InputDomain) -> dict[str, object]:
     made: dict[str, object] = {"type": _TYPES.get(domain.type, domain.type.value)}
     if domain.type is InputType.DATE:
         made["format"] = "date"
@@ -48,7 +48,7 @@ def _values(domain: Domain) -> dict[str, object]:
     if domain.pattern is not None:
         made["pattern"] = domain.pattern.text
     if domain.type is InputType.LIST:
-        made["items"] = _values(domain.items or Domain())
+        made["items"] = _values(domain.items or InputDomain())
         most = limits.INPUT_ITEMS_MAX if domain.length_max is None else domain.length_max
         bounds: dict[str, object] = {"minItems": domain.length_min, "maxItems": most}
     else:

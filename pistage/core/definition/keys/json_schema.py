@@ -38,7 +38,7 @@ from pistage.core.definition.readers.agent_labels import agent_schema
 from pistage.core.definition.readers.concurrency import concurrency_schema
 from pistage.core.definition.readers.resources import RESOURCES
 from pistage.core.definition.readers.retries import retry_schema
-from pistage.core.definition.readers.scripts import BESIDE_SCRIPT
+from pistage.core.definition.readers.scripts import SCRIPT_ONLY_KEYS
 from pistage.core.definition.readers.services import services_schema
 
 _DIALECT: Final = "https://json-schema.org/draft/2020-12/schema"
@@ -123,7 +123,7 @@ def _with_work(step: Schema) -> Schema:
             },
             {
                 "if": {"not": {"required": ["script"]}},
-                "then": none_of(sorted(BESIDE_SCRIPT), "has no effect without 'script'"),
+                "then": none_of(sorted(SCRIPT_ONLY_KEYS), "has no effect without 'script'"),
             },
         ]
     }

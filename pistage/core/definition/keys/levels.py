@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from pistage.core.definition.document.declaration import KeySpec, Level, Where, level_of, spellings_of
+from pistage.core.definition.document.declaration import KeyPlacement, KeySpec, Level, level_of, spellings_of
 from pistage.core.definition.document.findings import KeyHome
 from pistage.core.definition.document.tasks_key import TASKS_KEYS
 from pistage.core.definition.keys.table import JSON, KEYS, ROOTS, STEPS, TASKS, WHOLE_DEFINITION
@@ -14,7 +14,7 @@ from pistage.core.plans.plan import Plan
 from pistage.value import replace
 
 
-def _keys_at(place: Where, but: Iterable[str] = ()) -> list[KeySpec]:
+def _keys_at(place: KeyPlacement, but: Iterable[str] = ()) -> list[KeySpec]:
     """Return the keys valid at `place`, with the names and aliases of its dialect."""
     keys = [key for key in KEYS if place in key.places and key.name not in but]
     if place not in JSON:
@@ -48,14 +48,14 @@ def _home_of(name: str) -> str:
     return f"{', '.join(first)} or {last}" if first else last
 
 
-DEFINITION: Final = level_of("a pipeline file", *_keys_at(Where.DEFINITION), has_work=True)
-GROUP: Final = level_of("a task", *_keys_at(Where.TASK), has_work=True)
-STEP: Final = level_of("a step", *_keys_at(Where.STEP), has_work=True)
+DEFINITION: Final = level_of("a pipeline file", *_keys_at(KeyPlacement.DEFINITION), has_work=True)
+GROUP: Final = level_of("a task", *_keys_at(KeyPlacement.TASK), has_work=True)
+STEP: Final = level_of("a step", *_keys_at(KeyPlacement.STEP), has_work=True)
 #: A pipeline file that consists of a single step.
 LEAF: Final = level_of(
     "a pipeline file",
-    *_keys_at(Where.STEP, but=("from", "may_fail")),
-    *_keys_at(Where.DEFINITION, but=TASKS_KEYS),
+    *_keys_at(KeyPlacement.STEP, but=("from", "may_fail")),
+    *_keys_at(KeyPlacement.DEFINITION, but=TASKS_KEYS),
     *(key for key in GROUP.declared if key.name in {"artifacts", "reports", "approve", "deploys", "reuse"}),
     KeySpec(
         "on", "The events that trigger the pipeline, and the retries of its step.", events_schema(is_of_step_too=True)
@@ -65,21 +65,21 @@ LEAF: Final = level_of(
 #: A task that consists of a single step.
 SHORT_GROUP: Final = level_of(
     "a task",
-    *_keys_at(Where.STEP, but=("name", "async", "from")),
-    *_keys_at(Where.TASK, but=("steps",)),
+    *_keys_at(KeyPlacement.STEP, but=("name", "async", "from")),
+    *_keys_at(KeyPlacement.TASK, but=("steps",)),
     has_work=True,
 )
 #: Keys that define what a step runs. `settings` counts only if none of the others is present.
 COMMANDS: Final = ("dep", "run", "script", "command", "entrypoint", "settings")
 
-PIPELINE: Final = level_of("a pipeline", *_keys_at(Where.JSON_PIPELINE), has_work=True, is_pipeline=True)
-JSON_TASK: Final = level_of("a task", *_keys_at(Where.JSON_TASK), has_work=True, is_pipeline=True)
-JSON_STEP: Final = level_of("a step", *_keys_at(Where.JSON_STEP), has_work=True, is_pipeline=True)
+PIPELINE: Final = level_of("a pipeline", *_keys_at(KeyPlacement.JSON_PIPELINE), has_work=True, is_pipeline=True)
+JSON_TASK: Final = level_of("a task", *_keys_at(KeyPlacement.JSON_TASK), has_work=True, is_pipeline=True)
+JSON_STEP: Final = level_of("a step", *_keys_at(KeyPlacement.JSON_STEP), has_work=True, is_pipeline=True)
 PIPELINE_SPELLINGS: Final = spellings_of((*PIPELINE.declared, *JSON_TASK.declared, *JSON_STEP.declared))
 
-_LEVELS: Final = dict(zip(Where, (DEFINITION, GROUP, STEP, PIPELINE, JSON_TASK, JSON_STEP), strict=True))
+_LEVELS: Final = dict(zip(KeyPlacement, (DEFINITION, GROUP, STEP, PIPELINE, JSON_TASK, JSON_STEP), strict=True))
 #: The settings of each level: the keys that have a reader and whose values tasks and steps inherit.
-SETTINGS_AT: Final[Mapping[Where, tuple[KeySpec, ...]]] = {
+SETTINGS_AT: Final[Mapping[KeyPlacement, tuple[KeySpec, ...]]] = {
     place: _settings_of(level) for place, level in _LEVELS.items()
 }
 #: The names of the settings in the `run`/`uses` dialect. Templates are rendered in their values.

@@ -12,8 +12,8 @@ from typing import Any, TypeVar
 from pistage.core.definition.document.declaration import KeySpec, PlanField, read_keys
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.keys.table import KEYS
-from pistage.core.definition.readers.agent_labels import LateConstraint
-from pistage.core.definition.readers.retries import RetryAsked
+from pistage.core.definition.readers.agent_labels import RuntimeConstraint
+from pistage.core.definition.readers.retries import RetrySetting
 from pistage.core.plans.git import Checkout
 from pistage.core.plans.plan import (
     RETRIED_DEFAULT,
@@ -50,13 +50,13 @@ class SharedSettings(Frozen):
     timeout_s: float | None = None
     workspace: Workspace | None = None
     checkout: Checkout | None = None
-    retry: RetryAsked | None = None
+    retry: RetrySetting | None = None
     cpus_milli: int | None = None
     memory_bytes: int | None = None
     gpus: int | None = None
     shm_bytes: int | None = None
     pull: PullPolicy | None = None
-    constraints: tuple[Constraint | LateConstraint, ...] | None = None
+    constraints: tuple[Constraint | RuntimeConstraint, ...] | None = None
     mounts: tuple[Mount, ...] = ()
     networks: tuple[Attachment, ...] = ()
     services: tuple[Service, ...] = ()

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final
 
 from pistage.core import limits
-from pistage.core.definition.document.declaration import KeySpec, Where
+from pistage.core.definition.document.declaration import KeyPlacement, KeySpec
 from pistage.core.definition.document.fields import choice_field, count_field, duration_field, user_field
 from pistage.core.definition.document.schemas import (
     absent_or,
@@ -65,12 +65,12 @@ from pistage.core.runtimes import PullPolicy
 from pistage.value import replace
 
 #: Each level, in both dialects.
-ROOTS: Final = Where.DEFINITION | Where.JSON_PIPELINE
-TASKS: Final = Where.TASK | Where.JSON_TASK
-STEPS: Final = Where.STEP | Where.JSON_STEP
+ROOTS: Final = KeyPlacement.DEFINITION | KeyPlacement.JSON_PIPELINE
+TASKS: Final = KeyPlacement.TASK | KeyPlacement.JSON_TASK
+STEPS: Final = KeyPlacement.STEP | KeyPlacement.JSON_STEP
 #: All levels of each dialect, and of both.
-PISTAGES: Final = Where.DEFINITION | Where.TASK | Where.STEP
-JSON: Final = Where.JSON_PIPELINE | Where.JSON_TASK | Where.JSON_STEP
+PISTAGES: Final = KeyPlacement.DEFINITION | KeyPlacement.TASK | KeyPlacement.STEP
+JSON: Final = KeyPlacement.JSON_PIPELINE | KeyPlacement.JSON_TASK | KeyPlacement.JSON_STEP
 EVERYWHERE: Final = PISTAGES | JSON
 
 WHOLE_DEFINITION: Final = "the whole pipeline"
@@ -85,8 +85,8 @@ _OF_STRUCTURE: Final = (
         ROOTS,
         more="`dep` and `pistage run` use it to find a registered action.",
     ),
-    KeySpec("name", "The name shown in logs and the console.", name(), STEPS | Where.JSON_TASK),
-    KeySpec("description", "A description for readers.", {}, PISTAGES | Where.JSON_PIPELINE),
+    KeySpec("name", "The name shown in logs and the console.", name(), STEPS | KeyPlacement.JSON_TASK),
+    KeySpec("description", "A description for readers.", {}, PISTAGES | KeyPlacement.JSON_PIPELINE),
     KeySpec(
         "todo",
         "What is left to do. In place of a command or of `steps`, it keeps the file from running.",
@@ -98,15 +98,17 @@ _OF_STRUCTURE: Final = (
         "tasks",
         "The tasks, by name. They run in parallel unless `needs` orders them.",
         map_of({}, least=1),  # `json_schema` fills in the task schema, which is derived from this table
-        Where.DEFINITION,
+        KeyPlacement.DEFINITION,
     ),
-    KeySpec("uses", "The older name of `tasks`. A file cannot have both.", map_of({}, least=1), Where.DEFINITION),
-    KeySpec("steps", "The steps, in order.", list_of(refer("step"), least=1), Where.TASK),
+    KeySpec(
+        "uses", "The older name of `tasks`. A file cannot have both.", map_of({}, least=1), KeyPlacement.DEFINITION
+    ),
+    KeySpec("steps", "The steps, in order.", list_of(refer("step"), least=1), KeyPlacement.TASK),
     KeySpec(
         "needs",
         "Dependencies: tasks that must finish before this task starts.",
         any_of(text(), list_of(text())),
-        Where.TASK,
+        KeyPlacement.TASK,
     ),
     KeySpec(
         "when",
@@ -122,17 +124,19 @@ _OF_STRUCTURE: Final = (
         TASKS | STEPS,
         json_name="mayFail",
     ),
-    KeySpec("async", "Run in the background when this pipeline is called as an action.", boolean(), Where.DEFINITION),
+    KeySpec(
+        "async", "Run in the background when this pipeline is called as an action.", boolean(), KeyPlacement.DEFINITION
+    ),
     KeySpec(
         "effects",
         "Whether this action changes something outside its task: `true`, `false`, or a condition.",
         word(),
-        Where.DEFINITION,
+        KeyPlacement.DEFINITION,
         more="Its callers cannot have [`reuse`](../guides/result-reuse.md#tasks-that-cannot-be-reused).",
         home=WHOLE_DEFINITION,
         is_minor=True,
     ),
-    KeySpec("async", "Run the step in the background.", boolean(), Where.STEP),
+    KeySpec("async", "Run the step in the background.", boolean(), KeyPlacement.STEP),
     KeySpec(
         "inputs",
         "Parameters with types and constraints.",
@@ -145,16 +149,16 @@ _OF_STRUCTURE: Final = (
         "with",
         "Parameters and their defaults. A parameter without a value is required.",
         {"type": "object"},
-        Where.DEFINITION,
+        KeyPlacement.DEFINITION,
     ),
-    KeySpec("with", "Parameters for the called action or this step.", {"type": "object"}, Where.STEP),
-    KeySpec("image", "The default image for the first step of each task.", _IMAGE, Where.DEFINITION),
-    KeySpec("image", "The default image for the task's first step.", _IMAGE, Where.TASK),
+    KeySpec("with", "Parameters for the called action or this step.", {"type": "object"}, KeyPlacement.STEP),
+    KeySpec("image", "The default image for the first step of each task.", _IMAGE, KeyPlacement.DEFINITION),
+    KeySpec("image", "The default image for the task's first step.", _IMAGE, KeyPlacement.TASK),
     KeySpec(
         "image",
         "The image for a new container. By default, the step runs in the previous step's container.",
         _IMAGE,
-        Where.STEP,
+        KeyPlacement.STEP,
         more="See [images](../guides/pipelines.md#choose-a-container-image).",
     ),
 )
@@ -223,7 +227,9 @@ _OF_TASKS: Final = (
 )
 
 _OF_STEPS: Final = (
-    KeySpec("run", "A script for `/bin/sh -e` or the `shell`, as a string or a list of lines.", texts(), Where.STEP),
+    KeySpec(
+        "run", "A script for `/bin/sh -e` or the `shell`, as a string or a list of lines.", texts(), KeyPlacement.STEP
+    ),
     KeySpec(
         "shell",
         "The shell for `run`, such as `bash`.",
@@ -242,38 +248,40 @@ _OF_STEPS: Final = (
         "command",
         "The command, for an image without a shell.",
         words(),
-        Where.STEP,
+        KeyPlacement.STEP,
         more="Use it instead of `run`. It takes a list, or a string that is split into words.",
     ),
     KeySpec(
         "entrypoint",
         "Overrides the image's entrypoint.",
         words(),
-        Where.STEP,
+        KeyPlacement.STEP,
         more="It has the same syntax as `command`.",
     ),
     KeySpec(
         "script",
         "Code in Python, Node.js, Bash or another language. Templates are not rendered.",
         text(),
-        Where.STEP,
+        KeyPlacement.STEP,
         more="See [scripts](../guides/scripts.md).",
         home=_SCRIPT_STEP,
     ),
-    KeySpec("language", "The language of the script.", text(), Where.STEP),
-    KeySpec("file", "The script's file name, which sets the default language and step name.", text(), Where.STEP),
-    KeySpec("args", "Arguments of the script.", list_of(absent_or(word())), Where.STEP),
+    KeySpec("language", "The language of the script.", text(), KeyPlacement.STEP),
+    KeySpec(
+        "file", "The script's file name, which sets the default language and step name.", text(), KeyPlacement.STEP
+    ),
+    KeySpec("args", "Arguments of the script.", list_of(absent_or(word())), KeyPlacement.STEP),
     KeySpec(
         "stdin",
         "Standard input of the script: a string, or a mapping for binary data.",
         any_of({"type": "string"}, mapping(STDIN)),
-        Where.STEP,
+        KeyPlacement.STEP,
     ),
     KeySpec(
         "requirements",
         "Packages to install with pip or npm.",
         list_of(text(), most=limits.SCRIPT_REQUIREMENTS_MAX),
-        Where.STEP,
+        KeyPlacement.STEP,
         more="Requires `script`.",
         home=_SCRIPT_STEP,
     ),
@@ -281,21 +289,21 @@ _OF_STEPS: Final = (
         "dep",
         "Call an action by name, or a file of the same commit such as `./build.yaml`.",
         text(),
-        Where.STEP,
+        KeyPlacement.STEP,
         more="See [actions](../guides/reuse.md).",
     ),
     KeySpec(
         "from",
         "The task of the preceding action whose container this step uses.",
         text(),
-        Where.STEP,
+        KeyPlacement.STEP,
         more="Default: `main`.",
     ),
     KeySpec(
         "on",
         "Retries of the step, with scripts to run between tries and after the last failure.",
         mapping(ON),
-        Where.STEP,
+        KeyPlacement.STEP,
         more="See [retries](../guides/control-flow.md#retry-failed-tasks-and-steps).",
     ),
     KeySpec(
@@ -460,14 +468,14 @@ _SETTINGS: Final = (
         "volumes",
         "Volume declarations, and mounts for all steps.",
         declared_schema("volumes", mount_schema()),
-        Where.DEFINITION,
+        KeyPlacement.DEFINITION,
         read=lambda report, node, _: mounts_field(report, node, declares=True),
     ),
     KeySpec(
         "volumes",
         "Volumes and host directories to mount: `name:/path` or `/host/path:/path`.",
         mounts_schema(),
-        Where.TASK | STEPS,
+        KeyPlacement.TASK | STEPS,
         read=lambda report, node, _: mounts_field(report, node),
         more="Append `:ro` for a read-only mount.",
     ),
@@ -475,14 +483,14 @@ _SETTINGS: Final = (
         "networks",
         "Network declarations, and networks that all steps join.",
         declared_schema("networks", network_schema()),
-        Where.DEFINITION,
+        KeyPlacement.DEFINITION,
         read=lambda report, node, _: attachments_field(report, node, declares=True),
     ),
     KeySpec(
         "networks",
         "Networks that the containers join.",
         list_of(any_of(text(), network_schema())),
-        Where.TASK | STEPS,
+        KeyPlacement.TASK | STEPS,
         read=lambda report, node, _: attachments_field(report, node),
         more="Pistage creates them for the run and removes them afterwards.",
     ),
@@ -502,21 +510,21 @@ _OF_REPOSITORIES: Final = (
         "on",
         "The repository events that trigger the pipeline.",
         events_schema(),
-        Where.DEFINITION,
+        KeyPlacement.DEFINITION,
         more="See [events](../guides/triggers.md#push-tag-and-pull-request-events).",
     ),
     KeySpec(
         "paths",
         "Skip the task if these files are unchanged since it last passed. `!` excludes files.",
         patterns_schema(),
-        Where.TASK,
+        KeyPlacement.TASK,
         more="See [checks](../concepts/checks.md#path-filters).",
     ),
     KeySpec(
         "checkout",
         "Checkout options, or `false` for no checkout.",
         checkout_schema(),
-        Where.DEFINITION | Where.TASK,
+        KeyPlacement.DEFINITION | KeyPlacement.TASK,
         more="See [checkout](../guides/checkout.md).",
         home="a pipeline or a task",
         is_minor=True,
@@ -529,7 +537,7 @@ _OF_RUNS: Final = (
         "title",
         "The title of each run, such as `Deploy {{ .version }}`.",
         word(),
-        Where.DEFINITION,
+        KeyPlacement.DEFINITION,
         more="See [run titles](../guides/parameters.md#tell-runs-apart).",
         home=WHOLE_DEFINITION,
         is_minor=True,
@@ -564,7 +572,7 @@ _OF_RUNS: Final = (
         "schedule",
         "When to start scheduled runs: a cron expression, a mapping, or a list of these.",
         schedules_schema(),
-        Where.DEFINITION,
+        KeyPlacement.DEFINITION,
         more="See [schedules](../guides/schedules.md#cron-schedules).",
         home=WHOLE_DEFINITION,
     ),
@@ -592,77 +600,81 @@ _OF_JSON: Final = (
         "pipelineTasks",
         "The list of tasks.",
         list_of(refer("task"), least=1),
-        Where.JSON_PIPELINE,
+        KeyPlacement.JSON_PIPELINE,
         spellings=("pipeline",),
     ),
     KeySpec(
         "startNode",
         "The task to start at. Its dependencies are skipped.",
         text(),
-        Where.JSON_PIPELINE,
+        KeyPlacement.JSON_PIPELINE,
         spellings=("start_node",),
     ),
-    KeySpec("crontab", "A cron expression for scheduled runs.", text(), Where.JSON_PIPELINE),
+    KeySpec("crontab", "A cron expression for scheduled runs.", text(), KeyPlacement.JSON_PIPELINE),
     KeySpec(
         "timezone",
         "The time zone of `crontab`. Default: UTC.",
         text(),
-        Where.JSON_PIPELINE,
+        KeyPlacement.JSON_PIPELINE,
         spellings=("timeZone", "time_zone"),
     ),
     KeySpec(
         "runOnce",
         "Start only one scheduled run.",
         boolean(),
-        Where.JSON_PIPELINE,
+        KeyPlacement.JSON_PIPELINE,
         more="The schedule is then paused. Without `crontab`, this is a manual run.",
         spellings=("run_once",),
     ),
-    KeySpec("volumes", "Volumes of the run.", declared_schema("volumes", mount_schema()), Where.JSON_PIPELINE),
-    KeySpec("networks", "Networks of the run.", declared_schema("networks", network_schema()), Where.JSON_PIPELINE),
-    KeySpec("dependencies", "Tasks that must finish before this task starts.", list_of(text()), Where.JSON_TASK),
+    KeySpec("volumes", "Volumes of the run.", declared_schema("volumes", mount_schema()), KeyPlacement.JSON_PIPELINE),
+    KeySpec(
+        "networks", "Networks of the run.", declared_schema("networks", network_schema()), KeyPlacement.JSON_PIPELINE
+    ),
+    KeySpec("dependencies", "Tasks that must finish before this task starts.", list_of(text()), KeyPlacement.JSON_TASK),
     KeySpec(
         "steps",
         "The steps, in order. Each runs in its own container.",
         list_of(refer("task-step"), least=1),
-        Where.JSON_TASK,
+        KeyPlacement.JSON_TASK,
     ),
-    KeySpec("image", "The container image.", _IMAGE, Where.JSON_STEP),
+    KeySpec("image", "The container image.", _IMAGE, KeyPlacement.JSON_STEP),
     KeySpec(
         "entryPoint",
         "Overrides the image's entrypoint.",
         words(),
-        Where.JSON_STEP,
+        KeyPlacement.JSON_STEP,
         spellings=("entry_point", "entrypoint"),
     ),
-    KeySpec("command", "Overrides the image's command.", words(), Where.JSON_STEP, more="It does not run in a shell."),
+    KeySpec(
+        "command", "Overrides the image's command.", words(), KeyPlacement.JSON_STEP, more="It does not run in a shell."
+    ),
     KeySpec(
         "workingDir",
         "The working directory; /workspace by default.",
         path(),
-        Where.JSON_STEP,
+        KeyPlacement.JSON_STEP,
         spellings=("working_dir", "workdir"),
     ),
-    KeySpec("environment", "Environment variables.", variables_schema(), Where.JSON_STEP, spellings=("env",)),
+    KeySpec("environment", "Environment variables.", variables_schema(), KeyPlacement.JSON_STEP, spellings=("env",)),
     KeySpec(
         "environmentString",
         "Environment variables as NAME=value.",
         list_of(text("=")),
-        Where.JSON_STEP,
+        KeyPlacement.JSON_STEP,
         spellings=("environment_string",),
     ),
     KeySpec(
         "onSuccess",
         "Whether the step runs if earlier steps succeeded.",
         boolean(),
-        Where.JSON_STEP,
+        KeyPlacement.JSON_STEP,
         spellings=("on_success",),
     ),
     KeySpec(
         "onFailure",
         "Whether the step runs if an earlier step failed.",
         boolean(),
-        Where.JSON_STEP,
+        KeyPlacement.JSON_STEP,
         more="Add `onSuccess: false` to run only after a failure.",
         spellings=("on_failure",),
     ),
@@ -670,7 +682,7 @@ _OF_JSON: Final = (
         "authConfig",
         "Credentials to pull the image: username, password and serveraddress.",
         map_of(absent_or(word())),
-        Where.JSON_STEP,
+        KeyPlacement.JSON_STEP,
         more="They override [`pistage registry login`](../guides/secrets.md#registry-login-for-private-images).",
         spellings=("auth_config",),
     ),
@@ -681,9 +693,9 @@ IGNORED: Final = tuple(
     KeySpec(one, "Has no effect.", {}, places)
     for names, places in (
         ("id _id _class", JSON),
-        ("isAvailable runningPipelines finishedPipeliens finished", Where.JSON_PIPELINE),
-        ("nextPipelines", Where.JSON_TASK),
-        ("alias", Where.JSON_TASK | Where.JSON_STEP),
+        ("isAvailable runningPipelines finishedPipeliens finished", KeyPlacement.JSON_PIPELINE),
+        ("nextPipelines", KeyPlacement.JSON_TASK),
+        ("alias", KeyPlacement.JSON_TASK | KeyPlacement.JSON_STEP),
     )
     for one in names.split()
 )

@@ -11,7 +11,7 @@ from pistage.core.plans.runtime_expressions import LateKind, LateValue
 from pistage.core.values.nodes import SourcePosition, shortened
 
 
-def check_late_agents(
+def check_agent_expressions(
     tasks: Sequence[Task], gangs: Mapping[str, str], report: DocumentReport, at: SourcePosition
 ) -> None:
     """Reject co-located tasks whose `agent` expressions differ, since the first task decides the agent for all."""

@@ -6,10 +6,10 @@ from collections.abc import Collection
 
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.keys.settings import SharedSettings
-from pistage.core.definition.readers.failure_hooks import Reactions
-from pistage.core.definition.readers.images import InheritedImages, LeftContainer
-from pistage.core.definition.source.parsing import Definition, GroupSource
-from pistage.core.definition.templates.runtime_expressions import LateString
+from pistage.core.definition.readers.failure_hooks import FailureHooks
+from pistage.core.definition.readers.images import InheritedImages, PreviousContainer
+from pistage.core.definition.source.parsing import Definition, TaskSource
+from pistage.core.definition.templates.runtime_expressions import RuntimeString
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.plans.plan import When
 from pistage.core.values.nodes import SourcePosition
@@ -17,10 +17,10 @@ from pistage.value import Frozen
 
 _NO_SETTINGS = SharedSettings()
 _NO_IMAGES = InheritedImages()
-_NO_REACTIONS = Reactions()
+_NO_REACTIONS = FailureHooks()
 
 
-class Use(Frozen):
+class CallSite(Frozen):
     """One invocation of a pipeline file, as the root or through `dep`, with the context inherited from its caller.
 
     Two invocations of the same action do not affect each other.
@@ -33,10 +33,10 @@ class Use(Frozen):
     chain: tuple[str, ...] = ()
     images: InheritedImages = _NO_IMAGES
     beside: SharedSettings = _NO_SETTINGS  # settings on the calling `dep` step
-    reactions: Reactions = _NO_REACTIONS
-    entry: LeftContainer | None = None  # the container of the step before the `dep`
+    reactions: FailureHooks = _NO_REACTIONS
+    entry: PreviousContainer | None = None  # the container of the step before the `dep`
     skip_reason: str | None = None
-    conditions: tuple[LateString, ...] = ()  # runtime conditions of the calling steps and of the action itself
+    conditions: tuple[RuntimeString, ...] = ()  # runtime conditions of the calling steps and of the action itself
     when: When | None = None
     is_file: bool = False  # a file of the same commit, not an action
     caller: tuple[DocumentReport, SourcePosition] | None = None  # the step in the root file that led to this call
@@ -77,7 +77,7 @@ def has_own_images(definition: Definition, actions_with_images: Collection[str])
     return definition.image is not None or all(_has_image(group, actions_with_images) for group in definition.groups)
 
 
-def _has_image(group: GroupSource, actions_with_images: Collection[str]) -> bool:
+def _has_image(group: TaskSource, actions_with_images: Collection[str]) -> bool:
     return group.image is not None or any(
         step.node.get("image") is not None or (step.dep is not None and step.dep.text in actions_with_images)
         for step in group.steps[:1]

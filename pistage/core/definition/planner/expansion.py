@@ -6,27 +6,27 @@ override the action's own. Settings of the caller's task and file apply where th
 
 from __future__ import annotations
 
-from pistage.core.definition.document.declaration import Where
-from pistage.core.definition.document.fields import texts_field, words_field
+from pistage.core.definition.document.declaration import KeyPlacement
+from pistage.core.definition.document.fields import command_line_field, strings_field
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.misplaced_work import is_guard
 from pistage.core.definition.keys.levels import SETTINGS_AT
 from pistage.core.definition.keys.settings import SharedSettings, read_settings
 from pistage.core.definition.planner.action_body import body_of
-from pistage.core.definition.planner.call_sites import Use, has_own_images
-from pistage.core.definition.planner.input_validation import admit_to_action
+from pistage.core.definition.planner.call_sites import CallSite, has_own_images
+from pistage.core.definition.planner.input_validation import validate_action_inputs
 from pistage.core.definition.planner.isolation import ActionUse, Storage
 from pistage.core.definition.planner.nesting import check_nested_group
-from pistage.core.definition.planner.task_builder import Budget, TaskBuilder
+from pistage.core.definition.planner.task_builder import PlanBudget, TaskBuilder
 from pistage.core.definition.readers.approvals import approval_field
 from pistage.core.definition.readers.artifacts_and_caches import FilesReader, workspace_with_files
 from pistage.core.definition.readers.conditions import ConditionResult, evaluate_effects, evaluate_when
 from pistage.core.definition.readers.deployments import deploys_field
-from pistage.core.definition.readers.failure_hooks import Reactions, parse_reactions
+from pistage.core.definition.readers.failure_hooks import FailureHooks, parse_failure_hooks
 from pistage.core.definition.readers.images import (
     UNKNOWN,
     InheritedImages,
-    LeftContainer,
+    PreviousContainer,
     check_inherits,
     container_left_by,
     image_field,
@@ -37,13 +37,13 @@ from pistage.core.definition.readers.plugin_settings import plugin_settings
 from pistage.core.definition.readers.scripts import program_of, title_of
 from pistage.core.definition.readers.storage import declared_networks, declared_volumes
 from pistage.core.definition.source.library import Library
-from pistage.core.definition.source.parsing import Definition, GroupSource, StepSource
+from pistage.core.definition.source.parsing import Definition, StepSource, TaskSource
 from pistage.core.definition.source.shell_warnings import check_command
 from pistage.core.definition.templates.parameter_checks import check_names
-from pistage.core.definition.templates.rendering import Renderer, Special
-from pistage.core.definition.templates.runtime_expressions import LateNames, LateString
-from pistage.core.definition.templates.scope import Giver, Scope
-from pistage.core.definition.templates.taint import as_foreign
+from pistage.core.definition.templates.rendering import Renderer, SpecialValues
+from pistage.core.definition.templates.runtime_expressions import RuntimeNames, RuntimeString
+from pistage.core.definition.templates.scope import Scope, ValueSupplier
+from pistage.core.definition.templates.taint import mark_tainted
 from pistage.core.definition.templates.untrusted_inputs import MESSAGE_INPUTS
 from pistage.core.definition.templates.unused_parameters import UsedParameters, report_unused, used_in
 from pistage.core.plans.languages import SHELL
@@ -59,7 +59,7 @@ from pistage.core.plans.plan import (
 )
 from pistage.core.plans.plan import Node as PlanNode
 from pistage.core.plans.runtime_expressions import LateValue, Matrix
-from pistage.core.values.nodes import MapNode, Node, ScalarNode, below, shortened
+from pistage.core.values.nodes import MapNode, Node, ScalarNode, shortened, walk_nodes
 from pistage.core.values.text import with_newlines
 from pistage.value import Frozen, Mutable, field, replace
 
@@ -67,20 +67,20 @@ from pistage.value import Frozen, Mutable, field, replace
 _ALONE = {"cache": "write it in the steps of the action", "settings": "pass parameters to the action in 'with'"}
 
 
-class Surroundings(Frozen, kw_only=False):
+class StepSurroundings(Frozen, kw_only=False):
     """The context that a step inherits: settings, images, the previous step's container, and its task's builder."""
 
     base: SharedSettings
     images: InheritedImages
-    previous: LeftContainer | None
+    previous: PreviousContainer | None
     task: TaskBuilder
 
 
-class Expanded(Frozen, kw_only=False):
+class ExpandedTask(Frozen, kw_only=False):
     """The result of expanding a task: its steps, the last step's container, its settings and its evaluated `when`."""
 
     children: tuple[PlanNode, ...]
-    exit: LeftContainer
+    exit: PreviousContainer
     settings: SharedSettings
     verdict: ConditionResult
     image: str | None = None  # default image for the first step
@@ -91,7 +91,7 @@ class Expander(Mutable, kw_only=False):
 
     library: Library
     renderer: Renderer
-    budget: Budget = field(default_factory=Budget)
+    budget: PlanBudget = field(default_factory=PlanBudget)
     volumes: dict[str, Volume] = field(default_factory=dict)
     networks: dict[str, Network] = field(default_factory=dict)
     images_missing: list[str] = field(default_factory=list)
@@ -100,7 +100,7 @@ class Expander(Mutable, kw_only=False):
     actions_with_images: set[str] = field(default_factory=set)  # actions that take no image from a caller
     declared_in: dict[Storage, tuple[str, ...]] = field(default_factory=dict)
 
-    def settled(self, use: Use) -> Use:
+    def settled(self, use: CallSite) -> CallSite:
         """Return `use` with its file's top-level settings rendered, and collect its declared volumes and networks."""
         report = use.definition.report
         if not use.definition.settings.entries:
@@ -112,13 +112,13 @@ class Expander(Mutable, kw_only=False):
         for name, network in declared_networks(report, node.get("networks")).items():
             self.networks.setdefault(name, network)
             self.declared_in.setdefault(("network", name), use.chain)
-        return replace(use, own=use.asking(read_settings(node, report, SETTINGS_AT[Where.DEFINITION])))
+        return replace(use, own=use.asking(read_settings(node, report, SETTINGS_AT[KeyPlacement.DEFINITION])))
 
-    def group(self, use: Use, group: GroupSource, task: TaskBuilder) -> Expanded:
+    def group(self, use: CallSite, group: TaskSource, task: TaskBuilder) -> ExpandedTask:
         """Expand the steps of one task in the source. `use` must come from `settled`."""
         report = use.definition.report
         if task.takes_matrix and len(use.chain) == 1:
-            names = LateNames(needs={}, matrix=names_in_matrix(group.matrix))
+            names = RuntimeNames(needs={}, matrix=names_in_matrix(group.matrix))
             task.matrix = matrix_of(group, use.scope, report, self.renderer)
             use, group = replace(use, scope=replace(use.scope, late=names)), replace(group, matrix=None)
         verdict = evaluate_when(group.when, use.scope, self.renderer, report)
@@ -127,7 +127,7 @@ class Expander(Mutable, kw_only=False):
                 use, skip_reason=use.skip_reason or verdict.skip_reason, scope=replace(use.scope, is_skipped=True)
             )
         rendered = self.renderer.settings(group.settings, use.scope, report)
-        own = use.asking(read_settings(rendered, report, SETTINGS_AT[Where.TASK])).over(use.own)
+        own = use.asking(read_settings(rendered, report, SETTINGS_AT[KeyPlacement.TASK])).over(use.own)
         if use.is_root:
             own = replace(own, workspace=_workspace_of(group, own.workspace, task, report), checkout=task.checkout)
         if not use.is_root and use.caller is not None:
@@ -137,7 +137,9 @@ class Expander(Mutable, kw_only=False):
             task.add_constraints(own.constraints, use.conditions)
         self._ask_for_approval(use, group, task)
         if group.deploys is not None and use.skip_reason is None:  # an action's `deploys` also applies to its caller
-            environment = deploys_field(report, self.renderer.node(group.deploys, use.scope, report, Special.LATE))
+            environment = deploys_field(
+                report, self.renderer.node(group.deploys, use.scope, report, SpecialValues.LATE)
+            )
             task.add_environment(environment, *(use.caller or (report, group.node)))
         settings = own.over(use.far)
         base = replace(settings, timeout_s=None, retry=None) if use.is_root else settings
@@ -145,24 +147,26 @@ class Expander(Mutable, kw_only=False):
         previous = use.entry
         children: list[PlanNode] = []
         for step in group.steps:
-            node, previous = self._step(use, step, Surroundings(base, images, previous, task))
+            node, previous = self._step(use, step, StepSurroundings(base, images, previous, task))
             images = InheritedImages()
             if node is not None:
                 children.append(node)
-        return Expanded(tuple(children), previous or LeftContainer(context=UNKNOWN), settings, verdict, first.fallback)
+        return ExpandedTask(
+            tuple(children), previous or PreviousContainer(context=UNKNOWN), settings, verdict, first.fallback
+        )
 
-    def _ask_for_approval(self, use: Use, group: GroupSource, task: TaskBuilder) -> None:
+    def _ask_for_approval(self, use: CallSite, group: TaskSource, task: TaskBuilder) -> None:
         """Add the approval of `group` to the task being built, unless it belongs to an action that the plan skips."""
         report = use.definition.report
         approval = approval_field(
             report,
             group.approve,
-            lambda message: self.renderer.node(message, use.scope, report, Special.LATE | Special.TEXT),
+            lambda message: self.renderer.node(message, use.scope, report, SpecialValues.LATE | SpecialValues.TEXT),
         )
         if use.is_root or use.skip_reason is None:
             task.add_approval(approval, *(use.caller or (report, group.node)))
 
-    def _images_of(self, use: Use, group: GroupSource) -> InheritedImages:
+    def _images_of(self, use: CallSite, group: TaskSource) -> InheritedImages:
         """Return the images for a task's first step: the image on the `dep` step, else that of the task or the file."""
         for node in (group.image, use.definition.image):
             if node is not None:
@@ -170,21 +174,25 @@ class Expander(Mutable, kw_only=False):
                 return replace(use.images, fallback=own or use.images.fallback)
         return use.images
 
-    def _image(self, node: Node | None, scope: Scope, use: Use) -> str | None:
+    def _image(self, node: Node | None, scope: Scope, use: CallSite) -> str | None:
         report = use.definition.report
         if node is None:
             return None
         self.renderer.scripts.check_image(node, scope, report)
-        return image_field(report, self.renderer.node(node, scope, report, Special.LATE))
+        return image_field(report, self.renderer.node(node, scope, report, SpecialValues.LATE))
 
-    def _step(self, use: Use, step: StepSource, spot: Surroundings) -> tuple[PlanNode | None, LeftContainer]:
+    def _step(
+        self, use: CallSite, step: StepSource, spot: StepSurroundings
+    ) -> tuple[PlanNode | None, PreviousContainer]:
         if step.dep is not None:
             return self._dep(use, step, spot)
         return self._run(use, step, spot)
 
     # --- steps that run a command ---
 
-    def _run(self, use: Use, step: StepSource, spot: Surroundings) -> tuple[PlanNode | None, LeftContainer]:
+    def _run(
+        self, use: CallSite, step: StepSource, spot: StepSurroundings
+    ) -> tuple[PlanNode | None, PreviousContainer]:
         report = use.definition.report
         verdict = self._verdict(use, step)
         scope = replace(use.scope, is_skipped=use.scope.is_skipped or verdict.skip_reason is not None)
@@ -241,13 +249,13 @@ class Expander(Mutable, kw_only=False):
         made = self.renderer.hide_secrets(made, scope)
         made = spot.task.add_late_values(made, _with(use.conditions, verdict))
         self.budget.spend_step(made, report, step.node)
-        return made, LeftContainer(context=context)
+        return made, PreviousContainer(context=context)
 
     def _context(
         self,
-        use: Use,
+        use: CallSite,
         step: StepSource,
-        spot: Surroundings,
+        spot: StepSurroundings,
         image: str | None,
         settings: SharedSettings,
         *,
@@ -278,14 +286,14 @@ class Expander(Mutable, kw_only=False):
         self.images_missing.append(str(at.path))
         return spot.task.new_context(self.library.default_image, settings, language=SHELL)
 
-    def _script(self, step: StepSource, scope: Scope, use: Use) -> str | None:
+    def _script(self, step: StepSource, scope: Scope, use: CallSite) -> str | None:
         node = step.node.get("run")
         if node is None:
             return None
-        lines = texts_field(use.definition.report, self.renderer.code(node, scope, use.definition.report), "run")
+        lines = strings_field(use.definition.report, self.renderer.code(node, scope, use.definition.report), "run")
         return with_newlines("\n".join(lines or ()))
 
-    def _words(self, step: StepSource, key: str, scope: Scope, use: Use) -> tuple[str, ...] | None:
+    def _words(self, step: StepSource, key: str, scope: Scope, use: CallSite) -> tuple[str, ...] | None:
         node = step.node.get(key)
         if node is None:
             return None
@@ -293,32 +301,34 @@ class Expander(Mutable, kw_only=False):
         if key == "command":
             check_command(node, use.definition.report)
             entrypoint = step.node.get("entrypoint")
-            after = [one.text for one in below(entrypoint) if isinstance(one, ScalarNode)] if entrypoint else []
+            after = [one.text for one in walk_nodes(entrypoint) if isinstance(one, ScalarNode)] if entrypoint else []
         rendered = self.renderer.code(node, scope, use.definition.report, are_words=True, after=after)
-        return words_field(use.definition.report, rendered, key)
+        return command_line_field(use.definition.report, rendered, key)
 
-    def _settings_of(self, step: StepSource, scope: Scope, use: Use) -> SharedSettings:
+    def _settings_of(self, step: StepSource, scope: Scope, use: CallSite) -> SharedSettings:
         report = use.definition.report
         node = self.renderer.settings(step.settings, scope, report)
-        own = read_settings(node, report, SETTINGS_AT[Where.STEP])
+        own = read_settings(node, report, SETTINGS_AT[KeyPlacement.STEP])
         if step.dep is None and step.node.get("settings") is not None:
             plugin = plugin_settings(step.node.get("settings"), report, self.renderer, scope)
             own = own.with_variables(plugin.env, plugin.secrets)
         return use.asking(own)
 
-    def _reactions(self, step: StepSource, scope: Scope, use: Use) -> Reactions:
+    def _reactions(self, step: StepSource, scope: Scope, use: CallSite) -> FailureHooks:
         report = use.definition.report
         if step.on is None:
-            return Reactions()
+            return FailureHooks()
         self.renderer.refuse_free_text(step.on, scope, report)
-        return parse_reactions(self.renderer.map(step.on, scope, report), report)
+        return parse_failure_hooks(self.renderer.map(step.on, scope, report), report)
 
-    def _verdict(self, use: Use, step: StepSource) -> ConditionResult:
+    def _verdict(self, use: CallSite, step: StepSource) -> ConditionResult:
         return evaluate_when(step.node.get("when"), use.scope, self.renderer, use.definition.report)
 
     # --- steps that call an action ---
 
-    def _dep(self, use: Use, step: StepSource, spot: Surroundings) -> tuple[PlanNode | None, LeftContainer]:
+    def _dep(
+        self, use: CallSite, step: StepSource, spot: StepSurroundings
+    ) -> tuple[PlanNode | None, PreviousContainer]:
         assert step.dep is not None, "a step without a dep was expanded as one"
         report = use.definition.report
         verdict = self._verdict(use, step)
@@ -329,7 +339,7 @@ class Expander(Mutable, kw_only=False):
         definition = self.library.definition_of(step.dep, report, use.chain)
         inner = self._use_of(use, step, spot, definition, verdict)
         if definition is None or inner is None:
-            return None, LeftContainer(context=UNKNOWN)
+            return None, PreviousContainer(context=UNKNOWN)
         node, exit_ = self._body(inner, spot.task)
         return (
             replace(
@@ -342,7 +352,7 @@ class Expander(Mutable, kw_only=False):
             exit_,
         )
 
-    def _body(self, use: Use, task: TaskBuilder) -> tuple[PlanNode, LeftContainer]:
+    def _body(self, use: CallSite, task: TaskBuilder) -> tuple[PlanNode, PreviousContainer]:
         """Expand an action, and return its steps and the container in which they end."""
         injected = self.renderer.scripts.injected
         count, use = len(injected), self.settled(use)
@@ -363,8 +373,13 @@ class Expander(Mutable, kw_only=False):
         return body_of(definition, blocks), exit_
 
     def _use_of(
-        self, use: Use, step: StepSource, spot: Surroundings, definition: Definition | None, verdict: ConditionResult
-    ) -> Use | None:
+        self,
+        use: CallSite,
+        step: StepSource,
+        spot: StepSurroundings,
+        definition: Definition | None,
+        verdict: ConditionResult,
+    ) -> CallSite | None:
         """Build the call site for a `dep` step, rendering the step's keys in the caller's scope."""
         report = use.definition.report
         scope = replace(use.scope, is_skipped=use.scope.is_skipped or verdict.skip_reason is not None)
@@ -372,7 +387,7 @@ class Expander(Mutable, kw_only=False):
         name = step.dep.text
         binding = self.renderer.entries(step.with_, scope, report, f"with beside dep {name}", is_binding=True)
         if use.is_root:
-            binding = {key: as_foreign(key, entry, Giver.CALLER) for key, entry in binding.items()}
+            binding = {key: mark_tainted(key, entry, ValueSupplier.CALLER) for key, entry in binding.items()}
         beside = self._settings_of(step, scope, use)
         image = spot.images.replacement or self._image(step.node.get("image"), scope, use)
         reactions = self._reactions(step, scope, use)
@@ -382,7 +397,7 @@ class Expander(Mutable, kw_only=False):
             if name not in self.used:
                 self.used[name] = used_in(definition.node, self.renderer)
             self._check_usage(report, step.with_, self.used[name], definition.name)
-        given = admit_to_action(
+        given = validate_action_inputs(
             definition.inputs,
             Scope(binding, is_root=False, is_skipped=scope.is_skipped),
             self.renderer,
@@ -405,7 +420,7 @@ class Expander(Mutable, kw_only=False):
         if evaluate_effects(effects, inner_scope, self.renderer, definition.report):
             spot.task.actions_with_effects.append(definition.name)
         spot.task.add_constraints(None if skip_reason else beside.constraints, conditions)
-        return Use(
+        return CallSite(
             definition=definition,
             scope=replace(inner_scope, is_skipped=skip_reason is not None),
             far=spot.base,
@@ -433,13 +448,15 @@ class Expander(Mutable, kw_only=False):
                 is_slip = near or is_guard(report, name, with_.entries[name])
                 report_unused(with_.keys[name], name, near, report.slip if is_slip else report.warn, whose)
 
-    def _entry(self, step: StepSource, previous: LeftContainer | None, report: DocumentReport) -> LeftContainer | None:
+    def _entry(
+        self, step: StepSource, previous: PreviousContainer | None, report: DocumentReport
+    ) -> PreviousContainer | None:
         if step.node.get("from") is None:
             return previous
         if previous is None:
             self._refuse_from(step, report)
             return None
-        return LeftContainer(context=inherited_context(previous, step.node, report))
+        return PreviousContainer(context=inherited_context(previous, step.node, report))
 
     def _refuse_from(self, step: StepSource, report: DocumentReport) -> None:
         message = "'from' cannot be used on the first step, because no step precedes it"
@@ -447,7 +464,7 @@ class Expander(Mutable, kw_only=False):
 
 
 def matrix_of(
-    group: GroupSource, scope: Scope, report: DocumentReport, renderer: Renderer
+    group: TaskSource, scope: Scope, report: DocumentReport, renderer: Renderer
 ) -> tuple[Matrix | None, tuple[LateValue, ...]]:
     """Return a task's matrix and the matrix lists that are runtime expressions.
 
@@ -460,7 +477,7 @@ def matrix_of(
 
 
 def _workspace_of(
-    group: GroupSource, asked: Workspace | None, task: TaskBuilder, report: DocumentReport
+    group: TaskSource, asked: Workspace | None, task: TaskBuilder, report: DocumentReport
 ) -> Workspace | None:
     if task.checkout is not None and asked is Workspace.OWN:
         message = "a checkout needs one workspace for all containers of the task, not 'workspace: own'"
@@ -475,7 +492,7 @@ def _has_command(step: StepSource) -> bool:
     return any(step.node.get(key) is not None for key in ("run", "script", "command", "entrypoint"))
 
 
-def _with(conditions: tuple[LateString, ...], verdict: ConditionResult) -> tuple[LateString, ...]:
+def _with(conditions: tuple[RuntimeString, ...], verdict: ConditionResult) -> tuple[RuntimeString, ...]:
     return conditions if verdict.late is None else (*conditions, verdict.late)
 
 

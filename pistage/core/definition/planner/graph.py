@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.source.parsing import GroupSource
+from pistage.core.definition.source.parsing import TaskSource
 from pistage.core.plans.plan import Task
 from pistage.core.values.nodes import ScalarNode, shortened
 from pistage.value import replace
@@ -13,7 +13,7 @@ from pistage.value import replace
 Needs = Mapping[str, tuple[str, ...]]
 
 
-def needs_of(groups: Iterable[GroupSource], report: DocumentReport) -> Needs:
+def needs_of(groups: Iterable[TaskSource], report: DocumentReport) -> Needs:
     """Return the dependencies of each task. Unknown names and cycles are reported and omitted."""
     return checked_needs({group.name: group.needs for group in groups}, report, "task")
 
@@ -120,7 +120,7 @@ def with_needs_past_skipped(tasks: Sequence[Task]) -> tuple[Task, ...]:
     return tuple(made)
 
 
-def gangs_of(tasks: Sequence[Task]) -> dict[str, str]:
+def colocation_groups(tasks: Sequence[Task]) -> dict[str, str]:
     """Map task names to the ids of their groups of co-located tasks.
 
     Tasks, or the matrix jobs of one task, that share networks or volumes must run on the same agent.

@@ -6,14 +6,14 @@ from collections.abc import Iterable
 from typing import Final
 
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.source.parsing import GroupSource
+from pistage.core.definition.source.parsing import TaskSource
 from pistage.core.plans.plan import Node, Step, Task
 from pistage.core.values.nodes import shortened
 
 _CLONE: Final = "Clone Repository"
 
 
-def check_image_is_used(group: GroupSource, task: Task, image: str | None, report: DocumentReport) -> None:
+def check_image_is_used(group: TaskSource, task: Task, image: str | None, report: DocumentReport) -> None:
     """Warn if the `image` of a task or file is unused because the first step calls an action with its own image.
 
     The following steps then continue in the action's container.
@@ -37,7 +37,7 @@ def check_image_is_used(group: GroupSource, task: Task, image: str | None, repor
         report.warn(group.image, "unused-image", message, "remove it, or move it next to 'dep' to override that")
 
 
-def check_clone_is_seen(group: GroupSource, task: Task, report: DocumentReport) -> None:
+def check_clone_is_seen(group: TaskSource, task: Task, report: DocumentReport) -> None:
     """Warn if the step after a clone starts a new container, which lacks the cloned files."""
     if task.shares_workspace or len(group.steps) != len(task.body.children):
         return

@@ -39,7 +39,7 @@ class ImportedFile(Frozen):
     secrets: tuple[str, ...]
 
 
-def imported(text: str, origin: str, *, read: FileReader, machine: CronMachine) -> list[ImportedFile]:
+def import_foreign_file(text: str, origin: str, *, read: FileReader, machine: CronMachine) -> list[ImportedFile]:
     """Convert `text`, the content of the file `origin`. Raise PistageError `invalid` if its format is unsupported."""
     if len(text) > limits.DOCUMENT_BYTES_MAX or (is_crontab(text) and text.count("\n") > _CRON_LINES_MAX):
         raise PistageError(Code.INVALID, f"{origin} is too large to be converted", hint="split it up")

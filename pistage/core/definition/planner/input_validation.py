@@ -15,7 +15,7 @@ from pistage.core.definition.inputs.checking import WRONG
 from pistage.core.definition.inputs.declaration import InputType
 from pistage.core.definition.readers.runtime_expressions import FUEL_PER_CHAR, as_input
 from pistage.core.definition.templates.rendering import Renderer
-from pistage.core.definition.templates.runtime_expressions import LateString
+from pistage.core.definition.templates.runtime_expressions import RuntimeString
 from pistage.core.definition.templates.schedule_values import schedule_parameter
 from pistage.core.definition.templates.scope import Scope, ScopedParameter
 from pistage.core.definition.templates.secret_values import FROM_SECRET, SecretText, with_stored_secrets
@@ -29,7 +29,7 @@ _GIVEN = Path() / "with"
 _STORED = f"{{{FROM_SECRET}: NAME}}"
 
 
-def admit_to_run(inputs: Inputs | None, given: Scope, report: DocumentReport, renderer: Renderer) -> Scope:
+def validate_run_inputs(inputs: Inputs | None, given: Scope, report: DocumentReport, renderer: Renderer) -> Scope:
     """Return the scope of the root file: the supplied values, converted to the input types, and the defaults.
 
     Lint supplies no parameters, so required inputs are recorded as needed instead.
@@ -73,7 +73,7 @@ def with_text_inputs(inputs: Inputs | None, admitted: Scope, *, is_manual: bool)
     return replace(admitted, entries=entries, text_inputs=names, has_given_text=bool(_given_texts(inputs, admitted)))
 
 
-def refuse_added_lines(inputs: Inputs | None, admitted: Scope, report: DocumentReport) -> None:
+def reject_env_injection(inputs: Inputs | None, admitted: Scope, report: DocumentReport) -> None:
     """Reject free-text inputs that could inject variables into $GITHUB_ENV in a run with `compat: github`.
 
     Scripts write NAME=$TEXT to that file, so an extra line could set any variable. Backslashes are rejected too,
@@ -114,7 +114,7 @@ def _takes_any_text(declared: Input) -> bool:
     return domain.is_free_text and domain.pattern is None and not declared.is_secret
 
 
-def admit_to_action(
+def validate_action_inputs(
     inputs: Inputs | None,
     given: Scope,
     renderer: Renderer,
@@ -165,7 +165,7 @@ def _with_hidden_secrets(inputs: Inputs, admitted: Scope) -> Scope:
         return admitted
     entries = {
         name: replace(entry, value=SecretText(entry.value))
-        if name in secret and isinstance(entry.value, str) and not isinstance(entry.value, SecretText | LateString)
+        if name in secret and isinstance(entry.value, str) and not isinstance(entry.value, SecretText | RuntimeString)
         else entry
         for name, entry in admitted.entries.items()
     }
@@ -202,7 +202,7 @@ def _admitted(
     whose: str = "",
     later: list[Input] | None = None,
 ) -> Scope:
-    late = {name for name, entry in given.entries.items() if isinstance(entry.value, LateString)}
+    late = {name for name, entry in given.entries.items() if isinstance(entry.value, RuntimeString)}
     late |= {
         name
         for name, entry in given.entries.items()
@@ -225,7 +225,7 @@ def _admitted(
             elif not _takes_any_text(one):
                 foreign = tuple(replace(text, is_restricted=True) for text in entries[name].foreign)
                 entries[name] = replace(entries[name], foreign=foreign)
-        elif was_given is not None and isinstance(was_given.value, LateString):
+        elif was_given is not None and isinstance(was_given.value, RuntimeString):
             label = f"the input '{shortened(name)}'{whose}"
             entries[name] = replace(was_given, value=as_input(was_given.value, label, one.declared))
         elif was_given is not None:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 
-from pistage.core.plans.changes import with_steps
 from pistage.core.plans.plan import Context, Step, Task
+from pistage.core.plans.transforms import with_steps
 from pistage.core.values.nodes import shortened
 from pistage.value import Frozen, replace
 

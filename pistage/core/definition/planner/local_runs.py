@@ -8,19 +8,21 @@ from pistage.core import limits
 from pistage.core.definition.document.findings import Finding
 from pistage.core.definition.document.names import with_plain_spaces
 from pistage.core.definition.planner.graph import all_upstream_of, with_needs_past_skipped
-from pistage.core.definition.planner.planning import Planned
+from pistage.core.definition.planner.planning import PlanningResult
 from pistage.core.definition.readers.matrix import legs_of, problem_of_labels
 from pistage.core.plans.captions import Caption
-from pistage.core.plans.changes import with_steps
 from pistage.core.plans.plan import Plan, Step, Task
 from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.plans.secrets import ID_TOKEN, SECRET_GIVEN
+from pistage.core.plans.transforms import with_steps
 from pistage.core.values.lines import short_line
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 
 
-def within_secrets(planned: Planned, known: Container[str], reserved: Container[str] = ()) -> Planned:
+def skip_steps_without_secrets(
+    planned: PlanningResult, known: Container[str], reserved: Container[str] = ()
+) -> PlanningResult:
     """Skip the steps that need a secret that is not in `known`, and add a warning for each missing secret.
 
     `reserved` secrets are not in `known`: they exist, but only for runs of repositories. Raise PistageError `invalid`

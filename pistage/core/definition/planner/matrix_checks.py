@@ -8,7 +8,7 @@ from math import prod
 
 from pistage.core import limits
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.planner.runtime_expressions import ResolutionError, resolved
+from pistage.core.definition.planner.runtime_expressions import ResolutionError, resolve_task
 from pistage.core.definition.readers.matrix import COMBINATIONS_MAX, legs_of
 from pistage.core.definition.templates.runtime_expressions import NEEDS, paths_read_by
 from pistage.core.plans.plan import Task, When
@@ -74,7 +74,7 @@ def _try_values(task: Task, at: SourcePosition, report: DocumentReport) -> None:
     if any(path[0] == NEEDS for one in task.late for path in paths_read_by(one.text)):
         return
     try:
-        resolved(task, ())
+        resolve_task(task, ())
     except ResolutionError as error:
         message = f"'{shortened(task.name, 40)}' would fail before it starts: {error}"
         report.warn(at, "late-value", message, "give every matrix job a valid value, or skip the step with 'when'")

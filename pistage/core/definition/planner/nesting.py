@@ -6,13 +6,13 @@ from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.keys.settings import SharedSettings
 from pistage.core.definition.planner.task_builder import TaskBuilder
 from pistage.core.definition.readers.artifacts_and_caches import names_of_artifacts
-from pistage.core.definition.source.parsing import GroupSource
+from pistage.core.definition.source.parsing import TaskSource
 from pistage.core.plans.plan import Workspace
 from pistage.core.values.nodes import SourcePosition, shortened
 
 
 def check_nested_group(
-    group: GroupSource,
+    group: TaskSource,
     own: SharedSettings,
     far: SharedSettings,
     caller: tuple[DocumentReport, SourcePosition],

@@ -37,7 +37,7 @@ def _is_own_key(key: str, value: Node | None, groups: set[str], *, is_variable: 
     return _LIKE_A_CONDITION.match(value.text) is not None or (is_variable and value.text in set(When))
 
 
-def check_that_they_wait(definition: Definition, tasks: Sequence[Task]) -> None:
+def check_when_has_needs(definition: Definition, tasks: Sequence[Task]) -> None:
     """Warn about tasks with `when: failure` or `when: always` but no `needs`, since they wait for no other task."""
     if len(tasks) == 1:
         return

@@ -6,17 +6,17 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from pistage.core import limits
-from pistage.core.definition.document.declaration import Where
+from pistage.core.definition.document.declaration import KeyPlacement
 from pistage.core.definition.document.fields import (
     boolean_field,
     check_keys,
+    command_line_field,
     count_field,
     list_field,
     map_field,
     name_field,
     text_field,
-    with_first_spellings,
-    words_field,
+    with_canonical_keys,
     wrong_kind,
 )
 from pistage.core.definition.document.findings import DocumentReport
@@ -28,10 +28,10 @@ from pistage.core.definition.keys.levels import JSON_STEP, JSON_TASK, PIPELINE, 
 from pistage.core.definition.keys.settings import SharedSettings, read_settings, without
 from pistage.core.definition.planner.container_checks import check_containers
 from pistage.core.definition.planner.graph import checked_needs
-from pistage.core.definition.planner.input_validation import admit_to_run
+from pistage.core.definition.planner.input_validation import validate_run_inputs
 from pistage.core.definition.planner.plan_parts import PlanParts
 from pistage.core.definition.planner.reservation import reservation_of
-from pistage.core.definition.planner.task_builder import Budget, TaskBuilder
+from pistage.core.definition.planner.task_builder import PlanBudget, TaskBuilder
 from pistage.core.definition.readers.approvals import approval_field
 from pistage.core.definition.readers.artifacts_and_caches import FilesReader, names_of_artifacts, workspace_with_files
 from pistage.core.definition.readers.captions import caption_field
@@ -48,7 +48,7 @@ from pistage.core.definition.readers.storage import declared_networks, declared_
 from pistage.core.definition.repository.reuse import with_reuse
 from pistage.core.definition.templates.parameter_checks import check_names
 from pistage.core.definition.templates.rendering import LATE_IN_SERVICES, Renderer, with_each_service
-from pistage.core.definition.templates.runtime_expressions import LateNames, LateString, names_of_group
+from pistage.core.definition.templates.runtime_expressions import RuntimeNames, RuntimeString, names_of_group
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.env_files import names_env
@@ -62,26 +62,26 @@ from pistage.value import Frozen, replace
 NAMELESS: Final = "pipeline"
 #: A task passes `volumes` and `networks` on to its steps, although they are reported as unknown there.
 _TASK_SETTINGS: Final = (
-    *SETTINGS_AT[Where.JSON_TASK],
-    *(key for key in SETTINGS_AT[Where.JSON_STEP] if key.name in {"volumes", "networks"}),
+    *SETTINGS_AT[KeyPlacement.JSON_TASK],
+    *(key for key in SETTINGS_AT[KeyPlacement.JSON_STEP] if key.name in {"volumes", "networks"}),
 )
 
 
 def plan_pipeline(root: MapNode, report: DocumentReport, given: Scope, renderer: Renderer) -> PlanParts | None:
     """Plan a pipeline JSON file. It has no templates: steps get inputs and parameters only as variables."""
-    root = with_first_spellings(report, root, PIPELINE_SPELLINGS)
+    root = with_canonical_keys(report, root, PIPELINE_SPELLINGS)
     pipeline_name = _name(root, report)
     check_keys(report, root, PIPELINE)
     inputs = inputs_field(report, root.get("inputs"))
-    given = admit_to_run(inputs, given, report, renderer)
+    given = validate_run_inputs(inputs, given, report, renderer)
     check_names(given, report, None)
-    far = read_settings(root, report, SETTINGS_AT[Where.JSON_PIPELINE])
+    far = read_settings(root, report, SETTINGS_AT[KeyPlacement.JSON_PIPELINE])
     nodes = _task_nodes(root, report)
     if not nodes:
         return None
     asked = {name: _dependencies(node, report) for name, node in nodes.items()}
     needs = checked_needs(asked, report, "task")
-    budget = Budget(may_share=renderer.may_share)
+    budget = PlanBudget(may_share=renderer.may_share)
     planner = _Pipeline(report, given, renderer, budget)
     outputs = {name: outputs_field(report, node.get("outputs")) for name, node in nodes.items()}
     tasks = []
@@ -131,7 +131,7 @@ def _task_nodes(root: MapNode, report: DocumentReport) -> dict[str, MapNode]:
         mapping = map_field(report, item, "a task")
         if mapping is None:
             continue
-        mapping = with_first_spellings(report, mapping, PIPELINE_SPELLINGS)
+        mapping = with_canonical_keys(report, mapping, PIPELINE_SPELLINGS)
         check_keys(report, mapping, JSON_TASK)
         name = name_field(report, mapping.get("name"), mapping)
         if name is None:
@@ -163,10 +163,10 @@ class _Pipeline(Frozen, kw_only=False):
     report: DocumentReport
     given: Scope
     renderer: Renderer
-    budget: Budget
+    budget: PlanBudget
 
     def task(
-        self, name: str, node: MapNode, needs: tuple[str, ...], far: SharedSettings, late: LateNames | None
+        self, name: str, node: MapNode, needs: tuple[str, ...], far: SharedSettings, late: RuntimeNames | None
     ) -> Task:
         """Plan one task and its steps. `late` holds the outputs that its runtime expressions can read."""
         report = self.report
@@ -208,7 +208,7 @@ class _Pipeline(Frozen, kw_only=False):
         return task
 
     def with_files(
-        self, task: Task, node: MapNode, needed: Mapping[str, frozenset[str]], late: LateNames | None
+        self, task: Task, node: MapNode, needed: Mapping[str, frozenset[str]], late: RuntimeNames | None
     ) -> Task:
         """Return the task with its artifacts to upload, its files to download, its reports and its `reuse`."""
         node = self._with_late_texts(node, ("artifacts", "reports"), late)
@@ -217,7 +217,7 @@ class _Pipeline(Frozen, kw_only=False):
         task = replace(task, artifacts=kept.artifacts, files=kept.files, reports=kept.reports, late=late_values)
         return with_reuse(task, node.get("reuse"), self.report)
 
-    def _approval(self, node: MapNode, late: LateNames | None) -> Approval | None:
+    def _approval(self, node: MapNode, late: RuntimeNames | None) -> Approval | None:
         def render(message: Node) -> Node | None:
             scope = replace(self.given, late=late)
             return message if late is None else self.renderer.late_texts(message, scope, self.report)
@@ -227,7 +227,7 @@ class _Pipeline(Frozen, kw_only=False):
     def _files_reader(self) -> FilesReader:
         return FilesReader(self.report, self.renderer, self.given, has_templates=False)
 
-    def _matrix(self, node: MapNode, late: LateNames | None) -> tuple[Matrix | None, tuple[LateValue, ...]]:
+    def _matrix(self, node: MapNode, late: RuntimeNames | None) -> tuple[Matrix | None, tuple[LateValue, ...]]:
         scope = replace(self.given, late=late and replace(late, matrix=frozenset()))
         matrix, lists = MatrixReader(self.report, self.renderer, scope).read(node.get("matrix"))
         at_once = count_field(self.report, node.get("maxParallel"), "maxParallel", limits.LEGS_MAX, 1)
@@ -236,7 +236,7 @@ class _Pipeline(Frozen, kw_only=False):
             self.report.error(node, "no-effect", "'maxParallel' and 'failFast' require a 'matrix'", "add one")
         return matrix and replace(matrix, max_parallel=at_once, fail_fast=fail_fast), lists
 
-    def _with_late_texts(self, node: MapNode, keys: Iterable[str], late: LateNames | None) -> MapNode:
+    def _with_late_texts(self, node: MapNode, keys: Iterable[str], late: RuntimeNames | None) -> MapNode:
         if late is None:
             return node
         scope = replace(self.given, late=late)
@@ -246,15 +246,15 @@ class _Pipeline(Frozen, kw_only=False):
         node = replace(node, entries={**node.entries, **{key: item for key, item in entries.items() if item}})
         return with_each_service(node, lambda service: self._with_late_texts(service, LATE_IN_SERVICES, late))
 
-    def _step(self, item: Node, task: SharedSettings, builder: TaskBuilder, late: LateNames | None) -> Step | None:
+    def _step(self, item: Node, task: SharedSettings, builder: TaskBuilder, late: RuntimeNames | None) -> Step | None:
         report = self.report
         mapping = map_field(report, item, "a step")
         if mapping is None:
             return None
-        node = with_first_spellings(report, mapping, PIPELINE_SPELLINGS)
+        node = with_canonical_keys(report, mapping, PIPELINE_SPELLINGS)
         check_keys(report, node, JSON_STEP)
         node = self._with_late_texts(node, ("environment", "image", "agent", "cache", "settings"), late)
-        own = read_settings(node, report, SETTINGS_AT[Where.JSON_STEP])
+        own = read_settings(node, report, SETTINGS_AT[KeyPlacement.JSON_STEP])
         settings = own.over(task)
         builder.add_constraints(own.constraints)
         builder.add_services(settings.services, report, node)
@@ -269,8 +269,8 @@ class _Pipeline(Frozen, kw_only=False):
             id=step_id,
             name=name or f"step {step_id}",
             context=builder.new_context(image, settings, _auth(node.get("authConfig"), report)),
-            entrypoint=words_field(report, node.get("entryPoint"), "entryPoint"),
-            command=words_field(report, node.get("command"), "command"),
+            entrypoint=command_line_field(report, node.get("entryPoint"), "entryPoint"),
+            command=command_line_field(report, node.get("command"), "command"),
             env=env,
             secrets=tuple((without(settings.secrets, env) | dict(plugin.secrets)).values()),
             parameters=self.renderer.parameters(self.given, report, node),
@@ -294,7 +294,7 @@ class _Pipeline(Frozen, kw_only=False):
         image = text_field(self.report, node.get("image"), "image")
         if node.get("image") is None:
             self.report.error(node, "no-image", "a step needs an 'image'", "give it 'image': '…'")
-        if image is None or isinstance(image, LateString):
+        if image is None or isinstance(image, RuntimeString):
             return image
         check_image(strip_invisible(image), self.report, node.entries["image"])
         return strip_invisible(image)

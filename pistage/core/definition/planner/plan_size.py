@@ -16,25 +16,25 @@ from pistage.value import Frozen, Mutable, field
 NODES_MAX = 500_000  # keys and values that expansion may visit in all files, counted once per call
 
 
-class Count(Frozen, kw_only=False):
+class ExpansionSize(Frozen, kw_only=False):
     """The size of one call of a pipeline file: its steps, and the keys and values that expansion visits."""
 
     steps: int
     nodes: int
 
 
-class Counter(Mutable, kw_only=False):
+class PlanSizeCounter(Mutable, kw_only=False):
     """Counts the steps that a pipeline file expands to, caching the count of each action."""
 
     library: Library
-    _counts: dict[str, Count] = field(default_factory=dict)
+    _counts: dict[str, ExpansionSize] = field(default_factory=dict)
 
     def check(self, definition: Definition) -> None:
         """Report an error and raise StopError if a plan of `definition` would be too large."""
-        total = Count(0, 0)
+        total = ExpansionSize(0, 0)
         for step in (step for group in definition.groups for step in group.steps):
             added = self._step(step.dep, definition, ())
-            total = Count(total.steps + added.steps, total.nodes + added.nodes)
+            total = ExpansionSize(total.steps + added.steps, total.nodes + added.nodes)
             if total.steps > limits.PLAN_STEPS_MAX:
                 message = f"with this step the plan has more than {limits.PLAN_STEPS_MAX} steps"
             elif total.nodes > NODES_MAX:
@@ -44,16 +44,16 @@ class Counter(Mutable, kw_only=False):
             definition.report.error(step.node, "plan-too-large", message, "split the work into several runs")
             raise StopError
 
-    def _step(self, dep: ScalarNode | None, definition: Definition, chain: tuple[str, ...]) -> Count:
+    def _step(self, dep: ScalarNode | None, definition: Definition, chain: tuple[str, ...]) -> ExpansionSize:
         if dep is None:
-            return Count(1, 0)
+            return ExpansionSize(1, 0)
         if dep.text in self._counts and dep.text not in chain:
             return self._counts[dep.text]
         used = self.library.definition_of(dep, definition.report, chain)
         if used is None:
-            return Count(1, 1)
+            return ExpansionSize(1, 1)
         inner = [self._step(step.dep, used, (*chain, dep.text)) for group in used.groups for step in group.steps]
-        count = Count(
+        count = ExpansionSize(
             min(sum(each.steps for each in inner), limits.PLAN_STEPS_MAX + 1),
             min(sum(each.nodes for each in inner) + used.node_count, NODES_MAX + 1),
         )

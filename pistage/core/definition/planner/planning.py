@@ -24,9 +24,9 @@ from pistage.core.definition.document.tasks_key import tasks_key_of
 from pistage.core.definition.importers.documents import OtherTool, tool_of
 from pistage.core.definition.importers.interpolation import check_texts
 from pistage.core.definition.keys.levels import HOMES, OF_PLAN
-from pistage.core.definition.planner.agent_expression_checks import check_late_agents
+from pistage.core.definition.planner.agent_expression_checks import check_agent_expressions
 from pistage.core.definition.planner.approvals import check_approvals, check_deployments, check_start
-from pistage.core.definition.planner.graph import gangs_of, upstream_of, with_needs_past_skipped
+from pistage.core.definition.planner.graph import colocation_groups, upstream_of, with_needs_past_skipped
 from pistage.core.definition.planner.input_validation import check_scheduled
 from pistage.core.definition.planner.matrix_checks import check_legs
 from pistage.core.definition.planner.path_filters import fingerprints_of
@@ -45,18 +45,18 @@ from pistage.core.definition.templates.git_values import git_parameter
 from pistage.core.definition.templates.parameter_checks import given_value
 from pistage.core.definition.templates.rendering import Renderer
 from pistage.core.definition.templates.schedule_values import SAMPLE_TIME
-from pistage.core.definition.templates.scope import GIVEN_TO_RUN, Giver, Scope, ScopedParameter
+from pistage.core.definition.templates.scope import GIVEN_TO_RUN, Scope, ScopedParameter, ValueSupplier
 from pistage.core.definition.templates.secret_values import with_stored_secrets
-from pistage.core.definition.templates.taint import as_foreign
+from pistage.core.definition.templates.taint import mark_tainted
 from pistage.core.definition.templates.unused_parameters import check_given, check_schedules
 from pistage.core.definition.templates.values import TemplateError
 from pistage.core.plans.captions import Caption
-from pistage.core.plans.changes import with_exposed_secrets, without_caches
 from pistage.core.plans.env_files import names_schedule
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.languages import DEFAULTS, Language
 from pistage.core.plans.plan import Network, Plan, Task, Volume
 from pistage.core.plans.scheduled_time import ScheduledTime
+from pistage.core.plans.transforms import with_exposed_secrets, without_caches
 from pistage.core.repositories.commits import DIRECTORY, Commit
 from pistage.core.trigger_settings import After
 from pistage.core.values.documents import read_tree
@@ -66,7 +66,7 @@ from pistage.value import Frozen, Hidden, field, replace
 _WRONG_TYPE = re.compile(" must be (?:an?|true or false)[ ,]")
 
 
-class Planned(Frozen):
+class PlanningResult(Frozen):
     """The result of planning: the plan, its warnings, and the secret values keyed by their placeholders in the plan."""
 
     plan: Plan
@@ -130,7 +130,7 @@ def make_plan(
     scheduled: ScheduledTime | None = None,
     now_ms: int = 0,
     rejects_unknown_keys: bool = False,
-) -> Planned:
+) -> PlanningResult:
     """Plan a pipeline file. Raise PistageError `invalid`, with all diagnostics in its details, if it has errors.
 
     - `actions` looks up an action by name. `parameters` are the run's parameters. `start_node` overrides the file's.
@@ -366,11 +366,11 @@ class _Planner:
                         if self.names_secrets and name not in self.foreign
                         else given
                     )
-                    giver = Giver.STRANGER if name in self.foreign else Giver.STARTER
-                    is_text = giver is Giver.STRANGER and self.library.commit is not None
+                    giver = ValueSupplier.STRANGER if name in self.foreign else ValueSupplier.STARTER
+                    is_text = giver is ValueSupplier.STRANGER and self.library.commit is not None
                     entries[name] = ScopedParameter(given, GIVEN_TO_RUN, input_text=name if is_text else "")
-                    if giver is Giver.STRANGER or not self.library.is_of_repository:
-                        entries[name] = as_foreign(name, entries[name], giver)
+                    if giver is ValueSupplier.STRANGER or not self.library.is_of_repository:
+                        entries[name] = mark_tainted(name, entries[name], giver)
             except TemplateError as error:
                 report.error(NOT_IN_THE_DOCUMENT, error.code, f"the parameter '{shortened(name)}' {error.message}")
                 entries[name] = ScopedParameter("", GIVEN_TO_RUN, is_unknown=True)
@@ -422,8 +422,8 @@ class _Planner:
         tasks = with_needs_past_skipped(self._skip_before_start(parts, start, at, report))
         if self.lint_report.errors or self.dialect is None:
             return None
-        gangs = gangs_of(tasks)
-        check_late_agents(tasks, gangs, report, root)
+        gangs = colocation_groups(tasks)
+        check_agent_expressions(tasks, gangs, report, root)
         self._check_legs(tasks, root, report)
         plan = Plan(
             name=self.name or NAMELESS,
@@ -475,7 +475,7 @@ class _Planner:
 def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprints: bool) -> Plan:
     """Add the plan's safeguards: restrict its secrets if a parameter is used as code, and add path fingerprints."""
     commit = planner.library.commit
-    code = next((one for one in planner.renderer.scripts.injected if one.giver is not Giver.CALLER), None)
+    code = next((one for one in planner.renderer.scripts.injected if one.giver is not ValueSupplier.CALLER), None)
     if code is not None:  # never treat the run as a registered action, even if this source is registered later
         why = f"the value of '{shortened(code.name, 40)}' is code: shell syntax in a script, or an image"
         plan = with_exposed_secrets(plan if actions(plan.name) is None else without_caches(plan), why)
@@ -484,8 +484,8 @@ def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprint
     return plan
 
 
-def _planned(planner: _Planner, plan: Plan) -> Planned:
-    return Planned(
+def _planned(planner: _Planner, plan: Plan) -> PlanningResult:
+    return PlanningResult(
         plan=planner.dated(plan),
         findings=planner.lint_report.warnings,
         secrets=planner.renderer.secrets.values,

@@ -7,11 +7,11 @@ from itertools import filterfalse
 
 from pistage.core import limits
 from pistage.core.definition.document.units import constraint_of, constraints_in, is_label_value
-from pistage.core.definition.readers.artifacts_and_caches import problem_of_key
+from pistage.core.definition.readers.artifacts_and_caches import cache_key_problem
 from pistage.core.definition.readers.images import can_be_image
-from pistage.core.definition.readers.matrix import fits_matrix, legs_of, problem_of_labels
+from pistage.core.definition.readers.matrix import is_valid_matrix_list, legs_of, problem_of_labels
 from pistage.core.definition.readers.outputs import with_defaults
-from pistage.core.definition.readers.runtime_expressions import LateEvaluation
+from pistage.core.definition.readers.runtime_expressions import RuntimeEvaluator
 from pistage.core.definition.templates.runtime_expressions import MATRIX, paths_read_by
 from pistage.core.definition.templates.values import Fuel, TemplateError, Value, is_truthy, json_of, text_of
 from pistage.core.model import State
@@ -66,9 +66,9 @@ class ResolutionError(Exception):
     """A runtime expression cannot be evaluated, so the task fails. The message gives the reason."""
 
 
-def resolved(task: Task, needed: Sequence[NeededTask]) -> ResolvedTask:
+def resolve_task(task: Task, needed: Sequence[NeededTask]) -> ResolvedTask:
     """Evaluate the runtime expressions of `task`. Raise ResolutionError if one of them fails."""
-    evaluation = LateEvaluation({"needs": {one.name: _values_of(one) for one in needed}})
+    evaluation = RuntimeEvaluator({"needs": {one.name: _values_of(one) for one in needed}})
     if task.matrix is not None:
         return _with_legs(task, task.matrix, evaluation, needed)
     return _resolved(task, evaluation, needed)
@@ -86,7 +86,7 @@ def _values_of(needed: NeededTask) -> Value:
     }
 
 
-def _with_legs(task: Task, matrix: Matrix, evaluation: LateEvaluation, needed: Sequence[NeededTask]) -> ResolvedTask:
+def _with_legs(task: Task, matrix: Matrix, evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]) -> ResolvedTask:
     of_all_legs = [one for one in task.late if not one.at and one.kind is LateKind.WHEN and not _reads_matrix(one)]
     if reason := _reasons_to_skip(of_all_legs, {}, evaluation, needed).get(""):
         return ResolvedTask(skip_reason=reason)
@@ -115,9 +115,9 @@ def _with_legs(task: Task, matrix: Matrix, evaluation: LateEvaluation, needed: S
     return ResolvedTask(legs=tuple(made))
 
 
-def _list(one: LateValue, evaluation: LateEvaluation, needed: Sequence[NeededTask]) -> Sequence[Value]:
+def _list(one: LateValue, evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]) -> Sequence[Value]:
     value = _evaluated(one, evaluation, needed)
-    if isinstance(value, list) and fits_matrix(one.name, value):
+    if isinstance(value, list) and is_valid_matrix_list(one.name, value):
         return value
     raise ResolutionError(f"{shortened(one.text.template)} is not a list of single values, as a matrix requires")
 
@@ -127,7 +127,7 @@ def _reads_matrix(one: LateValue) -> bool:
 
 
 def _reasons_to_skip(
-    late: Iterable[LateValue], known: Mapping[str, str], evaluation: LateEvaluation, needed: Sequence[NeededTask]
+    late: Iterable[LateValue], known: Mapping[str, str], evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]
 ) -> dict[str, str]:
     """Evaluate conditions, and return the skip reasons by step id, including those already `known`.
 
@@ -141,7 +141,7 @@ def _reasons_to_skip(
     return reasons
 
 
-def _resolved(task: Task, evaluation: LateEvaluation, needed: Sequence[NeededTask]) -> ResolvedTask:
+def _resolved(task: Task, evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]) -> ResolvedTask:
     """Evaluate a task's expressions, conditions first, so that values used only by skipped steps are not evaluated."""
     planned = {step.id: step.skip_reason for step in task.steps() if step.skip_reason is not None}
     skipped = _reasons_to_skip(task.late, planned, evaluation, needed)
@@ -178,12 +178,12 @@ def _checked(one: LateValue, text: str) -> str:
     if one.kind is LateKind.ENV and bytes_of(f"{one.name}={text}") > limits.WORD_BYTES_MAX:
         most = f"the limit is {limits.WORD_BYTES_MAX - bytes_of(one.name) - 1}; pass large data in a file"
         raise ResolutionError(f"the variable {one.name} has {bytes_of(text)} bytes; {most}")
-    if one.kind is LateKind.CACHE and (problem := problem_of_key(text)):
+    if one.kind is LateKind.CACHE and (problem := cache_key_problem(text)):
         raise ResolutionError(f"the key of its cache {problem}: {shortened(text)!r}")
     return _pattern(text, may_be_anywhere=bool(one.at)) if one.kind is LateKind.PATTERN else text
 
 
-def _evaluated(one: LateValue, evaluation: LateEvaluation, needed: Sequence[NeededTask]) -> Value:
+def _evaluated(one: LateValue, evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]) -> Value:
     try:
         is_typed = one.kind in {LateKind.WHEN, LateKind.MATRIX}
         return evaluation.value(one.text) if is_typed else evaluation.text(one.text)

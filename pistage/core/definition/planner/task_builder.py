@@ -9,9 +9,9 @@ from typing import Any
 from pistage.core import limits
 from pistage.core.definition.document.findings import DocumentReport, StopError
 from pistage.core.definition.keys.settings import SharedSettings
-from pistage.core.definition.readers.agent_labels import LateConstraint
-from pistage.core.definition.readers.artifacts_and_caches import late_patterns
-from pistage.core.definition.templates.runtime_expressions import LateString
+from pistage.core.definition.readers.agent_labels import RuntimeConstraint
+from pistage.core.definition.readers.artifacts_and_caches import runtime_patterns
+from pistage.core.definition.templates.runtime_expressions import RuntimeString
 from pistage.core.demand import constraint_text
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.artifacts_and_caches import Cache
@@ -25,11 +25,11 @@ from pistage.core.values.nodes import SourcePosition, shortened
 from pistage.value import Mutable, field, replace
 
 _STEP_BYTES = 400  # JSON size of a step, excluding its strings
-_Constraints = tuple[Constraint | LateConstraint, ...]
+_Constraints = tuple[Constraint | RuntimeConstraint, ...]
 _HINT = "pass it in a file"
 
 
-class Arguments(Mutable, kw_only=False):
+class ArgumentSizeChecker(Mutable, kw_only=False):
     """Checks the arguments and variables of steps against process limits. Shared parameters are measured once."""
 
     _measured: dict[int, tuple[tuple[Parameter, ...], int]] = field(default_factory=dict)
@@ -60,13 +60,13 @@ class Arguments(Mutable, kw_only=False):
         return known[1]
 
 
-class Budget(Mutable, kw_only=False):
+class PlanBudget(Mutable, kw_only=False):
     """The remaining size allowance of a plan. Expansion spends it, so that a small file cannot produce a huge plan."""
 
     steps: int = limits.PLAN_STEPS_MAX
     bytes: int = limits.PLAN_BYTES_MAX
     may_share: bool = True  # every master supports storing the steps' shared parameters in the task
-    arguments: Arguments = field(default_factory=Arguments)
+    arguments: ArgumentSizeChecker = field(default_factory=ArgumentSizeChecker)
 
     def spend_step(self, step: Step, report: DocumentReport, at: SourcePosition) -> None:
         """Charge a step to the budget. Report an error and raise StopError if the plan becomes too large."""
@@ -101,11 +101,11 @@ def _size_of(env: Mapping[str, str]) -> int:
 
 def _late_in(kind: LateKind, at: str, texts: Mapping[str, str]) -> Iterator[LateValue]:
     for name, text in texts.items():
-        if isinstance(text, LateString):
+        if isinstance(text, RuntimeString):
             yield LateValue(kind=kind, at=at, name=name, text=text.late)
 
 
-def _late_agent(constraint: Constraint | LateConstraint, at: str = "") -> LateValue:
+def _late_agent(constraint: Constraint | RuntimeConstraint, at: str = "") -> LateValue:
     if isinstance(constraint, Constraint):
         return LateValue(kind=LateKind.AGENT, at=at, text=LateText(template=constraint_text(constraint)))
     return LateValue(kind=LateKind.AGENT, at=at, name=constraint.label, text=constraint.late)
@@ -114,7 +114,7 @@ def _late_agent(constraint: Constraint | LateConstraint, at: str = "") -> LateVa
 class TaskBuilder(Mutable, kw_only=False):
     """Collects the containers, services, constraints and runtime expressions of a task while its steps are expanded."""
 
-    budget: Budget
+    budget: PlanBudget
     name: str = ""
     outputs: frozenset[str] = frozenset()  # names of the outputs that the task declares
     artifacts: frozenset[str] = frozenset()
@@ -133,7 +133,7 @@ class TaskBuilder(Mutable, kw_only=False):
     _approval: Approval | None = None
     _deploys: str | None = None
     _steps: int = 0
-    _conditional: list[tuple[_Constraints, tuple[LateString, ...]]] = field(default_factory=list)
+    _conditional: list[tuple[_Constraints, tuple[RuntimeString, ...]]] = field(default_factory=list)
 
     @property
     def next_number(self) -> int:
@@ -194,11 +194,11 @@ class TaskBuilder(Mutable, kw_only=False):
             pull=settings.pull,
         )
         self.contexts.append(context)
-        if isinstance(image, LateString):
+        if isinstance(image, RuntimeString):
             self.late.append(LateValue(kind=LateKind.IMAGE, at=context.id, text=image.late))
         return context.id
 
-    def add_late_values(self, step: Step, conditions: Iterable[LateString]) -> Step:
+    def add_late_values(self, step: Step, conditions: Iterable[RuntimeString]) -> Step:
         """Record the runtime expressions of a step, and return the step with their templates as plain strings."""
         self.late += [LateValue(kind=LateKind.WHEN, at=step.id, text=condition.late) for condition in conditions]
         self.late += _late_in(LateKind.ENV, step.id, step.env)
@@ -207,9 +207,9 @@ class TaskBuilder(Mutable, kw_only=False):
         return replace(step, env=env, parameters=self._with_plain_texts(step.parameters, step.id), cache=cache)
 
     def _with_plain_key(self, cache: Cache, at: str) -> Cache:
-        if isinstance(cache.key, LateString):
+        if isinstance(cache.key, RuntimeString):
             self.late.append(LateValue(kind=LateKind.CACHE, at=at, text=cache.key.late))
-        self.late += late_patterns((*cache.paths, *cache.files), at).values()
+        self.late += runtime_patterns((*cache.paths, *cache.files), at).values()
         paths, files = (tuple(map(str, patterns)) for patterns in (cache.paths, cache.files))
         return Cache(key=str(cache.key), paths=paths, files=files)
 
@@ -222,7 +222,7 @@ class TaskBuilder(Mutable, kw_only=False):
         self.late += late
         return tuple(replace(one, value=str(one.value)) for one in parameters) if late else parameters
 
-    def add_constraints(self, constraints: _Constraints | None, conditions: tuple[LateString, ...] = ()) -> None:
+    def add_constraints(self, constraints: _Constraints | None, conditions: tuple[RuntimeString, ...] = ()) -> None:
         """Add agent constraints. A task runs on one agent, which must satisfy the constraints of all its steps.
 
         Constraints of a step with runtime `conditions` are deferred until `settle_constraints`.
@@ -263,7 +263,7 @@ class TaskBuilder(Mutable, kw_only=False):
             report.error(at, "two-approvals", message, "give each a task of its own, or remove the task's 'approve'")
             return
         self._approval = replace(approval, message=str(approval.message))
-        if isinstance(approval.message, LateString):
+        if isinstance(approval.message, RuntimeString):
             self.late.append(LateValue(kind=LateKind.MESSAGE, text=approval.message.late))
 
     def add_environment(self, name: str | None, report: DocumentReport, at: SourcePosition) -> None:

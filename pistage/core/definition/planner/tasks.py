@@ -9,18 +9,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.planner.call_sites import Use
+from pistage.core.definition.planner.call_sites import CallSite
 from pistage.core.definition.planner.container_checks import check_containers
 from pistage.core.definition.planner.expansion import Expander, matrix_of
 from pistage.core.definition.planner.graph import needs_of
 from pistage.core.definition.planner.image_warnings import check_clone_is_seen, check_image_is_used
-from pistage.core.definition.planner.input_validation import admit_to_run, refuse_added_lines, with_text_inputs
+from pistage.core.definition.planner.input_validation import reject_env_injection, validate_run_inputs, with_text_inputs
 from pistage.core.definition.planner.isolation import with_isolation_checked
-from pistage.core.definition.planner.order_warnings import check_indentation, check_that_they_wait
+from pistage.core.definition.planner.order_warnings import check_indentation, check_when_has_needs
 from pistage.core.definition.planner.plan_parts import PlanParts
-from pistage.core.definition.planner.plan_size import Counter
+from pistage.core.definition.planner.plan_size import PlanSizeCounter
 from pistage.core.definition.planner.reservation import reservation_of
-from pistage.core.definition.planner.task_builder import Budget, TaskBuilder
+from pistage.core.definition.planner.task_builder import PlanBudget, TaskBuilder
 from pistage.core.definition.readers.artifacts_and_caches import FilesReader, names_of_artifacts
 from pistage.core.definition.readers.captions import caption_field
 from pistage.core.definition.readers.concurrency import concurrency_field
@@ -34,9 +34,9 @@ from pistage.core.definition.repository.files import run_name
 from pistage.core.definition.repository.filters import ChangedFiles
 from pistage.core.definition.repository.reuse import with_reuse
 from pistage.core.definition.source.library import Library
-from pistage.core.definition.source.parsing import Definition, GroupSource
-from pistage.core.definition.templates.rendering import Renderer, Special
-from pistage.core.definition.templates.runtime_expressions import LATE_NAMES, LateNames, names_of_group
+from pistage.core.definition.source.parsing import Definition, TaskSource
+from pistage.core.definition.templates.rendering import Renderer, SpecialValues
+from pistage.core.definition.templates.runtime_expressions import LATE_NAMES, RuntimeNames, names_of_group
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.plans.env_files import names_env
 from pistage.core.plans.fingerprints import WHOLE_FILE
@@ -50,25 +50,25 @@ from pistage.value import replace
 def plan_groups(definition: Definition, given: Scope, library: Library, renderer: Renderer) -> PlanParts:
     """Plan the tasks of the root file with the run's parameters."""
     report = definition.report
-    Counter(library).check(definition)
+    PlanSizeCounter(library).check(definition)
     needs = needs_of(definition.groups, report)
     check_indentation(definition)
-    given = admitted = admit_to_run(definition.inputs, given, report, renderer)
+    given = admitted = validate_run_inputs(definition.inputs, given, report, renderer)
     if library.is_of_repository:
         is_manual = definition.events is not None and GitEvent.MANUAL in definition.events.filters
         given = with_text_inputs(definition.inputs, given, is_manual=is_manual)
     given = renderer.with_time(definition.node, definition.with_, given)
     scope = renderer.defaults(definition.with_, given, report, "with of the definition", definition.node.get("inputs"))
-    scope = replace(scope, late=LateNames())
+    scope = replace(scope, late=RuntimeNames())
     for name in LATE_NAMES & scope.entries.keys():
         at = definition.with_.keys.get(name) if definition.with_ is not None else None
         message = f"the parameter '{name}' hides the built-in '.{name}' in the templates of tasks"
         report.warn(at or NOT_IN_THE_DOCUMENT, "hidden-name", message, "rename the parameter")
     concurrency = _concurrency(definition, scope, renderer, library)
-    expander = Expander(library, renderer, Budget(may_share=renderer.may_share))
+    expander = Expander(library, renderer, PlanBudget(may_share=renderer.may_share))
     verdict = evaluate_when(definition.when, scope, renderer, report)
     is_skipped = verdict.skip_reason is not None
-    use = Use(definition=definition, scope=replace(scope, is_skipped=is_skipped), skip_reason=verdict.skip_reason)
+    use = CallSite(definition=definition, scope=replace(scope, is_skipped=is_skipped), skip_reason=verdict.skip_reason)
     use = expander.settled(use)
     group_of = {group.name: _with_action(group, library, report) for group in definition.groups}
     changed = ChangedFiles(library.commit)
@@ -77,10 +77,10 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
         _task(expander, uses[name], group_of[name], [group_of[one] for one in needed], verdict.when)
         for name, needed in needs.items()
     )
-    check_that_they_wait(definition, tasks)
+    check_when_has_needs(definition, tasks)
     _check_effects(definition, tasks, scope, renderer)
     if given.has_given_text and any(step.compat is Compat.GITHUB for task in tasks for step in task.steps()):
-        refuse_added_lines(definition.inputs, admitted, report)
+        reject_env_injection(definition.inputs, admitted, report)
     paths = {group.name: group.paths for group in definition.groups}
     paths[WHOLE_FILE] = None if definition.events is None else definition.events.paths
     return PlanParts(
@@ -103,7 +103,7 @@ def _check_effects(definition: Definition, tasks: Sequence[Task], scope: Scope, 
         report.slip(node, "not-reusable", message, "remove 'reuse' from the task that has the effects", effect="")
 
 
-def _with_action(group: GroupSource, library: Library, report: DocumentReport) -> GroupSource:
+def _with_action(group: TaskSource, library: Library, report: DocumentReport) -> TaskSource:
     """Mark the task as inheriting a matrix if its only step calls an action that has one."""
     dep = group.steps[0].dep if len(group.steps) == 1 and group.matrix is None else None
     action = None if dep is None else library.definition_of(dep, report, ())
@@ -112,12 +112,12 @@ def _with_action(group: GroupSource, library: Library, report: DocumentReport) -
     return replace(group, has_matrix_of_action=len(action.groups) == 1 and action.groups[0].matrix is not None)
 
 
-def _unless_unchanged(use: Use, group: GroupSource, changed: ChangedFiles) -> Use:
+def _unless_unchanged(use: CallSite, group: TaskSource, changed: ChangedFiles) -> CallSite:
     reason = use.skip_reason or changed.reason_to_skip(group.paths)
     return use if reason is None else replace(use, skip_reason=reason, scope=replace(use.scope, is_skipped=True))
 
 
-def _checkout(definition: Definition, group: GroupSource, library: Library) -> Checkout | None:
+def _checkout(definition: Definition, group: TaskSource, library: Library) -> Checkout | None:
     if definition.report.forgives_slips:  # not from a commit, and possibly stored by a release that ignored the key
         return None
     of_file = checkout_field(definition.report, definition.node.get("checkout"), Checkout())
@@ -128,12 +128,12 @@ def _checkout(definition: Definition, group: GroupSource, library: Library) -> C
 def _concurrency(definition: Definition, scope: Scope, renderer: Renderer, library: Library) -> Concurrency | None:
     """Render and read `concurrency`. The group's name may be a template, such as `deploy-{{ .env }}`."""
     node = definition.node.get("concurrency")
-    rendered = None if node is None else renderer.node(node, scope, definition.report, Special.TEXT)
+    rendered = None if node is None else renderer.node(node, scope, definition.report, SpecialValues.TEXT)
     name = definition.name if library.commit is None else run_name(library.commit.git, definition.name)
     return concurrency_field(definition.report, rendered, name)
 
 
-def _in_group(use: Use, group: GroupSource, needed: Sequence[GroupSource]) -> Use:
+def _in_group(use: CallSite, group: TaskSource, needed: Sequence[TaskSource]) -> CallSite:
     """Return `use` with a scope in which templates can read the task's matrix and its dependencies' outputs."""
     names = names_of_group(
         {one.name: one.outputs for one in needed},
@@ -148,7 +148,9 @@ def _in_group(use: Use, group: GroupSource, needed: Sequence[GroupSource]) -> Us
     return replace(use, scope=replace(use.scope, late=replace(names, versions=versions_in_matrix(group.matrix))))
 
 
-def _task(expander: Expander, use: Use, group: GroupSource, needed: Sequence[GroupSource], when: When | None) -> Task:
+def _task(
+    expander: Expander, use: CallSite, group: TaskSource, needed: Sequence[TaskSource], when: When | None
+) -> Task:
     use = _in_group(use, group, needed)
     builder = TaskBuilder(
         expander.budget,
@@ -205,7 +207,7 @@ def _task(expander: Expander, use: Use, group: GroupSource, needed: Sequence[Gro
 
 
 def _check_containers(
-    task: Task, group: GroupSource, image: str | None, renderer: Renderer, report: DocumentReport
+    task: Task, group: TaskSource, image: str | None, renderer: Renderer, report: DocumentReport
 ) -> None:
     if report.lint_report.errors_count:
         return
@@ -216,7 +218,7 @@ def _check_containers(
         check_images_in_use(task, report, group.node)
 
 
-def _with_limits(matrix: Matrix | None, group: GroupSource, report: DocumentReport) -> Matrix | None:
+def _with_limits(matrix: Matrix | None, group: TaskSource, report: DocumentReport) -> Matrix | None:
     """Apply the task's `max_parallel` and `fail_fast` to the matrix, overriding those of an action."""
     if matrix is not None:
         most, is_fast = group.max_parallel or matrix.max_parallel, group.fail_fast or matrix.fail_fast

@@ -7,7 +7,7 @@ from typing import Final
 from pistage.core import limits
 from pistage.core.definition.document import schemas
 from pistage.core.definition.document.declaration import KeySpec, Schema, level_of
-from pistage.core.definition.document.fields import check_keys, choice_field, name_field, texts_field, wrong_kind
+from pistage.core.definition.document.fields import check_keys, choice_field, name_field, strings_field, wrong_kind
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
 from pistage.core.trigger_settings import After, Ending
@@ -76,7 +76,7 @@ def _written(report: DocumentReport, node: Node) -> After | None:
 
 
 def _patterns(report: DocumentReport, node: Node | None, label: str) -> tuple[str, ...]:
-    patterns = texts_field(report, node, label) or ()
+    patterns = strings_field(report, node, label) or ()
     if node is not None and len(patterns) > limits.AFTERS_OF_DEFINITION_MAX:
         message = f"{label} has {len(patterns)} patterns; at most {limits.AFTERS_OF_DEFINITION_MAX} are allowed"
         report.error(node, "too-many-afters", message, REF_PATTERNS)

@@ -7,15 +7,15 @@ from pistage.core.definition.document.declaration import Schema
 from pistage.core.definition.document.fields import text_field, wrong_kind
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.units import LABEL, constraint_of, constraints_in, is_label, is_label_value
-from pistage.core.definition.templates.runtime_expressions import LateString, late_structure
+from pistage.core.definition.templates.runtime_expressions import RuntimeString, runtime_structure
 from pistage.core.plans.plan import Constraint
 from pistage.core.plans.runtime_expressions import LateText
-from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, below, is_true, shortened
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, is_true, shortened, walk_nodes
 from pistage.core.values.scalars import ScalarKind
 from pistage.value import Frozen
 
 
-class LateConstraint(Frozen, kw_only=False):
+class RuntimeConstraint(Frozen, kw_only=False):
     """An agent constraint that is a runtime expression: either whole constraints or the value of one `label`."""
 
     label: str
@@ -28,13 +28,13 @@ def agent_schema() -> Schema:
     return schemas.any_of(schemas.text(), schemas.list_of(schemas.any_of(schemas.text(), mapping)), mapping)
 
 
-def constraints_field(report: DocumentReport, node: Node | None) -> tuple[Constraint | LateConstraint, ...] | None:
+def constraints_field(report: DocumentReport, node: Node | None) -> tuple[Constraint | RuntimeConstraint, ...] | None:
     """Read agent label constraints, written as a string, a list of strings, or a mapping of labels to values."""
     match node:
         case None:
             return None
-        case ScalarNode(text=LateString() as late):
-            return (LateConstraint("", late.late),)
+        case ScalarNode(text=RuntimeString() as late):
+            return (RuntimeConstraint("", late.late),)
         case MapNode():
             return tuple(filter(None, (_mapped(report, node, key) for key in node.entries)))
         case ListNode():
@@ -57,7 +57,7 @@ def _demanded(report: DocumentReport, node: Node, text: str) -> Constraint | Non
     return constraint
 
 
-def _mapped(report: DocumentReport, node: MapNode, key: str) -> Constraint | LateConstraint | None:
+def _mapped(report: DocumentReport, node: MapNode, key: str) -> Constraint | RuntimeConstraint | None:
     item = node.entries[key]
     if not is_label(key):
         report.error(
@@ -69,9 +69,9 @@ def _mapped(report: DocumentReport, node: MapNode, key: str) -> Constraint | Lat
         return None
     if isinstance(item, ScalarNode) and item.kind is ScalarKind.NULL:
         return Constraint(key=key, operator="present")
-    if isinstance(item, ScalarNode) and isinstance(item.text, LateString):
-        return LateConstraint(key, item.text.late)
-    if any(isinstance(one, ScalarNode) and one.is_unknown for one in below(item)):
+    if isinstance(item, ScalarNode) and isinstance(item.text, RuntimeString):
+        return RuntimeConstraint(key, item.text.late)
+    if any(isinstance(one, ScalarNode) and one.is_unknown for one in walk_nodes(item)):
         return None
     values = []
     for value in item.items if isinstance(item, ListNode) else (item,):
@@ -85,9 +85,9 @@ def _mapped(report: DocumentReport, node: MapNode, key: str) -> Constraint | Lat
     return _one_of(key, values)
 
 
-def _one_of(label: str, values: list[str]) -> Constraint | LateConstraint | None:
-    if (late := late_structure(values)) is not None:
-        return LateConstraint(label, late.late)
+def _one_of(label: str, values: list[str]) -> Constraint | RuntimeConstraint | None:
+    if (late := runtime_structure(values)) is not None:
+        return RuntimeConstraint(label, late.late)
     return Constraint(key=label, operator="in", values=tuple(values)) if values else None
 
 
@@ -95,4 +95,4 @@ def _label_value(node: Node) -> str | None:
     if not isinstance(node, ScalarNode):
         return None
     text = ("true" if is_true(node) else "false") if node.kind is ScalarKind.BOOLEAN else node.text
-    return text if isinstance(text, LateString) or is_label_value(text) else None
+    return text if isinstance(text, RuntimeString) or is_label_value(text) else None

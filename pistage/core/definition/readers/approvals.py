@@ -14,7 +14,7 @@ from pistage.core.definition.document.fields import boolean_field, measure_field
 from pistage.core.definition.document.findings import DocumentReport, LintReport
 from pistage.core.definition.document.unknown_keys import explain_unknown_key
 from pistage.core.definition.inputs import Inputs, check_inputs, inputs_field
-from pistage.core.definition.templates.runtime_expressions import MATRIX, LateString, paths_read_by
+from pistage.core.definition.templates.runtime_expressions import MATRIX, RuntimeString, paths_read_by
 from pistage.core.definition.templates.values import Fuel, text_of, value_of
 from pistage.core.plans.approvals import Approval
 from pistage.core.values.durations import DURATION, seconds_of
@@ -98,7 +98,11 @@ def _message(report: DocumentReport, node: Node | None) -> str:
     if isinstance(node, ScalarNode) and node.kind is ScalarKind.TEXT and not node.text.strip():
         return ""  # a template may render to nothing
     text = text_field(report, node, "approve.message") or ""
-    if node is not None and isinstance(text, LateString) and any(one[0] == MATRIX for one in paths_read_by(text.late)):
+    if (
+        node is not None
+        and isinstance(text, RuntimeString)
+        and any(one[0] == MATRIX for one in paths_read_by(text.late))
+    ):
         report.error(
             node, "late-value", "all matrix jobs share one approval, so its message cannot use '.matrix'", "remove it"
         )

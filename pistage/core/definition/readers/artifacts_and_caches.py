@@ -17,14 +17,14 @@ from pistage.core.definition.document.fields import (
     choice_field,
     map_field,
     measure_field,
+    scalar_field,
     text_field,
-    word_field,
     wrong_kind,
 )
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.names import normalised_reference, problem_of_name, with_plain_spaces
-from pistage.core.definition.templates.rendering import Renderer, Special
-from pistage.core.definition.templates.runtime_expressions import LateString
+from pistage.core.definition.templates.rendering import Renderer, SpecialValues
+from pistage.core.definition.templates.runtime_expressions import RuntimeString
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.paths.patterns import PathPatternError, clean_pattern
 from pistage.core.plans.artifacts_and_caches import Artifact, Cache, FilesFrom, KeepWhen, ReportPaths
@@ -40,7 +40,7 @@ _LATE: Final = ("paths", "exclude", "files", "key")
 _SOURCE: Final = "write it as TASK.ARTIFACT, for example dist/: build.dist"
 
 
-class Missing(StrEnum):
+class MissingFilesPolicy(StrEnum):
     """The policy for an artifact that matches no file: fail the task or ignore it."""
 
     FAIL = "fail"
@@ -61,7 +61,9 @@ ARTIFACT: Final = level_of(
     KeySpec("keep", "How long to keep the artifact: a duration, or forever.", schemas.lasting()),
     KeySpec("every", "The interval between checkpoints while steps run.", schemas.duration()),
     KeySpec("resume", "Whether the next attempt starts with the latest checkpoint.", schemas.boolean()),
-    KeySpec("missing", "Whether the task fails if no file is found; it does by default.", schemas.choice(Missing)),
+    KeySpec(
+        "missing", "Whether the task fails if no file is found; it does by default.", schemas.choice(MissingFilesPolicy)
+    ),
 )
 REPORTS: Final = level_of(
     "reports",
@@ -82,7 +84,7 @@ def artifact_schema() -> Schema:
     return schemas.any_of(_PATHS, schemas.mapping(ARTIFACT, "paths"))
 
 
-class KeptFiles(Frozen):
+class TaskFileSettings(Frozen):
     """The parsed `artifacts`, `files` and `reports` of a task. Runtime patterns appear as their templates."""
 
     artifacts: tuple[Artifact, ...] = ()
@@ -109,7 +111,7 @@ def workspace_with_files(
     return Workspace.SHARED if present else asked
 
 
-def lasting_field(report: DocumentReport, node: Node | None, label: str) -> float | None:
+def retention_field(report: DocumentReport, node: Node | None, label: str) -> float | None:
     """Read a duration with no maximum, or `forever`, and return it in seconds."""
 
     def parse(text: str) -> float | None:
@@ -132,12 +134,14 @@ class FilesReader(Frozen, kw_only=False):
 
     def of_group(
         self, artifacts: Node | None, files: Node | None, reports: Node | None, needed: Mapping[str, frozenset[str]]
-    ) -> KeptFiles:
+    ) -> TaskFileSettings:
         """Read a task's `artifacts`, `files` and `reports`. `needed` maps its dependencies to their artifact names."""
         late: dict[str, LateValue] = {}
         kept = self._artifacts(artifacts, late)
         read = self._reports(reports, late)
-        return KeptFiles(artifacts=kept, files=self._files(files, needed), reports=read, late=tuple(late.values()))
+        return TaskFileSettings(
+            artifacts=kept, files=self._files(files, needed), reports=read, late=tuple(late.values())
+        )
 
     def of_step(self, node: Node | None) -> Cache | None:
         """Read the `cache` of a step. Runtime expressions in it become LateString values."""
@@ -150,8 +154,8 @@ class FilesReader(Frozen, kw_only=False):
                 message = f"a cache has no '{needed}'"
                 self.report.error(cache, "no-cache", message, "write for example {paths: [/root/.npm], key: node22}")
         cache = self._rendered(cache)
-        key = word_field(self.report, cache.get("key"), "cache.key")
-        if key is not None and not isinstance(key, LateString) and (problem := problem_of_key(key)):
+        key = scalar_field(self.report, cache.get("key"), "cache.key")
+        if key is not None and not isinstance(key, RuntimeString) and (problem := cache_key_problem(key)):
             self.report.error(cache.entries["key"], "bad-cache-key", f"cache.key {problem}", "write a short line")
         paths = self._patterns(cache.get("paths"), "cache.paths", may_be_anywhere=True)
         files = self._patterns(cache.get("files"), "cache.files", may_be_anywhere=True)
@@ -188,16 +192,16 @@ class FilesReader(Frozen, kw_only=False):
         if node.get("paths") is None:
             self.report.error(at, "empty", f"the artifact '{shortened(name)}' has no paths", f"write {name}: dist/")
         node = self._rendered(node)
-        missing = choice_field(self.report, node.get("missing"), f"{label}.missing", Missing)
+        missing = choice_field(self.report, node.get("missing"), f"{label}.missing", MissingFilesPolicy)
         artifact = Artifact(
             name=name,
             paths=_plain(self._patterns(node.get("paths"), label), late),
             exclude=_plain(self._patterns(node.get("exclude"), f"{label}.exclude"), late),
             when=choice_field(self.report, node.get("when"), f"{label}.when", KeepWhen) or KeepWhen.SUCCESS,
-            keep_s=lasting_field(self.report, node.get("keep"), f"{label}.keep"),
+            keep_s=retention_field(self.report, node.get("keep"), f"{label}.keep"),
             every_s=self._every(node.get("every"), f"{label}.every"),
             is_resumed=boolean_field(self.report, node.get("resume"), f"{label}.resume"),
-            may_be_missing=missing is Missing.IGNORE,
+            may_be_missing=missing is MissingFilesPolicy.IGNORE,
         )
         if artifact.is_resumed and artifact.every_s is None and artifact.when is KeepWhen.SUCCESS:
             message = f"{label} is stored only after a success, so an attempt that fails leaves nothing to resume"
@@ -274,7 +278,7 @@ class FilesReader(Frozen, kw_only=False):
     def _rendered(self, node: MapNode, late_keys: tuple[str, ...] = _LATE) -> MapNode:
         if not self.has_templates:
             return node
-        return self.renderer.map(node, self.scope, self.report, dict.fromkeys(late_keys, Special.LATE))
+        return self.renderer.map(node, self.scope, self.report, dict.fromkeys(late_keys, SpecialValues.LATE))
 
     def _patterns(self, node: Node | None, label: str, *, may_be_anywhere: bool = False) -> tuple[str, ...]:
         """Read a path pattern or a list of patterns."""
@@ -291,7 +295,7 @@ class FilesReader(Frozen, kw_only=False):
             text = text_field(self.report, item, f"a path of {label}")
             try:
                 if text is not None:
-                    is_late = isinstance(text, LateString)
+                    is_late = isinstance(text, RuntimeString)
                     found[text if is_late else clean_pattern(text, may_be_anywhere=may_be_anywhere)] = None
             except PathPatternError as error:
                 message = f"the path '{shortened(text or '')}' of {label} {error}"
@@ -299,7 +303,7 @@ class FilesReader(Frozen, kw_only=False):
         return tuple(found)
 
 
-def problem_of_key(text: str) -> str | None:
+def cache_key_problem(text: str) -> str | None:
     """Return the reason why `text` is not a valid cache key, or None if it is valid."""
     if not text.strip():
         return "is empty"
@@ -308,12 +312,12 @@ def problem_of_key(text: str) -> str | None:
     return "contains a control character" if any(char < " " or char == "\x7f" for char in text) else None
 
 
-def late_patterns(patterns: tuple[str, ...], at: str = "") -> dict[str, LateValue]:
+def runtime_patterns(patterns: tuple[str, ...], at: str = "") -> dict[str, LateValue]:
     """Return the patterns that are runtime expressions, keyed by their templates."""
     return {
         str(one): LateValue(kind=LateKind.PATTERN, at=at, name=str(one), text=one.late)
         for one in patterns
-        if isinstance(one, LateString)
+        if isinstance(one, RuntimeString)
     }
 
 
@@ -325,7 +329,7 @@ def _entries_of(mapping: MapNode | None) -> Iterator[tuple[str, SourcePosition, 
 
 def _plain(patterns: tuple[str, ...], late: dict[str, LateValue]) -> tuple[str, ...]:
     """Return the patterns as plain strings, and add those that are runtime expressions to `late`."""
-    late |= late_patterns(patterns)
+    late |= runtime_patterns(patterns)
     return tuple(map(str, patterns))
 
 

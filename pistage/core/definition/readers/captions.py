@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from pistage.core.definition.document.fields import word_field
+from pistage.core.definition.document.fields import scalar_field
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.templates.rendering import Renderer, Special
+from pistage.core.definition.templates.rendering import Renderer, SpecialValues
 from pistage.core.definition.templates.scope import GIVEN_TO_RUN, Scope
 from pistage.core.definition.templates.secret_values import FROM_SECRET
 from pistage.core.definition.templates.values import Fuel, TemplateError, Value, text_of
@@ -21,8 +21,10 @@ from pistage.core.values.structures import INSIDE
 def caption_field(report: DocumentReport, title: Node | None, scope: Scope, renderer: Renderer) -> Caption | None:
     """Build the caption of a run from its root scope. The renderer rejects a title that contains a secret."""
     with report.of_former_note() as lenient:
-        rendered = renderer.scalar(title, scope, lenient, Special.TEXT) if isinstance(title, ScalarNode) else title
-        text = word_field(lenient, rendered, "title") or ""
+        rendered = (
+            renderer.scalar(title, scope, lenient, SpecialValues.TEXT) if isinstance(title, ScalarNode) else title
+        )
+        text = scalar_field(lenient, rendered, "title") or ""
     hidden = scope.secret_names_in(scope.entries)
     given = {
         name: _text(entry.value)
@@ -32,7 +34,7 @@ def caption_field(report: DocumentReport, title: Node | None, scope: Scope, rend
     return caption_of(text, given)
 
 
-def given_to(tasks: Iterable[Task]) -> dict[str, object]:
+def supplied_parameters(tasks: Iterable[Task]) -> dict[str, object]:
     """Recover the parameters supplied to a run from its steps.
 
     A secret parameter is included only as a reference to a stored secret.

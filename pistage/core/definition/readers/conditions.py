@@ -8,8 +8,8 @@ from pistage.core.definition.document.fields import wrong_kind
 from pistage.core.definition.document.findings import DocumentReport, LintReport
 from pistage.core.definition.document.foreign_hints import hint_for_condition
 from pistage.core.definition.readers.runtime_expressions import as_when
-from pistage.core.definition.templates.rendering import Renderer, Special
-from pistage.core.definition.templates.runtime_expressions import LateString
+from pistage.core.definition.templates.rendering import Renderer, SpecialValues
+from pistage.core.definition.templates.runtime_expressions import RuntimeString
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.definition.templates.template import is_template
 from pistage.core.definition.templates.values import Expression, Value, is_truthy
@@ -33,7 +33,7 @@ class ConditionResult(Frozen, kw_only=False):
 
     when: When | None = None
     skip_reason: str | None = None
-    late: LateString | None = None  # a condition that is evaluated during the run
+    late: RuntimeString | None = None  # a condition that is evaluated during the run
 
 
 def evaluate_when(  # noqa: PLR0911  # one return for each form of `when`
@@ -64,7 +64,7 @@ def evaluate_when(  # noqa: PLR0911  # one return for each form of `when`
             wrong_kind(report, node, "when", _EXPECTED, _suggestion(node.text) or _HINT)
             return ConditionResult()
         case ScalarNode() if is_template(node.text):
-            value, is_known = renderer.value(node, scope, report, Special.TEXT)
+            value, is_known = renderer.value(node, scope, report, SpecialValues.TEXT)
             if isinstance(value, str) and value.strip() in _WORDS:
                 return ConditionResult(when=When(value.strip()))
             if isinstance(value, str) and (hint := _suggestion(value)):
@@ -101,7 +101,7 @@ def _check_its_meaning(node: ScalarNode, scope: Scope, renderer: Renderer, repor
     """
     if node.text.isidentifier():
         return
-    from pistage.core.definition.templates.condition_warnings import oddities_of  # noqa: PLC0415 - Jinja2 takes long to import
+    from pistage.core.definition.templates.condition_warnings import condition_problems  # noqa: PLC0415 - Jinja2 takes long to import
 
     segments = renderer.segments_of(node.text)
     expressions = [one for one in segments if isinstance(one, Expression)]
@@ -109,7 +109,7 @@ def _check_its_meaning(node: ScalarNode, scope: Scope, renderer: Renderer, repor
         message = f"the condition {shortened(node.text)} is always true: what is outside its braces is plain text"
         hint = "write it without braces, as in when: .branch == 'main'"
         report.slip(node, "odd-condition", message, hint, effect="")
-    elif found := [odd for one in expressions for odd in oddities_of(node.text, one.tree, scope)]:
+    elif found := [odd for one in expressions for odd in condition_problems(node.text, one.tree, scope)]:
         odd = max(found, key=lambda one: one.is_slip)
         tell = partial(report.slip, effect="") if odd.is_slip else report.warn
         tell(node, "odd-condition", f"in the condition {shortened(node.text)} {odd.what}", odd.hint)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pistage.core.definition.document.fields import text_field
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.templates.runtime_expressions import LateString
+from pistage.core.definition.templates.runtime_expressions import RuntimeString
 from pistage.core.repositories.environments import ENVIRONMENT_NAMES, is_environment_name
 from pistage.core.values.nodes import Node, shortened
 
@@ -12,7 +12,7 @@ from pistage.core.values.nodes import Node, shortened
 def deploys_field(report: DocumentReport, node: Node | None) -> str | None:
     """Read the environment name from a rendered `deploys` value."""
     name = text_field(report, node, "deploys")
-    if node is not None and isinstance(name, LateString):
+    if node is not None and isinstance(name, RuntimeString):
         message = "the name of an environment cannot use matrix values or outputs: a matrix is one deployment"
         report.error(node, "bad-deployment", message, "use a fixed name, or a task for each environment")
         return None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pistage.core.definition.document import schemas
 from pistage.core.definition.document.declaration import Schema
-from pistage.core.definition.document.fields import map_field, word_field
+from pistage.core.definition.document.fields import map_field, scalar_field
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.units import VARIABLE, is_environment_name
 from pistage.core.values.nodes import Node, SourcePosition, is_null, shortened
@@ -28,7 +28,7 @@ def environment_field(report: DocumentReport, node: Node | None, label: str) -> 
     for name, item in mapping.entries.items():
         if not is_variable(report, mapping.keys[name], name) or is_null(item):
             continue
-        value = word_field(report, item, f"the variable {shortened(name)}")
+        value = scalar_field(report, item, f"the variable {shortened(name)}")
         if value is not None:
             found[name] = value
     return found

@@ -7,7 +7,7 @@ from typing import Final
 from pistage.core import limits
 from pistage.core.definition.document import schemas
 from pistage.core.definition.document.declaration import KeySpec, level_of
-from pistage.core.definition.document.fields import check_keys, count_field, texts_field
+from pistage.core.definition.document.fields import check_keys, count_field, strings_field
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.values.nodes import MapNode
 from pistage.core.values.text import with_newlines
@@ -21,7 +21,7 @@ ON: Final = level_of(
 )
 
 
-class Reactions(Frozen):
+class FailureHooks(Frozen):
     """The failure hooks from a step's `on` key. Absent keys are None.
 
     `retries` happen in the same container, and the `reentry` scripts run before each. The `failed` scripts run after
@@ -32,22 +32,22 @@ class Reactions(Frozen):
     reentry: tuple[str, ...] | None = None
     failed: tuple[str, ...] | None = None
 
-    def over(self, far: Reactions) -> Reactions:
+    def over(self, far: FailureHooks) -> FailureHooks:
         """Return these hooks, with absent ones taken from the outer hooks `far`."""
-        return Reactions(
+        return FailureHooks(
             retries=far.retries if self.retries is None else self.retries,
             reentry=far.reentry if self.reentry is None else self.reentry,
             failed=far.failed if self.failed is None else self.failed,
         )
 
 
-def parse_reactions(node: MapNode, report: DocumentReport) -> Reactions:
+def parse_failure_hooks(node: MapNode, report: DocumentReport) -> FailureHooks:
     """Read the failure hooks from a rendered `on`."""
     check_keys(report, node, ON)
-    return Reactions(
+    return FailureHooks(
         retries=count_field(report, node.get("retry"), "on.retry", limits.STEP_RETRY_MAX),
-        reentry=_scripts(texts_field(report, node.get("reentry"), "on.reentry")),
-        failed=_scripts(texts_field(report, node.get("failed"), "on.failed")),
+        reentry=_scripts(strings_field(report, node.get("reentry"), "on.reentry")),
+        failed=_scripts(strings_field(report, node.get("failed"), "on.failed")),
     )
 
 

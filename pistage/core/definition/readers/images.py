@@ -15,8 +15,8 @@ from collections.abc import Mapping
 
 from pistage.core.definition.document.fields import text_field, wrong_kind
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.templates.runtime_expressions import LateString
-from pistage.core.plans.alphabets import Alphabet
+from pistage.core.definition.templates.runtime_expressions import RuntimeString
+from pistage.core.plans.engine_strings import Alphabet
 from pistage.core.plans.plan import Task
 from pistage.core.values.nodes import MapNode, Node, ScalarNode, SourcePosition, shortened
 from pistage.core.values.text import strip_invisible
@@ -39,23 +39,23 @@ class InheritedImages(Frozen):
     fallback: str | None = None
 
 
-class LeftContainer(Frozen):
+class PreviousContainer(Frozen):
     """The container left by the previous step, in which the next step can continue.
 
     `context` is None if the next step must use `from` to choose among `choices`, the containers of an action's tasks.
     """
 
     context: str | None
-    choices: Mapping[str, LeftContainer] = field(default_factory=dict)
+    choices: Mapping[str, PreviousContainer] = field(default_factory=dict)
 
 
-def container_left_by(exits: Mapping[str, LeftContainer]) -> LeftContainer:
+def container_left_by(exits: Mapping[str, PreviousContainer]) -> PreviousContainer:
     """Return the container left by an action: that of its `main` task, or of its only task."""
     chosen = exits.get("main") or (next(iter(exits.values())) if len(exits) == 1 else None)
-    return LeftContainer(context=chosen.context if chosen is not None else None, choices=exits)
+    return PreviousContainer(context=chosen.context if chosen is not None else None, choices=exits)
 
 
-def inherited_context(previous: LeftContainer, node: MapNode, report: DocumentReport) -> str:
+def inherited_context(previous: PreviousContainer, node: MapNode, report: DocumentReport) -> str:
     """Return the container id for a step without an image: the previous step's, or that of the task in `from`."""
     wanted = node.get("from")
     if wanted is not None:
@@ -72,7 +72,7 @@ def inherited_context(previous: LeftContainer, node: MapNode, report: DocumentRe
     return UNKNOWN
 
 
-def _chosen(previous: LeftContainer, wanted: Node, report: DocumentReport) -> str:
+def _chosen(previous: PreviousContainer, wanted: Node, report: DocumentReport) -> str:
     if not isinstance(wanted, ScalarNode):
         wrong_kind(report, wanted, "from", "the name of a task", "write for example from: main")
         return UNKNOWN
@@ -113,7 +113,7 @@ def check_inherits(node: MapNode, report: DocumentReport) -> None:
 def image_field(report: DocumentReport, rendered: Node) -> str | None:
     """Read an image name. The result may be a `<…>` placeholder if it is still unknown or its step is skipped."""
     if isinstance(rendered, ScalarNode):
-        if isinstance(rendered.text, LateString) or rendered.is_unknown:
+        if isinstance(rendered.text, RuntimeString) or rendered.is_unknown:
             return rendered.text
         if rendered.is_skipped and not can_be_image(strip_invisible(rendered.text)):
             return f"<{shortened(rendered.text, 40)}>"

@@ -15,13 +15,13 @@ from pistage.core.definition.document.fields import (
     boolean_field,
     list_field,
     map_field,
-    with_first_spellings,
+    with_canonical_keys,
     wrong_kind,
 )
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.units import is_environment_name
-from pistage.core.definition.templates.rendering import Renderer, Special
-from pistage.core.definition.templates.runtime_expressions import LateString, late_structure
+from pistage.core.definition.templates.rendering import Renderer, SpecialValues
+from pistage.core.definition.templates.runtime_expressions import RuntimeString, runtime_structure
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.definition.templates.template import has_template, is_template
 from pistage.core.definition.templates.values import Fuel, Value, text_of
@@ -29,7 +29,7 @@ from pistage.core.plans.env_files import NAME
 from pistage.core.plans.resolved_tasks import texts_of
 from pistage.core.plans.runtime_expressions import LateKind, LateValue, Matrix
 from pistage.core.values.json_writer import dumps
-from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, below, shortened
+from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, shortened, walk_nodes
 from pistage.core.values.parameters import loads
 from pistage.core.values.scalars import ScalarKind
 from pistage.value import Frozen
@@ -75,7 +75,9 @@ def names_in_matrix(node: Node | None) -> frozenset[str]:
 def versions_in_matrix(node: Node | None) -> dict[str, str]:
     """Return, for each list that has one, a version such as 3.10 or 3.12, which compares as less than 3.9."""
     lists = node.entries if isinstance(node, MapNode) else {}
-    texts = ((name, one.text) for name, items in lists.items() for one in below(items) if isinstance(one, ScalarNode))
+    texts = (
+        (name, one.text) for name, items in lists.items() for one in walk_nodes(items) if isinstance(one, ScalarNode)
+    )
     return {name: text for name, text in texts if re.fullmatch(r"[1-9]\d*\.[1-9]\d", text)}
 
 
@@ -102,7 +104,7 @@ class MatrixReader(Frozen, kw_only=False):
             value, is_known = self._value(item)
             if not is_known:
                 lists[name] = "[]"  # depends on a parameter that is unknown in lint, or had an error
-            elif isinstance(value, LateString):
+            elif isinstance(value, RuntimeString):
                 late.append(LateValue(kind=LateKind.MATRIX, name=name, text=value.late))
                 lists[name] = str(value)
             elif self._is_list(item, name, value):
@@ -115,7 +117,7 @@ class MatrixReader(Frozen, kw_only=False):
         names = frozenset(mapping.entries.keys() - {_INCLUDE, _EXCLUDE})
         include, exclude = (self._rows(mapping.get(key), key, names) for key in (_INCLUDE, _EXCLUDE))
         for key, rows in ((_INCLUDE, include), (_EXCLUDE, exclude)):
-            if (text := late_structure(rows)) is not None:
+            if (text := runtime_structure(rows)) is not None:
                 late.append(LateValue(kind=LateKind.MATRIX, name=key, text=text.late))
         self._check_excluded(mapping)
         if not lists and not any(row.keys() - {_MAY_FAIL} for row in include):
@@ -124,7 +126,7 @@ class MatrixReader(Frozen, kw_only=False):
         return Matrix(lists=tuple(lists.items()), include=dumps(include), exclude=dumps(exclude)), tuple(late)
 
     def _value(self, node: Node) -> tuple[Value, bool]:
-        value, is_known = self.renderer.value(node, self.scope, self.report, Special.LATE)
+        value, is_known = self.renderer.value(node, self.scope, self.report, SpecialValues.LATE)
         return ("", False) if self.scope.is_skipped and has_template(node) else (value, is_known)
 
     def _check_excluded(self, matrix: MapNode) -> None:
@@ -165,7 +167,7 @@ class MatrixReader(Frozen, kw_only=False):
             if row is None:
                 continue
             if key == _INCLUDE:
-                row = with_first_spellings(self.report, row, [_MAY_FAIL_SPELLINGS])
+                row = with_canonical_keys(self.report, row, [_MAY_FAIL_SPELLINGS])
             given = row.entries.keys() - ({_MAY_FAIL} if key == _INCLUDE else set())
             if key == _INCLUDE and (missing := names - given):
                 message = f"an item of {label} has no value for '{sorted(missing)[0]}', which other matrix jobs have"
@@ -192,7 +194,7 @@ def _texts_in(nodes: Sequence[Node]) -> frozenset[str]:
     return frozenset(one.text for one in plain if is_fixed)
 
 
-def fits_matrix(name: str, items: Sequence[Value]) -> bool:
+def is_valid_matrix_list(name: str, items: Sequence[Value]) -> bool:
     """Return whether the result of a runtime expression is valid as the list `name`, or as `include` or `exclude`."""
     if name in (_INCLUDE, _EXCLUDE):
         return all(isinstance(row, Mapping) and all(map(_is_value, row.values())) for row in items)

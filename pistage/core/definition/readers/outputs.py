@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from pistage.core import limits
 from pistage.core.definition.document.fields import text_field, wrong_kind
 from pistage.core.definition.document.findings import DocumentReport, LintReport
-from pistage.core.definition.inputs import Domain, Input, InputType, inputs_field, value_in
+from pistage.core.definition.inputs import Input, InputDomain, InputType, convert_input_value, inputs_field
 from pistage.core.definition.templates.values import Fuel, Value, json_of, value_of
 from pistage.core.plans.env_files import NAME, text_of
 from pistage.core.plans.runtime_expressions import Output
@@ -107,13 +107,13 @@ def _value(output: Output, data: bytes | None) -> Value:
         if declared.default is None:
             raise ValueError(f"{label} is missing: a step must write it to $PISTAGE_OUTPUTS/{output.name}")
         return declared.default
-    value, faults = value_in(declared.domain, _given(declared.domain, text_of(data, label)), label)
+    value, faults = convert_input_value(declared.domain, _given(declared.domain, text_of(data, label)), label)
     if faults:
         raise ValueError("; ".join(fault.message for fault in faults[:3]))
     return value
 
 
-def _given(domain: Domain, text: str) -> object:
+def _given(domain: InputDomain, text: str) -> object:
     """Parse the content of an output file. A list is either JSON or has one item per line."""
     if domain.type is not InputType.LIST:
         return text

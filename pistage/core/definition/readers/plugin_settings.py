@@ -14,8 +14,8 @@ from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.readers.env_vars import is_variable
 from pistage.core.definition.readers.runtime_expressions import as_setting
 from pistage.core.definition.readers.secrets import secret_field
-from pistage.core.definition.templates.rendering import Renderer, Special
-from pistage.core.definition.templates.runtime_expressions import LateString, late_structure
+from pistage.core.definition.templates.rendering import Renderer, SpecialValues
+from pistage.core.definition.templates.runtime_expressions import RuntimeString, runtime_structure
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.definition.templates.secret_values import FROM_SECRET, HIDDEN, SecretText
 from pistage.core.definition.templates.values import Fuel, TemplateError, Value, setting_of, text_of
@@ -64,7 +64,7 @@ def plugin_settings(
             continue
         value, is_known = _packed_value_of(rest), True
         if has_templates:
-            value, is_known = renderer.value(rest, scope, report, Special.LATE | Special.SECRET)
+            value, is_known = renderer.value(rest, scope, report, SpecialValues.LATE | SpecialValues.SECRET)
         try:
             if is_known:
                 found[variable] = _text(value, renderer.fuel, has_secrets=bool(named))
@@ -103,11 +103,11 @@ def _secret(report: DocumentReport, variable: str, node: Node) -> dict[str, Step
 def _packed_value_of(node: Node) -> Value:
     """Return the value of a pipeline JSON node whose runtime expressions are already rendered."""
     value: Value = value_of(node)
-    return value if isinstance(node, ScalarNode) else late_structure(value) or value
+    return value if isinstance(node, ScalarNode) else runtime_structure(value) or value
 
 
 def _text(value: Value, fuel: Fuel, *, has_secrets: bool) -> str:
     """Return a setting as a string. If it contains secrets, return JSON, from which the agent builds the string."""
     if has_secrets or isinstance(value, SecretText):
         return text_of(value, fuel)
-    return as_setting(value) if isinstance(value, LateString) else setting_of(value, fuel)
+    return as_setting(value) if isinstance(value, RuntimeString) else setting_of(value, fuel)

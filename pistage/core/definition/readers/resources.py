@@ -9,7 +9,7 @@ from pistage.core.definition.document import schemas
 from pistage.core.definition.document.declaration import KeySpec, level_of
 from pistage.core.definition.document.fields import check_keys, count_field, map_field, measure_field
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.document.units import bytes_of, milli_of
+from pistage.core.definition.document.units import bytes_of, parse_millicores
 from pistage.core.values.nodes import Node
 
 _GPUS_MAX: Final = 64
@@ -29,7 +29,7 @@ def resources_field(report: DocumentReport, node: Node, label: str) -> tuple[int
     check_keys(report, asked, RESOURCES)
     cpus, memory = asked.get("cpus"), asked.get("memory")
     return (
-        measure_field(report, cpus, "cpus", milli_of, expected="a number of cores", sample="0.5, 2 or 500m"),
+        measure_field(report, cpus, "cpus", parse_millicores, expected="a number of cores", sample="0.5, 2 or 500m"),
         measure_field(report, memory, "memory", bytes_of, expected="a size of at least 6m", sample="512Mi or 2g"),
         count_field(report, asked.get("gpus"), "gpus", _GPUS_MAX),
     )

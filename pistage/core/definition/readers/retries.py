@@ -53,7 +53,7 @@ RETRY: Final = level_of(
 )
 
 
-class RetryAsked(Frozen, kw_only=False):
+class RetrySetting(Frozen, kw_only=False):
     """A parsed `retry`: the policy for a task, and the number of retries for a step."""
 
     task: Retry
@@ -70,7 +70,7 @@ def retry_schema() -> Schema:
     return schemas.any_of(schemas.count(limits.RETRY_MAX), schemas.mapping(RETRY))
 
 
-def retry_field(report: DocumentReport, node: Node | None, *, in_place: bool = False) -> RetryAsked | None:
+def retry_field(report: DocumentReport, node: Node | None, *, in_place: bool = False) -> RetrySetting | None:
     """Parse `retry`: the number of retries of a failing command, or a mapping.
 
     With a number, lost agents and failed pulls keep their default retries.
@@ -91,10 +91,10 @@ def retry_field(report: DocumentReport, node: Node | None, *, in_place: bool = F
             )
         return asked
     limit = count_field(report, node, "retry", limits.RETRY_MAX)
-    return None if limit is None else RetryAsked(Retry(limits=_limits(limit, None)), limit)
+    return None if limit is None else RetrySetting(Retry(limits=_limits(limit, None)), limit)
 
 
-def _mapped(report: DocumentReport, node: MapNode) -> RetryAsked:
+def _mapped(report: DocumentReport, node: MapNode) -> RetrySetting:
     check_keys(report, node, RETRY)
     limit = limits.RETRY_FAILURE_DEFAULT
     if node.get("limit") is not None:
@@ -102,7 +102,7 @@ def _mapped(report: DocumentReport, node: MapNode) -> RetryAsked:
     classes = _classes(report, node.get("on"))
     memory = _memory(report, node.get("memory"))
     task = Retry(limits=_limits(limit, classes), backoff=_backoff(report, node.get("backoff")), memory=memory)
-    return RetryAsked(task, limit, None if memory is None else node.keys["memory"])
+    return RetrySetting(task, limit, None if memory is None else node.keys["memory"])
 
 
 def _limits(limit: int, classes: list[FailureClass] | None) -> dict[FailureClass, int]:
@@ -185,7 +185,7 @@ def _factor(report: DocumentReport, node: Node | None, label: str, alternative: 
     return measure_field(report, node, label, parse, expected=expected, sample="2")
 
 
-def _check_memory(report: DocumentReport, asked: RetryAsked, in_place: bool) -> None:
+def _check_memory(report: DocumentReport, asked: RetrySetting, in_place: bool) -> None:
     """Warn if `retry.memory` cannot have any effect, regardless of the containers."""
     if asked.memory_at is None:
         return
@@ -206,7 +206,7 @@ def _check_memory(report: DocumentReport, asked: RetryAsked, in_place: bool) -> 
         )
 
 
-def check_growth(report: DocumentReport, asked: RetryAsked | None, name: str, contexts: Iterable[Context]) -> None:
+def check_growth(report: DocumentReport, asked: RetrySetting | None, name: str, contexts: Iterable[Context]) -> None:
     """Warn if the task `name` has no memory limit in its `contexts` that `retry.memory` could raise."""
     if asked is None or asked.memory_at is None or asked.task.memory is None:
         return

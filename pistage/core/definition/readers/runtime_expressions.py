@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from pistage.core.definition.inputs import Domain, InputType, chars_in, value_in
+from pistage.core.definition.inputs import InputDomain, InputType, chars_in, convert_input_value
 from pistage.core.definition.readers.outputs import input_of
-from pistage.core.definition.templates.runtime_expressions import LateString
+from pistage.core.definition.templates.runtime_expressions import RuntimeString
 from pistage.core.definition.templates.template import Template, parse_template, render, value_of_expression
 from pistage.core.definition.templates.values import Fuel, TemplateError, Value, setting_of, text_of
 from pistage.core.plans.plan import When
@@ -27,17 +27,17 @@ _WHEN: Final = "$when"
 FUEL_PER_CHAR: Final = 32  # cost of pattern matching: most patterns run at 100 MB/s, the worst at 100 KB/s
 
 
-def as_input(text: LateString, label: str, declared: str) -> LateString:
+def as_input(text: RuntimeString, label: str, declared: str) -> RuntimeString:
     """Mark a runtime expression to be validated and converted as an input with the JSON declaration `declared`."""
     return _noted(text, _INPUT, [label, declared])
 
 
-def as_setting(text: LateString) -> LateString:
+def as_setting(text: RuntimeString) -> RuntimeString:
     """Mark a runtime expression to be formatted as a plugin setting by `setting_of`."""
     return _noted(text, _SETTING, True)
 
 
-def as_when(text: LateString) -> LateString:
+def as_when(text: RuntimeString) -> RuntimeString:
     """Mark a runtime expression as a templated `when`, which must not evaluate to `failure` or `always`.
 
     Those keywords are valid only if they are known during planning.
@@ -45,11 +45,11 @@ def as_when(text: LateString) -> LateString:
     return _noted(text, _WHEN, True)
 
 
-def _noted(text: LateString, name: str, note: Value) -> LateString:
-    return LateString(replace(text.late, given=dumps({**loads(text.late.given), name: note})))
+def _noted(text: RuntimeString, name: str, note: Value) -> RuntimeString:
+    return RuntimeString(replace(text.late, given=dumps({**loads(text.late.given), name: note})))
 
 
-class LateEvaluation(Mutable, kw_only=False):
+class RuntimeEvaluator(Mutable, kw_only=False):
     """Evaluates the runtime expressions of one task.
 
     `values` holds the value of `needs`. One fuel budget limits all templates together.
@@ -58,7 +58,7 @@ class LateEvaluation(Mutable, kw_only=False):
     values: Mapping[str, Value]
     fuel: Fuel = field(default_factory=Fuel)
     _templates: dict[str, Template] = field(default_factory=dict)
-    _domains: dict[str, Domain] = field(default_factory=dict)
+    _domains: dict[str, InputDomain] = field(default_factory=dict)
 
     def text(self, late: LateText) -> str:
         """Evaluate an expression to a string. Raise TemplateError if it refers to something without a value."""
@@ -93,7 +93,7 @@ class LateEvaluation(Mutable, kw_only=False):
         if domain.type is InputType.STRING:
             value = text_of(value, self.fuel)  # a list, such as a task's matrix jobs, is passed as JSON
         self.fuel.burn(FUEL_PER_CHAR * chars_in(value) if domain.is_matched else 0)
-        made, faults = value_in(domain, value, label)
+        made, faults = convert_input_value(domain, value, label)
         if faults:
             raise TemplateError("; ".join(fault.message for fault in faults[:3]), code=faults[0].code)
         return made

@@ -12,9 +12,9 @@ from pistage.core.cron import (
     CronError,
     Overlap,
     Schedule,
+    cron_step_warnings,
     next_after,
     parse_cron,
-    remarks_on,
     times_between,
     zone_named,
 )
@@ -233,7 +233,7 @@ def _timed(
         return None
     if next_after(parse_cron(written), zone_named(zone), 0) is None:
         report.error(cron, "bad-cron", f"the crontab '{written}' never fires", "check its year field")
-    for remark in remarks_on(parse_cron(written)):
+    for remark in cron_step_warnings(parse_cron(written)):
         report.warn(cron, ODD_STEP, remark.message, remark.hint)
     return made(written, zone)
 

@@ -17,7 +17,7 @@ from typing import Any, Final
 from pistage.core import limits
 from pistage.core.definition.document import schemas
 from pistage.core.definition.document.declaration import KeySpec, level_of
-from pistage.core.definition.document.fields import check_keys, list_field, text_field, word_field, wrong_kind
+from pistage.core.definition.document.fields import check_keys, list_field, scalar_field, text_field, wrong_kind
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.names import problem_of_name
 from pistage.core.definition.templates.template import is_template
@@ -40,7 +40,7 @@ _REQUIREMENTS: Mapping[Installer, re.Pattern[str]] = {
 _SAMPLES = {Installer.PIP: "requests==2.32.3", Installer.NPM: "zod@3.23.8"}
 
 #: Keys that are valid only together with `script`.
-BESIDE_SCRIPT: Final = frozenset({"args", "file", "language", "requirements", "stdin"})
+SCRIPT_ONLY_KEYS: Final = frozenset({"args", "file", "language", "requirements", "stdin"})
 STDIN: Final = level_of("stdin", KeySpec("base64", "", schemas.text()))
 
 
@@ -52,7 +52,7 @@ def check_script(node: MapNode, report: DocumentReport) -> bool:
         return False
     if script is not None:
         return True
-    stray = [key for key in node.keys if key in BESIDE_SCRIPT and node.get(key) is not None]
+    stray = [key for key in node.keys if key in SCRIPT_ONLY_KEYS and node.get(key) is not None]
     for key in stray:
         report.error(
             node.keys[key], "no-script", f"'{key}' has no effect without 'script'", "add 'script: …' with code"
@@ -136,7 +136,8 @@ def _language(
 
 def _args(report: DocumentReport, node: Node | None) -> tuple[str, ...]:
     words = [
-        word_field(report, item, "an item of args") for item in list_field(report, node, "args", "a list of arguments")
+        scalar_field(report, item, "an item of args")
+        for item in list_field(report, node, "args", "a list of arguments")
     ]
     sizes = [len(word.encode()) for word in words if word is not None]
     if node is not None and sizes and max(sizes) > limits.SCRIPT_ARGUMENT_BYTES_MAX:

@@ -13,6 +13,7 @@ from pistage.core.definition.document.declaration import KeySpec, Schema, level_
 from pistage.core.definition.document.fields import (
     check_keys,
     choice_field,
+    command_line_field,
     count_field,
     duration_field,
     list_field,
@@ -20,7 +21,6 @@ from pistage.core.definition.document.fields import (
     measure_field,
     text_field,
     user_field,
-    words_field,
 )
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.readers.env_vars import environment_field, variables_schema
@@ -118,7 +118,7 @@ def _service(report: DocumentReport, node: Node, at: SourcePosition, name: str) 
     if mapping.get("image") is None:
         report.error(at, "no-image", f"the service '{name}' has no 'image'", "give it 'image: …'")
     image = image_field(report, mapping.entries["image"]) if mapping.get("image") is not None else None
-    command = words_field(report, mapping.get("command"), "command")
+    command = command_line_field(report, mapping.get("command"), "command")
     env = environment_field(report, mapping.get("env") or mapping.get("environment"), "env")
     secrets = secrets_field(report, mapping.get("secrets"))
     for variable in sorted(env.keys() & secrets.keys()):

@@ -16,22 +16,22 @@ _OPTIONS: Final = {"bash": ("-eo", "pipefail"), "zsh": ("-eo", "pipefail")} | di
 )
 
 
-class ShellAsked(Frozen):
+class ShellSetting(Frozen):
     """The `shell` and `compat` keys at one level of a pipeline file. Absent keys are empty."""
 
     shell: tuple[str, ...] = ()
     compat: Compat | None = None
 
-    def over(self, far: ShellAsked) -> ShellAsked:
+    def over(self, far: ShellSetting) -> ShellSetting:
         """Return these keys, with absent ones taken from the outer level `far`."""
-        return ShellAsked(shell=self.shell or far.shell, compat=self.compat or far.compat)
+        return ShellSetting(shell=self.shell or far.shell, compat=self.compat or far.compat)
 
 
-def shell_asked_in(node: MapNode, report: DocumentReport) -> ShellAsked:
+def read_shell_setting(node: MapNode, report: DocumentReport) -> ShellSetting:
     """Read `shell` and `compat` from a file, a task or a step."""
     with report.of_former_note() as lenient:
         compat = choice_field(lenient, node.get("compat"), "compat", Compat)
-    return ShellAsked(shell=_shell_field(report, node.get("shell")), compat=compat)
+    return ShellSetting(shell=_shell_field(report, node.get("shell")), compat=compat)
 
 
 def is_shell(program: str) -> bool:

@@ -22,7 +22,7 @@ from pistage.core.definition.document.fields import (
     wrong_kind,
 )
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.plans.alphabets import Alphabet
+from pistage.core.plans.engine_strings import Alphabet
 from pistage.core.plans.plan import Attachment, Mount, Network, Volume
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, is_null, shortened
 from pistage.value import replace

@@ -78,7 +78,7 @@ class Events(Frozen):
         return ChangedFiles(commit).reason_to_skip(self.paths)
 
 
-def skip_asked_in(git: GitFacts) -> str | None:
+def skip_ci_marker(git: GitFacts) -> str | None:
     """Return the marker, such as `[skip ci]`, with which a commit message suppresses runs, or None.
 
     Markers apply only to pushes and pull requests.

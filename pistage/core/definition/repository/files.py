@@ -18,7 +18,7 @@ def names_a_file(dep: str) -> bool:
     return dep.startswith(_RELATIVE)
 
 
-def one_spelling(dep: str, file: str) -> str:
+def normalize_file_dep(dep: str, file: str) -> str:
     """Normalize a `dep` that is relative to `file`, so that it is relative to `DIRECTORY`."""
     path = posixpath.normpath(posixpath.join(posixpath.dirname(file), dep))
     return dep_for(path)

@@ -10,7 +10,7 @@ from pistage.core.definition.document import schemas
 from pistage.core.definition.document.declaration import KeySpec, Schema, level_of
 from pistage.core.definition.document.fields import check_keys, wrong_kind
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.readers.artifacts_and_caches import lasting_field
+from pistage.core.definition.readers.artifacts_and_caches import retention_field
 from pistage.core.definition.repository.filter_warnings import check_paths
 from pistage.core.definition.repository.filters import paths_field, patterns_schema
 from pistage.core.definition.templates.template import is_template
@@ -82,5 +82,5 @@ def _reuse_field(report: DocumentReport, node: Node) -> Reuse | None:
         return None
     check_keys(report, node, REUSE)
     paths = check_paths(report, node.get("paths"), paths_field(report, node.get("paths"), "reuse.paths"))
-    for_s = lasting_field(report, node.get("for"), "reuse.for")
+    for_s = retention_field(report, node.get("for"), "reuse.for")
     return Reuse(paths=usual.paths if paths is None else paths.patterns, for_s=for_s or usual.for_s)

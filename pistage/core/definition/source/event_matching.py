@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from pistage.core.definition.document.findings import LintReport, StopError
 from pistage.core.definition.keys.levels import HOMES
-from pistage.core.definition.repository.events import events_field, parts_of_on, skip_asked_in
+from pistage.core.definition.repository.events import events_field, parts_of_on, skip_ci_marker
 from pistage.core.definition.source.loading import read_document
 from pistage.core.repositories.commits import Commit
 from pistage.value import replace
@@ -28,7 +28,7 @@ def may_have_lost_events(content: bytes) -> bool:
     return False
 
 
-def is_asked_for(commit: Commit) -> bool:
+def matches_ignoring_skip_ci(commit: Commit) -> bool:
     """Return whether the event would trigger `commit.git.file`, ignoring any `[skip ci]` in the commit message."""
     return reason_for_no_run(replace(commit, git=replace(commit.git, message=""))) is None
 
@@ -38,7 +38,7 @@ def reason_for_no_run(commit: Commit) -> str | None:
 
     A file too broken to decide counts as triggered, so that its run fails and reports the error.
     """
-    if words := skip_asked_in(commit.git):
+    if words := skip_ci_marker(commit.git):
         return f"the message has {words}"
     lint_report = LintReport(homes=HOMES)
     with suppress(StopError):

@@ -9,7 +9,7 @@ from pistage.core import limits
 from pistage.core.definition.document.findings import DocumentReport, LintReport
 from pistage.core.definition.document.foreign_hints import hint_for_action
 from pistage.core.definition.document.tasks_key import tasks_key_of
-from pistage.core.definition.document.unknown_keys import LATER, explain_unknown_key
+from pistage.core.definition.document.unknown_keys import UNSUPPORTED_KEYS, explain_unknown_key
 from pistage.core.definition.importers.documents import note_resource
 from pistage.core.definition.keys.levels import DEFINITION, HOMES, LEAF
 from pistage.core.definition.repository.files import dep_for, name_by_file, names_a_file, path_of
@@ -48,7 +48,7 @@ class Catalogue(Frozen, kw_only=False):
         return self.look_up(name)
 
 
-def meant_action(actions: Actions | None, name: str) -> str | None:
+def suggest_action(actions: Actions | None, name: str) -> str | None:
     """Return the action that `name` is probably a misspelling of, or None. Only a `Catalogue` gives suggestions."""
     return closest_match(name, actions.names()) if isinstance(actions, Catalogue) else None
 
@@ -97,10 +97,10 @@ def _note_no_dialect(root: MapNode, report: DocumentReport) -> None:
     if note_resource(root, report):
         return
     said = {key: explain_unknown_key(key, DEFINITION, homes=HOMES) for key in root.keys if key not in LEAF.keys}
-    found = [key for key, one in said.items() if key in LATER or one.called in _WORK]
+    found = [key for key, one in said.items() if key in UNSUPPORTED_KEYS or one.called in _WORK]
     work = next((key for key in found if said[key].called in _GROUPS), next(iter(found), None))
     if work is not None:
-        code = said[work].code if work in LATER else "no-dialect"
+        code = said[work].code if work in UNSUPPORTED_KEYS else "no-dialect"
         report.error(root.keys[work], code, said[work].message, said[work].hint)
         return
     report.error(
@@ -223,7 +223,7 @@ class Library(Mutable, kw_only=False):
             self._refuse_cycle(dep, report, (name, *chain, name))
             return
         via = f" (needed by {_chained(chain)})" if chain else ""
-        near = meant_action(self.actions, name) if len(self.missing) <= _COMPARED_MAX else None
+        near = suggest_action(self.actions, name) if len(self.missing) <= _COMPARED_MAX else None
         known = hint_for_action(name) or (self.actions.advice if isinstance(self.actions, Catalogue) else "")
         if self.is_of_repository and name.endswith(ENDINGS):
             known = f"for a file write dep: ./{shortened(name.removeprefix(f'{DIRECTORY}/'))}"

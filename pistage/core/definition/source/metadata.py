@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from pistage.core.cron import Schedule
-from pistage.core.definition.document.fields import name_field, word_field
+from pistage.core.definition.document.fields import name_field, scalar_field
 from pistage.core.definition.document.findings import LintReport, StopError
 from pistage.core.definition.inputs import Inputs, inputs_field, schema_of
 from pistage.core.definition.keys.levels import HOMES
@@ -35,14 +35,14 @@ def inputs_schema(text: str | bytes) -> dict[str, object]:
     """Return the JSON Schema (2020-12) of a file's inputs. Raise PistageError `invalid` if they are invalid."""
     root, inputs = _read(text)
     ignored = LintReport().for_document()
-    name, description = (word_field(ignored, root.get(key), key) or "" for key in ("name", "description"))
+    name, description = (scalar_field(ignored, root.get(key), key) or "" for key in ("name", "description"))
     return schema_of(name, description, inputs)
 
 
 def form_schema(text: str | bytes) -> dict[str, object]:
     """Return `inputs_schema` extended for a form. If no inputs are declared, it lists the parameters in `with`."""
     schema = inputs_schema(text)
-    if said := about(text if isinstance(text, str) else text.decode(errors="replace")):
+    if said := file_description(text if isinstance(text, str) else text.decode(errors="replace")):
         schema["description"] = said
     document = read_document(text, LintReport(is_stored=True))
     with_ = None if document is None else document.root.get("with")
@@ -55,10 +55,10 @@ def form_schema(text: str | bytes) -> dict[str, object]:
     }
 
 
-def about(text: str) -> str:
+def file_description(text: str) -> str:
     """Return a file's `description`, or else the first sentence of its leading comment."""
     if "description" in text and (document := read_document(text, LintReport(is_stored=True))) is not None:
-        said = word_field(LintReport().for_document(), document.root.get("description"), "description")
+        said = scalar_field(LintReport().for_document(), document.root.get("description"), "description")
         if said:
             return said
     comment = _COMMENT.match(text)

@@ -16,26 +16,35 @@ from pistage.core.definition.document.fields import (
     list_field,
     map_field,
     name_field,
+    strings_field,
     text_field,
-    texts_field,
     wrong_kind,
 )
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.names import HINT, normalised_reference, problem_of_name, with_plain_spaces
 from pistage.core.definition.document.tasks_key import TASKS_KEYS, tasks_key_of
-from pistage.core.definition.document.unknown_keys import STARTS, explain_unknown_key
+from pistage.core.definition.document.unknown_keys import TRIGGERS_HINT, explain_unknown_key
 from pistage.core.definition.inputs import Inputs, inputs_field
 from pistage.core.definition.keys.levels import COMMANDS, DEFINITION, GROUP, HOMES, LEAF, SETTINGS, SHORT_GROUP, STEP
 from pistage.core.definition.readers.outputs import outputs_field
 from pistage.core.definition.readers.scripts import check_script
-from pistage.core.definition.readers.shells import ShellAsked, shell_asked_in
+from pistage.core.definition.readers.shells import ShellSetting, read_shell_setting
 from pistage.core.definition.repository.events import Events, events_field, parts_of_on
-from pistage.core.definition.repository.files import names_a_file, one_spelling
+from pistage.core.definition.repository.files import names_a_file, normalize_file_dep
 from pistage.core.definition.repository.filter_warnings import check_events, check_paths
 from pistage.core.definition.repository.filters import NameFilter, paths_field
 from pistage.core.definition.source.shell_warnings import check_shell_text
 from pistage.core.plans.runtime_expressions import Output
-from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, SourcePosition, below, is_null, shortened
+from pistage.core.values.nodes import (
+    ListNode,
+    MapNode,
+    Node,
+    ScalarNode,
+    SourcePosition,
+    is_null,
+    shortened,
+    walk_nodes,
+)
 from pistage.value import Frozen, field, replace
 
 _NO_SETTINGS = MapNode(entries={}, keys={})
@@ -55,10 +64,10 @@ class StepSource(Frozen):
     is_async: bool
     settings: MapNode
     may_fail: bool = False
-    shell: ShellAsked = field(default_factory=ShellAsked)  # merged with the shell of its task and its file
+    shell: ShellSetting = field(default_factory=ShellSetting)  # merged with the shell of its task and its file
 
 
-class GroupSource(Frozen):
+class TaskSource(Frozen):
     """A task ("group" in identifiers) as written in a pipeline file, before its templates are rendered."""
 
     name: str
@@ -91,7 +100,7 @@ class Definition(Frozen):
     name: str
     node: MapNode
     report: DocumentReport
-    groups: tuple[GroupSource, ...]
+    groups: tuple[TaskSource, ...]
     inputs: Inputs | None
     with_: MapNode | None
     is_async: bool
@@ -122,7 +131,7 @@ def parse_pistages(
     check_events(report, of_events, events)
     _is_left_to_do(root, report, has_work=True)
     groups = _groups(root, tasks_key, report) if tasks_key else _leaf(root, of_step, report)
-    shell = shell_asked_in(root, report)
+    shell = read_shell_setting(root, report)
     groups = tuple(replace(group, steps=_with_shell(group.steps, shell, report)) for group in groups)
     if name is None or not groups:
         return None
@@ -137,7 +146,7 @@ def parse_pistages(
         image=root.get("image") if tasks_key else None,
         when=root.get("when"),
         settings=_settings(root),
-        node_count=sum(1 for _ in below(root)),
+        node_count=sum(1 for _ in walk_nodes(root)),
         events=events,
     )
 
@@ -155,18 +164,18 @@ def _is_left_to_do(node: MapNode, report: DocumentReport, *, has_work: bool) -> 
     return todo is not None and not has_work
 
 
-def _with_shell(steps: tuple[StepSource, ...], far: ShellAsked, report: DocumentReport) -> tuple[StepSource, ...]:
+def _with_shell(steps: tuple[StepSource, ...], far: ShellSetting, report: DocumentReport) -> tuple[StepSource, ...]:
     """Apply the file's shell to the steps that have no closer setting, and check their scripts for that shell."""
     made = tuple(replace(step, shell=step.shell.over(far)) if step.node.get("run") else step for step in steps)
     for step in made:
-        if (run := step.node.get("run")) is not None and (lines := texts_field(report, run, "run")) is not None:
-            check_shell_text(run, lines, report, has_shell=step.shell != ShellAsked())
+        if (run := step.node.get("run")) is not None and (lines := strings_field(report, run, "run")) is not None:
+            check_shell_text(run, lines, report, has_shell=step.shell != ShellSetting())
     return made
 
 
-def _with_files_spelt_once(group: GroupSource, file: str) -> GroupSource:
+def _with_files_spelt_once(group: TaskSource, file: str) -> TaskSource:
     steps = (
-        replace(step, dep=replace(step.dep, text=one_spelling(step.dep.text, file)))
+        replace(step, dep=replace(step.dep, text=normalize_file_dep(step.dep.text, file)))
         if step.dep is not None and names_a_file(step.dep.text)
         else step
         for step in group.steps
@@ -174,17 +183,17 @@ def _with_files_spelt_once(group: GroupSource, file: str) -> GroupSource:
     return replace(group, steps=tuple(steps))
 
 
-def _leaf(root: MapNode, on: Node | None, report: DocumentReport) -> tuple[GroupSource, ...]:
+def _leaf(root: MapNode, on: Node | None, report: DocumentReport) -> tuple[TaskSource, ...]:
     """Parse a single-step file into one task named `main`. The settings remain at the file level."""
     body = root.without(*_NOT_OF_ONLY_STEP)
     step = _step(body if on is None else replace(body, entries={**body.entries, "on": on}), report)
     if step is None:
         return ()
     of_task: dict[str, Any] = {key: root.get(key) for key in _OF_ONLY_TASK}
-    return (GroupSource(name="main", node=root, steps=(step,), **of_task),)
+    return (TaskSource(name="main", node=root, steps=(step,), **of_task),)
 
 
-def _groups(root: MapNode, key: str, report: DocumentReport) -> tuple[GroupSource, ...]:
+def _groups(root: MapNode, key: str, report: DocumentReport) -> tuple[TaskSource, ...]:
     node = root.entries[key]
     if is_null(node):
         report.error(root.keys[key], "empty", f"{key} is empty", "add a task, such as 'main:' with a list of steps")
@@ -202,7 +211,7 @@ def _groups(root: MapNode, key: str, report: DocumentReport) -> tuple[GroupSourc
     return tuple(groups)
 
 
-def _group(name: str, uses: MapNode, report: DocumentReport) -> GroupSource | None:
+def _group(name: str, uses: MapNode, report: DocumentReport) -> TaskSource | None:
     if problem := problem_of_name(name):
         report.error(uses.keys[name], "bad-name", f"the name of a task {problem}", HINT)
     node = uses.entries[name]
@@ -223,7 +232,7 @@ def _group(name: str, uses: MapNode, report: DocumentReport) -> GroupSource | No
             return None
 
 
-def _described_group(name: str, node: MapNode, at: SourcePosition, report: DocumentReport) -> GroupSource | None:
+def _described_group(name: str, node: MapNode, at: SourcePosition, report: DocumentReport) -> TaskSource | None:
     """Parse a task written as a mapping, which has either `steps` or the command of its only step."""
     if _is_left_to_do(node, report, has_work=any(node.get(key) is not None for key in ("steps", *COMMANDS))):
         return _group_with(name, (), node, report, node)
@@ -239,9 +248,7 @@ def _described_group(name: str, node: MapNode, at: SourcePosition, report: Docum
     return _group_of(name, node.entries["steps"], node, report, node)
 
 
-def _group_of(
-    name: str, steps: Node, node: SourcePosition, report: DocumentReport, keys: MapNode
-) -> GroupSource | None:
+def _group_of(name: str, steps: Node, node: SourcePosition, report: DocumentReport, keys: MapNode) -> TaskSource | None:
     items = list_field(report, steps, f"the task '{name}'", "a list of steps")
     if not items:
         if isinstance(steps, ListNode):
@@ -253,10 +260,10 @@ def _group_of(
 
 def _group_with(
     name: str, steps: tuple[StepSource, ...], node: SourcePosition, report: DocumentReport, keys: MapNode
-) -> GroupSource:
+) -> TaskSource:
     needs = [need for need in _needs(keys, report) if text_field(report, need, "needs") is not None]
-    shell = shell_asked_in(keys, report)
-    return GroupSource(
+    shell = read_shell_setting(keys, report)
+    return TaskSource(
         name=with_plain_spaces(name),
         node=node,
         steps=tuple(replace(step, shell=step.shell.over(shell)) if step.node.get("run") else step for step in steps),
@@ -317,7 +324,7 @@ def _step(node: MapNode, report: DocumentReport) -> StepSource | None:
         is_async=boolean_field(report, node.get("async"), "async"),
         settings=_settings(node),
         may_fail=boolean_field(report, node.get("may_fail"), "may_fail"),
-        shell=shell_asked_in(node, report) if node.get("run") else ShellAsked(),
+        shell=read_shell_setting(node, report) if node.get("run") else ShellSetting(),
     )
     return step if is_sound else None
 
@@ -325,14 +332,14 @@ def _step(node: MapNode, report: DocumentReport) -> StepSource | None:
 def _on(node: Node | None, report: DocumentReport) -> MapNode | None:
     if node is None or isinstance(node, MapNode):
         return node
-    wrong_kind(report, node, "on", "a mapping with 'retry', 'reentry' or 'failed'", STARTS)
+    wrong_kind(report, node, "on", "a mapping with 'retry', 'reentry' or 'failed'", TRIGGERS_HINT)
     return None
 
 
 def _check_texts(node: MapNode, report: DocumentReport) -> bool:
     image, run = node.get("image"), node.get("run")
     is_image_fine = image is None or text_field(report, image, "image") is not None
-    lines = None if run is None else texts_field(report, run, "run")
+    lines = None if run is None else strings_field(report, run, "run")
     return is_image_fine and (run is None or lines is not None)
 
 

@@ -9,7 +9,7 @@ from typing import Final
 from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.plans.languages import SHELL, interpreter_of
 from pistage.core.values.nodes import ListNode, Node, ScalarNode, shortened
-from pistage.core.values.text import UNSEEN, describe_character
+from pistage.core.values.text import INVISIBLE, describe_character
 
 _QUOTED: Final = re.compile(r"^.*?(?P<value>\{\{[^{}]*\|\s*q\s*\}\})", re.MULTILINE)
 # Sh can run simple scripts written for these shells.
@@ -64,7 +64,7 @@ def _check_rows(run: ScalarNode, report: DocumentReport) -> None:
 
 
 def _check_characters(run: Node, text: str, report: DocumentReport) -> None:
-    if unseen := next((char for char in text if char in UNSEEN), ""):
+    if unseen := next((char for char in text if char in INVISIBLE), ""):
         report.warn(
             run,
             "odd-character",

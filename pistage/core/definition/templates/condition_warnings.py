@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from jinja2 import nodes
 
 from pistage.core.definition.templates.expressions import QUOTED_TEXT, is_path, paths_of, walk
-from pistage.core.definition.templates.git_values import GIT, has_facts
+from pistage.core.definition.templates.git_values import GIT, has_git_context
 from pistage.core.definition.templates.runtime_expressions import MATRIX
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.plans.git import BRANCHES, TAGS, GitEvent
@@ -24,7 +24,7 @@ _QUOTED: Final = re.compile(QUOTED_TEXT, re.DOTALL)
 _LIKE_A_CONDITION: Final = re.compile(r"^\s*(?:not )?\.\w|[=!]=")
 
 
-class Oddity(NamedTuple):
+class ConditionProblem(NamedTuple):
     """A problem found in a condition, with a hint. `is_slip` means that it is certainly a mistake."""
 
     what: str
@@ -32,12 +32,12 @@ class Oddity(NamedTuple):
     is_slip: bool = True
 
 
-def oddities_of(text: str, tree: nodes.Node, scope: Scope) -> Iterator[Oddity]:
+def condition_problems(text: str, tree: nodes.Node, scope: Scope) -> Iterator[ConditionProblem]:
     """Yield the problems in the condition `text`, whose parsed expression is `tree`."""
     if isinstance(tree, nodes.Const) and _LIKE_A_CONDITION.search(str(tree.value)):
-        yield Oddity("everything is quoted twice, and a string is always true", "remove one pair of quotes")
+        yield ConditionProblem("everything is quoted twice, and a string is always true", "remove one pair of quotes")
     if any(text[one.end() : other.start()].isspace() for one, other in pairwise(_QUOTED.finditer(text))):
-        yield Oddity("two strings have nothing between them, so they are joined", "put a comma between them")
+        yield ConditionProblem("two strings have nothing between them, so they are joined", "put a comma between them")
     inner: set[int] = set()  # parts of a longer `a or b or c`
     for node in walk(tree):
         if isinstance(node, nodes.Or | nodes.And):
@@ -49,22 +49,22 @@ def oddities_of(text: str, tree: nodes.Node, scope: Scope) -> Iterator[Oddity]:
             yield from _of_version(node, scope.late.versions)
 
 
-def _of_version(node: nodes.Compare, versions: Mapping[str, str]) -> Iterator[Oddity]:
+def _of_version(node: nodes.Compare, versions: Mapping[str, str]) -> Iterator[ConditionProblem]:
     """Yield a problem if a matrix list with a version such as 3.10 is compared with a number such as 3.9."""
     names = [path[1] for path in paths_of({MATRIX}, node) if len(path) == 2 and path[1] in versions]
     numbers = [str(one.value) for one in walk(node) if isinstance(one, nodes.Const) and isinstance(one.value, float)]
     for version in (versions[name] for name in names):
         if any(re.fullmatch(rf"{version.partition('.')[0]}\.\d", number) for number in numbers):
             hint = f"compare a version as a string: == '{version}', or in ['{version}', …]"
-            yield Oddity(
+            yield ConditionProblem(
                 f"{version} is read as a decimal number, so 3.10 is 3.1 and less than 3.9", hint, is_slip=False
             )
 
 
-def _of_alternatives(node: nodes.Or | nodes.And) -> Iterator[Oddity]:
+def _of_alternatives(node: nodes.Or | nodes.And) -> Iterator[ConditionProblem]:
     is_or, parts = isinstance(node, nodes.Or), list(_parts_of(node, type(node)))
     if is_or and any(isinstance(one, nodes.Compare) and _is_compared_value(other) for one, other in pairwise(parts)):
-        yield Oddity("the value after 'or' is always true: nothing is compared to it", _AS_LIST)
+        yield ConditionProblem("the value after 'or' is always true: nothing is compared to it", _AS_LIST)
     compared = {
         (repr(part.expr), part.ops[0].expr.value)
         for part in parts
@@ -73,48 +73,52 @@ def _of_alternatives(node: nodes.Or | nodes.And) -> Iterator[Oddity]:
     }
     if len(dict(compared)) < len(compared):
         if is_or:
-            yield Oddity("one of the two '!=' is always true", _AS_NO_LIST)
+            yield ConditionProblem("one of the two '!=' is always true", _AS_NO_LIST)
         else:
-            yield Oddity("one of the two '==' is never true", _AS_LIST, is_slip=False)
+            yield ConditionProblem("one of the two '==' is never true", _AS_LIST, is_slip=False)
 
 
-def _of_comparison(left: nodes.Node, right: nodes.Operand, scope: Scope) -> Iterator[Oddity]:
+def _of_comparison(left: nodes.Node, right: nodes.Operand, scope: Scope) -> Iterator[ConditionProblem]:
     name = left.name if isinstance(left, nodes.Name) else ""
     is_denial, is_of_many = right.op in {"ne", "notin"}, right.op in {"in", "notin"}
     hint = _AS_NO_LIST if is_denial else _AS_LIST
     if isinstance(right.expr, nodes.Or) and _is_compared_value(right.expr.left):
-        yield Oddity("only the first of the values in parentheses is compared", hint)
+        yield ConditionProblem("only the first of the values in parentheses is compared", hint)
     if isinstance(right.expr, nodes.List | nodes.Tuple):
         items = right.expr.items if is_of_many else []
         if not is_of_many and isinstance(scope.values.get(name), str):
             effect = "is always true" if is_denial else "is never true"
-            yield Oddity(f"a string is compared to a list, which {effect}", hint, is_slip=is_denial)
+            yield ConditionProblem(f"a string is compared to a list, which {effect}", hint, is_slip=is_denial)
     else:
         items = [] if is_of_many else [right.expr]
     texts = [one.value for one in items if isinstance(one, nodes.Const) and isinstance(one.value, str)]
     if is_of_many and len(items) == len(texts) == 1 and "," in texts[0]:
-        yield Oddity("the list has a single string, with a comma in it", hint, is_slip=False)
+        yield ConditionProblem("the list has a single string, with a comma in it", hint, is_slip=False)
     yield from _of_fact(left, texts, scope)
     for text in texts:
         if len(text) > 1 and "*" in text:
             hint = "for a part of a string write for example 'release/' in .branch"
-            yield Oddity(f"the '*' of '{shortened(text, 40)}' is not a wildcard", hint, is_slip=False)
+            yield ConditionProblem(f"the '*' of '{shortened(text, 40)}' is not a wildcard", hint, is_slip=False)
         elif text and (options := _options_of(name, scope)) and text not in options:
             what = f"'{shortened(text, 40)}' is not a valid value of '{shortened(name, 40)}'"
-            yield Oddity(what, f"its values are {shortened(', '.join(options))}", is_slip=is_denial and not is_of_many)
+            yield ConditionProblem(
+                what, f"its values are {shortened(', '.join(options))}", is_slip=is_denial and not is_of_many
+            )
 
 
-def _of_fact(left: nodes.Node, texts: list[str], scope: Scope) -> Iterator[Oddity]:
+def _of_fact(left: nodes.Node, texts: list[str], scope: Scope) -> Iterator[ConditionProblem]:
     """Yield a problem if a field of `.git` is compared with a string that it can never equal."""
-    if not has_facts(scope) or not is_path(left):
+    if not has_git_context(scope) or not is_path(left):
         return
     path = next(paths_of({GIT}, left), ())
     for text in texts if path else ():
         if path[-1] in _REF_NAMES and text.startswith((BRANCHES, TAGS)):
             name = shortened(text.split("/", 2)[2], 40)
-            yield Oddity(f".{'.'.join(path)} has a name without 'refs/…/'", f"write '{name}', or compare .git.ref")
+            yield ConditionProblem(
+                f".{'.'.join(path)} has a name without 'refs/…/'", f"write '{name}', or compare .git.ref"
+            )
         elif path[1:] == ("event",) and text not in set(GitEvent):
-            yield Oddity(f"'{shortened(text, 40)}' is not an event", f"the events are {', '.join(GitEvent)}")
+            yield ConditionProblem(f"'{shortened(text, 40)}' is not an event", f"the events are {', '.join(GitEvent)}")
 
 
 def _options_of(name: str, scope: Scope) -> tuple[str, ...]:

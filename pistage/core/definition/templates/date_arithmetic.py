@@ -6,7 +6,7 @@ import re
 from datetime import timedelta
 from typing import Final
 
-from pistage.core.cron.days import date_in
+from pistage.core.cron.days import parse_iso_date
 from pistage.core.definition.templates.values import Number, TemplateError, Value
 
 _CLOCK: Final = re.compile(r"(?:T[0-9]{2}:[0-9]{2}:[0-9]{2}(?:Z|[-+][0-9:]{5,8}))?")
@@ -15,13 +15,15 @@ _HINT: Final = "add or subtract a whole number of days, as in .schedule.date - 1
 
 def is_date(value: Value) -> bool:
     """Check whether a value is a calendar date, or a time in RFC 3339."""
-    return isinstance(value, str) and date_in(value[:10]) is not None and _CLOCK.fullmatch(value[10:]) is not None
+    return (
+        isinstance(value, str) and parse_iso_date(value[:10]) is not None and _CLOCK.fullmatch(value[10:]) is not None
+    )
 
 
 def shifted(text: str, days: Value, sign: int = 1) -> str:
     """Move a date by a number of days, backwards if `sign` is -1. A time keeps its clock time and its offset."""
     count = days.value if isinstance(days, Number) else days
-    day = date_in(text[:10])
+    day = parse_iso_date(text[:10])
     if day is None or isinstance(count, bool) or not isinstance(count, int):
         raise TemplateError("a date can be moved only by a whole number of days", _HINT)
     try:

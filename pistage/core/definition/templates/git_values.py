@@ -37,12 +37,12 @@ def git_parameter(git: GitFacts | None) -> ScopedParameter:
     return ScopedParameter({} if git is None else _values_of(git), _ORIGIN, is_binding=True, is_unknown=git is None)
 
 
-def has_facts(scope: Scope) -> bool:
+def has_git_context(scope: Scope) -> bool:
     """Return whether `.git` in this scope is the Git context rather than an ordinary parameter."""
     return GIT in scope.entries and scope.entries[GIT].origin == _ORIGIN
 
 
-def problems_of_facts(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]:
+def unknown_git_fields(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]:
     """Yield a message and a hint for each field of `.git` that a template reads but that does not exist."""
     from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain texts do not need
 
@@ -59,12 +59,12 @@ def problems_of_facts(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]:
             known = known[name]
 
 
-def facts_read_by(segments: Sequence[Segment], facts: Value) -> Value:
+def git_fields_read_by(segments: Sequence[Segment], facts: Value) -> Value:
     """Return only the fields of `.git` that a template reads.
 
     A runtime expression stores just those fields, so that it stays identical across commits where possible.
     """
-    from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - see `problems_of_facts`
+    from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - see `unknown_git_fields`
 
     read = {path[1:2] for one in expressions_in(segments) for path in paths_of({GIT}, one.tree)}
     if () in read or not isinstance(facts, dict):
@@ -146,13 +146,13 @@ def _is_free(path: tuple[str, ...], scope: Scope) -> bool:
 
 
 def _is_quoted(tree: nodes.Node) -> bool:
-    from jinja2 import nodes  # noqa: PLC0415 - see `problems_of_facts`
+    from jinja2 import nodes  # noqa: PLC0415 - see `unknown_git_fields`
 
     return isinstance(tree, nodes.Filter) and tree.name in _QUOTING
 
 
 def _unquoted_parts(tree: nodes.Node) -> list[nodes.Node]:
-    from jinja2 import nodes  # noqa: PLC0415 - see `problems_of_facts`
+    from jinja2 import nodes  # noqa: PLC0415 - see `unknown_git_fields`
 
     if isinstance(tree, nodes.CondExpr | nodes.Concat | nodes.And | nodes.Or):
         return [part for one in tree.iter_child_nodes(exclude=("test",)) for part in _unquoted_parts(one)]
@@ -161,7 +161,7 @@ def _unquoted_parts(tree: nodes.Node) -> list[nodes.Node]:
 
 def _printed_by(tree: nodes.Node) -> Iterator[tuple[str, ...]]:
     """Yield the paths of all values that can appear in the result of an expression."""
-    from jinja2 import nodes  # noqa: PLC0415 - see `problems_of_facts`
+    from jinja2 import nodes  # noqa: PLC0415 - see `unknown_git_fields`
 
     from pistage.core.definition.templates.expressions import is_path, paths_of  # noqa: PLC0415 - the same
 

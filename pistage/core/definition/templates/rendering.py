@@ -11,20 +11,20 @@ from pistage.core.definition.document.findings import DocumentReport
 from pistage.core.definition.document.foreign_expressions import hint_for_template
 from pistage.core.definition.templates.git_values import (
     GIT,
-    facts_read_by,
     free_texts_in,
-    has_facts,
+    git_fields_read_by,
+    has_git_context,
     how_scripts_read_text,
-    problems_of_facts,
+    unknown_git_fields,
 )
 from pistage.core.definition.templates.parameter_checks import check_names
 from pistage.core.definition.templates.runtime_expressions import (
     LATE_NAMES,
     WHERE,
-    LateString,
+    RuntimeString,
     how_scripts_read,
-    late_string,
     problems_of,
+    runtime_string,
 )
 from pistage.core.definition.templates.schedule_values import (
     SCHEDULE,
@@ -41,8 +41,8 @@ from pistage.core.definition.templates.secret_values import (
     FROM_SECRET,
     SecretNames,
     SecretText,
+    masked_parameter,
     packed,
-    shown,
     stored_secret,
 )
 from pistage.core.definition.templates.template import (
@@ -65,17 +65,17 @@ from pistage.core.values.nodes import (
     Node,
     ScalarNode,
     SourcePosition,
-    below,
     is_null,
     shortened,
     text_values,
+    walk_nodes,
 )
 from pistage.core.values.scalars import ScalarKind
 from pistage.errors import closest_match
 from pistage.value import Frozen, Mutable, field, replace
 
 
-class Special(Flag):
+class SpecialValues(Flag):
     """Kinds of value that are errors unless the key being rendered explicitly allows them."""
 
     NONE = 0
@@ -86,13 +86,15 @@ class Special(Flag):
 
 #: Settings whose values may be runtime expressions.
 LATE_SETTINGS: Final = frozenset({"env", "agent"})
-_IN_SETTINGS: Final = dict.fromkeys(LATE_SETTINGS, Special.LATE) | {"env": Special.LATE | Special.SECRET | Special.TEXT}
+_IN_SETTINGS: Final = dict.fromkeys(LATE_SETTINGS, SpecialValues.LATE) | {
+    "env": SpecialValues.LATE | SpecialValues.SECRET | SpecialValues.TEXT
+}
 #: Service keys whose values may be runtime expressions.
 LATE_IN_SERVICES: Final = ("image", "env", "environment")
 _GRAMMAR: Final = (
     "write for example .branch == 'main' and not .dry: a dot before parameters, straight quotes for strings"
 )
-_NOTHING_SPECIAL: Final[Mapping[str, Special]] = {}
+_NOTHING_SPECIAL: Final[Mapping[str, SpecialValues]] = {}
 
 
 class _ParametersOfSteps(Frozen, kw_only=False):
@@ -111,7 +113,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
     """
 
     is_strict: bool
-    may_share: bool = True  # see `Budget`
+    may_share: bool = True  # see `PlanBudget`
     fuel: Fuel = field(default_factory=Fuel)
     needed: dict[str, None] = field(default_factory=dict)
     keeps_parameters: bool = False  # the supplied parameters will be stored unchanged
@@ -127,13 +129,15 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def __post_init__(self) -> None:
         self.scripts = ScriptChecks(self.segments_of)
 
-    def node(self, node: Node, scope: Scope, report: DocumentReport, may_have: Special = Special.NONE) -> Node:
+    def node(
+        self, node: Node, scope: Scope, report: DocumentReport, may_have: SpecialValues = SpecialValues.NONE
+    ) -> Node:
         """Render the templates in all strings of `node`. List items can never be secret."""
         match node:
             case ScalarNode():
                 return self.scalar(node, scope, report, may_have)
             case ListNode():
-                items = (self.node(item, scope, report, may_have & ~Special.SECRET) for item in node.items)
+                items = (self.node(item, scope, report, may_have & ~SpecialValues.SECRET) for item in node.items)
                 return replace(node, items=tuple(items))
             case MapNode():
                 return self.map(node, scope, report, dict.fromkeys(node.entries, may_have))
@@ -142,7 +146,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
         """Render a node of pipeline JSON, in which only runtime expressions count as templates."""
         match node:
             case ScalarNode() if is_template(node.text) and scope.late_names_in(self.names_in(node.text)):
-                return self.scalar(node, scope, report, Special.LATE)
+                return self.scalar(node, scope, report, SpecialValues.LATE)
             case ListNode():
                 items = (self.late_texts(item, scope, report) for item in node.items)
                 return replace(node, items=tuple(item for item in items if item is not None))
@@ -153,7 +157,11 @@ class Renderer(Mutable, kw_only=False, dict=True):
                 return node
 
     def map(
-        self, node: MapNode, scope: Scope, report: DocumentReport, may_have: Mapping[str, Special] = _NOTHING_SPECIAL
+        self,
+        node: MapNode,
+        scope: Scope,
+        report: DocumentReport,
+        may_have: Mapping[str, SpecialValues] = _NOTHING_SPECIAL,
     ) -> MapNode:
         """Render the values of a mapping. `may_have` gives the special values allowed for each key.
 
@@ -162,7 +170,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
         if not node.entries:
             return node
         entries = {
-            key: self.node(item, scope, report, may_have.get(key, Special.NONE)) for key, item in node.entries.items()
+            key: self.node(item, scope, report, may_have.get(key, SpecialValues.NONE))
+            for key, item in node.entries.items()
         }
         return replace(node, entries=entries)
 
@@ -175,7 +184,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
             return node
         node = with_each_service(node, lambda service: self._service(service, scope, report))
         is_wrong = isinstance(node.entries.get("env"), ScalarNode)  # the type error would quote any secret in the value
-        may_have = dict.fromkeys(LATE_SETTINGS, Special.LATE) if is_wrong else _IN_SETTINGS
+        may_have = dict.fromkeys(LATE_SETTINGS, SpecialValues.LATE) if is_wrong else _IN_SETTINGS
         others = self.map(node.without("services"), scope, report, may_have)
         return replace(node, entries={**node.entries, **others.entries})
 
@@ -183,7 +192,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
         self.refuse_free_text(service.get("command"), scope, report, are_words=True)
         self.refuse_free_text(service.get("health"), scope, report)
         self.scripts.check_image(service.get("image"), scope, report)
-        return self.map(service, scope, report, dict.fromkeys(LATE_IN_SERVICES, Special.LATE))
+        return self.map(service, scope, report, dict.fromkeys(LATE_IN_SERVICES, SpecialValues.LATE))
 
     def code(
         self, node: Node, scope: Scope, report: DocumentReport, *, are_words: bool = False, after: Sequence[str] = ()
@@ -225,20 +234,20 @@ class Renderer(Mutable, kw_only=False, dict=True):
             report.error(at, "free-text", *problem_of_text(name, place))
 
     def _input_texts(self, node: Node, scope: Scope) -> Iterator[tuple[ScalarNode, str]]:
-        for one in below(node) if self.git is not None else ():
+        for one in walk_nodes(node) if self.git is not None else ():
             if isinstance(one, ScalarNode) and is_template(one.text):
                 yield from ((one, name) for name in dict.fromkeys(input_texts_in(self.segments_of(one.text), scope)))
 
     def _free_texts(
         self, node: Node, scope: Scope, *, trusts_quoting: bool = False
     ) -> Iterator[tuple[ScalarNode, tuple[str, ...]]]:
-        for one in below(node) if self.git is not None else ():
+        for one in walk_nodes(node) if self.git is not None else ():
             if isinstance(one, ScalarNode) and is_template(one.text):
                 found = free_texts_in(self.segments_of(one.text), scope, trusts_quoting=trusts_quoting)
                 yield from ((one, path) for path in found)
 
     def scalar(
-        self, node: ScalarNode, scope: Scope, report: DocumentReport, may_have: Special = Special.NONE
+        self, node: ScalarNode, scope: Scope, report: DocumentReport, may_have: SpecialValues = SpecialValues.NONE
     ) -> ScalarNode:
         """Render a scalar to a string."""
         if node.kind is not ScalarKind.TEXT or not is_template(node.text):
@@ -251,7 +260,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
             return self._unknown_text(node, scope, report, error)
 
     def value(
-        self, node: Node, scope: Scope, report: DocumentReport, may_have: Special = Special.NONE
+        self, node: Node, scope: Scope, report: DocumentReport, may_have: SpecialValues = SpecialValues.NONE
     ) -> tuple[Value, bool]:
         """Render a node as a parameter value, and return it with whether it is known.
 
@@ -281,13 +290,13 @@ class Renderer(Mutable, kw_only=False, dict=True):
             report.error(node, error.code, error.message, error.hint)
             return "", False
 
-    def _stored_secret(self, node: MapNode, report: DocumentReport, may_have: Special) -> tuple[Value, bool]:
+    def _stored_secret(self, node: MapNode, report: DocumentReport, may_have: SpecialValues) -> tuple[Value, bool]:
         found = stored_secret(text_values(node))
         if found is None:
             message = f"'{FROM_SECRET}' must be the only key, and must name a secret"
             report.error(node, "bad-secret", message, f"write {{{FROM_SECRET}: NAME}}")
             return "", False
-        is_expected = Special.SECRET in may_have
+        is_expected = SpecialValues.SECRET in may_have
         if not is_expected:
             report.error(node, "secret-value", "a secret is not allowed here", "use it in 'with' or 'settings'")
         return found, is_expected
@@ -301,17 +310,19 @@ class Renderer(Mutable, kw_only=False, dict=True):
             if error.hint == RAW_HINT:  # the author wrote no braces, so that hint would mislead
                 report.error(source, error.code, error.message.replace("the template", "the condition", 1), _GRAMMAR)
                 return True
-        value, is_known = self._lone_value(wrapped, scope, report, Special.TEXT)
+        value, is_known = self._lone_value(wrapped, scope, report, SpecialValues.TEXT)
         return value if is_known else True
 
     def is_late(self, condition: ScalarNode, scope: Scope) -> bool:
         """Return whether a condition, with or without braces, is a runtime expression."""
         return bool(scope.late_names_in(self.names_in(_in_braces(condition.text))))
 
-    def late_condition(self, node: ScalarNode, scope: Scope, report: DocumentReport) -> LateString | None:
+    def late_condition(self, node: ScalarNode, scope: Scope, report: DocumentReport) -> RuntimeString | None:
         """Return a condition as a runtime expression, or None after an error."""
-        text = self.scalar(replace(node, text=_in_braces(node.text)), scope, report, Special.LATE | Special.TEXT).text
-        return text if isinstance(text, LateString) else None
+        text = self.scalar(
+            replace(node, text=_in_braces(node.text)), scope, report, SpecialValues.LATE | SpecialValues.TEXT
+        ).text
+        return text if isinstance(text, RuntimeString) else None
 
     def entries(
         self, node: MapNode | None, scope: Scope, report: DocumentReport, origin: str, *, is_binding: bool = False
@@ -328,7 +339,9 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def _entry(
         self, node: Node, scope: Scope, report: DocumentReport, origin: str, *, is_binding: bool = False
     ) -> ScopedParameter:
-        value, is_known = self.value(node, scope, report, Special.LATE | Special.SECRET | Special.TEXT)
+        value, is_known = self.value(
+            node, scope, report, SpecialValues.LATE | SpecialValues.SECRET | SpecialValues.TEXT
+        )
         foreign = self.scripts.foreign_in(node, scope, report, is_strict=self.is_strict)
         is_free, text = any(self._free_texts(node, scope)), next((n for _, n in self._input_texts(node, scope)), "")
         return ScopedParameter(value, origin, is_binding, not is_known, is_free, foreign, text)
@@ -407,7 +420,9 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def _written(self, scope: Scope, report: DocumentReport, at: SourcePosition) -> tuple[Parameter, ...]:
         try:
             return tuple(
-                shown(Parameter(name=name, value=text_of(entry.value, self.fuel), origin=entry.origin), entry.value)
+                masked_parameter(
+                    Parameter(name=name, value=text_of(entry.value, self.fuel), origin=entry.origin), entry.value
+                )
                 for name, entry in sorted(scope.entries.items())
                 if not entry.is_unknown and entry is not self.git and not (name == SCHEDULE and has_time(scope))
             )
@@ -416,7 +431,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
             return ()
 
     def _lone_value(
-        self, node: ScalarNode, scope: Scope, report: DocumentReport, may_have: Special = Special.NONE
+        self, node: ScalarNode, scope: Scope, report: DocumentReport, may_have: SpecialValues = SpecialValues.NONE
     ) -> tuple[Value, bool]:
         try:
             template = self._template(node.text)
@@ -435,29 +450,29 @@ class Renderer(Mutable, kw_only=False, dict=True):
         return self._templates[text]
 
     def _special_text(
-        self, node: ScalarNode, template: Template, scope: Scope, report: DocumentReport, may_have: Special
+        self, node: ScalarNode, template: Template, scope: Scope, report: DocumentReport, may_have: SpecialValues
     ) -> ScalarNode | None:
         """Render a template that uses runtime or secret values, or report that they are not allowed here.
 
         Return None if the template needs no special handling.
         """
         names = template.names | template.optional
-        problems = list(problems_of_facts(template.segments)) if self.git is not None and GIT in names else []
+        problems = list(unknown_git_fields(template.segments)) if self.git is not None and GIT in names else []
         problems += problems_of_schedule(template.segments) if SCHEDULE in names and has_time(scope) else ()
         if problems:
             for problem, hint in problems:
                 report.error(node, "unknown-fact", problem, hint)
             return _unknown(node)
-        if Special.TEXT not in may_have:
+        if SpecialValues.TEXT not in may_have:
             self.refuse_input_text(node, scope, report)
         if late := scope.late_names_in(names):
-            if Special.LATE in may_have:
+            if SpecialValues.LATE in may_have:
                 return self._late_text(node, template, late, scope, report)
             message = f"'{sorted(late)[0]}' is known only during the run, which is too late for this key"
             report.error(node, "late-value", message, f"{WHERE}; {how_scripts_read(template)}")
             return _unknown(node)
         if secret := scope.secret_names_in(names):
-            if Special.SECRET in may_have:
+            if SpecialValues.SECRET in may_have:
                 text = self._secret_text(node, template, secret, scope, report)
                 return replace(node, text=text or "", is_unknown=text is None)
             name = shortened(sorted(secret)[0], 40)
@@ -485,11 +500,11 @@ class Renderer(Mutable, kw_only=False, dict=True):
         if problems or any(scope.entries[name].is_unknown for name in used):
             return unknown
         values = {name: scope.entries[name].value for name in used}
-        inner = {name: value.late for name, value in values.items() if isinstance(value, LateString)}
+        inner = {name: value.late for name, value in values.items() if isinstance(value, RuntimeString)}
         given = {name: value for name, value in values.items() if name not in inner}
-        if GIT in given and has_facts(scope):
-            given[GIT] = facts_read_by(template.segments, given[GIT])
-        return replace(node, text=late_string(node.text, inner, given))
+        if GIT in given and has_git_context(scope):
+            given[GIT] = git_fields_read_by(template.segments, given[GIT])
+        return replace(node, text=runtime_string(node.text, inner, given))
 
     def _secret_text(
         self, node: ScalarNode, template: Template, secret: frozenset[str], scope: Scope, report: DocumentReport

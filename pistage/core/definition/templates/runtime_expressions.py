@@ -26,7 +26,7 @@ LATE_NAMES: Final = frozenset({NEEDS, MATRIX})
 WHERE: Final = "runtime values work in 'env', 'when', 'image', 'with', 'agent', 'cache', 'settings' and file paths"
 
 
-class LateString(str):
+class RuntimeString(str):
     """A placeholder string for a runtime expression. Its content is the template, and `late` is the expression.
 
     Code must use only `late`, and never derive another string from the placeholder.
@@ -34,13 +34,13 @@ class LateString(str):
 
     late: LateText
 
-    def __new__(cls, late: LateText) -> LateString:
+    def __new__(cls, late: LateText) -> RuntimeString:
         made = super().__new__(cls, late.template)
         made.late = late
         return made
 
 
-class LateNames(Frozen):
+class RuntimeNames(Frozen):
     """The runtime values that a task's templates can read: the outputs of its dependencies, and its own matrix.
 
     Outside a task, `needs` is None. `with_legs` lists the dependencies that have a matrix themselves.
@@ -60,26 +60,26 @@ def names_of_group(
     matrix: frozenset[str] = frozenset(),
     *,
     may_have_legs: Iterable[str] = (),
-) -> LateNames:
+) -> RuntimeNames:
     """Return the runtime names for a task with the dependencies in `needed`, their outputs, and its `matrix`."""
     outputs = {name: frozenset(one.name for one in outputs) for name, outputs in needed.items()}
-    return LateNames(
+    return RuntimeNames(
         needs=outputs, with_legs=frozenset(with_legs), may_have_legs=frozenset(may_have_legs), matrix=matrix
     )
 
 
-def late_string(source: str, late: Mapping[str, LateText], given: Mapping[str, Value]) -> LateString:
+def runtime_string(source: str, late: Mapping[str, LateText], given: Mapping[str, Value]) -> RuntimeString:
     """Build a runtime expression from a template, the known parameters in `given`, and the runtime ones in `late`."""
-    return LateString(LateText(template=source, given=dumps(given), late=late))
+    return RuntimeString(LateText(template=source, given=dumps(given), late=late))
 
 
-def late_structure(value: Value) -> LateString | None:
+def runtime_structure(value: Value) -> RuntimeString | None:
     """Build a runtime expression for a list or mapping that contains any. Return None if it contains none."""
-    late = {place: leaf.late for place, leaf in leaves_of(value) if isinstance(leaf, LateString)}
-    return LateString(LateText(template=dumps(value), late=late)) if late else None
+    late = {place: leaf.late for place, leaf in leaves_of(value) if isinstance(leaf, RuntimeString)}
+    return RuntimeString(LateText(template=dumps(value), late=late)) if late else None
 
 
-def problems_of(template: Template, names: LateNames) -> Iterator[tuple[str, str]]:
+def problems_of(template: Template, names: RuntimeNames) -> Iterator[tuple[str, str]]:
     """Yield a message and a hint for each invalid reference to `.needs` or `.matrix` in a template."""
     for path in _paths_in(template.segments):
         yield from _problems_of_need(path, names) if path[0] == NEEDS else _problems_of_matrix(path, names)
@@ -103,14 +103,14 @@ def paths_read_by(late: LateText) -> Iterator[tuple[str, ...]]:
         yield from paths_read_by(inner)
 
 
-def _problems_of_matrix(path: tuple[str, ...], names: LateNames) -> Iterator[tuple[str, str]]:
+def _problems_of_matrix(path: tuple[str, ...], names: RuntimeNames) -> Iterator[tuple[str, str]]:
     if len(path) < 2 or path[1] not in names.matrix:
         spelled = shortened("." + ".".join(path), 60)
         known = ", ".join(f".matrix.{name}" for name in sorted(names.matrix)) or "no matrix"
         yield f"'{spelled}' has no value here", f"this task has {known}"
 
 
-def _problems_of_need(path: tuple[str, ...], names: LateNames) -> Iterator[tuple[str, str]]:
+def _problems_of_need(path: tuple[str, ...], names: RuntimeNames) -> Iterator[tuple[str, str]]:
     spelled = shortened("." + ".".join(path), 60)
     if names.needs is None:
         yield f"'{spelled}' has a value only in a task", "write it into the task that needs the other one"

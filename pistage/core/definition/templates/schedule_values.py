@@ -14,7 +14,7 @@ from pistage.core.definition.templates.git_values import expressions_in
 from pistage.core.definition.templates.scope import Scope, ScopedParameter
 from pistage.core.definition.templates.template import Segment
 from pistage.core.plans.scheduled_time import SCHEDULE_NAMES, ScheduledTime
-from pistage.core.values.nodes import Node, ScalarNode, below, shortened
+from pistage.core.values.nodes import Node, ScalarNode, shortened, walk_nodes
 
 SCHEDULE: Final = "schedule"
 SCHEDULE_HINT: Final = f".{SCHEDULE} has {', '.join(SCHEDULE_NAMES)}"
@@ -48,7 +48,7 @@ def has_time(scope: Scope) -> bool:
 
 def reads_schedule(node: Node) -> bool:
     """Return whether any string in `node` may read the logical date."""
-    return any(isinstance(one, ScalarNode) and _READS.search(one.text) for one in below(node))
+    return any(isinstance(one, ScalarNode) and _READS.search(one.text) for one in walk_nodes(node))
 
 
 def name_alone_in(node: Node | None) -> str:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum, auto
 
-from pistage.core.definition.templates.runtime_expressions import LATE_NAMES, LateNames, LateString
+from pistage.core.definition.templates.runtime_expressions import LATE_NAMES, RuntimeNames, RuntimeString
 from pistage.core.definition.templates.secret_values import SecretText
 from pistage.core.definition.templates.values import Value
 from pistage.value import Frozen, field, replace
@@ -19,7 +19,7 @@ from pistage.value import Frozen, field, replace
 GIVEN_TO_RUN = "given to the run"
 
 
-class Giver(Enum):
+class ValueSupplier(Enum):
     """The source of a value that was not chosen by the author of the script that prints it."""
 
     STRANGER = auto()  # a user with the runner role, or a webhook payload
@@ -27,14 +27,14 @@ class Giver(Enum):
     CALLER = auto()  # the run's own file, in the `with` of a `dep` step
 
 
-class ForeignText(Frozen):
+class TaintedText(Frozen):
     """A tainted string: the `text` supplied as the parameter `name`, tracked within a value derived from it.
 
     It appears at the offset `at` in the form `printed`, which is None if the position is unknown. See `taint`.
     """
 
     name: str
-    giver: Giver
+    giver: ValueSupplier
     text: str
     has_syntax: bool = False  # contains a shell metacharacter
     at: int = 0
@@ -54,7 +54,7 @@ class ScopedParameter(Frozen, kw_only=False):
     is_binding: bool = False
     is_unknown: bool = False  # in lint: the value will exist but is not known yet
     is_free_text: bool = False  # derived from text that the commit's author controls; see `git_values`
-    foreign: tuple[ForeignText, ...] = ()
+    foreign: tuple[TaintedText, ...] = ()
     input_text: str = ""  # name of the free-text input that it is derived from; see `untrusted_inputs`
 
 
@@ -77,7 +77,7 @@ class Scope(Frozen, kw_only=False):
     is_root: bool = True
     is_skipped: bool = False
     declared: frozenset[str] | None = None
-    late: LateNames | None = None
+    late: RuntimeNames | None = None
     secret: frozenset[str] = frozenset()
     options: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     open_names: frozenset[str] = frozenset()
@@ -90,7 +90,7 @@ class Scope(Frozen, kw_only=False):
 
     def _is_late(self, name: str) -> bool:
         entry = self.entries.get(name)
-        return self.late is not None and name in LATE_NAMES if entry is None else isinstance(entry.value, LateString)
+        return self.late is not None and name in LATE_NAMES if entry is None else isinstance(entry.value, RuntimeString)
 
     def secret_names_in(self, names: Iterable[str]) -> frozenset[str]:
         """Return the `names` whose values must not appear in a plan."""

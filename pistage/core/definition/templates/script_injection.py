@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from pistage.core.definition.document.findings import DocumentReport
-from pistage.core.definition.templates.scope import ForeignText, Giver, Scope
+from pistage.core.definition.templates.scope import Scope, TaintedText, ValueSupplier
 from pistage.core.definition.templates.shell_contexts import script_for
-from pistage.core.definition.templates.taint import code_in, open_texts_in, publishers_in, traced
+from pistage.core.definition.templates.taint import code_in, publishers_in, render_with_taint, unquoted_inputs_in
 from pistage.core.definition.templates.template import Segment, is_template
 from pistage.core.definition.templates.values import Fuel, TemplateError
 from pistage.core.plans.env_vars import variable_of
 from pistage.core.plans.plan import Plan
-from pistage.core.values.nodes import ListNode, Node, ScalarNode, below, shortened
+from pistage.core.values.nodes import ListNode, Node, ScalarNode, shortened, walk_nodes
 from pistage.value import Mutable, field, replace
 
 
@@ -23,24 +23,26 @@ class ScriptChecks(Mutable, kw_only=False):
     """
 
     segments_of: Callable[[str], Sequence[Segment]]
-    injected: list[ForeignText] = field(default_factory=list)
+    injected: list[TaintedText] = field(default_factory=list)
     _chosen_images: list[tuple[DocumentReport, Node, str]] = field(default_factory=list)
     _fuel: Fuel = field(default_factory=Fuel)  # a separate budget, since templates are rendered a second time
 
     def foreign_in(
         self, node: Node, scope: Scope, report: DocumentReport, *, is_strict: bool
-    ) -> tuple[ForeignText, ...]:
+    ) -> tuple[TaintedText, ...]:
         """Return the tainted strings in the value of a parameter."""
         lines = _scalars_in(node)
         if not is_strict:
-            return tuple(dict.fromkeys(one for line in lines for one in open_texts_in(self._segments(line), scope)))
+            return tuple(
+                dict.fromkeys(one for line in lines for one in unquoted_inputs_in(self._segments(line), scope))
+            )
         _, found = self._traced(lines, scope, report)
         return tuple(found if isinstance(node, ScalarNode) else (replace(one, printed=None) for one in found))
 
     def warn(self, node: Node, scope: Scope, report: DocumentReport, words_before: Sequence[str] | None) -> None:
         """Warn, for lint, about free-text inputs that the code in `node` prints without `q`."""
         for line in (line for _, lines in _scripts_in(node, words_before) for line in lines):
-            for name in dict.fromkeys(one.name for one in open_texts_in(self._segments(line), scope)):
+            for name in dict.fromkeys(one.name for one in unquoted_inputs_in(self._segments(line), scope)):
                 message = f"'.{shortened(name)}' is free text in this script, so shell syntax in it is rejected"
                 report.warn(line, "unquoted-input", message, _how_to_read(name))
 
@@ -53,7 +55,7 @@ class ScriptChecks(Mutable, kw_only=False):
             return
         for prefix, lines in () if scope.is_skipped else _scripts_in(node, words_before):
             for one, character in code_in(*self._traced(lines, scope, report, prefix)):
-                if one.giver is Giver.STRANGER:
+                if one.giver is ValueSupplier.STRANGER:
                     message = f"the value of '{shortened(one.name)}' has {character!r}, which is shell syntax here"
                     hint = f"give a value without it; or, in the pipeline, {_how_to_read(one.name)}"
                     report.error(lines[0], "shell-syntax", message, hint)
@@ -66,7 +68,7 @@ class ScriptChecks(Mutable, kw_only=False):
             return
         for one in publishers_in(*self._traced([node], scope, report)):
             self.injected.append(one)
-            if one.giver is Giver.STRANGER:
+            if one.giver is ValueSupplier.STRANGER:
                 self._chosen_images.append((report, node, one.name))
 
     def refuse_chosen_images(self, plan: Plan) -> None:
@@ -82,13 +84,13 @@ class ScriptChecks(Mutable, kw_only=False):
 
     def _traced(
         self, lines: Sequence[ScalarNode], scope: Scope, report: DocumentReport, script: str = ""
-    ) -> tuple[str, list[ForeignText]]:
-        found: list[ForeignText] = []
+    ) -> tuple[str, list[TaintedText]]:
+        found: list[TaintedText] = []
         if not any(is_template(line.text) for line in lines) or not any(one.foreign for one in scope.entries.values()):
             return "", found
         for line in lines:
             try:
-                text, texts = traced(self._segments(line), scope, self._fuel)
+                text, texts = render_with_taint(self._segments(line), scope, self._fuel)
             except TemplateError as error:  # normal rendering reports all other errors
                 if error.code == "template-too-large":
                     report.error(line, error.code, error.message, error.hint)
@@ -118,7 +120,7 @@ def _scripts_in(node: Node, words_before: Sequence[str] | None) -> Iterator[tupl
 
 
 def _scalars_in(node: Node) -> list[ScalarNode]:
-    return [one for one in below(node) if isinstance(one, ScalarNode)]
+    return [one for one in walk_nodes(node) if isinstance(one, ScalarNode)]
 
 
 def _how_to_read(name: str) -> str:

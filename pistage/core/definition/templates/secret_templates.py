@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pistage.core.definition.templates.runtime_expressions import LateString, late_structure
+from pistage.core.definition.templates.runtime_expressions import RuntimeString, runtime_structure
 from pistage.core.definition.templates.secret_values import SecretStructure, SecretText, secrets_inside, unpacked
 from pistage.core.definition.templates.template import Template, render, value_of_expression
 from pistage.core.definition.templates.values import Fuel, TemplateError, Value, text_of
@@ -44,8 +44,8 @@ def _passed_on(template: Template, used: Mapping[str, Value], fuel: Fuel) -> str
         return None
     if isinstance(value, str):
         return value
-    return SecretStructure(value) if secrets_inside(value) else late_structure(value) or text_of(value, fuel)
+    return SecretStructure(value) if secrets_inside(value) else runtime_structure(value) or text_of(value, fuel)
 
 
 def _is_known(leaf: Value) -> bool:
-    return leaf.is_value if isinstance(leaf, SecretText) else not isinstance(leaf, LateString)
+    return leaf.is_value if isinstance(leaf, SecretText) else not isinstance(leaf, RuntimeString)

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, Self
 
-from pistage.core.definition.templates.runtime_expressions import LateString, late_structure
+from pistage.core.definition.templates.runtime_expressions import RuntimeString, runtime_structure
 from pistage.core.definition.templates.values import Fuel, Value, text_of
 from pistage.core.plans.env_vars import variable_of
 from pistage.core.plans.plan import Parameter, Step, StepSecret
@@ -54,7 +54,7 @@ class SecretStructure(SecretText):
 
     def __new__(cls, value: Value) -> Self:
         hidden = with_leaves(value, dict.fromkeys(secrets_inside(value), HIDDEN))
-        public = late_structure(hidden) or dumps(hidden)
+        public = runtime_structure(hidden) or dumps(hidden)
         made = super().__new__(cls, public)
         made.value, made.public = value, public
         return made
@@ -76,12 +76,12 @@ def packed(structure: list[Value] | dict[str, Value], fuel: Fuel | None = None) 
     `fuel` limits the size of a structure filled by templates; exceeding it raises TemplateError.
     """
     items = structure.values() if isinstance(structure, dict) else structure
-    if not any(isinstance(item, SecretText | LateString) for item in items):
+    if not any(isinstance(item, SecretText | RuntimeString) for item in items):
         return structure
     if fuel is not None:
         text_of(structure, fuel)
     value = with_leaves(structure, {place: unpacked(leaf) for place, leaf in leaves_of(structure)})
-    return SecretStructure(value) if secrets_inside(value) else late_structure(value) or value
+    return SecretStructure(value) if secrets_inside(value) else runtime_structure(value) or value
 
 
 def unpacked(value: Value) -> Value:
@@ -147,7 +147,7 @@ class SecretNames(Mutable, kw_only=False):
                 yield variable, StepSecret(variable=variable, name=self.name_of(text), is_exposed=text.is_exposed)
 
 
-def shown(parameter: Parameter, value: object) -> Parameter:
+def masked_parameter(parameter: Parameter, value: object) -> Parameter:
     """Return the parameter with its value masked if that is secret, so that a plan can include it."""
     return replace(parameter, value=_public(value)) if value and isinstance(value, SecretText) else parameter
 

@@ -44,7 +44,7 @@ _UNKNOWN_PLACE: Final = "<<'~'\n"  # a here-document, in which quotes give no pr
 _COMMAND_CHARS_MAX: Final = 400  # characters examined at each end of a command
 
 
-class ScriptPlace(Frozen, kw_only=False):
+class QuotingContext(Frozen, kw_only=False):
     """The quoting context at an offset in a shell script.
 
     `syntax` matches the characters that are code there, and `unquoted` those that are code once the enclosing quotes
@@ -75,7 +75,7 @@ class ShellReader:
         self._ends: list[str] = []  # end patterns of the here-documents that start on the next line
         self._skips_code = False  # whether a shell executes the most recently skipped text
 
-    def place_at(self, offset: int, length: int) -> ScriptPlace:
+    def place_at(self, offset: int, length: int) -> QuotingContext:
         """Return the quoting context of a value that starts at `offset`."""
         self._read(offset)
         is_skipped, near = self._at > offset, self._open[-3:]
@@ -85,16 +85,16 @@ class ShellReader:
             is_word = opener not in _IN_QUOTES and not is_skipped
             inner = self._command.rpartition(" ")[2] if is_word else self._script[begin:offset][-_COMMAND_CHARS_MAX:]
             syntax = _bare_syntax(re.split(r"[;&|\n`]|(?<!\w)\(|\)(?=\s+\w+=)", inner)[-1])
-            return ScriptPlace(syntax, syntax)
+            return QuotingContext(syntax, syntax)
         bare = _bare_syntax(self._command)
         if is_skipped or opener == "${" or self._is_in_arithmetic():
-            return ScriptPlace()
+            return QuotingContext()
         is_in_expansion = len(near) > 1 and near[-2][0] == "${"
         if opener == "$'" or is_in_expansion or self._script.endswith("$", 0, offset):
-            return ScriptPlace(bare, bare)
+            return QuotingContext(bare, bare)
         if opener in _IN_QUOTES:
-            return ScriptPlace(SYNTAX if _HAS_PROGRAM.search(self._command) else _IN_QUOTES[opener], bare)
-        return ScriptPlace(bare, bare, trusts_quoting=True)
+            return QuotingContext(SYNTAX if _HAS_PROGRAM.search(self._command) else _IN_QUOTES[opener], bare)
+        return QuotingContext(bare, bare, trusts_quoting=True)
 
     def _is_piped_into_shell(self, offset: int) -> bool:
         """Return whether the current command prints its arguments and may be piped into a shell after `offset`."""

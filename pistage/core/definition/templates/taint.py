@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from pistage.core.definition.templates.git_values import names_printed_by
-from pistage.core.definition.templates.scope import ForeignText, Giver, Scope, ScopedParameter
+from pistage.core.definition.templates.scope import Scope, ScopedParameter, TaintedText, ValueSupplier
 from pistage.core.definition.templates.shell_contexts import SYNTAX_IN_FRONT, ShellReader
 from pistage.core.definition.templates.template import Segment, printed_in, rendered_parts
 from pistage.core.definition.templates.values import Expression, Fuel, TemplateError, Value
@@ -19,24 +19,24 @@ from pistage.value import replace
 _PLACE_FUEL_BYTES: Final = 256  # cost of locating a string in its script
 
 
-def as_foreign(name: str, entry: ScopedParameter, giver: Giver) -> ScopedParameter:
+def mark_tainted(name: str, entry: ScopedParameter, giver: ValueSupplier) -> ScopedParameter:
     """Return the parameter with its whole value marked as tainted by `giver`."""
     if not (text := " ".join(texts_in(entry.value))):
         return entry
-    own = ForeignText(name=name, giver=giver, text=text, has_syntax=bool(SYNTAX_IN_FRONT.search(text)))
+    own = TaintedText(name=name, giver=giver, text=text, has_syntax=bool(SYNTAX_IN_FRONT.search(text)))
     return replace(entry, foreign=(*entry.foreign, own))
 
 
-def open_texts_in(segments: Sequence[Segment], scope: Scope) -> Iterator[ForeignText]:
+def unquoted_inputs_in(segments: Sequence[Segment], scope: Scope) -> Iterator[TaintedText]:
     """Yield the free-text inputs that a template may print without the filter `q`. For lint, which has no values."""
     for name in (name for one in printed_in(segments) for name in names_printed_by(one, but_quoted=True)):
         if name in scope.open_names:
-            yield ForeignText(name=name, giver=Giver.STRANGER, text="")
+            yield TaintedText(name=name, giver=ValueSupplier.STRANGER, text="")
         elif name in scope.entries:
-            yield from (one for one in scope.entries[name].foreign if one.giver is Giver.STRANGER)
+            yield from (one for one in scope.entries[name].foreign if one.giver is ValueSupplier.STRANGER)
 
 
-def traced(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> tuple[str, list[ForeignText]]:
+def render_with_taint(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> tuple[str, list[TaintedText]]:
     """Render a template, and return the result with the positions of the tainted strings in it.
 
     Raise TemplateError if the result is too large.
@@ -68,7 +68,7 @@ def _parts_of(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> Iterator
             yield from ((one, "x") for one in printed_in([segment]))
 
 
-def publishers_in(image: str, texts: Sequence[ForeignText]) -> Iterator[ForeignText]:
+def publishers_in(image: str, texts: Sequence[TaintedText]) -> Iterator[TaintedText]:
     """Yield the tainted strings that start an image name or are part of its registry or namespace."""
     for one in texts:
         at = one.at + max((one.printed or "").find(one.text), 0)
@@ -76,7 +76,7 @@ def publishers_in(image: str, texts: Sequence[ForeignText]) -> Iterator[ForeignT
             yield one
 
 
-def code_in(script: str, texts: Sequence[ForeignText]) -> Iterator[tuple[ForeignText, str]]:
+def code_in(script: str, texts: Sequence[TaintedText]) -> Iterator[tuple[TaintedText, str]]:
     """Yield each tainted string that a shell would read as code in `script`, with an offending character."""
     reader = ShellReader(script)
     for one in sorted(texts, key=lambda one: one.at):

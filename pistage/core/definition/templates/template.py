@@ -21,7 +21,7 @@ from pistage.core.definition.templates.values import (
     is_truthy,
     text_of,
 )
-from pistage.core.values.nodes import Node, ScalarNode, below
+from pistage.core.values.nodes import Node, ScalarNode, walk_nodes
 from pistage.value import Frozen, Mutable, field
 
 #: Jinja2's tag names, which make `{%` start a tag. Only `if`, `elif`, `else`, `endif` and `raw` are allowed.
@@ -62,7 +62,7 @@ def is_template(text: str) -> bool:
 
 def has_template(node: Node) -> bool:
     """Return whether any string in `node` contains template syntax."""
-    return any(isinstance(one, ScalarNode) and is_template(one.text) for one in below(node))
+    return any(isinstance(one, ScalarNode) and is_template(one.text) for one in walk_nodes(node))
 
 
 def parse_template(text: str, fuel: Fuel | None = None) -> Template:

@@ -1,7 +1,7 @@
 """Restrictions on free-text inputs in manual runs of a repository's file.
 
 The user who starts such a run may lack push access, so the input must never select code. It is tracked through
-parameters like the free text of `git_values`, and templates may print it only in keys that allow `Special.TEXT`.
+parameters like the free text of `git_values`, and templates may print it only in keys that allow `SpecialValues.TEXT`.
 """
 
 from __future__ import annotations

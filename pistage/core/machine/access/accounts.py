@@ -8,7 +8,7 @@ from typing import Final, assert_never
 
 from pistage.core import commands as c
 from pistage.core import limits
-from pistage.core.access import CLUSTER, Account, Role, refuse_bad_user_name
+from pistage.core.access import CLUSTER, Account, Role, check_user_name
 from pistage.core.commands import versions
 from pistage.core.machine import meta
 from pistage.core.machine.access import group_expiry, owners, project_isolation, rows
@@ -40,14 +40,14 @@ def carry_out(tx: Transaction, command: c.AccountCommand) -> dict[str, object]:
         case c.AddUser():
             return {"is_new": add_user(tx, command)}
         case c.SetOperator():
-            known_account(tx, command.name)
+            require_account(tx, command.name)
             tx.db.execute("UPDATE user SET is_operator = ? WHERE name = ?", (command.is_operator, command.name))
             end_invitations_unless_operator(tx, command.name)
             rows.announce_account(tx, command.name)
         case c.RemoveUser():
             _remove_user(tx, command.name)
         case c.PutMember():
-            known_account(tx, command.user)
+            require_account(tx, command.user)
             tx.db.execute(_PUT_MEMBER, (command.user, command.project, command.role, command.owner, tx.at))
             rows.announce_account(tx, command.user)
         case c.RemoveMember():
@@ -71,7 +71,7 @@ def carry_out(tx: Transaction, command: c.AccountCommand) -> dict[str, object]:
     return {}
 
 
-def known_account(tx: Transaction, name: str) -> Account:
+def require_account(tx: Transaction, name: str) -> Account:
     """Return the account of the named user, or raise PistageError `not_found`."""
     account = rows.account_of(tx.db, name)
     if account is None:
@@ -91,7 +91,7 @@ def add_user(tx: Transaction, command: c.AddUser) -> bool:
 
     Raise PistageError `invalid` for an invalid name, or `conflict` if the name is taken or there are too many users.
     """
-    refuse_bad_user_name(command.name)
+    check_user_name(command.name)
     if tx.db.execute(
         "SELECT 1 FROM user WHERE (name, request_key) = (?, ?)", (command.name, command.request_key)
     ).fetchone():
@@ -103,7 +103,7 @@ def add_user(tx: Transaction, command: c.AddUser) -> bool:
     tx.db.execute(_ADD_USER, (*about, command.password, command.request_key))
     if command.subject is not None:
         set_subject(tx, command.name, command.subject)
-    project_isolation.raise_walls(tx)
+    project_isolation.isolate_projects(tx)
     rows.announce_account(tx, command.name)
     return True
 
@@ -120,7 +120,7 @@ def claim_name(tx: Transaction, name: str) -> None:
         message = f"{name!r} was the name of {row[0] or 'a removed user'} before a rename, and is given to nobody else"
         raise PistageError(Code.CONFLICT, message, hint="choose another name: pipeline files may still use this one")
     _remove_logins(tx, name)  # a session may have been created while an earlier user with this name was being removed
-    if command_version(tx.db) >= versions.DEPARTURES_SINCE:
+    if command_version(tx.db) >= versions.OFFBOARDING_SINCE:
         owners.disown(tx, name)
 
 
@@ -157,7 +157,7 @@ def set_groups(
 
 
 def _remove_user(tx: Transaction, name: str) -> None:
-    known_account(tx, name)
+    require_account(tx, name)
     rows.remove_tokens(tx, "user = ?", (name,))
     _remove_logins(tx, name)
     tx.db.execute("DELETE FROM member WHERE user = ?", (name,))
@@ -183,7 +183,7 @@ def _remove_member(tx: Transaction, command: c.RemoveMember) -> None:
 
 
 def _create_token(tx: Transaction, command: c.CreateToken) -> int:
-    user = known_account(tx, command.user).name
+    user = require_account(tx, command.user).name
     rows.remove_tokens(tx, "user = ? AND ends_at <= ?", (user, tx.at))
     if tx.db.execute(_IS_MADE, (command.id, user, command.owner)).fetchone():
         message = f"this request has made the token {command.id} already, whose secret is shown only once"

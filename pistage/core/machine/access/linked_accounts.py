@@ -72,7 +72,7 @@ def link(tx: Transaction, command: c.LinkAccount) -> None:
 
     Several users may share a Git provider account, but not a single sign-on account.
     """
-    account = accounts.known_account(tx, command.user)
+    account = accounts.require_account(tx, command.user)
     if command.is_sso:
         if account.kind is UserKind.SERVICE:
             raise PistageError(Code.CONFLICT, f"{account.name} is a service account, and cannot log in")
@@ -97,7 +97,7 @@ def unlink(tx: Transaction, command: c.UnlinkAccount) -> None:
 
     Unlinking the single sign-on account also ends the user's sessions and removes their group-based roles.
     """
-    name, provider = accounts.known_account(tx, command.user).name, provider_of(command.provider)
+    name, provider = accounts.require_account(tx, command.user).name, provider_of(command.provider)
     count = tx.db.execute(_UNLINK, (name, provider, command.account_id, command.login.lower())).rowcount
     (subject,) = tx.db.execute("SELECT subject FROM user WHERE name = ?", (name,)).fetchone()
     issuer, _, sub = (subject or "").partition(" ")

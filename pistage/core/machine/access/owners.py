@@ -117,7 +117,7 @@ class Dependent(Frozen, kw_only=False):
         return _rank_of(account, self.project) >= _RANKS[self.needs]
 
 
-def lost_among(found: Iterable[Sequence[Any]], before: Account, after: Account | None) -> list[Dependent]:
+def stopped_dependents(found: Iterable[Sequence[Any]], before: Account, after: Account | None) -> list[Dependent]:
     """Return the `DEPENDENTS` rows that stop working when an account changes from `before` to `after`.
 
     `after` is None for a removed user.
@@ -130,7 +130,7 @@ def lost_among(found: Iterable[Sequence[Any]], before: Account, after: Account |
     ]
 
 
-def stop_text(kind: DependentKind, name: str, maker: str, *, is_removed: bool) -> str:
+def stop_message(kind: DependentKind, name: str, maker: str, *, is_removed: bool) -> str:
     """Return a message that explains why an object has stopped, and names the CLI command that takes it over."""
     why = "was removed" if is_removed else "is no editor of the project any more"
     return f"it was set up by {maker}, who {why}; {_TAKEOVERS[kind].format(shlex.quote(name))}"
@@ -140,7 +140,7 @@ def stop_reason(tx: Transaction, project: str, maker: str, kind: DependentKind, 
     """Return the reason why a trigger or notification channel may not act on its creator's behalf, or "" if it may."""
     if has_role(tx, maker, project, Role.EDITOR):
         return ""
-    return stop_text(kind, name, maker, is_removed=rows.account_of(tx.db, maker) is None)
+    return stop_message(kind, name, maker, is_removed=rows.account_of(tx.db, maker) is None)
 
 
 def has_role(tx: Transaction, owner: str, project: str, role: Role) -> bool:

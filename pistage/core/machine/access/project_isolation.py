@@ -9,22 +9,22 @@ from __future__ import annotations
 import sqlite3
 from typing import Final
 
-from pistage.core.changes import QueuesCounted
+from pistage.core.changes import QueueScopeChanged
 from pistage.core.machine import meta
 from pistage.core.machine.outcome import Transaction
 
 _KEY: Final = "has_walls"
-#: `has_walls` as an SQL expression.
-HAS_WALLS: Final = f"EXISTS (SELECT 1 FROM meta WHERE key = '{_KEY}')"
+#: `are_projects_isolated` as an SQL expression.
+ARE_PROJECTS_ISOLATED: Final = f"EXISTS (SELECT 1 FROM meta WHERE key = '{_KEY}')"
 
 
-def has_walls(db: sqlite3.Connection) -> bool:
+def are_projects_isolated(db: sqlite3.Connection) -> bool:
     """Return whether projects are isolated from each other."""
     return meta.get(db, _KEY) is not None
 
 
-def raise_walls(tx: Transaction) -> None:
+def isolate_projects(tx: Transaction) -> None:
     """Turn on project isolation permanently."""
-    if not has_walls(tx.db):
+    if not are_projects_isolated(tx.db):
         meta.put(tx.db, {_KEY: "1"})
-        tx.changes.append(QueuesCounted(is_by_project=True))
+        tx.changes.append(QueueScopeChanged(is_by_project=True))

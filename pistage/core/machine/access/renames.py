@@ -10,7 +10,7 @@ from typing import Final
 
 from pistage.core import codec
 from pistage.core import commands as c
-from pistage.core.access import refuse_bad_user_name
+from pistage.core.access import check_user_name
 from pistage.core.approvals import Approver
 from pistage.core.machine.access import accounts, owners, rows
 from pistage.core.machine.outcome import Transaction
@@ -29,10 +29,10 @@ def rename(tx: Transaction, command: c.RenameUser) -> None:
     taken.
     """
     old, new = command.name, command.new_name
-    refuse_bad_user_name(new)
+    check_user_name(new)
     if old in rows.former_names(tx.db, new):
         return  # a retry after the first response was lost
-    account = accounts.known_account(tx, old)
+    account = accounts.require_account(tx, old)
     tx.db.execute("DELETE FROM former_user WHERE name = ? AND user = ?", (new, old))
     accounts.claim_name(tx, new)
     for run_id, position, text in tx.db.execute(_APPROVERS, (old,)).fetchall():

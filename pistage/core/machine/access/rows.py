@@ -32,7 +32,7 @@ _SESSIONS: Final = "SELECT digest, owner, used_at, ends_at, is_invited FROM logi
 _PROJECTS: Final = "SELECT name, is_public, is_strict FROM project"
 
 
-def everything(db: sqlite3.Connection) -> Iterator[AccessChange]:
+def all_access_changes(db: sqlite3.Connection) -> Iterator[AccessChange]:
     """Yield the changes that fill an empty cache with all access control data in the state."""
     for row in db.execute(_USERS):
         yield AccessChange("account", row[0], _account(db, row))
@@ -61,7 +61,7 @@ def former_names(db: sqlite3.Connection, name: str) -> tuple[str, ...]:
     return tuple(one for (one,) in db.execute("SELECT name FROM former_user WHERE user = ? ORDER BY name", (name,)))
 
 
-def makers_of(owner: str, known_by: str | None) -> list[str]:
+def credential_holders(owner: str, known_by: str | None) -> list[str]:
     """Return the users whose roles a credential depends on, given its `owner` and `known_by` columns."""
     return [owner, *json.loads(known_by or "[]")]
 
@@ -133,7 +133,7 @@ def _token(row: Sequence[Any]) -> Token:
         role=narrowed,
         ends_at=ends_at,
         used_at=used_at,
-        makers=tuple(makers_of(owner, known_by)),
+        makers=tuple(credential_holders(owner, known_by)),
     )
 
 

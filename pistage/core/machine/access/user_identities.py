@@ -37,7 +37,7 @@ def sync(tx: Transaction, command: c.SyncSsoUser) -> dict[str, object]:
     """Record a single sign-on login, creating the user if needed. The result contains the user's `name`."""
     row = tx.db.execute("SELECT name FROM user WHERE subject = ?", (command.subject,)).fetchone()
     name = _add(tx, command) if row is None else str(row[0])
-    if command_version(tx.db) >= versions.PERSONS_SINCE:
+    if command_version(tx.db) >= versions.LINKED_ACCOUNTS_SINCE:
         tx.db.execute("UPDATE user SET groups_at = ? WHERE name = ?", (tx.at, name))
     accounts.set_groups(tx, name, groups=command.groups, roles=command.roles, is_operator=command.is_operator)
     issuer, _, sub = command.subject.partition(" ")
@@ -47,7 +47,7 @@ def sync(tx: Transaction, command: c.SyncSsoUser) -> dict[str, object]:
 
 
 def _add(tx: Transaction, command: c.SyncSsoUser) -> str:
-    name = command.name if command_version(tx.db) >= versions.PERSONS_SINCE else _numbered(tx, command.name)
+    name = command.name if command_version(tx.db) >= versions.LINKED_ACCOUNTS_SINCE else _numbered(tx, command.name)
     if rows.is_name_of_user(tx.db, name):
         raise PistageError(Code.CONFLICT, f"the name {name!r} was taken a moment ago", hint="log in again")
     accounts.add_user(

@@ -13,7 +13,7 @@ from pistage.core.changes import AgentChanged, AgentRemoved
 from pistage.core.machine import deployments, meta
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.placement import one_task_agents
-from pistage.core.machine.placement.colocation import GANG_AGENT, IS_NEEDED
+from pistage.core.machine.placement.colocation import COLOCATION_AGENT, IS_NEEDED
 from pistage.core.machine.runs import attempts, holds, states
 from pistage.core.model import AgentInfo, Result, State
 from pistage.core.plans.plan import FailureClass
@@ -88,7 +88,7 @@ AND NOT (task.legs_max IS NOT NULL AND task.late_state IS 'known')
 AND EXISTS (
   SELECT 1 FROM task AS done WHERE done.run_id = task.run_id AND done.gang = task.gang AND done.has_volumes
   AND done.state = 'succeeded' AND done.attempt_id IS NOT NULL)
-AND ? = {GANG_AGENT}
+AND ? = {COLOCATION_AGENT}
 ORDER BY task.run_id, task.position
 """
 
@@ -117,11 +117,11 @@ def assign(tx: Transaction, command: c.AssignAgent) -> dict[str, object]:
     """Assign an agent to projects, or make it a shared agent."""
     if tx.db.execute("SELECT 1 FROM agent WHERE id = ?", (command.agent_id,)).fetchone() is None:
         raise _unknown(command.agent_id)
-    give(tx, command.agent_id, command.projects)
+    set_agent_projects(tx, command.agent_id, command.projects)
     return {}
 
 
-def give(tx: Transaction, agent_id: str, projects: Iterable[str] | None) -> None:
+def set_agent_projects(tx: Transaction, agent_id: str, projects: Iterable[str] | None) -> None:
     """Set the projects of an agent, which need not be registered yet.
 
     None makes the agent shared; with an empty list it takes no work.

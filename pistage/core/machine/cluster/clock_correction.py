@@ -48,7 +48,7 @@ def turn_back(tx: Transaction, command: TurnBack) -> dict[str, object]:
     ]
     for statement in (*_WAITS, *_SCHEDULES):
         tx.db.execute(statement, given)
-    tx.access += rows.everything(tx.db)
+    tx.access += rows.all_access_changes(tx.db)
     if (paused := int(meta.get(tx.db, _PAUSED) or 0)) > command.at:
         meta.put(tx.db, {_PAUSED: str(max(command.at, paused - given["by"]))})
     if (backup_at := int(meta.get(tx.db, meta.BACKUP_AT) or 0)) > command.at:

@@ -107,7 +107,7 @@ def _forget(tx: Transaction, digest: str) -> None:
     """
     for (agent_id,) in tx.db.execute(_FORGET, (digest, tx.at)).fetchall():
         if not tx.db.execute(_CREDENTIALS_OF, (agent_id,)).fetchall():
-            agents.give(tx, agent_id, None)
+            agents.set_agent_projects(tx, agent_id, None)
 
 
 def _revoke_invitation(tx: Transaction, command: c.RevokeInvitation) -> dict[str, object]:
@@ -145,7 +145,7 @@ def _admit(tx: Transaction, command: c.AdmitAgent) -> dict[str, object]:
     name, labels, projects, once = row
     # An agent that proved its id retains its projects, unless the join token grants others. A new agent inherits none.
     if projects is not None or command.former == "":
-        agents.give(tx, command.agent_id, None if projects is None else json.loads(projects))
+        agents.set_agent_projects(tx, command.agent_id, None if projects is None else json.loads(projects))
     granted_from = None if labels is None else tx.index
     tx.db.execute(
         _ADMIT, (command.digest, command.agent_id, command.invitation, tx.at, granted_from, name, labels, once)

@@ -8,7 +8,7 @@ from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.access import UserKind
 from pistage.core.machine.access import rows
-from pistage.core.machine.access.accounts import known_account
+from pistage.core.machine.access.accounts import require_account
 from pistage.core.machine.outcome import Transaction
 from pistage.errors import Code, PistageError
 
@@ -76,7 +76,7 @@ def _make_link(tx: Transaction, command: c.MakeLoginLink) -> dict[str, object]:
     tx.db.execute(_REMOVE_SURPLUS_LINKS, (limits.LOGIN_LINKS_MAX - 1,))
     ends_at = tx.at + command.age_ms
     if command.inviter:
-        known_account(tx, command.owner)  # otherwise the link would work for a future user with this name
+        require_account(tx, command.owner)  # otherwise the link would work for a future user with this name
         tx.db.execute("DELETE FROM login_link WHERE owner = ?", (command.owner,))
     tx.db.execute(
         "INSERT OR REPLACE INTO login_link (digest, owner, ends_at, inviter) VALUES (?, ?, ?, NULLIF(?, ''))",
@@ -121,7 +121,7 @@ def _set_password(tx: Transaction, command: c.SetPassword) -> dict[str, object]:
 
 
 def _refuse_unless_local(tx: Transaction, user: str) -> None:
-    if (kind := known_account(tx, user).kind) is not UserKind.LOCAL:
+    if (kind := require_account(tx, user).kind) is not UserKind.LOCAL:
         hint = (
             "a service account has only tokens" if kind is UserKind.SERVICE else "this user logs in with single sign-on"
         )

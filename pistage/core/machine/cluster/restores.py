@@ -58,7 +58,7 @@ class RestoreMark(Frozen):
     is_trial: bool = False
 
 
-def begin_again(db: sqlite3.Connection, mark: RestoreMark, *, skipped: int) -> None:
+def mark_restored(db: sqlite3.Connection, mark: RestoreMark, *, skipped: int) -> None:
     """Mark a state as restored, and advance its counters to `skipped` above the highest one.
 
     No master may have the state open.
@@ -100,7 +100,7 @@ def cancel_unfinished(db: sqlite3.Connection, index: int, at: int, *, is_all: bo
     deployment may have replaced theirs.
     """
     tx = Transaction(db, index, at)
-    for run_id in deployments.distrust_history(tx):
+    for run_id in deployments.mark_history_unknown(tx):
         reason = "it was deploying in the state that was restored"
         cancellation.cancel(tx, CancelRun(at=at, run_id=run_id, owner="restore", reason=reason, is_final=True))
     reason = "the masters went back to an older state, which lacks the artifacts that it may have stored since"
@@ -120,7 +120,7 @@ def note_archived(db: sqlite3.Connection, run_id: str, url: str, place: str) -> 
     db.execute("INSERT INTO archived (run_id, url, place, at) VALUES (?, ?, ?, ?)", row)
 
 
-def forget_output(db: sqlite3.Connection, run_ids: Sequence[str]) -> None:
+def record_lost_logs(db: sqlite3.Connection, run_ids: Sequence[str]) -> None:
     """Record that these runs lost their logs after the state was saved.
 
     No event is written, because no Raft log entry caused the change.

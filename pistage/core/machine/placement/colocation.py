@@ -11,7 +11,7 @@ from pistage.core.machine.placement.one_task_agents import ONCE
 
 #: SQL expression: the agent that has the networks and volumes of the group of `task`. It is the agent of the group's
 #: latest attempt that was not returned.
-GANG_AGENT: Final = """(
+COLOCATION_AGENT: Final = """(
 SELECT attempt.agent_id FROM attempt
 JOIN task AS other ON other.run_id = attempt.run_id AND other.position = attempt.position
 WHERE attempt.run_id = task.run_id AND other.gang = task.gang AND attempt.is_returned IS NULL
@@ -21,17 +21,17 @@ ORDER BY attempt.fence DESC, attempt.id DESC LIMIT 1)
 #: as often as tasks finish, so only their own few attempts are read. Other agents may have a long history, so the
 #: running runs are read instead.
 IS_NEEDED: Final = f"""IIF({ONCE} IS NULL,
-agent.id IN (SELECT COALESCE({GANG_AGENT}, '') FROM (
+agent.id IN (SELECT COALESCE({COLOCATION_AGENT}, '') FROM (
   SELECT DISTINCT task.run_id, task.gang FROM run CROSS JOIN task ON task.run_id = run.id
   WHERE run.state = 'running' AND task.gang IS NOT NULL AND task.finished_at IS NULL) AS task),
 EXISTS (SELECT 1 FROM (
   SELECT DISTINCT run_id, gang FROM attempt CROSS JOIN task USING (run_id, position)
   WHERE attempt.agent_id = agent.id AND gang IS NOT NULL) AS task
-  WHERE agent.id = {GANG_AGENT} AND EXISTS (
+  WHERE agent.id = {COLOCATION_AGENT} AND EXISTS (
     SELECT 1 FROM task AS member
     WHERE member.run_id = task.run_id AND member.gang = task.gang AND member.finished_at IS NULL)))
 """
-_AGENT_OF: Final = f"SELECT {GANG_AGENT} FROM (SELECT ? AS run_id, ? AS gang) AS task"
+_AGENT_OF: Final = f"SELECT {COLOCATION_AGENT} FROM (SELECT ? AS run_id, ? AS gang) AS task"
 
 
 def agent_of(db: sqlite3.Connection, run_id: str, gang: str) -> str | None:

@@ -26,7 +26,7 @@ FROM task WHERE run_id = ?1 AND position = ?2
 """
 
 
-def take_back(tx: Transaction, key: TaskKey, attempt_id: str, result: Result) -> tuple[int, int] | None:
+def mark_returned(tx: Transaction, key: TaskKey, attempt_id: str, result: Result) -> tuple[int, int] | None:
     """Mark an attempt as returned. Return None instead if it has started or the task has been returned too often.
 
     Otherwise return the task's original ready time, so that its `queue_timeout` continues to run, and the earliest time

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from pistage.core import codec, limits
 from pistage.core import commands as c
 from pistage.core.machine import deployments, meta
-from pistage.core.machine.deployments import LAST_BEGUN, WAITING
+from pistage.core.machine.deployments import LAST_STARTED, WAITING
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.runs import approval_requests, cancellation, matrix, states
 from pistage.core.model import State
@@ -32,7 +32,7 @@ _LAST: Final = f"{_SELECT} WHERE deployment.{_HERE} AND begun IS NOT NULL ORDER 
 _CREATE: Final = "INSERT INTO environment (project, name, fence, is_known, rule) VALUES (?, ?, 0, ?, '{}')"
 _SET: Final = "UPDATE deployment SET state = ?, is_stale = ?, problem = ? WHERE run_id = ? AND position = ?"
 _BEGIN: Final = f"""
-UPDATE deployment SET begun = COALESCE({LAST_BEGUN}, 0) + 1, begun_at = ?, is_protected = ?
+UPDATE deployment SET begun = COALESCE({LAST_STARTED}, 0) + 1, begun_at = ?, is_protected = ?
 WHERE run_id = ? AND position = ? RETURNING begun, IIF(is_protected, repository_id, NULL)
 """
 _TAKE: Final = f"""
@@ -148,7 +148,7 @@ def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
     elif verdict.problem:
         tx.db.execute(_SET, (own.state, True, verdict.problem, *own.key.id))
         if own.state in {DeploymentState.DUE, DeploymentState.QUEUED}:
-            deployments.say(tx, own.key, verdict.problem)
+            deployments.set_wait_reason(tx, own.key, verdict.problem)
     else:
         tx.db.execute(_SET, (_advance(tx, own, verdict), False, "", *own.key.id))
     states.settle(tx, own.run_id)  # also queues the jobs of a matrix
@@ -171,7 +171,7 @@ def _advance(tx: Transaction, own: _Deployment, verdict: c.DeploymentVerdict) ->
     if approval_requests.hold_back(tx, key, matrix.next_of(tx, *key.id)[0] if is_matrix else key):
         return DeploymentState.ASKING
     if last is not None and last.state == DeploymentState.RUNNING:
-        deployments.say(tx, key, _lock_text(last))
+        deployments.set_wait_reason(tx, key, _lock_text(last))
         # A lock holder that has not started may be waiting for this run's slot in a concurrency group or queue.
         # Supersede it to avoid a deadlock.
         if (last.run_state, own.run_state) == (State.QUEUED, State.RUNNING):
@@ -183,7 +183,7 @@ def _advance(tx: Transaction, own: _Deployment, verdict: c.DeploymentVerdict) ->
     tx.db.execute(_TRIM, (*own.place, begun))
     tx.db.execute(_COMPARE_AGAIN, (*own.place, own.age))
     tx.db.execute(_NAME_HOLDER, (*own.place, _lock_text(own)))
-    deployments.say(tx, key, "")
+    deployments.set_wait_reason(tx, key, "")
     tx.has_due_tasks = True
     if not is_matrix:
         states.queue_task(tx, key)
@@ -219,6 +219,6 @@ def _stop(tx: Transaction, key: TaskKey, how: DeploymentState, reason: str) -> N
     """Fail or cancel a task that may not deploy. Call `settle` afterwards."""
     reason = reason[: limits.REASON_CHARS_MAX]
     deployments.note_end(tx, key, how, reason)
-    cancellation.stop_legs(tx, key, reason)
+    cancellation.cancel_matrix_jobs(tx, key, reason)
     (old,) = tx.db.execute("SELECT state FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
     states.end_task(tx, key, State(old), State.FAILED if how is DeploymentState.REFUSED else State.CANCELLED, reason)

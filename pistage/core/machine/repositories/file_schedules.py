@@ -122,7 +122,7 @@ def _note_causes(tx: Transaction, repository: StoredRepository, commit: StoredCo
     own = push_attribution.of_commit(tx.db, repository.id, commit.git.ref, commit.git.commit, tx.at)
     for schedule_id, name, text in tx.db.execute(_CAUSES, (repository.id,)).fetchall():
         if name in changed or text is not None:
-            found = own if name in changed else push_attribution.traced(tx.db, codec.from_json(Causes, text))
+            found = own if name in changed else push_attribution.trace_causes(tx.db, codec.from_json(Causes, text))
             kept = codec.to_json(Causes, found) if found.at else None
             tx.db.execute("UPDATE schedule SET causes = ? WHERE id = ?", (kept, schedule_id))
 

@@ -70,7 +70,7 @@ def _make(tx: Transaction, repository: StoredRepository, run: c.FileRun, causes:
     if origin.needs_approval and plan.git is not None:
         plan = awaiting_approval(plan, _question(plan.git))
     trigger = (DependentKind.REPOSITORY, repository.name)
-    draft = owners.acting_for(tx, repository.project, repository.owner, draft_of(tx, plan), trigger)
+    draft = owners.fail_unless_authorized(tx, repository.project, repository.owner, draft_of(tx, plan), trigger)
     try:
         make_runs(tx, origin, [(run.run_id, draft)])
     except PistageError as refusal:  # the run's concurrency group is full

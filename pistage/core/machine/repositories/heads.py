@@ -93,7 +93,7 @@ def _move(tx: Transaction, repository: StoredRepository, command: c.MoveHeads) -
         if found is not None:
             tx.db.execute(_SET_CAUSES, (codec.to_json(Causes, found), repository.id, move.ref))
         if commit not in {"", move.after}:
-            commit_statuses.note_departure(tx, repository.id, move.ref, commit)
+            commit_statuses.record_ref_moved(tx, repository.id, move.ref, commit)
         made = make_runs_of(tx, repository, move, found)
         if made or move.reason:
             _record(tx, repository, command.cause, move, made)

@@ -70,7 +70,7 @@ UPDATE approval SET state = 'withdrawn', decided_at = ? WHERE run_id = ? AND pos
 """
 
 
-class Review(NamedTuple):
+class ApprovalReview(NamedTuple):
     """The current approval requirements of a task: who may decide, whether two approvers are needed, and the reason to
     display.
     """
@@ -151,14 +151,14 @@ def _ask(tx: Transaction, key: TaskKey, task: Task | None, approval: Approval, m
     message = shortened(message, limits.APPROVAL_TEXT_CHARS_MAX)
     times = (tx.at, tx.at + round(1000 * approval.timeout_s))
     tx.db.execute(_ASK, (*key.id, project, key.name, *times, message, codec.to_json(ApprovalTerms, terms)))
-    secret_versions.fix(tx.db, key)
+    secret_versions.record_secret_versions(tx.db, key)
     reason = review(tx, key).reason
     command = approve_command(project, pipeline, number, key.name)
     tx.record(key.run_id, "approval_asked", task=key.name, reason=reason, message=message, command=command)
     notices.approval_asked(tx, key)
 
 
-def review(tx: Transaction, key: TaskKey) -> Review:
+def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
     """Recompute the run's initiators from the latest information, and update who may approve the task.
 
     An approval that was already given remains valid. But if the approver turns out to be an initiator, the approval
@@ -180,7 +180,7 @@ def review(tx: Transaction, key: TaskKey) -> Review:
         reason = shortened(f"{reason}; {remark}", limits.REASON_CHARS_MAX)
     if state == ApprovalState.WAITING:
         tx.db.execute("UPDATE task SET reason = ? WHERE run_id = ? AND position = ?", (reason, *key.id))
-    return Review(terms, starters, takes_two, reason)
+    return ApprovalReview(terms, starters, takes_two, reason)
 
 
 def review_all(tx: Transaction, project: str, repository_id: str, refs: Collection[str]) -> None:

@@ -96,7 +96,9 @@ def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
     return {"is_new": True} | ({"audited": audited} if audited else {})
 
 
-def _lacks_another(tx: Transaction, command: c.DecideApproval, asked: _Asked, review: approval_requests.Review) -> bool:
+def _lacks_another(
+    tx: Transaction, command: c.DecideApproval, asked: _Asked, review: approval_requests.ApprovalReview
+) -> bool:
     """Return whether this approval is only the first of two required ones.
 
     With two approvers, at least one is not the unknown initiator. Both must therefore approve the same inputs.
@@ -167,6 +169,6 @@ def _release(tx: Transaction, key: TaskKey) -> None:
 
 
 def _cancel(tx: Transaction, key: TaskKey, reason: str) -> None:
-    cancellation.stop_legs(tx, key, reason)
+    cancellation.cancel_matrix_jobs(tx, key, reason)
     states.end_task(tx, key, State.PENDING, State.CANCELLED, reason)
     states.settle(tx, key.run_id)

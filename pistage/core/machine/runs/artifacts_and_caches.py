@@ -81,7 +81,7 @@ def remove_caches_of(tx: Transaction, project: str, repository_id: str, ref: str
         stored_bytes.count(tx, project, -_size_in(gone), is_untrusted=is_untrusted)
 
 
-def drop_with_output(tx: Transaction, run_id: str) -> None:
+def delete_artifacts_with_logs(tx: Transaction, run_id: str) -> None:
     """Delete the artifacts of a run whose logs are being deleted, except those with their own `keep` period."""
     gone = tx.db.execute("DELETE FROM artifact WHERE run_id = ? AND kept_until IS NULL RETURNING size", (run_id,))
     stored_bytes.count_for_run(tx, run_id, -_size_in(gone))

@@ -6,14 +6,14 @@ import json
 import sqlite3
 
 from pistage.core import commands as c
-from pistage.core.changes import AttemptBegun
-from pistage.core.machine.access.project_isolation import has_walls
+from pistage.core.changes import AttemptPlaced
+from pistage.core.machine.access.project_isolation import are_projects_isolated
 from pistage.core.machine.outcome import SendAssignment, Transaction
 from pistage.core.machine.placement import one_task_agents
-from pistage.core.machine.placement.colocation import GANG_AGENT
+from pistage.core.machine.placement.colocation import COLOCATION_AGENT
 from pistage.core.machine.runs import states
-from pistage.core.machine.runs.project_quotas import ProjectRoom
-from pistage.core.machine.runs.untrusted import IS_APART
+from pistage.core.machine.runs.project_quotas import RemainingQuota
+from pistage.core.machine.runs.untrusted import IS_COUNTED_SEPARATELY
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
 
@@ -35,11 +35,12 @@ SELECT (SELECT projects FROM agent_projects WHERE agent_id = ?1),
 """
 _IN_GROUP = "SELECT COUNT(*) FROM run WHERE concurrency = ? AND state = 'running'"
 _IN_QUEUE = f"""
-SELECT COUNT(*) FROM run WHERE queue = ? AND state = 'running' AND COALESCE(project = ?, 1) AND (? OR NOT {IS_APART})
+SELECT COUNT(*) FROM run WHERE queue = ? AND state = 'running' AND COALESCE(project = ?, 1)
+AND (? OR NOT {IS_COUNTED_SEPARATELY})
 """
 # The networks and volumes of co-located tasks are on the agent of their latest attempt, as long as that agent is up.
 _GANG_AGENT = f"""
-SELECT id, state FROM agent WHERE id = (SELECT {GANG_AGENT} FROM (SELECT ? AS run_id, ? AS gang) AS task)
+SELECT id, state FROM agent WHERE id = (SELECT {COLOCATION_AGENT} FROM (SELECT ? AS run_id, ? AS gang) AS task)
 """
 
 
@@ -47,7 +48,7 @@ def assign(tx: Transaction, command: c.AssignTasks) -> dict[str, object]:
     """Apply each assignment that is still valid. In the result, `refused` maps rejected attempts to reasons."""
     rooms: dict[str, _Room] = {}
     gangs: dict[tuple[str, str], str | None] = {}
-    projects: dict[str, ProjectRoom] = {}
+    projects: dict[str, RemainingQuota] = {}
     refused: dict[str, str] = {}
     for assignment in command.assignments:
         try:
@@ -94,7 +95,7 @@ def _assign(
     assignment: c.Assignment,
     room: _Room,
     gangs: dict[tuple[str, str], str | None],
-    projects: dict[str, ProjectRoom],
+    projects: dict[str, RemainingQuota],
 ) -> None:
     run_id, position, attempt_id = assignment.run_id, assignment.position, assignment.attempt_id
     task = tx.db.execute(_TASK, (run_id, position)).fetchone()
@@ -104,7 +105,7 @@ def _assign(
     room.refuse_unless_free(assignment.agent_epoch, wanted)
     project = projects.get(task[10])
     if project is None:
-        project = projects[task[10]] = ProjectRoom(tx.db, task[10])
+        project = projects[task[10]] = RemainingQuota(tx.db, task[10])
     project.refuse_unless_free(room.given_to, wanted, is_first=run_state == State.QUEUED, is_untrusted=bool(task[14]))
     if gang is not None:
         _refuse_unless_with_its_gang(tx.db, assignment, gang, gangs)
@@ -128,7 +129,7 @@ def _assign(
     )
     tx.record(run_id, "task_assigned", task=name, attempt=attempt_id, agent=assignment.agent_id, number=number)
     tx.changes.append(
-        AttemptBegun(
+        AttemptPlaced(
             attempt_id=attempt_id,
             agent_id=assignment.agent_id,
             run_id=run_id,
@@ -166,6 +167,6 @@ def _refuse_unless_run_may_begin(
     row = db.execute("SELECT run_limit FROM queue WHERE name = ?", (queue,)).fetchone()
     if row is None or row[0] is None:
         return
-    counted = project if has_walls(db) else None
+    counted = project if are_projects_isolated(db) else None
     if db.execute(_IN_QUEUE, (queue, counted, is_untrusted)).fetchone()[0] >= row[0]:
         raise PistageError(Code.CONFLICT, f"{row[0]} runs of the queue {queue!r} are running")

@@ -15,16 +15,16 @@ from pistage.core.changes import AttemptEnded
 from pistage.core.commands import versions
 from pistage.core.machine import task_results, timings
 from pistage.core.machine.masters import command_version
-from pistage.core.machine.outcome import SeekPlace, TaskKey, Transaction
+from pistage.core.machine.outcome import SeekOtherAgent, TaskKey, Transaction
 from pistage.core.machine.placement import images, returned_attempts
 from pistage.core.machine.runs import artifacts_and_caches, cancellation, debug_marks, holds, queued_tasks, states
 from pistage.core.machine.runs import matrix as legs
 from pistage.core.machine.runs.cancellation import CANCEL_REASON
 from pistage.core.model import Result, State, StreamEnd, check_transition
-from pistage.core.plans.changes import with_more_memory
 from pistage.core.plans.plan import Backoff, FailureClass, Task
 from pistage.core.plans.reuse import ObservedInputs
 from pistage.core.plans.service_steps import is_service_step
+from pistage.core.plans.transforms import with_more_memory
 from pistage.errors import PistageError
 from pistage.value import replace
 
@@ -66,7 +66,7 @@ def _take(tx: Transaction, event: c.AttemptEvent, *, run_id: str, task: str) -> 
         case c.HoldEnded():
             holds.end(tx, event)
         case c.ShellOpened():
-            debug_marks.add_person(tx, event.by, run_id=run_id, task=task, step=event.step)
+            debug_marks.add_debugger(tx, event.by, run_id=run_id, task=task, step=event.step)
         case c.StepFinished():
             _finish_step(tx, event, run_id, task)
         case c.ArtifactStored():
@@ -102,7 +102,7 @@ def _wait(tx: Transaction, event: c.AttemptWaits, run_id: str, task: str) -> Non
         more = {"is_unplaced": True} if is_unplaced else {}
         tx.record(run_id, "attempt_waits", task=task, attempt=event.attempt_id, reason=reason, **more)
         if is_unplaced:
-            tx.effects.append(SeekPlace())
+            tx.effects.append(SeekOtherAgent())
 
 
 # A restarted agent repeats its events, so once a step has started, only image pulls count as waits.
@@ -210,7 +210,7 @@ def end(
         task_results.note_attempt(tx, key, result.state, observed)
     _close(tx, attempt_id, result, at or tx.at)
     counted: dict[str, int] = json.loads(failures)
-    if is_returned and (times := returned_attempts.take_back(tx, key, attempt_id, result)) is not None:
+    if is_returned and (times := returned_attempts.mark_returned(tx, key, attempt_id, result)) is not None:
         if cancel_reason is None:
             ready_at, not_before = times
             _queue_again(tx, key, counted, attempt_id=attempt_id, result=result, ready_at=ready_at, is_returned=True)
@@ -245,7 +245,7 @@ def _is_one_of_many(tx: Transaction, key: TaskKey, result: Result) -> bool:
         return False
     matrix, fails_fast, _ = found
     if fails_fast and result.state in {State.FAILED, State.LOST}:
-        cancellation.stop_legs(tx, matrix, f"{key.name!r} failed")
+        cancellation.cancel_matrix_jobs(tx, matrix, f"{key.name!r} failed")
         return False
     for leg in legs.next_of(tx, key.run_id, matrix.position):
         states.queue_task(tx, leg)

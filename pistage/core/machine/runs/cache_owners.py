@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from pistage.core.commands import versions
 from pistage.core.machine.runs.matrix import SPEC
-from pistage.core.machine.unaccepted_actions import UNACCEPTED, reaching
+from pistage.core.machine.unaccepted_actions import UNACCEPTED, influencing_actions
 from pistage.core.plans.secrets import secret_uses_of
 from pistage.value import Frozen
 
@@ -69,7 +69,7 @@ class CacheOwner(Frozen):
 def cache_owner(row: Sequence[Any]) -> CacheOwner:
     """Return the cache scope for a row of `OWNER_OF_ATTEMPT` or `OWNER_OF_TASK`."""
     project, pipeline, is_untrusted, stranger, plan, spec, whole, version, repository_id, git_ref, *guards = row
-    if int(version or versions.FIRST) < versions.STRANGERS_SINCE:  # every master must store the same rows
+    if int(version or versions.FIRST) < versions.CONTRIBUTOR_ISOLATION_SINCE:  # every master must store the same rows
         return CacheOwner(project=project, pipeline=pipeline, is_untrusted=bool(is_untrusted))
     task = json.loads(spec)
     asking = {use.action for use in secret_uses_of(task, None)}
@@ -103,7 +103,7 @@ def _apart_by(
     """
     secrets = sorted({use.name for use in secret_uses_of(task, None) if ":" not in use.name})
     parts = {
-        "unaccepted": reaching(unaccepted, task["name"]),
+        "unaccepted": influencing_actions(unaccepted, task["name"]),
         "approved": approver and [approver, secrets],
         "source": gated_source,
         "run": doubted_run,

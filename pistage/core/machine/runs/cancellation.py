@@ -109,7 +109,9 @@ def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
     tx.db.execute(_CANCEL_TASK, about)
     tx.record(command.run_id, "task_cancelling", task=command.task, reason=command.reason, owner=command.owner)
     if row[4]:
-        stop_legs(tx, TaskKey(command.run_id, position, command.task), command.reason, is_final=command.is_final)
+        cancel_matrix_jobs(
+            tx, TaskKey(command.run_id, position, command.task), command.reason, is_final=command.is_final
+        )
         settle(tx, command.run_id)
     elif state is State.RUNNING:
         (agent_id,) = tx.db.execute("SELECT agent_id FROM attempt WHERE id = ?", (attempt_id,)).fetchone()
@@ -123,7 +125,7 @@ def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
     return {"state": state, "is_new": True}
 
 
-def stop_legs(tx: Transaction, matrix: TaskKey, reason: str, *, is_final: bool = False) -> None:
+def cancel_matrix_jobs(tx: Transaction, matrix: TaskKey, reason: str, *, is_final: bool = False) -> None:
     """Cancel the unfinished jobs of a matrix. The caller must call `settle` afterwards."""
     until = _cleanup_until(tx, matrix.run_id, matrix.name, is_final=is_final)
     for position, name, state, attempt_id, agent_id, leg_of, _ in tx.db.execute(

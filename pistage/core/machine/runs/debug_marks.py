@@ -26,12 +26,12 @@ def mark(tx: Transaction, command: c.MarkDebugged) -> dict[str, object]:
     """Mark the run of a running attempt as debugged."""
     if tx.db.execute(_LIVE, (command.attempt_id, command.run_id)).fetchone() is None:
         raise PistageError(Code.CONFLICT, f"the task {command.task!r} has just ended", hint="see pistage why")
-    if not add_person(tx, command.owner, run_id=command.run_id, task=command.task, step=command.step):
+    if not add_debugger(tx, command.owner, run_id=command.run_id, task=command.task, step=command.step):
         raise PistageError(Code.CONFLICT, f"{limits.DEBUGGERS_MAX} people have had a shell in this run: no more may")
     return {}
 
 
-def add_person(tx: Transaction, person: str, *, run_id: str, task: str, step: str) -> bool:
+def add_debugger(tx: Transaction, person: str, *, run_id: str, task: str, step: str) -> bool:
     """Add a user to a run's debug mark, unless they are already listed. Return False if the list is full."""
     (title,) = tx.db.execute(_TITLE, (run_id,)).fetchone()
     known = load_mark(tx.db, run_id) or DebugMark(by=(), at=tx.at, run=title, task=task)
@@ -50,14 +50,14 @@ def load_mark(db: sqlite3.Connection, run_id: str) -> DebugMark | None:
     return None if row is None else mark_in(row[0])
 
 
-def hand_to_retry(tx: Transaction, command: c.RetryRun) -> None:
+def copy_to_retry(tx: Transaction, command: c.RetryRun) -> None:
     """Copy a run's debug mark to its retry, unless the retry inherits nothing: no task results and no checkpoints."""
     known = load_mark(tx.db, command.retry_of)
     if known is not None and (known.is_of_cause or command.kept or _has_checkpoints(tx.db, command.retry_of)):
         _write(tx, command.run_id, known)
 
 
-def hand_to_later(tx: Transaction, run_id: str, earlier_id: str) -> None:
+def copy_to_downstream(tx: Transaction, run_id: str, earlier_id: str) -> None:
     """Copy a run's debug mark to a downstream run, because the shell may have changed the upstream run's result."""
     if (known := load_mark(tx.db, earlier_id)) is not None:
         _write(tx, run_id, replace(known, is_of_cause=True))

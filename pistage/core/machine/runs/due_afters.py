@@ -6,7 +6,7 @@ from typing import Final
 
 from pistage.core import codec, limits
 from pistage.core.machine.outcome import Transaction
-from pistage.core.machine.repository_runs import IS_PARTIAL, SHORT_NAME, is_meant_by_name
+from pistage.core.machine.repository_runs import IS_PARTIAL, SHORT_NAME, matches_pipeline_rule
 from pistage.core.model import State, Trigger
 from pistage.core.trigger_settings import AfterRule
 
@@ -41,7 +41,7 @@ def mark_due_afters(tx: Transaction, run_id: str) -> list[tuple[str, bool]]:
         elif not any(
             after.pipeline == name
             and after.is_met_by(State(state))
-            and is_meant_by_name(tx.db, run_id, after.branches, after.tags)
+            and matches_pipeline_rule(tx.db, run_id, after.branches, after.tags)
             for after in rule.afters
         ):
             continue

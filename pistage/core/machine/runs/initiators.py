@@ -83,7 +83,7 @@ def causes_of(db: sqlite3.Connection, run_id: str) -> Causes | None:
         return None
     text, kind, repository_id, ref, commit, at = db.execute(_CAUSES, (run_id,)).fetchone()
     if text is not None:
-        return pushes.traced(db, codec.from_json(Causes, text))
+        return pushes.trace_causes(db, codec.from_json(Causes, text))
     if repository_id is not None:  # the run was created before the upgrade
         return pushes.of_last_push(db, repository_id, ref, commit, at)
     return Causes(has_gap=True) if kind == Starter.WEBHOOK else None
@@ -108,8 +108,8 @@ def note_schedule(tx: Transaction, run_id: str, name: str) -> None:
         tx.db.execute(_ADD_MAKER, (codec.canonical_json([maker]), run_id, maker))
         return
     own = pushes.of_commit(tx.db, repository_id, ref, commit, tx.at)
-    of_file = replace(own, has_gap=True) if text is None else pushes.traced(tx.db, codec.from_json(Causes, text))
-    note_causes(tx, run_id, pushes.joined(own, of_file))
+    of_file = replace(own, has_gap=True) if text is None else pushes.trace_causes(tx.db, codec.from_json(Causes, text))
+    note_causes(tx, run_id, pushes.merge_causes(own, of_file))
 
 
 def note_manual_start(tx: Transaction, run_id: str) -> None:

@@ -17,7 +17,7 @@ from pistage.errors import Code, PistageError
 
 #: SQL expression: whether the logs of `run` are still needed, because a pinned or unfinished run carried over its
 #: tasks, or because a rollback may need it.
-IS_READ: Final = f"""
+ARE_LOGS_NEEDED: Final = f"""
 (EXISTS (SELECT 1 FROM task JOIN run AS reader ON reader.id = task.run_id
          WHERE task.kept_from = run.id AND (reader.finished_at IS NULL OR reader.is_pinned = 1)) OR {IS_RELEASE})
 """
@@ -27,7 +27,7 @@ EXISTS (SELECT 1 FROM task JOIN run AS reader ON reader.id = task.run_id
         WHERE task.kept_from = run.id AND task.kept_position IS NOT NULL AND reader.output_dropped_at IS NULL)
 """
 #: SQL condition for the runs that retention applies to. A partial index has the same condition.
-IS_BOUND: Final = "run.finished_at IS NOT NULL AND run.output_dropped_at IS NULL AND run.is_pinned = 0"
+IS_SUBJECT_TO_RETENTION: Final = "run.finished_at IS NOT NULL AND run.output_dropped_at IS NULL AND run.is_pinned = 0"
 # TOTAL instead of SUM: reported sizes could overflow an integer, and an error here would crash every master.
 _TOTAL = """
 SELECT TOTAL(MAX(0, COALESCE(step.stdout_bytes, 0) - COALESCE(step.stdout_missing, 0))
@@ -44,12 +44,12 @@ SET age_ms = excluded.age_ms, bytes_max = excluded.bytes_max, runs_max = exclude
 _ARCHIVED = "INSERT INTO archived (run_id, url, place, at) VALUES (?, ?, ?, ?) ON CONFLICT (run_id) DO NOTHING"
 _DROP = f"""
 UPDATE run SET output_dropped_at = ?, output_dropped_reason = ?
-WHERE id = ? AND {IS_BOUND} AND NOT {IS_READ} AND NOT {IS_REUSED}
+WHERE id = ? AND {IS_SUBJECT_TO_RETENTION} AND NOT {ARE_LOGS_NEEDED} AND NOT {IS_REUSED}
 RETURNING output_bytes
 """
 
 
-def kept_bytes(db: sqlite3.Connection, run_id: str) -> int:
+def stored_log_bytes(db: sqlite3.Connection, run_id: str) -> int:
     """Return the size of a run's logs in bytes, as reported for its finished steps."""
     (total,) = db.execute(_TOTAL, (run_id,)).fetchone()
     return min(int(total), COUNT_MAX)
@@ -99,7 +99,7 @@ def drop(tx: Transaction, command: c.DropOutput) -> dict[str, object]:
         for (output_bytes,) in tx.db.execute(_DROP, (tx.at, one.reason, one.run_id)).fetchall():
             stored_bytes.count_for_run(tx, one.run_id, -(output_bytes or 0))
             tx.dropped.append(one.run_id)
-            artifacts_and_caches.drop_with_output(tx, one.run_id)
+            artifacts_and_caches.delete_artifacts_with_logs(tx, one.run_id)
             tx.record(one.run_id, "output_dropped", reason=one.reason)
     return {"dropped": list(tx.dropped)}
 

@@ -27,7 +27,7 @@ MATRIX_NAME: Final = """
 """
 #: SQL expression for queries on `task`: the run and position that hold the task's attempts and artifacts. For a task
 #: that was carried over or reused, these are the original task's.
-HOME: Final = "(COALESCE(task.kept_from, task.run_id), COALESCE(task.kept_position, task.position))"
+ORIGINAL_TASK: Final = "(COALESCE(task.kept_from, task.run_id), COALESCE(task.kept_position, task.position))"
 _MAKE: Final = """
 INSERT INTO task (run_id, position, name, state, reason, needs, run_when, is_skip_planned, gang, has_volumes, demand,
                   queue_timeout_ms, cancel_reason, cleanup_until, cpus_milli, memory_bytes, gpus, ready_at, attempts,

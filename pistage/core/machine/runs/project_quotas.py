@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from typing import Any, Final
 
 from pistage.core.changes import ProjectChanged
-from pistage.core.machine.runs.untrusted import IS_APART
+from pistage.core.machine.runs.untrusted import IS_COUNTED_SEPARATELY
 from pistage.core.quotas import Quota, takes_tasks_of
 from pistage.errors import Code, PistageError
 
@@ -21,7 +21,9 @@ CROSS JOIN attempt ON attempt.id = task.attempt_id AND attempt.state IN ('queued
 _RESERVED: Final = f"""
 SELECT TOTAL(task.cpus_milli), TOTAL(task.memory_bytes), TOTAL(task.gpus) FROM {RESERVING} WHERE run.project = ?
 """
-_RUNNING: Final = f"SELECT COUNT(*) FROM run WHERE project = ? AND state = 'running' AND (? OR NOT {IS_APART})"
+_RUNNING: Final = (
+    f"SELECT COUNT(*) FROM run WHERE project = ? AND state = 'running' AND (? OR NOT {IS_COUNTED_SEPARATELY})"
+)
 
 
 def project_in(row: Sequence[Any]) -> ProjectChanged:
@@ -31,7 +33,7 @@ def project_in(row: Sequence[Any]) -> ProjectChanged:
     return ProjectChanged(name=name, quota=quota, uses_shared_agents=bool(uses_shared_agents))
 
 
-class ProjectRoom:
+class RemainingQuota:
     """A project's remaining quota, read once for all assignments of a command."""
 
     def __init__(self, db: sqlite3.Connection, name: str) -> None:

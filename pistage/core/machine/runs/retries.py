@@ -12,7 +12,7 @@ from pistage.core.machine import commit_statuses, deployments, task_results
 from pistage.core.machine.outcome import TaskKey, Transaction
 from pistage.core.machine.repository_runs import ref_of
 from pistage.core.machine.runs import approval_requests, concurrency, debug_marks, states, untrusted
-from pistage.core.machine.runs.submissions import earlier_answer, remember_answer, take_numbers
+from pistage.core.machine.runs.submissions import load_idempotent_result, store_idempotent_result, take_numbers
 from pistage.core.machine.schedule_history import schedule_results
 from pistage.core.model import Starter, State, Trigger
 from pistage.core.plans.dependents import dependents_of
@@ -85,7 +85,7 @@ ON CONFLICT (run_id, position) DO UPDATE SET outputs = excluded.outputs
 
 def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     """Create the retry of a run. A repeated request returns the original result and creates no second run."""
-    known = earlier_answer(tx, command)
+    known = load_idempotent_result(tx, command)
     if known is not None:
         return {"run_id": known[0][0], "number": known[0][1], "is_new": False}
     source = tx.db.execute(_SOURCE, (command.retry_of,)).fetchone()
@@ -106,8 +106,8 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
             f"{name}#{old_number} has nothing to try again: {plan.refusal}",
             hint=f"once that is fixed: {again}",
         )
-    stranger = untrusted.stranger_of(tx, is_untrusted=bool(is_untrusted), known=stranger, run_id=command.retry_of)
-    space = untrusted.group_space(project, stranger, repository_id)
+    stranger = untrusted.contributor_key(tx, is_untrusted=bool(is_untrusted), known=stranger, run_id=command.retry_of)
+    space = untrusted.group_namespace(project, stranger, repository_id)
     schedule_results.refuse_if_running(tx, plan.scheduled)
     concurrency.refuse_if_full(tx, space, [plan.concurrency])
     number = take_numbers(tx, project, name, 1)
@@ -121,7 +121,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     tx.db.execute(_COPY_TASKS, about | {"split": json.dumps(_split_again(tx, command))})
     tx.db.execute(_COPY_LEGS, about)
     _set_hold(tx, command)
-    debug_marks.hand_to_retry(tx, command)
+    debug_marks.copy_to_retry(tx, command)
     approval_requests.inherit_starters(tx, command.run_id, command.retry_of)
     tx.record(command.run_id, "run_submitted", name=name, number=number, owner=command.owner, retry_of=command.retry_of)
     commit_statuses.claim(tx, project, command.run_id, plan.git, is_retry=True)
@@ -131,7 +131,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     _skip_beside_rollback(tx, *deployments.note_retry(tx, command))
     states.settle(tx, command.run_id)
     concurrency.cancel_excess(tx, space, [plan.concurrency], f"{name}#{number}", ref_of(plan, repository_id))
-    remember_answer(tx, command, [(command.run_id, number)])
+    store_idempotent_result(tx, command, [(command.run_id, number)])
     return {"run_id": command.run_id, "number": number, "is_new": True}
 
 

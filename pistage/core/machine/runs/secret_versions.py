@@ -33,7 +33,7 @@ ORDER BY secret.name
 """
 
 
-def fix(db: sqlite3.Connection, key: TaskKey) -> None:
+def record_secret_versions(db: sqlite3.Connection, key: TaskKey) -> None:
     """Record the current versions of a task's secrets, for an approval that was just requested."""
     if command_version(db) >= versions.GUARDED_CODE_SINCE:  # every master must store the same rows
         db.execute(_FIX, key.id)

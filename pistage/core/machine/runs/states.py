@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from pistage.core import commands as c
-from pistage.core.changes import RunBegun, RunEnded, RunReprioritised, TaskUnqueued
+from pistage.core.changes import RunActivated, RunEnded, RunReprioritised, TaskUnqueued
 from pistage.core.commands import versions
 from pistage.core.machine import commit_statuses, deployments, idle_time, notices
 from pistage.core.machine.masters import command_version
@@ -16,7 +16,7 @@ from pistage.core.machine.repository_runs import APPROVAL_POSITION
 from pistage.core.machine.runs import approval_requests, empty_runs, logs, matrix, queued_tasks, stored_bytes
 from pistage.core.machine.runs.dependencies import PendingTask, run_state, transitions_of
 from pistage.core.machine.runs.due_afters import mark_due_afters
-from pistage.core.machine.runs.untrusted import BEGUN
+from pistage.core.machine.runs.untrusted import STARTED_RUNS
 from pistage.core.machine.schedule_history import schedule_results
 from pistage.core.model import State, check_transition
 from pistage.core.plans.plan import When
@@ -227,7 +227,7 @@ def move_run(tx: Transaction, run_id: str, old: State, new: State, reason: str =
     If the run finishes, also release its agent resources, activate `after` triggers and create notifications.
     """
     check_transition(f"run {run_id}", old, new)
-    output_bytes = logs.kept_bytes(tx.db, run_id) if new.is_terminal else None
+    output_bytes = logs.stored_log_bytes(tx.db, run_id) if new.is_terminal else None
     has_time = tx.db.execute(
         "UPDATE run SET state = ?, reason = ?, started_at = CASE WHEN ? THEN ? ELSE started_at END,"
         " finished_at = CASE WHEN ? THEN ? ELSE finished_at END, output_bytes = ? WHERE id = ? AND state = ?"
@@ -236,7 +236,7 @@ def move_run(tx: Transaction, run_id: str, old: State, new: State, reason: str =
     ).fetchall()
     if new is State.RUNNING:
         tx.record(run_id, "run_started")
-        tx.changes.append(RunBegun(*tx.db.execute(f"{BEGUN} WHERE id = ?", (run_id,)).fetchone()))
+        tx.changes.append(RunActivated(*tx.db.execute(f"{STARTED_RUNS} WHERE id = ?", (run_id,)).fetchone()))
     if new is State.CANCELLED:
         commit_statuses.note_cancelled(tx, run_id)
     if new.is_terminal:

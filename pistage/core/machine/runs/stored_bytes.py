@@ -9,7 +9,7 @@ from __future__ import annotations
 import sqlite3
 from typing import Final
 
-from pistage.core.changes import StoredChanged
+from pistage.core.changes import StorageUseChanged
 from pistage.core.machine.outcome import Transaction
 from pistage.core.model import COUNT_MAX
 
@@ -31,7 +31,7 @@ def count(tx: Transaction, project: str, added_bytes: int, *, is_untrusted: bool
     if added_bytes:
         total = _add(tx.db, "project_stored", project, added_bytes)
         of_untrusted = _add(tx.db, "untrusted_stored", project, added_bytes if is_untrusted else 0)
-        tx.changes.append(StoredChanged(project, total, of_untrusted))
+        tx.changes.append(StorageUseChanged(project, total, of_untrusted))
 
 
 def count_for_run(tx: Transaction, run_id: str, added_bytes: int) -> None:

@@ -89,7 +89,7 @@ class Origin(Frozen):
     @property
     def group_space(self) -> str:
         """Return the namespace for the concurrency groups of these runs."""
-        return untrusted.group_space(self.project, self.stranger, self.repository_id)
+        return untrusted.group_namespace(self.project, self.stranger, self.repository_id)
 
     @property
     def has_text_of_stranger(self) -> bool:
@@ -124,7 +124,7 @@ def submit_many(tx: Transaction, command: c.SubmitRuns) -> dict[str, object]:
 def _make_once(
     tx: Transaction, command: c.SubmitRun | c.SubmitRuns, plans: Sequence[Plan], runs: Sequence[c.NewRun]
 ) -> tuple[list[tuple[str, int]], bool]:
-    known = earlier_answer(tx, command)
+    known = load_idempotent_result(tx, command)
     if known is not None:
         return known, False
     read_from = command.repository_id if isinstance(command, c.SubmitRun) else ""
@@ -137,11 +137,13 @@ def _make_once(
         schedule_results.refuse_if_running(tx, time)
         origin = replace(origin, trigger=Trigger(name=command.schedule, nominal=time.nominal), timezone=time.timezone)
     made = make_runs(tx, origin, [(run.run_id, drafts[run.plan]) for run in runs])
-    remember_answer(tx, command, made)
+    store_idempotent_result(tx, command, made)
     return made, True
 
 
-def earlier_answer(tx: Transaction, command: c.SubmitRun | c.SubmitRuns | c.RetryRun) -> list[tuple[str, int]] | None:
+def load_idempotent_result(
+    tx: Transaction, command: c.SubmitRun | c.SubmitRuns | c.RetryRun
+) -> list[tuple[str, int]] | None:
     """Return the id and number of each run that an earlier request with the same idempotency key created.
 
     Return None if there was no such request, or the command has no key.
@@ -172,7 +174,9 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
     is full.
     """
     if runs:  # untrusted runs and runs of commits are never batched, so the first run is representative
-        stranger = untrusted.stranger_of(tx, is_untrusted=origin.is_untrusted, known=origin.stranger, run_id=runs[0][0])
+        stranger = untrusted.contributor_key(
+            tx, is_untrusted=origin.is_untrusted, known=origin.stranger, run_id=runs[0][0]
+        )
         repository_id = origin.repository_id or repository_id_of(tx.db, origin.project, runs[0][1].plan.git)
         if (stranger, repository_id) != (origin.stranger, origin.repository_id):
             origin = replace(origin, stranger=stranger, repository_id=repository_id)
@@ -211,7 +215,7 @@ def _confined(tx: Transaction, project: str, draft: Draft) -> Draft:
     return draft if plan == draft.plan else replace(draft_of(tx, plan), notes=notes)
 
 
-def remember_answer(
+def store_idempotent_result(
     tx: Transaction, command: c.SubmitRun | c.SubmitRuns | c.RetryRun, answer: Sequence[tuple[str, int]]
 ) -> None:
     """Store a request's result under its idempotency key. Does nothing if the request has no key."""

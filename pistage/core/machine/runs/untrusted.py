@@ -16,10 +16,10 @@ from pistage.core.plans import untrusted
 from pistage.core.plans.plan import Plan
 
 #: SQL expression: whether `run` is counted separately for run limits, because it is untrusted or part of a backfill.
-IS_APART: Final = f"""(run.is_backfill OR run.is_untrusted IS NOT NULL AND EXISTS (
+IS_COUNTED_SEPARATELY: Final = f"""(run.is_backfill OR run.is_untrusted IS NOT NULL AND EXISTS (
   SELECT 1 FROM meta WHERE key = 'command_version' AND CAST(value AS INTEGER) >= {versions.ALLOW_LISTS_SINCE}))"""
-#: Selects the fields of `RunBegun`.
-BEGUN: Final = f"SELECT id, queue, concurrency, project, {IS_APART} FROM run"
+#: Selects the fields of `RunActivated`.
+STARTED_RUNS: Final = f"SELECT id, queue, concurrency, project, {IS_COUNTED_SEPARATELY} FROM run"
 _OPEN_RECEIVERS: Final = """
 SELECT name FROM receiver WHERE project = ? AND IIF(json_valid(spec), json_extract(spec, '$.allows_untrusted'), 0)
 """
@@ -39,12 +39,12 @@ def confined(db: sqlite3.Connection, project: str, plan: Plan) -> tuple[Plan, tu
     return untrusted.confined(plan, receivers=receivers, is_queue_open=is_queue_open)
 
 
-def stranger_of(tx: Transaction, *, is_untrusted: bool, known: str | None, run_id: str) -> str | None:
+def contributor_key(tx: Transaction, *, is_untrusted: bool, known: str | None, run_id: str) -> str | None:
     """Return the external contributor key that isolates an untrusted run: `known`, or else a key unique to the run.
 
     Return None for a trusted run, and while any master is too old to isolate contributors.
     """
-    if not is_untrusted or command_version(tx.db) < versions.STRANGERS_SINCE:
+    if not is_untrusted or command_version(tx.db) < versions.CONTRIBUTOR_ISOLATION_SINCE:
         return None
     return known or f"run {run_id}"
 
@@ -54,7 +54,7 @@ def of_pull_request(webhook: str, pull_request: int | None) -> str | None:
     return None if pull_request is None else f"pull request {pull_request} of {webhook}"
 
 
-def group_space(project: str, stranger: str | None, repository_id: str | None = None) -> str:
+def group_namespace(project: str, stranger: str | None, repository_id: str | None = None) -> str:
     """Return the namespace for a run's concurrency groups.
 
     It contains no slash, because a slash separates it from the group name.

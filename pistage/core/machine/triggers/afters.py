@@ -9,7 +9,7 @@ from pistage.core import commands as c
 from pistage.core.machine.access.owners import DependentKind
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.runs.approval_requests import inherit_starters
-from pistage.core.machine.runs.debug_marks import hand_to_later
+from pistage.core.machine.runs.debug_marks import copy_to_downstream
 from pistage.core.machine.runs.submissions import Draft, Origin, draft_of, make_runs
 from pistage.core.machine.schedule_history import schedule_followers, schedule_results
 from pistage.core.machine.shared_limits import SharedLimit
@@ -127,7 +127,9 @@ def _decide(
     outcome, made, reason = _FAILED, None, command.reason[: limits.REASON_CHARS_MAX]
     schedule_followers.hand_over(tx, schedule_followers.due_key(command.after_id, one.after_run), one.run_id)
     if draft is not None:
-        draft = owners.acting_for(tx, str(project), str(owner), draft, (DependentKind.AFTER, str(definition)))
+        draft = owners.fail_unless_authorized(
+            tx, str(project), str(owner), draft, (DependentKind.AFTER, str(definition))
+        )
         trigger = Trigger(kind=Starter.RUN, name=f"{name}#{number}", run_id=one.after_run, depth=int(str(depth)))
         origin = Origin(
             project=str(project),
@@ -143,7 +145,7 @@ def _decide(
             outcome, reason = _SKIPPED, refusal.message
         else:
             inherit_starters(tx, one.run_id, one.after_run)
-            hand_to_later(tx, one.run_id, one.after_run)
+            copy_to_downstream(tx, one.run_id, one.after_run)
             outcome, made, reason = _FAILED if draft.plan.refusal else _RAN, one.run_id, draft.plan.refusal
     tx.db.execute(_DECIDE, (outcome, made, tx.at, reason, command.after_id, one.after_run))
     if made is None:

@@ -27,8 +27,8 @@ def refusal_of(tx: Transaction, project: str, maker: str, trigger: tuple[Depende
     if owners.has_role(tx, maker, project, Role.EDITOR):
         return ""
     is_removed = rows.account_of(tx.db, maker) is None
-    if trigger is not None and command_version(tx.db) >= versions.DEPARTURES_SINCE:
-        return f"its trigger has stopped: {owners.stop_text(*trigger, maker, is_removed=is_removed)}"
+    if trigger is not None and command_version(tx.db) >= versions.OFFBOARDING_SINCE:
+        return f"its trigger has stopped: {owners.stop_message(*trigger, maker, is_removed=is_removed)}"
     why = "was removed" if is_removed else "is no editor of the project any more"
     return f"its trigger was set up by {maker}, who {why}; an editor takes it over by setting it up again"
 
@@ -40,7 +40,7 @@ def refused(tx: Transaction, draft: Draft, refusal: str) -> Draft:
     return draft_of(tx, draft.plan.refused(refusal))
 
 
-def acting_for(
+def fail_unless_authorized(
     tx: Transaction, project: str, maker: str, draft: Draft, trigger: tuple[DependentKind, str] | None = None
 ) -> Draft:
     """Return the draft unchanged if its trigger may act on behalf of `maker`, or else a draft for a failed run."""

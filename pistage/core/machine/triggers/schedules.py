@@ -324,7 +324,7 @@ def _in_own_group(draft: Draft, known: _Known, schedule: Schedule) -> Draft:
 
 
 def _refuse_if_too_many_wait(tx: Transaction, known: _Known, draft: Draft) -> None:
-    space = untrusted.group_space(known.project, None, repository_id_of(tx.db, known.project, draft.plan.git))
+    space = untrusted.group_namespace(known.project, None, repository_id_of(tx.db, known.project, draft.plan.git))
     (waiting,) = tx.db.execute(_WAITING, (concurrency.stored_group(space, draft.concurrency),)).fetchone()
     if waiting >= limits.SCHEDULE_QUEUED_MAX:
         raise PistageError(Code.CONFLICT, f"{waiting} runs wait for each other already")

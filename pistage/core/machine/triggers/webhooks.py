@@ -72,7 +72,7 @@ def put(tx: Transaction, command: c.PutWebhook) -> dict[str, object]:
     if known is not None:
         _note_who_knows(tx, command, known, is_renewed=secret is not None)
         said = (command.owner, tx.index, tx.at, spec, command.action, secret, command.source)
-        with secrets.overwriting(tx):
+        with secrets.securely_deleting(tx):
             tx.db.execute(_CHANGE, (*said, known))
         return {"is_new": False}
     _LIMIT.refuse_unless_room(tx, command.project, most=limits.WEBHOOKS_MAX)
@@ -86,13 +86,13 @@ def _note_who_knows(tx: Transaction, command: c.PutWebhook, webhook_id: str, *, 
 
     Until the secret is replaced, the webhook also depends on the roles of its earlier owners.
     """
-    if command_version(tx.db) < versions.DEPARTURES_SINCE:
+    if command_version(tx.db) < versions.OFFBOARDING_SINCE:
         return
     owner, known_by = tx.db.execute("SELECT owner, known_by FROM webhook WHERE id = ?", (webhook_id,)).fetchone()
     if is_renewed:
         known_by = codec.canonical_json(command.known_by) if command.known_by else None
     elif owner != command.owner:
-        known_by = codec.canonical_json(sorted(set(rows.makers_of(owner, known_by)) - {command.owner}))
+        known_by = codec.canonical_json(sorted(set(rows.credential_holders(owner, known_by)) - {command.owner}))
     tx.db.execute("UPDATE webhook SET known_by = ? WHERE id = ?", (known_by, webhook_id))
 
 
@@ -143,8 +143,8 @@ def deliver(tx: Transaction, command: c.DeliverWebhook) -> dict[str, object]:
         stranger=untrusted.of_pull_request(name, command.pull_request),
     )
     draft = draft_of(tx, command.plan)
-    for maker in rows.makers_of(owner, known_by):
-        draft = owners.acting_for(tx, project, maker, draft, (DependentKind.WEBHOOK, name))
+    for maker in rows.credential_holders(owner, known_by):
+        draft = owners.fail_unless_authorized(tx, project, maker, draft, (DependentKind.WEBHOOK, name))
     ((run_id, number),) = make_runs(tx, origin, [(command.run_id, draft)])
     window_ms = codec.from_json(Webhook, spec).window_ms
     until = command.at + 2 * window_ms + _SLACK_MS

@@ -8,7 +8,7 @@ from typing import Final
 
 from pistage.core.values.nodes import ListNode, MapNode, Node, Path, ScalarNode, SourcePosition, UnreadableError
 from pistage.core.values.scalars import ScalarKind
-from pistage.core.values.text import UNSEEN, describe_character, position_after
+from pistage.core.values.text import INVISIBLE, describe_character, position_after
 from pistage.core.values.yaml.anchors import NAME as ANCHOR
 from pistage.core.values.yaml.anchors import merge
 from pistage.core.values.yaml.flow_collections import FlowReader
@@ -22,8 +22,8 @@ _KEY: Final = re.compile(
     r"""|(?![-?:](?:[ \t]|$))[^ \t,\[\]{}#&*!|>'"%@`](?>(?:[^:#]++|:(?=[^ \t])|(?<![ \t])#)*))[ \t]*+:(?=[ \t]|$)"""
 )
 #: The part of a line that precedes its value.
-_BEFORE: Final = re.compile(rf"^[ {UNSEEN}]*(?:-[ {UNSEEN}]+)*(?:[\w.-]+:[{UNSEEN}]+)?", re.MULTILINE)
-_SEEN: Final = dict.fromkeys(map(ord, UNSEEN), " ")
+_BEFORE: Final = re.compile(rf"^[ {INVISIBLE}]*(?:-[ {INVISIBLE}]+)*(?:[\w.-]+:[{INVISIBLE}]+)?", re.MULTILINE)
+_SEEN: Final = dict.fromkeys(map(ord, INVISIBLE), " ")
 _DIRECTIVE: Final = re.compile(r"%[A-Z]+[ \t]")
 _NOT_PLAIN: Final = frozenset("-?:,[]{}#&*!|>'\"%@`")
 

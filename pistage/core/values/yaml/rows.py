@@ -6,15 +6,15 @@ import re
 from typing import Final
 
 from pistage.core.values.nodes import DocumentBounds, Path, SourcePosition, UnreadableError
-from pistage.core.values.text import UNSEEN
+from pistage.core.values.text import INVISIBLE
 from pistage.core.values.yaml.anchors import Anchors
 from pistage.core.values.yaml.repairs import RepairRemark
 
-_BLANKS: Final = re.compile(rf"[ \t{UNSEEN}]*+")
+_BLANKS: Final = re.compile(rf"[ \t{INVISIBLE}]*+")
 #: The characters that must follow `-`, `?` or `:` for it to be an indicator rather than part of a scalar.
 BLANK: Final = frozenset((" ", "\t", ""))
 MARKER: Final = re.compile(r"(?:---|\.\.\.)(?=[ \t]|$)")
-_UNCLEAR: Final = frozenset(f"#\t{UNSEEN}")  # a line that starts with one of these may still be blank
+_UNCLEAR: Final = frozenset(f"#\t{INVISIBLE}")  # a line that starts with one of these may still be blank
 
 QUOTE_IT: Final = "put the whole value in quotes"
 INDENT: Final = "give keys of one mapping, and '-' of one list, the same indentation"

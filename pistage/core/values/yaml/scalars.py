@@ -7,7 +7,7 @@ from typing import Final
 
 from pistage.core.values.nodes import Path, ScalarNode, SourcePosition, UnreadableError
 from pistage.core.values.scalars import kind_of
-from pistage.core.values.text import OFFICE_QUOTES, UNSEEN, describe_character
+from pistage.core.values.text import INVISIBLE, TYPOGRAPHIC_QUOTES, describe_character
 from pistage.core.values.yaml.repairs import office_quotes
 from pistage.core.values.yaml.rows import BLANK, MARKER, QUOTE_IT, RowReader, match_end, skip_blanks
 
@@ -37,7 +37,7 @@ _ESCAPES: Final = {
     "P": "\u2029",
 }
 _PAIR: Final = re.compile("[\ud800-\udbff][\udc00-\udfff]")
-_AROUND: Final = f" \t{UNSEEN}"
+_AROUND: Final = f" \t{INVISIBLE}"
 _WITHIN: Final = {
     "'": "within single quotes write an apostrophe as '', or use double quotes",
     '"': 'within double quotes write a quote as \\", or use single quotes',
@@ -74,7 +74,7 @@ class ScalarReader(RowReader):
         if text.isascii():
             return text
         text = text.strip(_AROUND)
-        if text[:1] in OFFICE_QUOTES and text[-1] in OFFICE_QUOTES:
+        if text[:1] in TYPOGRAPHIC_QUOTES and text[-1] in TYPOGRAPHIC_QUOTES:
             self.remarks.append(office_quotes(place, text))
         return text
 
@@ -98,9 +98,9 @@ class ScalarReader(RowReader):
         """Reject an unquoted key that starts with a lookalike of a space, a dash or a quote."""
         if text.isascii():
             return
-        if (blank := text.removeprefix("-")[:1]) and blank in UNSEEN:
+        if (blank := text.removeprefix("-")[:1]) and blank in INVISIBLE:
             raise self.fault(f"expected a space, found {describe_character(blank)}", "use a plain space", path, at=at)
-        if text[0] in OFFICE_QUOTES and text[-1] in OFFICE_QUOTES:
+        if text[0] in TYPOGRAPHIC_QUOTES and text[-1] in TYPOGRAPHIC_QUOTES:
             message = f"this key is in typographic quotes ({text[0]})"
             raise self.fault(message, 'replace them with ", or remove them', path, at=at)
         if text[0] in _DASHES and text[1:2] in (" ", "\u00a0"):

@@ -38,7 +38,7 @@ from pistage.wire.invitations import JOIN_PATH, PROOF, Invitation, digest_of
 _SECRET_BYTES: Final = 32
 
 
-class AdmissionHandlers(Mutable, kw_only=False):
+class JoinTokenHandlers(Mutable, kw_only=False):
     """The routes that create, list and revoke join tokens, and that admit and revoke the agents that use them."""
 
     replica: Replica
@@ -169,7 +169,7 @@ class AdmissionHandlers(Mutable, kw_only=False):
     async def _refuse_used_id(self, agent_id: str) -> None:
         """Reject an agent id that is another agent's name, or that would inherit the tasks of a revoked agent."""
         async with self.replica.reader.single() as snapshot:
-            if await invitation_queries.is_anothers(snapshot, agent_id, agent_id):
+            if await invitation_queries.is_name_of_other_agent(snapshot, agent_id, agent_id):
                 raise PistageError(Code.CONFLICT, "this id is the name of another agent", hint="remove the file `id`")
             if await invitation_queries.is_revoked_with_work(snapshot, agent_id):
                 raise PistageError(Code.UNAVAILABLE, "a revoked agent with this id still has tasks assigned")

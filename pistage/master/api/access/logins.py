@@ -109,13 +109,13 @@ class LoginHandlers(ClientHandlers, kw_only=False):
     @summary("""Log in a browser with {"user"} and {"password"}, the cluster {"token"}, or the {"code"} of a login link.
     The response sets a session cookie.""")
     async def log_in(self, request: web.Request) -> web.Response:
-        csrf.refuse_foreign_page(request)
+        csrf.reject_cross_origin(request)
         body = await http.read_body(request, bytes_max=limits.LOGIN_BODY_BYTES_MAX)
         sent = bodies.parse(body, LoginBody, expected=_SHOWN)
         response = web.Response(content_type="application/json", headers=_NOT_STORED)
         owner, ends_at = self.callers.cluster_owner, None
         if self.callers.has_token:
-            async with verification.refusing_slowly():
+            async with verification.delay_auth_failures():
                 owner, ends_at = await self._make_login(request, response, sent)
         shown: BrowserSession = {"owner": owner, "expires_at": rfc3339(ends_at), "needs_login": self.callers.has_token}
         if sent.code is not None and owner != self.callers.cluster_owner:
@@ -128,7 +128,7 @@ class LoginHandlers(ClientHandlers, kw_only=False):
         match sent:
             case LoginBody(user=str(name), password=str(password), token=None, code=None):
                 address = self.callers.address_of(request)
-                user = request[CLAIMED_USER] = verification.user_named(name)
+                user = request[CLAIMED_USER] = verification.normalize_user_name(name)
                 async with verification.by_password(self.replica, self.passwords, user, password, address):
                     return user, await self.logins.log_in(request, response, user)
             case LoginBody(token=str(token), code=None, user=None, password=None):
@@ -203,7 +203,7 @@ class LoginHandlers(ClientHandlers, kw_only=False):
     @summary("Log out the browser that sends the cookie, on all masters.")
     async def log_out(self, request: web.Request) -> web.Response:
         logins = self.logins
-        csrf.refuse_foreign_page(request, is_by_cookie=logins.cookie in request.cookies)
+        csrf.reject_cross_origin(request, is_by_cookie=logins.cookie in request.cookies)
         secret = request.cookies.get(logins.cookie, "")
         if secret and await logins.find(secret):
             await self.replica.propose(LogOut(digest=logins.digest_of(secret)))

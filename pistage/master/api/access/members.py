@@ -13,10 +13,10 @@ from pistage.core.commands import PutMember, RemoveMember
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.access.token_rules import refuse_foreign_service
-from pistage.master.api.access.offboarding import DependentTransfer, answer_dependents
+from pistage.master.api.access.offboarding import DependentTransfer, dependents_response
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
-from pistage.master.api.pagination import answer_page
+from pistage.master.api.pagination import paginated_response
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.access import account_queries
@@ -37,7 +37,7 @@ class MemberHandlers(ClientHandlers, kw_only=False):
     )
     @summary("List the members of the project with their roles; ?limit= &cursor=.")
     async def list(self, request: web.Request) -> web.Response:
-        return await answer_page(self.replica, self.callers, request, account_queries.members, _view)
+        return await paginated_response(self.replica, self.callers, request, account_queries.members, _view)
 
     @Route(
         "PUT",
@@ -76,7 +76,7 @@ class MemberHandlers(ClientHandlers, kw_only=False):
             raise PistageError(Code.NOT_FOUND, message, hint="`pistage member ls` lists them")
         roles = {other: role for other, role in account.roles.items() if other != project}
         roles |= {project: Role(row["role_by_group"])} if row["role_by_group"] else {}
-        return await answer_dependents(self.replica, account, replace(account, roles=roles))
+        return await dependents_response(self.replica, account, replace(account, roles=roles))
 
     @Route(
         "DELETE",

@@ -24,7 +24,7 @@ from pistage.core.notices import Receiver, redacted_url
 from pistage.core.trigger_settings import Webhook
 from pistage.errors import Code, PistageError
 from pistage.master.audit.descriptions import printable
-from pistage.master.audit.recorder import ChangeRow
+from pistage.master.audit.recorder import RequestAuditEntry
 from pistage.master.audit.requests import entry_of
 from pistage.master.consensus.replica import Replica
 from pistage.master.secrets.credentials import Credentials
@@ -39,13 +39,13 @@ _SECRET_BYTES: Final = 32
 _RENEWED: Final = {DependentKind.WEBHOOK: "webhooks.set", DependentKind.TOKEN: "tokens.create"}
 
 
-async def answer_dependents(replica: Replica, before: Account, after: Account | None) -> web.Response:
+async def dependents_response(replica: Replica, before: Account, after: Account | None) -> web.Response:
     """Build a response that lists the resources that stop working if an account changes from `before` to `after`.
 
     `after` is None if the user is removed.
     """
     async with replica.reader.snapshot() as snapshot:
-        lost = owners.lost_among(
+        lost = owners.stopped_dependents(
             await dependent_queries.of_user(snapshot, before.name, replica.now_ms()), before, after
         )
         items = [_shown(one) for one in lost]
@@ -92,7 +92,7 @@ class DependentTransfer(Frozen, kw_only=False):
         entry = replace(entry_of(self.request, _RENEWED[one.kind]), project=one.project, target=printable(one.name))
         known_by = tuple(name for name in self.request[CALLER].witnesses if name != heir)
         try:
-            with self.replica.witnessed_by(ChangeRow(lambda _: entry)):
+            with self.replica.witnessed_by(RequestAuditEntry(lambda _: entry)):
                 if one.kind is DependentKind.WEBHOOK:
                     return await self._renew_webhook(one, heir, known_by)
                 return await self._renew_token(tokens.get(one.id), heir, known_by)

@@ -11,7 +11,7 @@ from pistage.api_types.projects import ListedProject, PurgedRuns, Strictness
 from pistage.api_types.requests.projects import ProjectBody
 from pistage.config.services import MasterConfig
 from pistage.core import codec
-from pistage.core.access import DEFAULT_PROJECT, refuse_bad_project_name
+from pistage.core.access import DEFAULT_PROJECT, check_project_name
 from pistage.core.commands import PutProject, RemoveProject
 from pistage.core.quotas import Quota
 from pistage.errors import Code, PistageError
@@ -65,7 +65,7 @@ class ProjectHandlers(ClientHandlers, kw_only=False):
         sent = await bodies.read(request, ProjectBody, expected=_EXPECTED)
         is_new = name not in self.directory.projects
         if is_new:
-            refuse_bad_project_name(name)
+            check_project_name(name)
         async with self.replica.reader.single() as snapshot:
             known = (await project_queries.settings_of(snapshot, [name]))[name]
         given = sent.model_dump(exclude_unset=True)

@@ -11,16 +11,16 @@ from aiohttp import web
 from pistage.api_types.requests.secrets import RegistryLoginBody
 from pistage.api_types.secrets import KeptLogin
 from pistage.core import codec, limits
-from pistage.core.plans.registries import refuse_unless_username, registry_host
+from pistage.core.plans.registries import check_registry_username, registry_host
 from pistage.core.plans.secrets import SECRET_OF_REGISTRY, SecretRule
 from pistage.errors import Code, PistageError
 from pistage.master.api.access.secrets import check_change_of_rule
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
-from pistage.master.api.pagination import answer_page
-from pistage.master.audit.recorder import AuditTrail
+from pistage.master.api.pagination import paginated_response
+from pistage.master.audit.recorder import AuditRecorder
 from pistage.master.audit.secret_access import handout_entries, refusal_noted
-from pistage.master.secrets.registries import keep_login, known_login, login_for
+from pistage.master.secrets.registries import load_registry_login, login_for, store_registry_login
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import attempt_queries, secret_queries
@@ -38,14 +38,14 @@ class RegistryHandlers(ClientHandlers, kw_only=False):
     """The routes under /api/v1/registries, and the route from which agents fetch a registry login."""
 
     secrets: SecretStore
-    audit: AuditTrail
+    audit: AuditRecorder
 
     @Route(
         "GET", "/api/v1/registries", Permission.VIEWER, By.READ, query="limit cursor", answers={200: PageOf(KeptLogin)}
     )
     @summary("List the registries for which a login is stored, without passwords; ?limit= &cursor=.")
     async def list(self, request: web.Request) -> web.Response:
-        return await answer_page(self.replica, self.callers, request, secret_queries.registries, self._view)
+        return await paginated_response(self.replica, self.callers, request, secret_queries.registries, self._view)
 
     @Route(
         "PUT",
@@ -61,10 +61,10 @@ class RegistryHandlers(ClientHandlers, kw_only=False):
     async def put(self, request: web.Request) -> web.Response:
         project, registry = self.callers.project_of(request), registry_host(request.match_info["name"])
         sent = await bodies.read(request, RegistryLoginBody, expected=_EXPECTED)
-        refuse_unless_username(sent.username)
+        check_registry_username(sent.username)
         login = RegistryLogin(username=sent.username, password=sent.password)
         owner, check = self.callers.owner_of(request), partial(check_change_of_rule, self.callers, request)
-        await keep_login(
+        await store_registry_login(
             self.secrets, project, registry, login, allows_untrusted=sent.untrusted, owner=owner, check=check
         )
         async with self.replica.reader.snapshot() as snapshot:
@@ -92,14 +92,14 @@ class RegistryHandlers(ClientHandlers, kw_only=False):
     async def give(self, request: web.Request) -> web.Response:
         asked = unpack_fields(RegistryLoginRequest, await http.read_body(request, bytes_max=limits.MIB))
         async with self.replica.reader.single() as snapshot, refusal_noted(request, snapshot, asked):
-            attempt = await attempt_queries.asking_attempt(snapshot, asked, request.get(AGENT))
+            attempt = await attempt_queries.requesting_attempt(snapshot, asked, request.get(AGENT))
             login = await login_for(self.secrets, snapshot, asked, request.get(AGENT))
         await self.audit.write(handout_entries(request, attempt, [SECRET_OF_REGISTRY + asked.registry]))
         return web.Response(body=pack_fields(login), content_type="application/msgpack")
 
     async def _view(self, snapshot: Snapshot, row: Row) -> KeptLogin:
         try:
-            login = await known_login(self.secrets, snapshot, row["project"], row["name"])
+            login = await load_registry_login(self.secrets, snapshot, row["project"], row["name"])
         except PistageError:  # without the cluster key, the login can still be listed and removed
             login = None
         rule: SecretRule = codec.from_json(SecretRule, row["rule"])

@@ -31,8 +31,8 @@ from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
-from pistage.master.api.pagination import answer_page
-from pistage.master.audit.recorder import AuditTrail
+from pistage.master.api.pagination import paginated_response
+from pistage.master.audit.recorder import AuditRecorder
 from pistage.master.audit.secret_access import handout_entries, refusal_noted
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.planner import Planner
@@ -75,7 +75,7 @@ class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
     settings: MasterConfig
     secrets: SecretStore
     id_tokens: IdTokenSigner
-    audit: AuditTrail
+    audit: AuditRecorder
 
     def __post_init__(self) -> None:
         self._room = asyncio.Semaphore(_GIVEN_AT_ONCE)
@@ -152,7 +152,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
     )
     @summary("List secrets by name, without their values; ?limit= &cursor=.")
     async def list(self, request: web.Request) -> web.Response:
-        return await answer_page(self.replica, self.callers, request, secret_queries.listed_secrets, _listed)
+        return await paginated_response(self.replica, self.callers, request, secret_queries.listed_secrets, _listed)
 
     @Route("GET", "/api/v1/secrets/{name}", Permission.VIEWER, By.READ, answers={200: ShownSecret})
     @summary("Show a secret's restrictions and when it was set, but not its value.")

@@ -12,7 +12,7 @@ from yarl import URL
 from pistage.config.services import MasterConfig, SingleSignOn
 from pistage.core import limits
 from pistage.core.commands import SyncSsoUser, versions
-from pistage.core.values.text import beginning_of
+from pistage.core.values.text import truncate_end
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.api.declaration import By, Route, summary
@@ -127,7 +127,7 @@ class SsoHandlers(Mutable, kw_only=False):
         await self.directory.until_current()
         request[CLAIMED_USER] = name
         command = replace(roles.sync_command(settings, user, self.directory.projects), name=next(iter(free), name))
-        if self.replica.command_version < versions.PERSONS_SINCE:
+        if self.replica.command_version < versions.LINKED_ACCOUNTS_SINCE:
             command = replace(command, logins=())
         if user.why_no_groups:
             self._refuse_if_groups_matter(name, user)
@@ -141,7 +141,7 @@ class SsoHandlers(Mutable, kw_only=False):
             add = f"pistage user add {command.name or 'NAME'} --sso {shlex.quote(user.subject)}"
             by_hand = f"give the user {name} one" if name else f"add you with `{add}` and give you one"
             groups = user.why_no_groups and f"unknown, since {user.why_no_groups}"
-            groups = groups or beginning_of(", ".join(command.groups), 300) or "none"
+            groups = groups or truncate_end(", ".join(command.groups), 300) or "none"
             raise PistageError(
                 Code.FORBIDDEN,
                 f"you are authenticated, but have no role in this cluster (your groups: {groups})",

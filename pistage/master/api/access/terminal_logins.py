@@ -59,9 +59,9 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
     async def log_in(self, request: web.Request) -> web.Response:
         sent = await self._read(request, TerminalTokenBody, '{"user", "password"} or {"invitation", "password"}')
         address = self.callers.address_of(request)
-        async with verification.refusing_slowly():
+        async with verification.delay_auth_failures():
             if sent.user is not None and sent.invitation is None:
-                user = request[CLAIMED_USER] = verification.user_named(sent.user)
+                user = request[CLAIMED_USER] = verification.normalize_user_name(sent.user)
                 async with verification.by_password(self.replica, self.passwords, user, sent.password, address):
                     made = await self._make_token(user, sent.project)
             elif sent.invitation is not None and sent.user is None:
@@ -169,7 +169,7 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
         return self._codes.unconfirmed(request.match_info["code"])
 
     async def _read(self, request: web.Request, kind: type[T], expected: str) -> T:
-        csrf.refuse_foreign_page(request)
+        csrf.reject_cross_origin(request)
         body = await http.read_body(request, bytes_max=limits.LOGIN_BODY_BYTES_MAX)
         sent = bodies.parse(body, kind, expected=expected)
         if not self.callers.has_token:

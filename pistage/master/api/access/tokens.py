@@ -102,7 +102,7 @@ class TokenHandlers(ClientHandlers, kw_only=False):
             ends_at=grant.ends_at,
             owner=caller.name,
         )
-        if self.replica.command_version >= versions.DEPARTURES_SINCE:
+        if self.replica.command_version >= versions.OFFBOARDING_SINCE:
             others = tuple(name for name in caller.witnesses if name not in {command.owner, command.user})
             command = replace(command, known_by=others)
         ends_at = int(str((await self.replica.propose(command)).value["ends_at"]))

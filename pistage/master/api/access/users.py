@@ -19,7 +19,7 @@ from pistage.api_types.requests.access import LinkBody, RenameBody, UserBody
 from pistage.api_types.requests.common import Body
 from pistage.config.services import SingleSignOn
 from pistage.core import limits
-from pistage.core.access import Role, UserKind, refuse_bad_user_name
+from pistage.core.access import Role, UserKind, check_user_name
 from pistage.core.commands import (
     AddUser,
     LinkAccount,
@@ -36,7 +36,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.access.authorization import ClientGate
 from pistage.master.access.directory import Directory
 from pistage.master.access.passwords import Passwords
-from pistage.master.api.access.offboarding import DependentTransfer, answer_dependents
+from pistage.master.api.access.offboarding import DependentTransfer, dependents_response
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.idempotency import digest_of_request
@@ -91,7 +91,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
     request that took it is repeated with its Idempotency-Key.""")
     async def add(self, request: web.Request) -> web.Response:
         name, owner = request.match_info["name"], self.callers.owner_of(request)
-        refuse_bad_user_name(name)
+        check_user_name(name)
         sent = await bodies.read(request, UserBody, expected=_EXPECTED)
         if sent.password is not None and sent.kind == "service":
             raise PistageError(Code.INVALID, "a service account has no password", hint="create a token for it")
@@ -115,7 +115,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
         await self.directory.until_current()
         if (account := self.directory.accounts.get(request.match_info["name"])) is None:
             raise no_user(request.match_info["name"])
-        return await answer_dependents(self.replica, account, None)
+        return await dependents_response(self.replica, account, None)
 
     @Route(
         "DELETE",

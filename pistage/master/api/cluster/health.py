@@ -17,10 +17,10 @@ from pistage.master.api.cluster.fleet_metrics import FLEET_METRICS, FleetMetrics
 from pistage.master.api.declaration import TEXT, By, Route, summary
 from pistage.master.consensus.clock import MasterClock
 from pistage.master.consensus.replica import Replica
-from pistage.master.logs.compactor import Sealer
+from pistage.master.logs.compactor import LogCompactor
 from pistage.master.state.queries import cluster_queries
 from pistage.master.traces.status import ExportStatus
-from pistage.master.triggers.webhook_inbox import Inbox
+from pistage.master.triggers.webhook_inbox import WebhookInbox
 from pistage.master.web.permissions import Permission
 from pistage.value import Mutable, field
 from pistage.wire.metrics import METRICS_CONTENT_TYPE, Metric, Samples, metrics_text
@@ -58,8 +58,8 @@ class HealthHandlers(Mutable, kw_only=False):
     settings: MasterConfig
     clock: MasterClock
     sessions: Sessions
-    inbox: Inbox
-    sealer: Sealer
+    inbox: WebhookInbox
+    sealer: LogCompactor
     trace_status: ExportStatus = field(default_factory=ExportStatus)
     dispatcher: Dispatcher | None = None
     _fleet: FleetMetrics | None = None

@@ -26,7 +26,7 @@ from pistage.master.api.leader_proxy import FORWARDED, fetch_from_master, forwar
 from pistage.master.api.masters import Masters
 from pistage.master.api.read_consistency import freshness
 from pistage.master.audit.descriptions import BACKUP_ACTION
-from pistage.master.audit.recorder import AuditTrail
+from pistage.master.audit.recorder import AuditRecorder
 from pistage.master.audit.requests import entry_of
 from pistage.master.consensus.clock import MasterClock
 from pistage.master.consensus.members import Members
@@ -49,7 +49,7 @@ class ClusterHandlers(Mutable, kw_only=False):
     settings: MasterConfig
     clock: MasterClock
     snapshots: Snapshots
-    audit: AuditTrail
+    audit: AuditRecorder
     refuse_unless_space: Callable[[], None]
     #: Allows one copy at a time, because the small thread pool also resolves the host names of masters.
     _copying: asyncio.Lock = field(default_factory=asyncio.Lock)

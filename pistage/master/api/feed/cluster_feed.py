@@ -12,10 +12,10 @@ from pistage.core import limits
 from pistage.core.access import DEFAULT_PROJECT
 from pistage.core.changes import AgentChanged, AgentRemoved
 from pistage.core.machine import Outcome
-from pistage.core.shares import SharedPlaces
+from pistage.core.shares import FairShareSlots
 from pistage.errors import Code, PistageError
 from pistage.master.api.feed.encoding import SCHEDULE_ID, encode_changes, for_visitor
-from pistage.master.api.feed.recent_changes import ChangedThing, FeedPosition, RecentChange, RecentChanges
+from pistage.master.api.feed.recent_changes import ChangedObject, FeedPosition, RecentChange, RecentChanges
 from pistage.master.consensus.replica import Replica
 from pistage.value import Frozen
 
@@ -73,7 +73,7 @@ class ClusterFeed:
         self._waiting: dict[asyncio.Future[None], None] = {}  # in arrival order
         self._batches: dict[tuple[FeedPosition, Audience], FeedBatch] = {}
         self._reading = asyncio.Lock()
-        self._listeners, self._places = 0, SharedPlaces("listeners")
+        self._listeners, self._places = 0, FairShareSlots("listeners")
         self.is_over = False  # this master is stopping
         self.status = self._status_now()
         replica.on_applied(self._note)
@@ -204,16 +204,16 @@ class ClusterFeed:
             self._news.set()
         before = ring.newest.number
         for run_id in dict.fromkeys([*outcome.runs, *(run_id for run_id, _ in outcome.deliveries)]):
-            ring.add(index, ChangedThing("run", run_id))
+            ring.add(index, ChangedObject("run", run_id))
         for schedule_id in outcome.schedules:
-            ring.add(index, ChangedThing(SCHEDULE_ID, schedule_id))
+            ring.add(index, ChangedObject(SCHEDULE_ID, schedule_id))
         for change in outcome.changes:
             if isinstance(change, AgentChanged):
-                ring.add(index, ChangedThing("agent", change.info.id))
+                ring.add(index, ChangedObject("agent", change.info.id))
             elif isinstance(change, AgentRemoved):
-                ring.add(index, ChangedThing("agent", change.agent_id), is_gone=True)
+                ring.add(index, ChangedObject("agent", change.agent_id), is_gone=True)
         for one in outcome.subjects:
-            thing = ChangedThing(one.kind, one.name, "" if one.kind == "run" else one.project)
+            thing = ChangedObject(one.kind, one.name, "" if one.kind == "run" else one.project)
             ring.add(index, thing, project=one.project, is_gone=one.is_gone)
         ring.pass_entry(index)
         if ring.newest.number > before:

@@ -24,7 +24,7 @@ class FeedPosition(NamedTuple):
     entry: int
 
 
-class ChangedThing(NamedTuple):
+class ChangedObject(NamedTuple):
     """The key of a changed object: its kind, and either its id or its name and project."""
 
     kind: str
@@ -37,7 +37,7 @@ class RecentChange(Mutable, kw_only=False):
 
     number: int
     index: int
-    thing: ChangedThing
+    thing: ChangedObject
     is_gone: bool
     project: str  # whose listeners get the event; "" for cluster administrators
     event: bytes | None = None
@@ -47,11 +47,11 @@ class RecentChanges:
     """Stores the latest change to each object. A newer change replaces an older one, whose state is obsolete."""
 
     def __init__(self, index: int) -> None:
-        self._changes: OrderedDict[ChangedThing, RecentChange] = OrderedDict()
+        self._changes: OrderedDict[ChangedObject, RecentChange] = OrderedDict()
         self._bytes = 0
         self.newest = self._oldest = FeedPosition(0, index)
 
-    def add(self, index: int, thing: ChangedThing, *, project: str = "", is_gone: bool = False) -> None:
+    def add(self, index: int, thing: ChangedObject, *, project: str = "", is_gone: bool = False) -> None:
         """Record that Raft log entry `index` changed an object. The project may be set later, with `set_event`."""
         if (known := self._changes.pop(thing, None)) is not None:
             self._bytes -= len(known.event or b"")

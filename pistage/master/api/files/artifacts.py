@@ -17,7 +17,7 @@ from pistage.core.commands import ArtifactKey, RemoveArtifacts, versions
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import BYTES, JSON, TAR, By, PageOf, Route, summary
 from pistage.master.api.files.content import send_archive, send_part
-from pistage.master.api.files.previews import shown_path
+from pistage.master.api.files.previews import preview_path
 from pistage.master.api.files.signed_urls import FileTickets, holder_of
 from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.logs.download import attachment
@@ -144,7 +144,7 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
         holder = None
         if self.replica.command_version >= versions.BOUND_TICKETS_SINCE:
             holder = holder_of(self.callers.caller_of(request), self.callers.project_of(request))
-        return shown_path(self.tickets, artifact.bundle, path, holder)
+        return preview_path(self.tickets, artifact.bundle, path, holder)
 
     async def _artifact_in(self, request: web.Request) -> StoredArtifact:
         task, name = request.match_info["task"], request.match_info["artifact"]

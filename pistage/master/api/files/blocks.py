@@ -12,7 +12,7 @@ from pistage import wire
 from pistage.core import limits
 from pistage.errors import Code, PistageError
 from pistage.master.agents.credentials import invited_in
-from pistage.master.agents.file_access import OwnFiles
+from pistage.master.agents.file_access import AgentFileAccess
 from pistage.master.api.declaration import By, Route, summary
 from pistage.master.consensus.replica import Replica
 from pistage.master.files.storage import FileStorage
@@ -44,7 +44,7 @@ class AgentFileHandlers(Mutable, kw_only=False):
     """
 
     replica: Replica
-    own_files: OwnFiles
+    own_files: AgentFileAccess
     files: FileStorage
 
     @Route("POST", "/agent/v1/uploads", Permission.AGENT, By.LEADER_READ)

@@ -16,12 +16,12 @@ from pistage.master.access.authorization import ClientGate
 from pistage.master.access.directory import Directory
 from pistage.master.api.declaration import BYTES, TEXT, By, Route, summary
 from pistage.master.api.files.content import send_part
-from pistage.master.api.files.signed_urls import FileTickets, HolderKind, TicketHolder, ended_ticket
+from pistage.master.api.files.signed_urls import FileTickets, HolderKind, TicketHolder, invalid_ticket_error
 from pistage.master.consensus.freshness import until_fresh
 from pistage.master.consensus.replica import Replica
 from pistage.master.files.storage import FileStorage
 from pistage.master.state.queries import artifact_queries
-from pistage.master.web.caller import NOBODY, Caller
+from pistage.master.web.caller import ANONYMOUS_CALLER, Caller
 from pistage.master.web.permissions import Permission, refuse_unless_permitted
 from pistage.value import Mutable
 from pistage.wire.bundles import FileKind
@@ -41,7 +41,7 @@ _SHOWN: Final = {"text/html": str, **TEXT, **BYTES}  # plus any other type that 
 _TYPES: Final = mimetypes.MimeTypes()  # ignores the machine's MIME types, so that all masters respond alike
 
 
-class ShownFileHandlers(Mutable, kw_only=False):
+class PreviewHandlers(Mutable, kw_only=False):
     """The route /files/{ticket}/{path}, which serves an artifact file to the holder of a signed URL."""
 
     replica: Replica
@@ -65,7 +65,7 @@ class ShownFileHandlers(Mutable, kw_only=False):
             await until_fresh(self.replica)  # another master may have just issued the URL
             await self.directory.until_current()
             if not self._may_read(holder):
-                raise ended_ticket()
+                raise invalid_ticket_error()
             if not await self._is_kept(bundle, holder):
                 raise PistageError(Code.NOT_FOUND, "this artifact was removed or replaced")
         path = unquote_to_bytes(request.rel_url.raw_path.split("/", 3)[3]).decode("utf-8", "surrogateescape")
@@ -97,7 +97,7 @@ class ShownFileHandlers(Mutable, kw_only=False):
             case HolderKind.SESSION:
                 return self.gate.caller_of_session(self.directory.sessions.get(holder.digest))
             case HolderKind.NOTHING:
-                return NOBODY
+                return ANONYMOUS_CALLER
             case other:
                 assert_never(other)
 
@@ -110,7 +110,7 @@ class ShownFileHandlers(Mutable, kw_only=False):
             return await artifact_queries.has_bundle(snapshot, bundle, None if holder is None else holder.project)
 
 
-def shown_path(tickets: FileTickets, bundle: str, path: str, holder: TicketHolder | None = None) -> str:
+def preview_path(tickets: FileTickets, bundle: str, path: str, holder: TicketHolder | None = None) -> str:
     """Return a signed URL path at which a browser can read an artifact file for a limited time."""
     return f"/files/{tickets.make(bundle, holder)}/{quote(path.encode('utf-8', 'surrogateescape'))}"
 

@@ -81,7 +81,7 @@ class FileTickets:
         said, signature = raw[:-_SIGNATURE_BYTES], raw[-_SIGNATURE_BYTES:]
         is_good = hmac.compare_digest(self._sign(said), signature)
         if not is_good or int.from_bytes(said[:_HOUR_BYTES], "big") <= self._now_ms() // _HOUR_MS:
-            raise ended_ticket()
+            raise invalid_ticket_error()
         bundle, rest = said[_HOUR_BYTES:][:_DIGEST_BYTES].hex(), said[_HOUR_BYTES + _DIGEST_BYTES :]
         if not rest:
             return bundle, None
@@ -92,6 +92,6 @@ class FileTickets:
         return hmac.new(self._key, said, hashlib.sha256).digest()[:_SIGNATURE_BYTES]
 
 
-def ended_ticket() -> PistageError:
+def invalid_ticket_error() -> PistageError:
     """Build the error for an invalid ticket, which is the same for every cause."""
     return PistageError(Code.FORBIDDEN, "this file link is invalid or has expired", hint="open the artifact again")

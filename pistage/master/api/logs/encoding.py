@@ -8,7 +8,7 @@ from typing import Final
 
 from pistage.core import limits
 from pistage.master.api.logs.formats import JsonFormat, LineFormat
-from pistage.master.api.logs.request import AnswerFormat, OutputOptions
+from pistage.master.api.logs.request import LogRequestOptions, LogResponseFormat
 from pistage.master.api.logs.streaming import SLICE_BYTES, SlicedResponse
 from pistage.master.logs.reading.files import OutputFiles
 from pistage.master.logs.reading.lines import PART_BYTES, LineSpan, parts_of, whole_characters
@@ -24,7 +24,7 @@ class LineWriter:
 
     def __init__(
         self,
-        options: OutputOptions,
+        options: LogRequestOptions,
         selection: StreamSelection,
         files: OutputFiles,
         sender: SlicedResponse,
@@ -47,15 +47,15 @@ class LineWriter:
     async def gap(self, item: OutputPiece) -> None:
         """Add a marker for missing output to the response."""
         assert item.missing is not None, "a gap"
-        if self._form is AnswerFormat.JSON:
+        if self._form is LogResponseFormat.JSON:
             await self._sender.add(self._json.gap(item, item.missing) + "\n")
-        elif self._form is AnswerFormat.TEXT:
+        elif self._form is LogResponseFormat.TEXT:
             await self._sender.add(self._text.gap(item.record, item.missing))
 
     async def _write(self, line: LineSpan, data: bytes, *, is_cut: bool) -> None:
-        if self._form is AnswerFormat.JSON:
+        if self._form is LogResponseFormat.JSON:
             await self._sender.add(self._json.line(line, data, is_cut=is_cut) + "\n")
-        elif self._form is AnswerFormat.TEXT:
+        elif self._form is LogResponseFormat.TEXT:
             await self._sender.add(self._text.line(line, data, is_cut=is_cut))
         else:
             await self._sender.add_bytes(data if is_cut else data + b"\n")

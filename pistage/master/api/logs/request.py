@@ -27,7 +27,7 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _OFFSET = re.compile(r"-?\d{1,18}", re.ASCII)
 
 
-class AnswerFormat(Enum):
+class LogResponseFormat(Enum):
     """The format of a log response: raw bytes, text, JSON Lines or server-sent events."""
 
     BYTES = auto()
@@ -36,14 +36,14 @@ class AnswerFormat(Enum):
     EVENTS = auto()
 
 
-class OutputOptions(Frozen):
+class LogRequestOptions(Frozen):
     """The options of a log request: which logs to return, and in which format.
 
     `by` is the unit of `offset` and `limit`. `part` is the number of bytes of the chunk at `offset` that the client
     already has.
     """
 
-    form: AnswerFormat
+    form: LogResponseFormat
     query: OutputQuery
     by: OutputUnit
     offset: int
@@ -64,8 +64,8 @@ class OutputOptions(Frozen):
         if self.pattern is not None:
             return True
         is_by_line = self.by is OutputUnit.LINE
-        return (self.form is AnswerFormat.JSON and is_by_line) or (
-            self.form is AnswerFormat.TEXT and (is_by_line or self.has_times)
+        return (self.form is LogResponseFormat.JSON and is_by_line) or (
+            self.form is LogResponseFormat.TEXT and (is_by_line or self.has_times)
         )
 
     @property
@@ -77,16 +77,16 @@ class OutputOptions(Frozen):
     def is_simple_stream(self) -> bool:
         """Return whether this is an event stream from a known chunk onward, whose start position needs no search."""
         is_all = self.by is OutputUnit.PIECE and self.offset >= 0 and self.limit == WITHOUT_LIMIT
-        return self.form is AnswerFormat.EVENTS and is_all and not self.query.since
+        return self.form is LogResponseFormat.EVENTS and is_all and not self.query.since
 
 
-def options_in(request: web.Request) -> OutputOptions:
+def options_in(request: web.Request) -> LogRequestOptions:
     """Parse the options of a log request. Raises PistageError `usage` if they are invalid."""
     query = request.query
     # A download link cannot set the Accept header.
-    form = AnswerFormat.BYTES if http.is_set(request, "download") else _form(request.headers.get("Accept", ""))
-    usual = OutputUnit.BYTE if form in {AnswerFormat.BYTES, AnswerFormat.TEXT} else OutputUnit.PIECE
-    options = OutputOptions(
+    form = LogResponseFormat.BYTES if http.is_set(request, "download") else _form(request.headers.get("Accept", ""))
+    usual = OutputUnit.BYTE if form in {LogResponseFormat.BYTES, LogResponseFormat.TEXT} else OutputUnit.PIECE
+    options = LogRequestOptions(
         form=form,
         query=query_in(request),
         by=OutputUnit(_one_of(request, "by", [str(by) for by in OutputUnit], usual)),
@@ -101,7 +101,7 @@ def options_in(request: web.Request) -> OutputOptions:
         is_followed=http.is_set(request, "follow"),
         is_stale=http.is_set(request, "stale"),
     )
-    return _event_options(request, options) if form is AnswerFormat.EVENTS else _refuse_contradictions(options)
+    return _event_options(request, options) if form is LogResponseFormat.EVENTS else _refuse_contradictions(options)
 
 
 def query_in(request: web.Request) -> OutputQuery:
@@ -148,7 +148,7 @@ def _event_id_in(request: web.Request) -> re.Match[str] | None:
     return _EVENT_ID.fullmatch(request.headers.get("Last-Event-ID", request.query.get("after", "")))
 
 
-def _event_options(request: web.Request, options: OutputOptions) -> OutputOptions:
+def _event_options(request: web.Request, options: LogRequestOptions) -> LogRequestOptions:
     if options.counts_lines or options.is_by_time:
         raise PistageError(
             Code.USAGE, "event streams send chunks in arrival order and do not support by=line, grep or order=time"
@@ -161,20 +161,22 @@ def _event_options(request: web.Request, options: OutputOptions) -> OutputOption
     return replace(options, by=OutputUnit.PIECE, offset=number if part else number + 1, part=part)
 
 
-def _refuse_contradictions(options: OutputOptions) -> OutputOptions:
-    if options.has_hits and (options.form is not AnswerFormat.JSON or options.pattern is None or options.is_by_time):
+def _refuse_contradictions(options: LogRequestOptions) -> LogRequestOptions:
+    if options.has_hits and (
+        options.form is not LogResponseFormat.JSON or options.pattern is None or options.is_by_time
+    ):
         raise PistageError(Code.USAGE, "hits: needs grep=, a JSON Lines response, and no order=time")
     if options.is_by_time and options.is_followed:
         raise PistageError(Code.USAGE, "order=time cannot be combined with follow")
     return options
 
 
-def _form(accept: str) -> AnswerFormat:
+def _form(accept: str) -> LogResponseFormat:
     if "text/event-stream" in accept:
-        return AnswerFormat.EVENTS
+        return LogResponseFormat.EVENTS
     if "json" in accept:
-        return AnswerFormat.JSON
-    return AnswerFormat.BYTES if "application/octet-stream" in accept else AnswerFormat.TEXT
+        return LogResponseFormat.JSON
+    return LogResponseFormat.BYTES if "application/octet-stream" in accept else LogResponseFormat.TEXT
 
 
 def _one_of(request: web.Request, name: str, known: Sequence[str], default: str) -> str:

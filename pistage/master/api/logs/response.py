@@ -11,14 +11,14 @@ from typing import Final, assert_never
 
 from pistage.core import limits
 from pistage.core.access import DEFAULT_PROJECT
-from pistage.core.shares import SharedPlaces
+from pistage.core.shares import FairShareSlots
 from pistage.errors import Code, PistageError
 from pistage.master.api.logs.encoding import LineWriter, encode_events
 from pistage.master.api.logs.event_cache import EventCache
 from pistage.master.api.logs.event_stream import EventStream
 from pistage.master.api.logs.formats import JsonFormat, TextFormat
 from pistage.master.api.logs.live_run import LiveRunStatus
-from pistage.master.api.logs.request import WITHOUT_LIMIT, AnswerFormat, OutputOptions
+from pistage.master.api.logs.request import WITHOUT_LIMIT, LogRequestOptions, LogResponseFormat
 from pistage.master.api.logs.search_hits import LISTED_DEFAULT, write_hits
 from pistage.master.api.logs.streaming import SLICE_BYTES, SlicedResponse
 from pistage.master.logs.reading.fair_share import FairShare
@@ -33,7 +33,7 @@ from pistage.master.logs.reading.walk import (
     OutputPiece,
     PieceBatch,
     RecordWalk,
-    limited,
+    limit_batches,
     sorted_by_time,
     split_large,
     with_data,
@@ -56,7 +56,7 @@ class ReaderResources:
         self.files = OutputFiles(directory)
         self.searchers = SearchPool()
         self.turns = FairShare()
-        self._places = SharedPlaces("log readers")
+        self._places = FairShareSlots("log readers")
         self.event_cache = EventCache(self.files, self.turns)
 
     @contextmanager
@@ -75,12 +75,12 @@ class ReaderResources:
             self.turns.readers -= 1
 
 
-class OutputResponse:
+class LogResponse:
     """The response to one log request. Call `prepare`, which may raise, and then `write`."""
 
     def __init__(
         self,
-        options: OutputOptions,
+        options: LogRequestOptions,
         selection: StreamSelection,
         *,
         resources: ReaderResources,
@@ -106,7 +106,7 @@ class OutputResponse:
             return
         self._layout = await self._live.layout(self._selection)
         is_empty = not any(sizes.total() for sizes in self._layout.sizes)
-        if is_empty and self._options.form is AnswerFormat.BYTES and not self._options.is_stale:
+        if is_empty and self._options.form is LogResponseFormat.BYTES and not self._options.is_stale:
             await self._live.refuse_if_lost(self._selection)
         await self._files.do(self._find_start)
         if self._options.counts_lines:
@@ -138,17 +138,17 @@ class OutputResponse:
             return await self._write_hits()
         if self._options.has_lines:
             return await self._write_lines()
-        if self._options.form is AnswerFormat.EVENTS and self._options.limit == WITHOUT_LIMIT:
+        if self._options.form is LogResponseFormat.EVENTS and self._options.limit == WITHOUT_LIMIT:
             return await self._stream()
         async with aclosing(self._batches()) as batches:
             match self._options.form:
-                case AnswerFormat.BYTES:
+                case LogResponseFormat.BYTES:
                     await self._write_bytes(batches)
-                case AnswerFormat.TEXT:
+                case LogResponseFormat.TEXT:
                     await self._write_text(batches)
-                case AnswerFormat.JSON:
+                case LogResponseFormat.JSON:
                     await self._write_pieces(batches)
-                case AnswerFormat.EVENTS:
+                case LogResponseFormat.EVENTS:
                     await self._write_events(batches)
                 case _:
                     assert_never(self._options.form)
@@ -168,14 +168,17 @@ class OutputResponse:
         async with (
             aclosing(walk.batches(self._start)) as arrived,
             aclosing(sorted_by_time(arrived) if options.is_by_time else arrived) as ordered,
-            aclosing(limited(ordered, options.by, self._to_skip, limit)) as wanted,
+            aclosing(limit_batches(ordered, options.by, self._to_skip, limit)) as wanted,
         ):
             async for batch in wanted:
                 yield batch
 
     def _read(self, batches: AsyncIterator[PieceBatch]) -> AsyncIterator[list[tuple[OutputPiece, bytes]]]:
         # A chunk of up to 256 KiB stays in memory while a client is slow. Bytes and text allow smaller chunks.
-        is_divisible = not self._options.has_lines and self._options.form in {AnswerFormat.BYTES, AnswerFormat.TEXT}
+        is_divisible = not self._options.has_lines and self._options.form in {
+            LogResponseFormat.BYTES,
+            LogResponseFormat.TEXT,
+        }
         if is_divisible and self._resources.turns.readers > _FEW_READERS:
             return with_data(self._files, self._selection, split_large(batches, _READ_BYTES // 8), _READ_BYTES // 8)
         return with_data(self._files, self._selection, batches, _READ_BYTES)

@@ -17,11 +17,11 @@ from pistage.master.api.declaration import BYTES, EVENTS, JSON_LINES, TEXT, By, 
 from pistage.master.api.logs.download import attachment
 from pistage.master.api.logs.formats import STREAM_NAMES
 from pistage.master.api.logs.live_run import LiveRunStatus, OutputContext
-from pistage.master.api.logs.request import AnswerFormat, OutputOptions, last_event, options_in
-from pistage.master.api.logs.response import OutputResponse, ReaderResources
+from pistage.master.api.logs.request import LogRequestOptions, LogResponseFormat, last_event, options_in
+from pistage.master.api.logs.response import LogResponse, ReaderResources
 from pistage.master.api.logs.streaming import SlicedResponse
 from pistage.master.api.masters import Masters
-from pistage.master.api.read_consistency import freshness_of_output
+from pistage.master.api.read_consistency import log_freshness_headers
 from pistage.master.consensus.replica import Replica
 from pistage.master.logs.reading.selection import OutputQuery, StreamSelection
 from pistage.master.state.queries import log_queries, run_queries
@@ -34,14 +34,14 @@ log = logging.getLogger(__name__)
 
 _ASKED_AGAIN_S: Final = 10.0
 _CONTENT_TYPES: Final = {
-    AnswerFormat.BYTES: "application/octet-stream",
-    AnswerFormat.TEXT: "text/plain",
-    AnswerFormat.JSON: "application/x-ndjson",
-    AnswerFormat.EVENTS: "text/event-stream",
+    LogResponseFormat.BYTES: "application/octet-stream",
+    LogResponseFormat.TEXT: "text/plain",
+    LogResponseFormat.JSON: "application/x-ndjson",
+    LogResponseFormat.EVENTS: "text/event-stream",
 }
 
 
-class OutputHandlers(Mutable, kw_only=False):
+class LogHandlers(Mutable, kw_only=False):
     """The route /api/v1/runs/{id}/logs, which returns a run's logs in the requested format."""
 
     replica: Replica
@@ -71,12 +71,12 @@ class OutputHandlers(Mutable, kw_only=False):
     returns raw bytes as a file, regardless of `Accept`.""")
     async def logs(self, request: web.Request) -> web.StreamResponse:
         options = options_in(request)
-        if options.form is AnswerFormat.EVENTS and last_event(request) == (http.LAST_EVENT, 0):
+        if options.form is LogResponseFormat.EVENTS and last_event(request) == (http.LAST_EVENT, 0):
             return http.no_more_events()
         with self.readers.reader(is_visitor=self.callers.is_visitor(request), project=self.callers.project_of(request)):
             return await self._logs(request, options)
 
-    async def _logs(self, request: web.Request, options: OutputOptions) -> web.StreamResponse:
+    async def _logs(self, request: web.Request, options: LogRequestOptions) -> web.StreamResponse:
         selection, title = await self._selection(request, options)
         known = self._unreadable.pop((selection.run_id, options.query), None)
         if known is not None and time.monotonic() < known[1] + _ASKED_AGAIN_S:
@@ -84,20 +84,20 @@ class OutputHandlers(Mutable, kw_only=False):
         if not options.is_stale:
             await self.replica.read_barrier()  # an unknowingly deposed leader has incomplete logs
         sender = SlicedResponse(request, _CONTENT_TYPES[options.form], self.readers.turns)
-        if options.form is AnswerFormat.BYTES:
+        if options.form is LogResponseFormat.BYTES:
             sender.headers["Content-Disposition"] = attachment(_names_of(title, options.query))
         if options.is_stale:
-            sender.headers.update(freshness_of_output(self.masters))
+            sender.headers.update(log_freshness_headers(self.masters))
         live = LiveRunStatus(
             context=self.output_context,
             files=self.readers.files,
             is_stale=options.is_stale,
             includes_kept=options.includes_kept,
-            has_gaps=options.form is not AnswerFormat.BYTES,
+            has_gaps=options.form is not LogResponseFormat.BYTES,
             sender=sender,
         )
         await live.update_attempts(selection)
-        answer = OutputResponse(options, selection, resources=self.readers, live=live, sender=sender)
+        answer = LogResponse(options, selection, resources=self.readers, live=live, sender=sender)
         try:
             await answer.prepare()
             if options.is_followed or options.pattern is not None or request.method == "HEAD":
@@ -121,7 +121,7 @@ class OutputHandlers(Mutable, kw_only=False):
         if len(self._unreadable) > limits.READERS_MAX:
             del self._unreadable[next(iter(self._unreadable))]
 
-    async def _selection(self, request: web.Request, options: OutputOptions) -> tuple[StreamSelection, str]:
+    async def _selection(self, request: web.Request, options: LogRequestOptions) -> tuple[StreamSelection, str]:
         """Return the selection of the run's log streams, and the run's display name, such as CI#12."""
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot, task=options.query.task)

@@ -21,11 +21,11 @@ from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import JSON_LINES, By, Route, summary
 from pistage.master.api.logs.encoding import LineWriter
 from pistage.master.api.logs.live_run import LiveRunStatus, OutputContext
-from pistage.master.api.logs.request import AnswerFormat, OutputOptions, pattern_in, query_in
-from pistage.master.api.logs.response import OutputResponse, ReaderResources
+from pistage.master.api.logs.request import LogRequestOptions, LogResponseFormat, pattern_in, query_in
+from pistage.master.api.logs.response import LogResponse, ReaderResources
 from pistage.master.api.logs.streaming import SlicedResponse
 from pistage.master.api.masters import Masters
-from pistage.master.api.read_consistency import freshness_of_output
+from pistage.master.api.read_consistency import log_freshness_headers
 from pistage.master.consensus.replica import Replica
 from pistage.master.logs.reading.lines import LineSpan
 from pistage.master.logs.reading.locate import OutputUnit
@@ -98,8 +98,8 @@ class SearchHandlers(Mutable, kw_only=False):
         state = request.query.get("state")
         if state is not None and state not in set(State):
             raise PistageError(Code.USAGE, f"state: expected one of {', '.join(State)}, got {state[:50]!r}")
-        options = OutputOptions(
-            form=AnswerFormat.JSON,
+        options = LogRequestOptions(
+            form=LogResponseFormat.JSON,
             query=query_in(request),
             by=OutputUnit.LINE,
             offset=0,
@@ -115,7 +115,7 @@ class SearchHandlers(Mutable, kw_only=False):
                 pass
             sender = SlicedResponse(request, "application/x-ndjson", self.readers.turns)
             if options.is_stale:
-                sender.headers.update(freshness_of_output(self.masters))
+                sender.headers.update(log_freshness_headers(self.masters))
             await sender.begin()
             try:
                 search = _Search(self.output_context, self.readers, sender, options)
@@ -126,7 +126,7 @@ class SearchHandlers(Mutable, kw_only=False):
                 raise ConnectionError(str(refusal)) from None
 
     async def _runs(
-        self, request: web.Request, options: OutputOptions, newest: str
+        self, request: web.Request, options: LogRequestOptions, newest: str
     ) -> AsyncGenerator[list[_SearchedRun], None]:
         """Yield pages of runs to search, starting at the run `newest` and going back in time."""
         project, state, name = self.callers.project_of(request), request.query.get("state"), request.query.get("name")
@@ -155,7 +155,7 @@ class _Search:
     """A log search across many runs, which produces one response."""
 
     def __init__(
-        self, context: OutputContext, resources: ReaderResources, sender: SlicedResponse, options: OutputOptions
+        self, context: OutputContext, resources: ReaderResources, sender: SlicedResponse, options: LogRequestOptions
     ) -> None:
         self._context, self._resources, self._sender, self._options = context, resources, sender, options
         self._left = options.limit
@@ -207,7 +207,7 @@ class _Search:
             has_gaps=False,
         )
         await live.update_attempts(selection)
-        answer = OutputResponse(options, selection, resources=self._resources, live=live, sender=self._sender)
+        answer = LogResponse(options, selection, resources=self._resources, live=live, sender=self._sender)
         writer = LineWriter(options, selection, self._resources.files, self._sender, more=run.pairs)
         self._searched_runs += 1
         try:

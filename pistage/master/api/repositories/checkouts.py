@@ -14,7 +14,7 @@ from pistage.core.plans.secrets import SECRET_OF_REPOSITORY
 from pistage.core.repositories.submodule_urls import is_same_repository, is_same_server
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, Route, summary
-from pistage.master.audit.recorder import AuditTrail
+from pistage.master.audit.recorder import AuditRecorder
 from pistage.master.audit.secret_access import handout_entries, note_refused
 from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.agent_remotes import AgentRemotes
@@ -35,7 +35,7 @@ class CheckoutHandlers(Mutable, kw_only=False, dict=True):
 
     replica: Replica
     remotes: Remotes
-    audit: AuditTrail
+    audit: AuditRecorder
 
     def __post_init__(self) -> None:
         self._for_agents = AgentRemotes(self.remotes)
@@ -45,9 +45,9 @@ class CheckoutHandlers(Mutable, kw_only=False, dict=True):
     async def give(self, request: web.Request) -> web.Response:
         asked = unpack_fields(CheckoutRequest, await http.read_body(request, bytes_max=limits.MIB))
         async with self.replica.reader.snapshot() as snapshot:
-            attempt = await attempt_queries.asking_attempt(snapshot, asked, request.get(AGENT))
+            attempt = await attempt_queries.requesting_attempt(snapshot, asked, request.get(AGENT))
             _refuse_unless_planned(json.loads(attempt["spec"]).get("checkout"), asked)
-            name, stranger = await checkout_queries.repository_and_stranger(snapshot, attempt["run_id"])
+            name, stranger = await checkout_queries.repository_and_contributor(snapshot, attempt["run_id"])
             own = await repository_queries.named(snapshot, attempt["project"], name)
             if own is None:
                 raise PistageError(Code.NOT_FOUND, f"the repository {name} was removed")

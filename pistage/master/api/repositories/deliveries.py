@@ -27,7 +27,7 @@ from pistage.master.api.triggers.webhook_delivery import (
     Delivery,
     delivery_of,
     proof_in,
-    refusal_of,
+    rejection_response,
     wrong_signature,
 )
 from pistage.master.consensus.freshness import until_fresh
@@ -87,7 +87,7 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
         try:
             proof = proof_in(request.headers)
         except PistageError as error:
-            return refusal_of(error)
+            return rejection_response(error)
         async with self._slots.of(request):
             body = await http.read_body(
                 request, bytes_max=limits.WEBHOOK_BODY_BYTES_MAX, rate=limits.WEBHOOK_BODY_RATE_MIN_BYTES_S

@@ -24,9 +24,9 @@ from pistage.core.repositories.environments import ENVIRONMENT_NAMES, Environmen
 from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, PageOf, Route, summary
-from pistage.master.api.handlers import ClientHandlers, answer_run
+from pistage.master.api.handlers import ClientHandlers, run_response
 from pistage.master.api.idempotency import idempotency_key
-from pistage.master.api.pagination import answer_page
+from pistage.master.api.pagination import paginated_response
 from pistage.master.api.views.runs import WhyWaiting
 from pistage.master.repositories.watcher import Watcher
 from pistage.master.state.database import Snapshot
@@ -58,7 +58,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
     @summary("List environments with their current deployments; ?pipeline= selects a pipeline's; &limit= &cursor=.")
     async def list(self, request: web.Request) -> web.Response:
         load = partial(environment_queries.page, pipeline=request.query.get("pipeline"))
-        return await answer_page(self.replica, self.callers, request, load, environment_queries.environment_view)
+        return await paginated_response(self.replica, self.callers, request, load, environment_queries.environment_view)
 
     @Route("GET", _ONE, Permission.VIEWER, By.READ, answers={200: ShownEnvironment})
     @summary("Show an environment with its last 100 deployments, and what a rollback would deploy.")
@@ -122,7 +122,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             earlier = key and await run_queries.earlier_request(snapshot, key, [digest.hexdigest()], wire.now_ms())
         if earlier:
-            return await answer_run(self.replica, earlier[0][0], self.why_waiting)
+            return await run_response(self.replica, earlier[0][0], self.why_waiting)
         self.refuse_unless_space()
         async with self.replica.reader.snapshot() as snapshot:
             target = await _target_of(snapshot, project, name, sent.to)
@@ -141,7 +141,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         )
         made = (await self.replica.propose(command)).value
         status = 201 if made["is_new"] else 200
-        return await answer_run(self.replica, str(made["run_id"]), self.why_waiting, status=status)
+        return await run_response(self.replica, str(made["run_id"]), self.why_waiting, status=status)
 
     @Route(
         "GET",

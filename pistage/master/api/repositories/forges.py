@@ -16,12 +16,12 @@ from pistage.config.addresses import is_loopback
 from pistage.core import codec
 from pistage.core.commands import DeleteForge, PutForge, versions
 from pistage.core.plans.secrets import SECRET_OF_FORGE
-from pistage.core.repositories.addresses import checked_url, refuse_unless_name
+from pistage.core.repositories.addresses import check_name, checked_url
 from pistage.core.repositories.settings import Forge, ForgeKind
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
-from pistage.master.api.pagination import answer_page
+from pistage.master.api.pagination import paginated_response
 from pistage.master.repositories.forges.interface import ForgeCredentials
 from pistage.master.repositories.remotes import Remotes
 from pistage.master.secrets.store import SecretStore
@@ -45,7 +45,7 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
     )
     @summary("List Git providers by name, without their credentials; ?limit= &cursor=.")
     async def list(self, request: web.Request) -> web.Response:
-        return await answer_page(self.replica, self.callers, request, forge_queries.forges, _listed)
+        return await paginated_response(self.replica, self.callers, request, forge_queries.forges, _listed)
 
     @Route(
         "PUT",
@@ -60,7 +60,7 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
     "url", "token" or "app_id" and "app_key", "clone_token", "authority"}.""")
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
-        refuse_unless_name(name, "a Git provider")
+        check_name(name, "a Git provider")
         forge, credentials = _forge_in(await bodies.read(request, ForgeBody, expected=_EXPECTED))
         own = request.headers.get("Authorization", "").partition(" ")[2]
         if own and own in {credentials.token, credentials.clone_token}:
@@ -68,16 +68,16 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
                 Code.INVALID, "that is your token for this cluster", hint="give the Git provider's token"
             )
         self.secrets.refuse_unless_ready(since=versions.REPOSITORIES_SINCE)
-        async with asking_forge():
+        async with provider_errors_as_conflict():
             await self.remotes.api_of(forge, credentials).check()
         async with self.secrets.sealing(project, SECRET_OF_FORGE + name) as seal:
             if seal is None:
-                raise not_shared()
+                raise key_not_shared_error()
             sealed, new_key = seal(codec.to_json(ForgeCredentials, credentials).encode())
             owner = self.callers.owner_of(request)
             command = PutForge(project=project, owner=owner, name=name, forge=forge, sealed=sealed, new_key=new_key)
             is_new = bool((await self.replica.propose(command)).value["is_new"])
-        added = AddedForge(name=name, is_new=is_new, warnings=warnings_about(forge.url))
+        added = AddedForge(name=name, is_new=is_new, warnings=plain_http_warnings(forge.url))
         return http.answer(added, status=201 if is_new else 200)
 
     @Route("DELETE", "/api/v1/forges/{name}", Permission.OPERATOR, By.LEADER, query="project", answers={204: None})
@@ -89,7 +89,7 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
 
 
 @asynccontextmanager
-async def asking_forge() -> AsyncIterator[None]:
+async def provider_errors_as_conflict() -> AsyncIterator[None]:
     """Report an unreachable Git provider as `conflict` instead of `unavailable`.
 
     Clients would mistake `unavailable` for a leader election, and keep retrying.
@@ -102,7 +102,7 @@ async def asking_forge() -> AsyncIterator[None]:
         raise PistageError(Code.CONFLICT, error.message, hint=error.hint) from None
 
 
-def not_shared() -> PistageError:
+def key_not_shared_error() -> PistageError:
     """Build the error for credentials that some master might be unable to decrypt."""
     return PistageError(
         Code.UNAVAILABLE,
@@ -111,7 +111,7 @@ def not_shared() -> PistageError:
     )
 
 
-def warnings_about(url: str) -> list[str]:
+def plain_http_warnings(url: str) -> list[str]:
     """Return a warning if credentials sent to `url` would cross the network without TLS."""
     parts = urlsplit(url)
     is_open = parts.scheme == "http" and not is_loopback(parts.hostname or "")

@@ -20,7 +20,7 @@ from pistage.core.repositories.commits import Commit
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, Route, summary
 from pistage.master.api.handlers import ClientHandlers
-from pistage.master.api.views.git import facts_view
+from pistage.master.api.views.git import git_context_view
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.commits import submission_of
 from pistage.master.planning.manual_runs import pipeline_names
@@ -59,7 +59,7 @@ class RepositoryPipelineHandlers(ClientHandlers, kw_only=False):
         _, commit = await fetch_commit(self.replica, self.watcher, project, name, sent, is_viewer=True)
         items = await asyncio.to_thread(list, _pipelines_of(commit))
         shown: RepositoryPipelines = {
-            "git": facts_view(commit.git),
+            "git": git_context_view(commit.git),
             "is_untrusted": commit.git.is_untrusted,
             "items": items,
         }

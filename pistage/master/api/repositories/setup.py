@@ -24,7 +24,7 @@ from pistage.core.commands import DeleteRepository, PutRepository, versions
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.machine.repositories.setup import refuse_other_address
 from pistage.core.plans.secrets import SECRET_OF_REPOSITORY
-from pistage.core.repositories.addresses import checked_path, checked_url, refuse_unless_name
+from pistage.core.repositories.addresses import check_name, checked_path, checked_url
 from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
 from pistage.core.repositories.settings import ForkRule, Repository
 from pistage.core.repositories.statuses import in_scope
@@ -33,13 +33,17 @@ from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, Route, summary
 from pistage.master.api.masters import Masters
-from pistage.master.api.repositories.forges import asking_forge, not_shared, warnings_about
+from pistage.master.api.repositories.forges import (
+    key_not_shared_error,
+    plain_http_warnings,
+    provider_errors_as_conflict,
+)
 from pistage.master.api.repositories.hooks import ForgeHook
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.commits import lint_file
 from pistage.master.planning.planner import Planner, finding_view
 from pistage.master.repositories.agent_remotes import AgentRemotes
-from pistage.master.repositories.forges.http import trusting
+from pistage.master.repositories.forges.http import forge_ssl_context
 from pistage.master.repositories.forges.interface import ForgeRepository
 from pistage.master.repositories.push_attribution import replaced_error
 from pistage.master.repositories.remotes import Remotes, RepositoryCredentials
@@ -132,7 +136,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
     longer has it at the previous address.""")
     async def put(self, request: web.Request) -> web.Response:
         project, name = self.callers.project_of(request), request.match_info["name"]
-        refuse_unless_name(name, "a repository", has_slashes=True)
+        check_name(name, "a repository", has_slashes=True)
         sent = await bodies.read(request, RepositoryBody, expected=_EXPECTED)
         _refuse_unless_one(sent)
         _refuse_bad_marks(sent)
@@ -179,7 +183,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
 
     async def _add_by_url(self, addition: _Addition) -> AddedRepository:
         sent, known = addition.sent, addition.known
-        trusting(sent.authority)
+        forge_ssl_context(sent.authority)
         settings = Repository(
             url=checked_url(sent.url), poll_s=sent.poll_s or _POLL_S, forks=addition.forks, authority=sent.authority
         )
@@ -187,7 +191,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         # A repository without a login needs no cluster key.
         is_sealed = bool(sent.password) or (known is not None and self.secrets.has_key)
         await self._store(addition, settings, login if is_sealed else None)
-        warnings = warnings_about(settings.url) if sent.password else []
+        warnings = plain_http_warnings(settings.url) if sent.password else []
         return {"hook": None, "warnings": warnings + ([] if known is None else await self._remove_hook(known))}
 
     async def _add_at_forge(self, addition: _Addition) -> AddedRepository:
@@ -200,7 +204,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         )
         is_move = addition.is_move_to(settings)
         if not self.secrets.is_shared:
-            raise not_shared()
+            raise key_not_shared_error()
         async with _asking(at_forge):
             access = await at_forge.fetch_access()
         warnings = (
@@ -264,7 +268,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         self.secrets.refuse_unless_ready(since=versions.REPOSITORIES_SINCE)
         async with self.secrets.sealing(addition.project, SECRET_OF_REPOSITORY + addition.name) as seal:
             if seal is None:
-                raise not_shared()
+                raise key_not_shared_error()
             sealed, new_key = seal(codec.to_json(RepositoryCredentials, credentials).encode())
             return str((await self.replica.propose(replace(command, sealed=sealed, new_key=new_key))).value["id"])
 
@@ -320,7 +324,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
 @asynccontextmanager
 async def _asking(at_forge: ForgeRepository) -> AsyncIterator[None]:
     try:
-        async with asking_forge(), asyncio.timeout(_FORGE_S):
+        async with provider_errors_as_conflict(), asyncio.timeout(_FORGE_S):
             yield
     except TimeoutError:
         raise PistageError(Code.CONFLICT, f"{at_forge.url} did not respond in time", hint="try again") from None

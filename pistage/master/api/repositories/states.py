@@ -12,7 +12,7 @@ from pistage.api_types.repository_states import RepositoryDelivery, RepositoryHe
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
-from pistage.master.api.pagination import answer_page, limit_in, page
+from pistage.master.api.pagination import limit_in, page, paginated_response
 from pistage.master.api.views.repositories import HEAD_KINDS, RepositoryView
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.repositories import head_queries
@@ -39,7 +39,7 @@ class RepositoryStateHandlers(ClientHandlers, kw_only=False):
         async def view(snapshot: Snapshot, row: Row) -> RepositoryState:
             return await self._view(request, snapshot, row).repository()
 
-        return await answer_page(self.replica, self.callers, request, head_queries.repositories, view)
+        return await paginated_response(self.replica, self.callers, request, head_queries.repositories, view)
 
     @Route(
         "GET", "/api/v1/repositories/{name}", Permission.VIEWER, By.READ, query="branch", answers={200: RepositoryState}

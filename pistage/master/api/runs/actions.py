@@ -24,7 +24,7 @@ from pistage.api_types.definitions import (
 from pistage.api_types.requests.runs import AcceptanceBody
 from pistage.core import limits
 from pistage.core.commands import AcceptAction, DeleteAction, PutAction, versions
-from pistage.core.definition import ActionText, about
+from pistage.core.definition import ActionText, file_description
 from pistage.core.definition.keys.json_schema import definition_schema
 from pistage.errors import Code, PistageError
 from pistage.master.api import dependents
@@ -33,7 +33,7 @@ from pistage.master.api.handlers import ClientHandlers
 from pistage.master.api.run_warnings import without_missing_secrets
 from pistage.master.api.views.runs import plan_view
 from pistage.master.planning.planner import Planner, Submission, document_in, finding_view, parse_submission
-from pistage.master.secrets.secret_inputs import GivenValues
+from pistage.master.secrets.secret_inputs import SecretInputStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import action_queries
 from pistage.master.state.timestamps import rfc3339
@@ -46,7 +46,7 @@ from pistage.value import field
 class ActionHandlers(ClientHandlers, kw_only=False):
     """The routes under /api/v1/actions, and /api/v1/lint, /api/v1/plan and /api/v1/schema."""
 
-    given_values: GivenValues
+    given_values: SecretInputStore
     planner: Planner
     _about: dict[str, str] = field(default_factory=dict)  # action descriptions, by SHA-256 of the text
 
@@ -159,7 +159,9 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         for row in rows:
             if row["sha256"] not in self._about:
                 action = await action_queries.action(snapshot, project, row["name"], row["version"])
-                self._about[row["sha256"]] = "" if action is None else await asyncio.to_thread(about, action.text)
+                self._about[row["sha256"]] = (
+                    "" if action is None else await asyncio.to_thread(file_description, action.text)
+                )
 
     @Route(
         "GET",
@@ -258,7 +260,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         users = await dependents.load_for_action(self.replica, project, name)
         dependents.refuse_if_used(request, f"the action {name!r}", users)
         await self.replica.propose(DeleteAction(project=project, name=name))
-        return dependents.answer_removal(users)
+        return dependents.removal_response(users)
 
     @Route(
         "POST", "/api/v1/lint", Permission.VIEWER, By.READ, body=DEFINITION, answers={200: Linted}, changes_nothing=True
@@ -307,7 +309,7 @@ def _predefined_about() -> dict[str, str]:
 
     They are loaded on first use, because parsing them takes longer than starting a master.
     """
-    return {_sha256(text): about(text) for text in predefined_actions().values()}
+    return {_sha256(text): file_description(text) for text in predefined_actions().values()}
 
 
 def _sha256(text: str) -> str:

@@ -25,7 +25,7 @@ from pistage.core.plans.plan import Task
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.api.declaration import By, PageOf, Route, summary
-from pistage.master.api.handlers import ClientHandlers, answer_run
+from pistage.master.api.handlers import ClientHandlers, run_response
 from pistage.master.api.pagination import limit_in
 from pistage.master.api.views import runs
 from pistage.master.repositories.push_attribution import ask_who_pushed
@@ -108,7 +108,7 @@ class ApprovalHandlers(ClientHandlers, kw_only=False):
         if change := (await self.replica.propose(command)).value.get("change"):
             hint = "if that change is expected, approve the task again; otherwise reject it"
             raise PistageError(Code.CONFLICT, f"{change}, so the task asks again", hint=hint)
-        return await answer_run(self.replica, run_id, self.why_waiting)
+        return await run_response(self.replica, run_id, self.why_waiting)
 
     def _role_of(self, request: web.Request, project: str) -> Role:
         return self.callers.caller_of(request).role_in(project) or Role.VIEWER

@@ -10,7 +10,7 @@ from pistage.api_types.requests.runs import ResumeBody
 from pistage.api_types.runs import Run
 from pistage.core.commands import ResumeTask
 from pistage.master.api.declaration import By, Route, summary
-from pistage.master.api.handlers import ClientHandlers, answer_run
+from pistage.master.api.handlers import ClientHandlers, run_response
 from pistage.master.api.idempotency import digest_of_request
 from pistage.master.api.views import runs
 from pistage.master.web import bodies
@@ -44,4 +44,4 @@ class HoldHandlers(ClientHandlers, kw_only=False):
         await self.replica.propose(
             ResumeTask(run_id=run_id, task=sent.task, step=sent.step, is_failed=sent.fail, owner=owner, request_key=key)
         )
-        return await answer_run(self.replica, run_id, self.why_waiting, status=202)
+        return await run_response(self.replica, run_id, self.why_waiting, status=202)

@@ -10,11 +10,11 @@ from pistage.api_types.requests.runs import RetentionBody
 from pistage.api_types.runs import Retention, Run
 from pistage.core import limits
 from pistage.core.commands import DeleteRetention, PinRun, PutRetention, RemoveRuns
-from pistage.core.retention import ALL_PIPELINES, Drop, Kept
+from pistage.core.retention import ALL_PIPELINES, Drop, RetainedTotals
 from pistage.errors import Code, PistageError
 from pistage.master.agents.cleanup import Cleanup
 from pistage.master.api.declaration import By, PageOf, Route, summary
-from pistage.master.api.handlers import ClientHandlers, answer_run
+from pistage.master.api.handlers import ClientHandlers, run_response
 from pistage.master.api.pagination import page
 from pistage.master.api.run_warnings import unknown_pipelines
 from pistage.master.api.views import runs
@@ -115,7 +115,7 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
         await self.replica.propose(PinRun(run_id=run_id, is_pinned=is_pinned, owner=owner))
         if not is_pinned:
             self.retention.wake()
-        return await answer_run(self.replica, run_id, self.why_waiting)
+        return await run_response(self.replica, run_id, self.why_waiting)
 
 
 def _name_in(request: web.Request) -> str:
@@ -129,7 +129,9 @@ def _name_in(request: web.Request) -> str:
     return name
 
 
-def _view(settings: retention_queries.RetentionSettings, pipeline: retention_queries.Pipeline, kept: Kept) -> Retention:
+def _view(
+    settings: retention_queries.RetentionSettings, pipeline: retention_queries.Pipeline, kept: RetainedTotals
+) -> Retention:
     bounds = settings.of(pipeline)
     return {
         "name": pipeline[1],

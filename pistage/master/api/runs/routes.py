@@ -36,7 +36,7 @@ from pistage.core.plans.secrets import KEPT_PASSWORD
 from pistage.errors import Code, PistageError
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import DEFINITION, By, PageOf, Route, summary
-from pistage.master.api.handlers import answer_run
+from pistage.master.api.handlers import run_response
 from pistage.master.api.idempotency import idempotency_key
 from pistage.master.api.leader_proxy import fetch_from_leader
 from pistage.master.api.masters import Masters
@@ -55,7 +55,7 @@ from pistage.master.planning.manual_runs import manual_submission
 from pistage.master.planning.planner import Planner, Submission, finding_view, parse_submission
 from pistage.master.planning.runner_role import hold_needs_editor
 from pistage.master.repositories.watcher import Watcher
-from pistage.master.secrets.secret_inputs import GivenValues
+from pistage.master.secrets.secret_inputs import SecretInputStore
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries
@@ -89,7 +89,7 @@ class RunHandlers(Mutable, kw_only=False):
     masters: Masters
     callers: Callers
     secrets: SecretStore
-    given_values: GivenValues
+    given_values: SecretInputStore
     planner: Planner
     why_waiting: runs.WhyWaiting
     refuse_unless_space: Callable[[], None]
@@ -157,9 +157,9 @@ class RunHandlers(Mutable, kw_only=False):
         asked = bodies.parse(sent.body if is_read else b"", ScheduleRunBody, expected=_EXPECTED_SCHEDULE_RUN)
         refresh = None if self.watcher is None else self.watcher.refresh
         submission = await scheduled.load_scheduled_submission(self.replica, project, name, refresh)
-        time = await scheduled.load_time_asked_for(self.replica, project, name, asked.at)
+        time = await scheduled.load_requested_time(self.replica, project, name, asked.at)
         is_editor = self.callers.may(request, Permission.EDITOR)
-        submission = await scheduled.with_given(
+        submission = await scheduled.with_user_parameters(
             self.planner,
             replace(submission, scheduled=time, is_fresh=True),
             project,
@@ -229,7 +229,7 @@ class RunHandlers(Mutable, kw_only=False):
         if submission.is_of_working_tree:
             planned = await without_missing_secrets(self.replica, planned, sent.project)
         if schedule:
-            planned = replace(planned, plan=scheduled.plan_by_hand(self.replica, submission, planned.plan))
+            planned = replace(planned, plan=scheduled.plan_for_manual_run(self.replica, submission, planned.plan))
         command = SubmitRun(
             run_id=wire.new_id(),
             project=sent.project,
@@ -447,7 +447,7 @@ class RunHandlers(Mutable, kw_only=False):
             if task is None
             else CancelTask(at=at, run_id=run_id, task=task, owner=owner, reason=reason, is_final=is_final)
         )
-        return await answer_run(self.replica, run_id, self.why_waiting, status=202)
+        return await run_response(self.replica, run_id, self.why_waiting, status=202)
 
     @Route(
         "POST",
@@ -471,7 +471,7 @@ class RunHandlers(Mutable, kw_only=False):
                 again = f"pistage retry {shlex.quote(request.match_info['id'])}"
                 error.hint = f"{again} starts a new run, whose priority can be changed while it waits"
             raise
-        return await answer_run(self.replica, run_id, self.why_waiting)
+        return await run_response(self.replica, run_id, self.why_waiting)
 
 
 def parse_retry(body: bytes) -> RetryBody:

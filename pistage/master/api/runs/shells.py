@@ -15,7 +15,7 @@ from pistage import wire
 from pistage.api_types.requests.shells import ShellBody
 from pistage.api_types.shells import Shell
 from pistage.background import running
-from pistage.client.shells.connection import CLOSE_S, ShellLine
+from pistage.client.shells.connection import CLOSE_S, ShellConnection
 from pistage.core import codec, limits
 from pistage.core.commands import MarkDebugged
 from pistage.core.holds import hint_without_hold
@@ -23,7 +23,7 @@ from pistage.core.model import Feature
 from pistage.core.plans.plan import Step, Task
 from pistage.errors import Code, PistageError
 from pistage.master.agents.sessions import Sessions
-from pistage.master.agents.shells import AskedShell, ShellRelay, agent_gone, leader_gone, relayed
+from pistage.master.agents.shells import RequestedShell, ShellRelay, agent_gone, leader_gone, relay_frames
 from pistage.master.api import leader_proxy
 from pistage.master.api.callers import Callers
 from pistage.master.api.declaration import By, Route, summary
@@ -85,7 +85,7 @@ class ShellHandlers(Mutable, kw_only=False):
         )
         where = {key: attempt[key] for key in ("run_id", "agent_id", "agent_name")}
         where["project"] = self.callers.project_of(request)
-        shell = AskedShell(order=order, user=caller.name, credential=caller.credential, **where)
+        shell = RequestedShell(order=order, user=caller.name, credential=caller.credential, **where)
         self.shell_relay.add(shell)
         try:
             await self._mark(shell, attempt)
@@ -116,7 +116,7 @@ class ShellHandlers(Mutable, kw_only=False):
             raise PistageError(Code.UNAVAILABLE, message, hint="try again when it is back")
         return attempt
 
-    async def _mark(self, shell: AskedShell, attempt: Row) -> None:
+    async def _mark(self, shell: RequestedShell, attempt: Row) -> None:
         """Mark the run as debugged, then check again that the shell is allowed.
 
         A task that started in the meantime may have received its secrets before the run was marked.
@@ -145,7 +145,7 @@ class ShellHandlers(Mutable, kw_only=False):
             raise PistageError(Code.USAGE, "a shell requires a WebSocket connection", hint="`pistage debug` opens one")
         withdrawn = request[WITHDRAWN] = asyncio.Event()
         await socket.prepare(request)
-        person = ShellLine(
+        person = ShellConnection(
             socket, ShellOrder, PistageError(Code.TIMEOUT, "the shell has ended: its client stopped responding")
         )
         try:
@@ -157,7 +157,7 @@ class ShellHandlers(Mutable, kw_only=False):
         await person.close()
         return socket
 
-    async def _carry(self, request: web.Request, person: ShellLine) -> ShellFrame:
+    async def _carry(self, request: web.Request, person: ShellConnection) -> ShellFrame:
         """Relay frames between the client and the agent, through the leader if necessary. Returns the final frame."""
         if (url := await leader_proxy.leader_url(self.masters)) is None:
             async with self.replica.reader.snapshot() as snapshot:
@@ -168,10 +168,10 @@ class ShellHandlers(Mutable, kw_only=False):
         if leader_proxy.FORWARDED in request.headers:
             raise leader_gone()
         socket = await leader_proxy.forward_socket(self.masters, request, url, message_bytes_max=MESSAGE_BYTES_MAX)
-        leader = ShellLine(socket, ShellAnswer, leader_gone())
+        leader = ShellConnection(socket, ShellAnswer, leader_gone())
         try:
             async with running(self._raise_once_deposed(url)):
-                return await relayed(person, leader)
+                return await relay_frames(person, leader)
         finally:
             await leader.close()
 
@@ -186,9 +186,9 @@ class ShellHandlers(Mutable, kw_only=False):
     async def attach(self, request: web.Request) -> web.WebSocketResponse:
         socket = _new_socket()
 
-        async def accept(shell: AskedShell) -> ShellLine:
+        async def accept(shell: RequestedShell) -> ShellConnection:
             await socket.prepare(request)
-            return ShellLine(socket, ShellAnswer, agent_gone(shell))
+            return ShellConnection(socket, ShellAnswer, agent_gone(shell))
 
         await self.shell_relay.attach(request.match_info["shell"], request.get(AGENT), accept)
         return socket

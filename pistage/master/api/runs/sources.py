@@ -10,13 +10,13 @@ from aiohttp import web
 
 from pistage.api_types.definitions import ShownExample
 from pistage.api_types.runs import Source
-from pistage.core.definition.readers.captions import given_to
+from pistage.core.definition.readers.captions import supplied_parameters
 from pistage.core.definition.source.registry_passwords import with_masked_passwords
 from pistage.core.plans.shared_parameters import plan_for_display
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
-from pistage.master.api.views.git import facts_view
+from pistage.master.api.views.git import git_context_view
 from pistage.master.planning.planner import Planner, Submission
 from pistage.master.planning.scheduled import load_schedule
 from pistage.master.state.queries import run_queries
@@ -67,9 +67,9 @@ class SourceHandlers(ClientHandlers, kw_only=False):
                 raise
         if plan.git is not None:  # a file from a repository is stored as committed, including passwords
             text = await asyncio.to_thread(with_masked_passwords, text)
-        given = given_to(plan_for_display(plan).tasks)
+        given = supplied_parameters(plan_for_display(plan).tasks)
         source = _source_view(text, action, plan.start_node, given) | {"untrusted": is_untrusted}
-        return http.answer(source if plan.git is None else source | {"git": facts_view(plan.git)})
+        return http.answer(source if plan.git is None else source | {"git": git_context_view(plan.git)})
 
     @Route("GET", "/api/v1/schedules/{name}/source", Permission.VIEWER, By.READ, query="inputs", answers={200: Source})
     @summary("""Show what a schedule runs: its action or pipeline file, with the parameters that it passes. ?inputs=1

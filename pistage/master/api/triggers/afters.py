@@ -8,7 +8,7 @@ from pistage.api_types.triggers import FollowingDefinition
 from pistage.core.commands import DeleteAfter
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
-from pistage.master.api.pagination import answer_page
+from pistage.master.api.pagination import paginated_response
 from pistage.master.api.views.triggers import rule_view, show_rule
 from pistage.master.state.queries import after_queries
 from pistage.master.web import http
@@ -28,7 +28,7 @@ class AfterHandlers(ClientHandlers, kw_only=False):
     )
     @summary("List pipelines that run after others, by name; ?limit= &cursor=.")
     async def list(self, request: web.Request) -> web.Response:
-        return await answer_page(self.replica, self.callers, request, after_queries.rules, rule_view)
+        return await paginated_response(self.replica, self.callers, request, after_queries.rules, rule_view)
 
     @Route("GET", "/api/v1/afters/{name}", Permission.VIEWER, By.READ, answers={200: FollowingDefinition})
     @summary("Show a pipeline's `after` rule, and the latest upstream runs that it followed.")

@@ -32,7 +32,7 @@ from pistage.master.planning.scheduled import (
     load_schedule,
     load_scheduled_submission,
     past_time,
-    plan_by_hand,
+    plan_for_manual_run,
 )
 from pistage.master.repositories.watcher import Watcher
 from pistage.master.state.queries import schedule_queries
@@ -77,7 +77,7 @@ class BackfillHandlers(ClientHandlers, kw_only=False):
         record, periods = await load_backfill(self.replica, record, schedule)
         if periods:  # reject the backfill up front if it cannot be planned
             submission = replace(submission, scheduled=past_time(self.replica, row["id"], periods[0]))
-            plan_by_hand(self.replica, submission, (await self.planner.plan(submission, project))[0].plan)
+            plan_for_manual_run(self.replica, submission, (await self.planner.plan(submission, project))[0].plan)
         if sent.dry_run:
             times = [days.local_time(one.nominal, one.recurrence.timezone) for one in periods]
             return http.answer(backfill_view(record) | {"times": times})
@@ -132,7 +132,7 @@ class BackfillHandlers(ClientHandlers, kw_only=False):
         count, until = http.number_in(request, "limit", _DAYS, least=1, most=_DAYS_MAX), last_past_time(row)
         last = days.day_of(schedule, until)
         if "cursor" in request.query:
-            last = min(last, days.day_named(request.query["cursor"], "cursor"))
+            last = min(last, days.parse_schedule_date(request.query["cursor"], "cursor"))
         first = max(days.FIRST_DAY, last - timedelta(days=count - 1))
         async with self.replica.reader.single() as snapshot:
             timeline = await schedule_queries.load_dates(snapshot, row["id"], schedule, first, last)
@@ -141,7 +141,7 @@ class BackfillHandlers(ClientHandlers, kw_only=False):
 
 
 def _record_of(sent: BackfillBody, row: Row, schedule: Schedule, owner: str, backfill_id: str) -> Backfill:
-    first, last = days.day_named(sent.first_day, "from"), days.day_named(sent.last_day, "to")
+    first, last = days.parse_schedule_date(sent.first_day, "from"), days.parse_schedule_date(sent.last_day, "to")
     if first > last:
         raise PistageError(
             Code.INVALID, f"the range ends on {last}, before it starts on {first}", hint="swap the dates"

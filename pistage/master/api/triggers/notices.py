@@ -143,7 +143,7 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
         users = await dependents.load_for_receiver(self.replica, project, name)
         dependents.refuse_if_used(request, f"the notification channel {name!r}", users)
         await self.replica.propose(DeleteReceiver(project=project, name=name))
-        return dependents.answer_removal(users)
+        return dependents.removal_response(users)
 
     @Route("POST", "/api/v1/notices/{name}/test", Permission.EDITOR, By.LEADER, answers={200: NoticeTried})
     @summary("Send the channel a test notification immediately, without retries, and show the result.")

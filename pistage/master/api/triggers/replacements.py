@@ -39,7 +39,9 @@ class _Trigger(Frozen, kw_only=False):
         return self.settings.get("cron") or self.settings.get("after", _UNSET)
 
 
-async def changes_by(replica: Replica, put: PutSchedules, put_after: PutAfter | None) -> list[TriggerChange] | None:
+async def load_trigger_changes(
+    replica: Replica, put: PutSchedules, put_after: PutAfter | None
+) -> list[TriggerChange] | None:
     """Return the changes that the Raft commands would make, or None if the pipeline has no triggers to replace."""
     async with replica.reader.snapshot() as snapshot:
         rows = {row["name"]: row for row in await schedule_queries.of_definition(snapshot, put.project, put.definition)}

@@ -13,28 +13,28 @@ from pistage.api_types.requests.triggers import ScheduleBody
 from pistage.api_types.triggers import CrontabTimes, Fire
 from pistage.api_types.triggers import Schedule as ScheduleAnswer
 from pistage.core.commands import DeleteSchedule, EnableSchedule, PutSchedules
-from pistage.core.cron import Schedule, parse_cron, remarks_on
+from pistage.core.cron import Schedule, cron_step_warnings, parse_cron
 from pistage.core.definition import Finding, parse_schedule
 from pistage.core.definition.document.names import problem_of_name
 from pistage.core.definition.readers.schedules import DROPS_TIMES, ODD_STEP, dropped_times
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
-from pistage.master.api.pagination import answer_page, limit_in
+from pistage.master.api.pagination import limit_in, paginated_response
 from pistage.master.api.query_checks import refuse_in_body
 from pistage.master.api.run_warnings import missing_receivers, missing_secrets
-from pistage.master.api.triggers.replacements import changes_by
+from pistage.master.api.triggers.replacements import load_trigger_changes
 from pistage.master.api.triggers.setup import new_schedule
 from pistage.master.api.views.triggers import (
     GAPS_SHOWN,
-    WITHOUT_DOCUMENT,
+    STANDALONE_SCHEDULE_SUFFIX,
     fire_view,
     next_times,
     schedule_view,
     show_schedule,
 )
 from pistage.master.planning.planner import Planner, Submission, finding_view
-from pistage.master.secrets.secret_inputs import GivenValues
+from pistage.master.secrets.secret_inputs import SecretInputStore
 from pistage.master.state.queries import schedule_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
@@ -46,7 +46,7 @@ _EXPECTED: Final = '{"action": name or "definition": text, "schedule": {"cron": 
 class ScheduleHandlers(ClientHandlers, kw_only=False):
     """The routes under /api/v1/schedules, and the route that previews a cron expression."""
 
-    given_values: GivenValues
+    given_values: SecretInputStore
     planner: Planner
 
     @Route(
@@ -59,7 +59,7 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
     )
     @summary("List schedules by name, each with its next and its last scheduled run; ?limit= &cursor=.")
     async def list(self, request: web.Request) -> web.Response:
-        return await answer_page(self.replica, self.callers, request, schedule_queries.schedules, schedule_view)
+        return await paginated_response(self.replica, self.callers, request, schedule_queries.schedules, schedule_view)
 
     @Route(
         "GET", "/api/v1/schedules/{name}", Permission.VIEWER, By.READ, query="next gaps", answers={200: ScheduleAnswer}
@@ -143,13 +143,13 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
             project=project,
             owner=owner,
             since=wire.now_ms(),
-            definition=f"{name}{WITHOUT_DOCUMENT}",
+            definition=f"{name}{STANDALONE_SCHEDULE_SUFFIX}",
             schedules=(new_schedule(self.replica, name, schedule, {}),),
             source=await self.given_values.take_passwords(sent.definition or "", project, owner),
             action=sent.action,
             start_node=sent.start_node,
         )
-        changes = await changes_by(self.replica, command, None)
+        changes = await load_trigger_changes(self.replica, command, None)
         await self.replica.propose(command)
         warnings = _odd_steps(schedule) + [finding_view(finding) for finding in planned.findings]
         if (dropped := dropped_times(schedule, planned.plan.concurrency)) is not None:
@@ -187,7 +187,7 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
 
 def _odd_steps(schedule: Schedule) -> list[FindingAnswer]:
     """Return warnings about uneven steps in a cron expression, the same ones that a pipeline file would get."""
-    remarks = remarks_on(parse_cron(schedule.cron))
+    remarks = cron_step_warnings(parse_cron(schedule.cron))
     return [_warning(ODD_STEP, one.message, one.hint, path="schedule.cron") for one in remarks]
 
 

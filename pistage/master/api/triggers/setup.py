@@ -15,7 +15,7 @@ from pistage.core.trigger_settings import AfterRule, problem_of_stored
 from pistage.core.values.parameters import to_stored
 from pistage.errors import Code, PistageError
 from pistage.master.api.run_warnings import missing_receivers, missing_secrets, unknown_pipelines
-from pistage.master.api.triggers.replacements import changes_by
+from pistage.master.api.triggers.replacements import load_trigger_changes
 from pistage.master.api.views.triggers import show_rule, show_schedule
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.planner import Planner, Submission, finding_view
@@ -60,7 +60,7 @@ async def set_up_triggers(
         put_after = PutAfter(
             id=wire.new_id(), project=project, owner=owner, definition=found.name, rule=rule, source=submission.text
         )
-    changes = await changes_by(replica, put, put_after)
+    changes = await load_trigger_changes(replica, put, put_after)
     if changes and not may_replace:
         message = f"this would change the triggers of {found.name!r}; nothing was changed"
         hint = "omit ?create_only= to replace them, or add ?now=1 to run it"

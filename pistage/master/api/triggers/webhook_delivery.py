@@ -141,7 +141,7 @@ class BodySlots:
         return self._large if size is None or size > limits.WEBHOOK_SMALL_BYTES_MAX else self._small
 
 
-def refusal_of(error: PistageError) -> web.Response:
+def rejection_response(error: PistageError) -> web.Response:
     """Build the response to a rejected delivery. An unsigned delivery is challenged for a signature, not a token."""
     refusal = http.problem(error)
     if error.code is Code.UNAUTHENTICATED:

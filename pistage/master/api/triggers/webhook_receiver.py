@@ -29,15 +29,15 @@ from pistage.master.api.triggers.webhook_delivery import (
     Delivery,
     delivery_of,
     proof_in,
-    refusal_of,
+    rejection_response,
     wrong_signature,
 )
-from pistage.master.api.triggers.webhook_runs import DELIVERY_PATH, DeliveryAnswer, DeliveryRuns, OriginalDelivery
+from pistage.master.api.triggers.webhook_runs import DELIVERY_PATH, DeliveryResponse, DeliveryRuns, OriginalDelivery
 from pistage.master.consensus.freshness import until_fresh
 from pistage.master.consensus.replica import Replica
 from pistage.master.secrets.credentials import Credentials
 from pistage.master.state.queries import webhook_queries
-from pistage.master.triggers.webhook_inbox import Inbox
+from pistage.master.triggers.webhook_inbox import WebhookInbox
 from pistage.master.web import http
 from pistage.master.web.client_address import address_of
 from pistage.master.web.permissions import Permission
@@ -55,12 +55,12 @@ class _SkippedError(Exception):
     """Signals that a delivery is skipped without a run. The message is the reason."""
 
 
-class HookHandlers(Mutable, kw_only=False, dict=True):
+class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
     """The routes that receive webhook deliveries, either under /hooks or forwarded by another master."""
 
     replica: Replica
     directory: Directory
-    inbox: Inbox
+    inbox: WebhookInbox
     credentials: Credentials
     delivery_runs: DeliveryRuns
 
@@ -84,7 +84,7 @@ class HookHandlers(Mutable, kw_only=False, dict=True):
         except _SkippedError as skipped:
             return http.answer({"skipped": str(skipped)}, status=202)
         except PistageError as error:
-            return refusal_of(error)
+            return rejection_response(error)
         run = answer.said.get("run")
         headers = {"Location": http.in_project(f"/api/v1/runs/{run['id']}", _project_in(request))} if run else None
         return http.answer(answer.said, status=answer.status, headers=headers)
@@ -100,7 +100,7 @@ class HookHandlers(Mutable, kw_only=False, dict=True):
         try:
             answer = await self.delivery_runs.make_run(accepted)
         except PistageError as refusal:
-            answer = DeliveryAnswer(refusal.http_status, refusal.to_problem())
+            answer = DeliveryResponse(refusal.http_status, refusal.to_problem())
         return http.answer(asdict(answer))
 
     async def _accept(self, request: web.Request) -> tuple[AcceptedDelivery, OriginalDelivery | None, float]:
@@ -171,7 +171,7 @@ class HookHandlers(Mutable, kw_only=False, dict=True):
 
     async def _make_run(
         self, project: str, accepted: AcceptedDelivery, original: OriginalDelivery | None, patience_s: float
-    ) -> DeliveryAnswer:
+    ) -> DeliveryResponse:
         """Have the leader create the run, and return its response. On timeout, store the delivery in the inbox."""
         inbox = self.inbox
         try:
@@ -191,7 +191,7 @@ class HookHandlers(Mutable, kw_only=False, dict=True):
             await inbox.keep(accepted, project)
             raise
         await inbox.keep(accepted, project)
-        return DeliveryAnswer(202, {"kept": accepted.id})
+        return DeliveryResponse(202, {"kept": accepted.id})
 
 
 def _project_in(request: web.Request) -> str:

@@ -24,7 +24,7 @@ from pistage.master.api.leader_proxy import leader_url, no_leader, post_to_leade
 from pistage.master.api.masters import Masters
 from pistage.master.api.triggers.webhook_delivery import wrong_signature
 from pistage.master.audit.descriptions import DELIVERY_ACTION, details_of, printable
-from pistage.master.audit.recorder import AuditTrail, ChangeRow
+from pistage.master.audit.recorder import AuditRecorder, RequestAuditEntry
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning import refused_run
 from pistage.master.planning.planner import Planner, Submission
@@ -39,7 +39,7 @@ DELIVERY_PATH: Final = "/raft/v1/delivery"
 _PERMANENT_CODES: Final = frozenset({Code.INVALID, Code.NOT_FOUND, Code.TOO_LARGE, Code.INTERNAL})
 
 
-class DeliveryAnswer(Frozen, kw_only=False):
+class DeliveryResponse(Frozen, kw_only=False):
     """The response to a webhook's sender: an HTTP status and a JSON body (`said`)."""
 
     status: int
@@ -74,9 +74,9 @@ class DeliveryRuns(Frozen, kw_only=False):
     credentials: Credentials
     planner: Planner
     refuse_unless_space: Callable[[], None]
-    audit: AuditTrail
+    audit: AuditRecorder
 
-    async def make_run(self, accepted: AcceptedDelivery) -> DeliveryAnswer:
+    async def make_run(self, accepted: AcceptedDelivery) -> DeliveryResponse:
         """Create the run for a delivery, or return the existing run for a redelivery. Call this only on the leader.
 
         Raises PistageError if no run can be created. A permanent error is also recorded as a failed run, which sends
@@ -108,36 +108,36 @@ class DeliveryRuns(Frozen, kw_only=False):
 
     async def make_run_on_leader(
         self, accepted: AcceptedDelivery, original: OriginalDelivery | None = None
-    ) -> DeliveryAnswer:
+    ) -> DeliveryResponse:
         """Have the leader, which may be this master, create the run for a delivery. Raises PistageError on failure."""
         url = await leader_url(self.masters)
         if url is None:
             return await self.make_run(accepted)
         if original is not None:
-            answer = DeliveryAnswer(
+            answer = DeliveryResponse(
                 *await post_to_leader(self.masters, url, original.path, original.body, original.headers)
             )
         else:
             status, said = await post_to_leader(self.masters, url, DELIVERY_PATH, pack_accepted(accepted))
             if status != 200:
                 raise no_leader(f"the master at {url} accepts no forwarded deliveries: it no longer leads, or is older")
-            answer = DeliveryAnswer(said["status"], said["said"])
+            answer = DeliveryResponse(said["status"], said["said"])
         if answer.status >= 400:
             raise PistageError.from_problem(answer.said)
         return answer
 
-    async def _propose_run(self, known: _StoredWebhook, accepted: AcceptedDelivery) -> DeliveryAnswer:
+    async def _propose_run(self, known: _StoredWebhook, accepted: AcceptedDelivery) -> DeliveryResponse:
         if accepted.refusal is not None:
             raise PistageError.from_problem(accepted.refusal)
         if accepted.event == PING:
-            return DeliveryAnswer(200, {"pong": True})
+            return DeliveryResponse(200, {"pong": True})
         try:
             payload = loads(accepted.payload, has_constants=False)
         except UnreadableError:
             raise not_an_object() from None
         reason = reason_to_skip(known.webhook, payload, accepted.event)
         if reason is not None:
-            return DeliveryAnswer(202, {"skipped": reason.encode("utf-8", "replace").decode()})
+            return DeliveryResponse(202, {"skipped": reason.encode("utf-8", "replace").decode()})
         self.refuse_unless_space()
         given, names = inputs_from(known.webhook, payload), tuple(known.webhook.inputs)
         submission = Submission(known.source, known.action, given, is_stored=True, from_payload=names)
@@ -146,7 +146,7 @@ class DeliveryRuns(Frozen, kw_only=False):
             raise planned
         plan, text = planned[0].plan, planned[1]
         is_of_stranger = is_untrusted(known.webhook, payload, accepted.event)
-        are_apart = is_of_stranger and self.replica.command_version >= versions.STRANGERS_SINCE
+        are_apart = is_of_stranger and self.replica.command_version >= versions.CONTRIBUTOR_ISOLATION_SINCE
         command = DeliverWebhook(
             webhook_id=known.id,
             fence=known.fence,
@@ -204,10 +204,10 @@ class DeliveryRuns(Frozen, kw_only=False):
             details=details_of(command),
             outcome=outcome,
         )
-        with self.audit.witnessed_by(ChangeRow(lambda _: entry)):
+        with self.audit.witnessed_by(RequestAuditEntry(lambda _: entry)):
             return (await self.replica.propose(command)).value
 
 
-def _run_answer(run_id: str, number: int, name: str, *, is_new: bool) -> DeliveryAnswer:
+def _run_answer(run_id: str, number: int, name: str, *, is_new: bool) -> DeliveryResponse:
     run = {"id": run_id, "name": name, "number": number}
-    return DeliveryAnswer(201 if is_new else 200, {"run": run, "is_new": is_new})
+    return DeliveryResponse(201 if is_new else 200, {"run": run, "is_new": is_new})

@@ -23,21 +23,21 @@ from pistage.core.definition import check_inputs, declared_inputs, name_and_noti
 from pistage.core.definition.document.names import problem_of_name
 from pistage.core.definition.inputs import Inputs
 from pistage.core.machine.access.owners import DependentKind
-from pistage.core.machine.access.rows import makers_of
+from pistage.core.machine.access.rows import credential_holders
 from pistage.core.trigger_settings import Webhook
-from pistage.core.triggers.filter_warnings import odd_filters
+from pistage.core.triggers.filter_warnings import suspicious_filters
 from pistage.core.triggers.webhooks import parse_webhook
 from pistage.core.values.json_writer import dumps
 from pistage.core.values.parameters import from_stored, to_stored
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
-from pistage.master.api.pagination import answer_page
+from pistage.master.api.pagination import paginated_response
 from pistage.master.api.run_warnings import missing_receivers
 from pistage.master.api.views.triggers import run_reference
 from pistage.master.planning.planner import Planner, Submission, finding_view
 from pistage.master.secrets.credentials import Credentials
-from pistage.master.secrets.secret_inputs import GivenValues
+from pistage.master.secrets.secret_inputs import SecretInputStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import webhook_queries
 from pistage.master.state.queries.access import dependent_queries
@@ -54,7 +54,7 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
     """The routes under /api/v1/webhooks, which list, show, set and delete webhooks."""
 
     credentials: Credentials
-    given_values: GivenValues
+    given_values: SecretInputStore
     planner: Planner
 
     @Route(
@@ -67,7 +67,7 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
     )
     @summary("List webhooks by name, without their secrets; ?limit= &cursor=.")
     async def list(self, request: web.Request) -> web.Response:
-        return await answer_page(self.replica, self.callers, request, webhook_queries.webhooks, _view)
+        return await paginated_response(self.replica, self.callers, request, webhook_queries.webhooks, _view)
 
     @Route("GET", "/api/v1/webhooks/{name}", Permission.VIEWER, By.READ, answers={200: WebhookAnswer})
     @summary("Show a webhook, without its secret, and the latest deliveries that started runs.")
@@ -111,7 +111,7 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
             untrusted=sent.untrusted,
             changes=sent.changes,
         )
-        odd = list(odd_filters(webhook))
+        odd = list(suspicious_filters(webhook))
         if errors := [one for one in odd if one.severity == "error"]:
             raise _refusal(errors[0].message, errors[0].hint, map(finding_view, odd))
         warnings = [*map(finding_view, odd), *await self._refuse_unless_runnable(sent, webhook, project)]
@@ -227,7 +227,7 @@ def _refusal(message: str, hint: str | None, findings: Iterable[Finding]) -> Pis
 
 
 async def _stop_reason(snapshot: Snapshot, row: Row) -> str:
-    about = (row["project"], row["name"], *makers_of(row["owner"], row["known_by"]))
+    about = (row["project"], row["name"], *credential_holders(row["owner"], row["known_by"]))
     return await dependent_queries.stop_reason(snapshot, DependentKind.WEBHOOK, *about)
 
 

@@ -16,10 +16,10 @@ def git_view(stored: str | None, *, with_message: bool = False) -> RunGit | None
     git: GitFacts | None = codec.from_json_or_none(GitFacts, stored) if stored else None
     if git is None:
         return None
-    return facts_view(git) | {"message": git.message} if with_message else facts_view(git)
+    return git_context_view(git) | {"message": git.message} if with_message else git_context_view(git)
 
 
-def facts_view(git: GitFacts) -> RunGit:
+def git_context_view(git: GitFacts) -> RunGit:
     """Return the `git` field of a run as shown in lists, with only the first line of the commit message."""
     return {
         "repository": git.repository,

@@ -27,12 +27,12 @@ from pistage.api_types.runs import Task as TaskAnswer
 from pistage.core import codec
 from pistage.core.approvals import ApprovalState
 from pistage.core.definition import Finding as DefinitionFinding
-from pistage.core.definition.readers.captions import given_to
+from pistage.core.definition.readers.captions import supplied_parameters
 from pistage.core.model import State, Trigger
 from pistage.core.notices import Notify, redacted_url
 from pistage.core.plans.captions import Caption, caption_of
 from pistage.core.plans.plan import Plan, PlanWarning, Resources, Service, Task
-from pistage.core.plans.resolved_tasks import with_late_values
+from pistage.core.plans.resolved_tasks import with_runtime_values
 from pistage.core.plans.service_steps import service_step
 from pistage.core.plans.shared_parameters import plan_for_display, with_shared_parameters
 from pistage.core.usage import StepLoad, StepUsage, usage_hint
@@ -159,7 +159,7 @@ def _former_caption(tasks: Sequence[Row]) -> Caption | None:
     Such a run has its parameters only in the steps of its tasks, which run lists do not read.
     """
     first = [with_shared_parameters(codec.from_json(Task, row["spec"]), has_origins=True) for row in tasks[:1]]
-    return caption_of("", {name: value for name, value in given_to(first).items() if isinstance(value, str)})
+    return caption_of("", {name: value for name, value in supplied_parameters(first).items() if isinstance(value, str)})
 
 
 async def _add_holds(snapshot: Snapshot, run_id: str, tasks: Sequence[TaskAnswer]) -> None:
@@ -232,7 +232,7 @@ async def _waiting_reasons(rows: list[Row], why_waiting: WhyWaiting) -> dict[int
 def _task(
     row: Row, attempts: list[Row], steps: dict[str, dict[str, Row]], waits: Mapping[int, tuple[str, bool]]
 ) -> TaskAnswer:
-    spec = with_late_values(codec.from_json(Task, row["spec"]), json.loads(row["late"] or "[]"))
+    spec = with_runtime_values(codec.from_json(Task, row["spec"]), json.loads(row["late"] or "[]"))
     waiting, is_placeable = waits.get(row["position"], ("", True))
     state = State.RUNNING if row["is_split"] and row["state"] == State.PENDING else row["state"]
     if row["unplaced_at"] is not None:

@@ -49,7 +49,7 @@ def pipeline_view(
             for run in runs
         ],
         **_figures(timings),
-        "usual_with_hits_s": statistics.usual_s([one for one, has_hits in counted if has_hits]),
+        "usual_with_hits_s": statistics.typical_duration_s([one for one, has_hits in counted if has_hits]),
         "usual_wait_s": statistics.median_s(waits),
         "next_at": next_at,
         "waiting_runs": waiting_runs,
@@ -91,7 +91,7 @@ def task_trends(tasks: Sequence[Row]) -> PipelineDetails:
     def usual_s(name: str) -> float:
         """Return a task's typical duration. If it always reused a result, use the time that it would have taken."""
         return (
-            statistics.usual_s(timings[name])
+            statistics.typical_duration_s(timings[name])
             or statistics.median_s([row["saved_ms"] or 0 for row in by_name[name]])
             or 0
         )
@@ -130,7 +130,7 @@ def slowest_steps(tasks: Sequence[Row], steps: Sequence[Row]) -> list[SlowStep]:
             "memory_bytes": max((row["memory_bytes"] for row in rows if row["cpu_ms"] is not None), default=None),
         }
         for (task, name, _), rows in by_name.items()
-        if (usual_s := statistics.usual_s([_timing(row) for row in rows])) is not None
+        if (usual_s := statistics.typical_duration_s([_timing(row) for row in rows])) is not None
     ]
     return sorted(found, key=lambda step: -step["usual_s"])[:_STEPS_SHOWN]
 
@@ -155,7 +155,7 @@ def flaky_tests(runs: Sequence[Row], reports: Sequence[Row]) -> list[FlakyTest]:
 def _figures(timings: Sequence[Timing]) -> Figures:
     return {
         "success_rate": statistics.success_rate(timings),
-        "usual_s": statistics.usual_s(timings),
+        "usual_s": statistics.typical_duration_s(timings),
         "change": statistics.change(timings),
     }
 

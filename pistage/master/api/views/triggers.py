@@ -28,7 +28,7 @@ from pistage.master.state.timestamps import rfc3339
 
 #: A schedule that was not declared in a pipeline file has its own name plus this suffix as its `definition`. Pipeline
 #: names never end in a space, so the two cannot collide.
-WITHOUT_DOCUMENT: Final = " (by hand) "
+STANDALONE_SCHEDULE_SUFFIX: Final = " (by hand) "
 _FOLLOWED_SHOWN: Final = 20
 GAPS_SHOWN: Final = 20
 
@@ -68,7 +68,9 @@ async def schedule_view(snapshot: Snapshot, row: Row, *, count: int = 1) -> Sche
         "id": row["id"],
         "name": row["name"],
         "project": row["project"],
-        "definition": None if row["file"] or row["definition"].endswith(WITHOUT_DOCUMENT) else row["definition"],
+        "definition": None
+        if row["file"] or row["definition"].endswith(STANDALONE_SCHEDULE_SUFFIX)
+        else row["definition"],
         "repository": row["repository"],
         "file": row["file"],
         "action": row["action"],

@@ -188,7 +188,7 @@ async def sorted_by_time(batches: AsyncIterator[PieceBatch]) -> AsyncGenerator[P
         yield [heapq.heappop(held)[2] for _ in range(min(len(held), _RECORDS_AT_ONCE))]
 
 
-async def limited(
+async def limit_batches(
     batches: AsyncIterator[PieceBatch], unit: OutputUnit, skip_bytes: int, limit: int
 ) -> AsyncGenerator[PieceBatch, None]:
     """Skip the first `skip_bytes` bytes, and stop after `limit` bytes or chunks."""

@@ -9,11 +9,11 @@ from typing import Annotated, Any, Final, TypeVar
 from pistage.core import limits
 from pistage.core.plans.git import BRANCHES, PullRequest
 from pistage.core.repositories.pushes import ForgeAccount, Push
-from pistage.core.values.text import beginning_of
+from pistage.core.values.text import truncate_end
 from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError, Item
 from pistage.master.repositories.forges.interface import ForgeCredentials, OpenPullRequest
-from pistage.validation import FirstOf, Model
+from pistage.validation import AlternativeKeys, Model
 from pistage.value import replace
 
 _COMMIT: Final = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
@@ -27,13 +27,13 @@ T = TypeVar("T")
 class ForgeUser(Model):
     """A user account, as returned by any Git provider."""
 
-    login: Annotated[str, FirstOf(("login", "username"))] = ""
+    login: Annotated[str, AlternativeKeys(("login", "username"))] = ""
     id: int | None = None
     email: str | None = None
 
     @property
     def account(self) -> ForgeAccount:
-        login, email = (beginning_of(text, limits.NAME_CHARS_MAX) for text in (self.login, self.email or ""))
+        login, email = (truncate_end(text, limits.NAME_CHARS_MAX) for text in (self.login, self.email or ""))
         return ForgeAccount(login=login, id=str(self.id or ""), email=email)
 
 
@@ -53,8 +53,8 @@ class ClosedPull(Model):
     sha: str | None = None  # the merged commit of a GitLab fast-forward merge
     base: _Base | None = None
     target_branch: str = ""
-    user: Annotated[ForgeUser | None, FirstOf(("user", "author"))] = None
-    merged_by: Annotated[ForgeUser | None, FirstOf(("merge_user", "merged_by"))] = None
+    user: Annotated[ForgeUser | None, AlternativeKeys(("user", "author"))] = None
+    merged_by: Annotated[ForgeUser | None, AlternativeKeys(("merge_user", "merged_by"))] = None
 
     @property
     def pushes(self) -> list[Push]:
@@ -154,7 +154,7 @@ def commit_in(text: str | None) -> str:
     return text if text and text.strip("0") else ""
 
 
-def opened(
+def open_pull_requests_of(
     about: PullRequest, commit: str | None, git_ref: str, author: ForgeUser | None = None
 ) -> list[OpenPullRequest]:
     """Return a list with the open pull request, its title and author truncated.
@@ -163,14 +163,14 @@ def opened(
     """
     if not _COMMIT.fullmatch(commit or ""):
         return []
-    texts: dict[str, Any] = {name: beginning_of(getattr(about, name), _TEXT_CHARS_MAX) for name in ("title", "author")}
+    texts: dict[str, Any] = {name: truncate_end(getattr(about, name), _TEXT_CHARS_MAX) for name in ("title", "author")}
     account = None if author is None else author.account
     return [OpenPullRequest(about=replace(about, **texts), commit=str(commit), git_ref=git_ref, author=account)]
 
 
-def fitted(text: str, chars_max: int) -> str:
+def status_text(text: str, chars_max: int) -> str:
     """Truncate a string for a commit status, and replace four-byte characters such as emoji with "?".
 
     GitHub rejects those characters, and so do other providers that run on MySQL.
     """
-    return beginning_of("".join(char if char <= "\uffff" else "?" for char in text), chars_max)
+    return truncate_end("".join(char if char <= "\uffff" else "?" for char in text), chars_max)

@@ -13,7 +13,13 @@ from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, PullRequest
 from pistage.core.repositories.pushes import UNTOLD, Push
 from pistage.core.repositories.settings import Forge
 from pistage.core.repositories.statuses import CommitStatus, StatusState
-from pistage.master.repositories.forges.common import ForgeUser, RestRepository, commit_in, fitted, opened
+from pistage.master.repositories.forges.common import (
+    ForgeUser,
+    RestRepository,
+    commit_in,
+    open_pull_requests_of,
+    status_text,
+)
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError
 from pistage.master.repositories.forges.interface import ForgeAccess, ForgeCredentials, ForgeRepository, OpenPullRequest
 from pistage.validation import InvalidValueError, Model
@@ -130,7 +136,7 @@ class _Repository(RestRepository):
         return [one for pull in pulls for one in self._opened(pull)]
 
     async def post_status(self, status: CommitStatus) -> None:
-        texts = {"context": fitted(status.context, 255), "description": fitted(status.description, 255)}
+        texts = {"context": status_text(status.context, 255), "description": status_text(status.description, 255)}
         body = {"state": _STATES[status.state], "target_url": status.url} | texts
         await self._post(f"/statuses/{status.commit}", body)
 
@@ -155,7 +161,7 @@ class _Repository(RestRepository):
             author=pull.user.login if pull.user else "",
             url=f"{self.url}/pulls/{pull.number}",
         )
-        return opened(about, head.sha, f"refs/pull/{pull.number}/head", pull.user)
+        return open_pull_requests_of(about, head.sha, f"refs/pull/{pull.number}/head", pull.user)
 
 
 def _pushes_in(feed: Sequence[_Activity]) -> Iterator[Push]:

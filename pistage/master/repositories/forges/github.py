@@ -14,7 +14,13 @@ from pistage.core.plans.git import PullRequest
 from pistage.core.repositories.pushes import Push
 from pistage.core.repositories.settings import Forge
 from pistage.core.repositories.statuses import CommitStatus, StatusState
-from pistage.master.repositories.forges.common import ForgeUser, RestRepository, commit_in, fitted, opened
+from pistage.master.repositories.forges.common import (
+    ForgeUser,
+    RestRepository,
+    commit_in,
+    open_pull_requests_of,
+    status_text,
+)
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem
 from pistage.master.repositories.forges.interface import ForgeAccess, ForgeCredentials, ForgeRepository, OpenPullRequest
 from pistage.validation import Model
@@ -136,7 +142,7 @@ class _Repository(RestRepository):
         return [one for pull in pulls for one in self._opened(pull)]
 
     async def post_status(self, status: CommitStatus) -> None:
-        texts = {"context": fitted(status.context, 255), "description": fitted(status.description, 140)}
+        texts = {"context": status_text(status.context, 255), "description": status_text(status.description, 140)}
         body = {"state": _STATES[status.state], "target_url": status.url or None} | texts
         await self._post(f"/statuses/{status.commit}", body)
 
@@ -160,4 +166,4 @@ class _Repository(RestRepository):
             author=pull.user.login if pull.user else "",
             url=f"{self.url}/pull/{pull.number}",
         )
-        return opened(about, pull.head.sha, f"refs/pull/{pull.number}/head", pull.user)
+        return open_pull_requests_of(about, pull.head.sha, f"refs/pull/{pull.number}/head", pull.user)

@@ -13,7 +13,13 @@ from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS, PullRequest
 from pistage.core.repositories.pushes import Push
 from pistage.core.repositories.settings import Forge
 from pistage.core.repositories.statuses import CommitStatus, StatusState
-from pistage.master.repositories.forges.common import ForgeUser, RestRepository, commit_in, fitted, opened
+from pistage.master.repositories.forges.common import (
+    ForgeUser,
+    RestRepository,
+    commit_in,
+    open_pull_requests_of,
+    status_text,
+)
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError
 from pistage.master.repositories.forges.interface import ForgeAccess, ForgeCredentials, ForgeRepository, OpenPullRequest
 from pistage.validation import Model
@@ -134,8 +140,8 @@ class _Repository(RestRepository):
     async def post_status(self, status: CommitStatus) -> None:
         body = {
             "state": _STATES[status.state],
-            "name": fitted(status.context, _CHARS_MAX),
-            "description": fitted(status.description, _CHARS_MAX),
+            "name": status_text(status.context, _CHARS_MAX),
+            "description": status_text(status.description, _CHARS_MAX),
             "target_url": status.url if len(status.url) <= _CHARS_MAX else "",
             "ref": await self._fetch_ref(status.ref),
         }
@@ -178,4 +184,4 @@ class _Repository(RestRepository):
             author=merge.author.login if merge.author else "",
             url=f"{self.url}/-/merge_requests/{merge.iid}",
         )
-        return opened(about, merge.sha, merge.git_ref, merge.author)
+        return open_pull_requests_of(about, merge.sha, merge.git_ref, merge.author)

@@ -22,7 +22,7 @@ from yarl import URL
 from pistage import __version__
 from pistage.client.aio import through_proxy
 from pistage.core import limits
-from pistage.core.values.text import beginning_of
+from pistage.core.values.text import truncate_end
 from pistage.errors import Code, PistageError
 from pistage.files import tls_trusting
 from pistage.master.repositories.forges.interface import RateLimitedError
@@ -83,7 +83,7 @@ def forge_session() -> aiohttp.ClientSession:
     )
 
 
-def trusting(authority: str) -> ssl.SSLContext | bool:
+def forge_ssl_context(authority: str) -> ssl.SSLContext | bool:
     """Return an SSL context that trusts the PEM certificates in `authority`, or True for the system's CAs.
 
     Raises PistageError `invalid` if the certificates cannot be parsed.
@@ -104,7 +104,7 @@ class ForgeHttp:
         authority: str = "",
         monotonic_s: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._session, self._url, self._tls, self._monotonic_s = session, url, trusting(authority), monotonic_s
+        self._session, self._url, self._tls, self._monotonic_s = session, url, forge_ssl_context(authority), monotonic_s
         self._origin = str(URL(url).origin())
         self._turns = asyncio.Semaphore(REQUESTS_AT_ONCE)
         self._paused_until = 0.0
@@ -267,7 +267,7 @@ def _said_in(body: bytes, token: str) -> str:
         return ""
     parts = [found[key] for key in ("message", "error", "errors") if found.get(key)]
     text = " ".join(part if isinstance(part, str) else json.dumps(part) for part in parts).replace(token, "***")
-    return "".join(char if char.isprintable() else " " for char in beginning_of(text, _SAID_CHARS_MAX))
+    return "".join(char if char.isprintable() else " " for char in truncate_end(text, _SAID_CHARS_MAX))
 
 
 def _pause_after(answer: _Answer, said: str) -> float:

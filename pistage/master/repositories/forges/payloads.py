@@ -10,7 +10,7 @@ from typing import Annotated, Final
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS
 from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.master.repositories.forges.common import ClosedPull, ForgeUser, commit_in
-from pistage.validation import FirstOf, Model
+from pistage.validation import AlternativeKeys, Model
 
 PUSH_EVENTS: Final = frozenset({"push", "tag_push"})
 
@@ -42,7 +42,7 @@ class ForgePayload(Model):
     head_commit: _Named | None = None
     checkout_sha: str | None = None
     pull_request: _Pull | None = None
-    repository: Annotated[_Named | None, FirstOf(("project", "repository"))] = None
+    repository: Annotated[_Named | None, AlternativeKeys(("project", "repository"))] = None
     sender: ForgeUser | None = None
     user_id: int | None = None
     user_username: str = ""

@@ -44,7 +44,7 @@ async def is_accepted(snapshot: Snapshot, project: str, name: str, version: int 
 
 
 async def unaccepted_in(snapshot: Snapshot, run_id: str) -> str | None:
-    """Return the JSON input for `unaccepted_actions.reaching` for a run, which must exist."""
+    """Return the JSON input for `unaccepted_actions.influencing_actions` for a run, which must exist."""
     [(found,)] = await snapshot.rows(f"SELECT {UNACCEPTED} FROM run WHERE id = ?", (run_id,))
     return None if found is None else str(found)
 

@@ -12,7 +12,7 @@ from pistage.core import codec
 from pistage.core.approvals import ApprovalTerms, approve_command
 from pistage.core.machine.runs import secret_versions
 from pistage.core.machine.runs.approval_requests import HAS_PEOPLE, RULES, demands_in
-from pistage.core.machine.runs.matrix import HOME
+from pistage.core.machine.runs.matrix import ORIGINAL_TASK
 from pistage.core.plans import approvals
 from pistage.core.plans.plan import Task
 from pistage.core.repositories.pushes import Causes
@@ -48,7 +48,7 @@ _ONE: Final = f"SELECT {_COLUMNS} FROM {_WITH_TASK} WHERE approval.run_id = ? AN
 # A task that was carried over shows the approval of its original run.
 _OF_RUN: Final = f"""
 SELECT {_COLUMNS} FROM task
-JOIN approval ON (approval.run_id, approval.position) = {HOME}
+JOIN approval ON (approval.run_id, approval.position) = {ORIGINAL_TASK}
 JOIN run ON run.id = approval.run_id WHERE task.run_id = ?
 """
 _GIVEN: Final = """

@@ -9,7 +9,7 @@ from typing import Final
 from pistage.api_types.artifacts import TestReport
 from pistage.api_types.runs import TestCounts
 from pistage.core.commands import ArtifactKey
-from pistage.core.machine.runs.matrix import HOME
+from pistage.core.machine.runs.matrix import ORIGINAL_TASK
 from pistage.core.reports import passed_on_repeat
 from pistage.master.state.database import Snapshot
 from pistage.value import Frozen
@@ -37,7 +37,7 @@ SELECT artifact.run_id, artifact.position, task.name AS task, task.position AS t
   artifact.bundle, artifact.files, artifact.size, artifact.at, artifact.kept_until,
   (SELECT name || '#' || number FROM run WHERE id = task.kept_from AND task.kept_position IS NOT NULL) AS reused_from
 FROM task JOIN artifact
-  ON (artifact.run_id, artifact.position) = {HOME}
+  ON (artifact.run_id, artifact.position) = {ORIGINAL_TASK}
 """
 _PAGE: Final = f"""
 {_SELECT} WHERE task.run_id = ? AND (task.position, artifact.name) > (?, ?)
@@ -52,14 +52,14 @@ WHERE artifact.bundle = ? AND run.project = COALESCE(?, run.project) LIMIT 1
 _REPORTS: Final = f"""
 SELECT task.name AS task, attempt.number AS attempt, test_report.summary
 FROM task JOIN test_report
-  ON (test_report.run_id, test_report.position) = {HOME}
+  ON (test_report.run_id, test_report.position) = {ORIGINAL_TASK}
 JOIN attempt ON attempt.id = test_report.attempt_id
 WHERE task.run_id = ? ORDER BY task.position, attempt.number
 """
 _COUNTS: Final = f"""
 SELECT task.name AS task, json_extract(test_report.summary, '$.tests') AS counts
 FROM task JOIN test_report
-  ON (test_report.run_id, test_report.position) = {HOME}
+  ON (test_report.run_id, test_report.position) = {ORIGINAL_TASK}
 JOIN attempt ON attempt.id = test_report.attempt_id
 WHERE task.run_id = ? ORDER BY task.position, attempt.number
 """

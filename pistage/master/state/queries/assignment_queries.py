@@ -14,17 +14,17 @@ from pistage.core import demand as demands
 from pistage.core.approvals import variables_of
 from pistage.core.commands import Finished
 from pistage.core.commands.versions import DIGESTS_SINCE, SERVICE_LOGS_SINCE
-from pistage.core.machine.access.project_isolation import HAS_WALLS
+from pistage.core.machine.access.project_isolation import ARE_PROJECTS_ISOLATED
 from pistage.core.machine.runs.matrix import SPEC
 from pistage.core.model import AgentInfo, Feature, Result, State
-from pistage.core.plans.changes import as_approved, with_date_exported, with_exports, with_shared_mounts_read_only
 from pistage.core.plans.external_names import ReservedNameError, with_external_names
 from pistage.core.plans.plan import FailureClass, Plan, Task
 from pistage.core.plans.registries import registries_of
-from pistage.core.plans.resolved_tasks import texts_of, with_late_values
+from pistage.core.plans.resolved_tasks import texts_of, with_runtime_values
 from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.plans.secrets import SECRET_OF_REGISTRY
 from pistage.core.plans.shared_parameters import with_shared_parameters
+from pistage.core.plans.transforms import as_approved, with_date_exported, with_exports, with_shared_mounts_read_only
 from pistage.core.reuse.dates import date_variables
 from pistage.core.values.parameters import loads
 from pistage.errors import PistageError
@@ -90,7 +90,7 @@ _ASSIGNMENTS = f"""
 SELECT attempt.id, attempt.fence, attempt.number, run.id AS run_id, run.number AS run_number, run.name, run.nominal,
   run.plan, {SPEC} AS spec, task.name AS task_name, task_values.late, task_values.matrix,
   run.project, run.is_untrusted, task.demand, agent.info, approval.decided_by, approval.inputs,
-  {HAS_WALLS} AS has_walls,
+  {ARE_PROJECTS_ISOLATED} AS has_walls,
   task.may_fail OR EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id AND hold.task = task.name
                            AND hold.outcome IN ('failed', 'expired')) AS is_never_held,
   (SELECT value FROM meta WHERE key = 'cluster_id') AS cluster_id,
@@ -108,7 +108,7 @@ ORDER BY asked.key
 
 
 def _assignment(row: Row) -> wire.Assign:
-    head, task = _plan_from(row["plan"]), with_late_values(_task_from(row["spec"]), json.loads(row["late"] or "[]"))
+    head, task = _plan_from(row["plan"]), with_runtime_values(_task_from(row["spec"]), json.loads(row["late"] or "[]"))
     if row["has_walls"]:
         head, task = with_external_names(head, task, row["project"])
     # Labels may select a Kubernetes pod template.
@@ -164,7 +164,7 @@ WHERE attempt.id = ?
 async def task_of_attempt(snapshot: Snapshot, attempt_id: str) -> Task | None:
     """Return an attempt's task with its runtime expressions resolved, or None if the attempt does not exist."""
     row = await snapshot.row(_TASK_OF_ATTEMPT, (attempt_id,))
-    return None if row is None else with_late_values(_task_from(row["spec"]), json.loads(row["late"] or "[]"))
+    return None if row is None else with_runtime_values(_task_from(row["spec"]), json.loads(row["late"] or "[]"))
 
 
 @lru_cache(maxsize=4096)

@@ -124,7 +124,7 @@ async def held_by(snapshot: Snapshot, agent_id: str) -> list[Row]:
     return await snapshot.rows(_HELD, (agent_id,))
 
 
-async def asking_attempt(
+async def requesting_attempt(
     snapshot: Snapshot, request: SecretsRequest | RegistryLoginRequest | CheckoutRequest, agent_id: str | None
 ) -> Row:
     """Return the attempt for which an agent requests a secret, with its run, task and agent.
@@ -139,7 +139,7 @@ async def asking_attempt(
 
 
 async def unplaced_task(snapshot: Snapshot, run_id: str, position: int) -> Row:
-    """Return the same task and run columns as `asking_attempt`, for a task that has no attempt or agent yet."""
+    """Return the same task and run columns as `requesting_attempt`, for a task that has no attempt or agent yet."""
     [row] = await snapshot.rows(_UNPLACED, (run_id, position))
     return row
 

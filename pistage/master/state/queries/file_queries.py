@@ -12,8 +12,8 @@ from pistage.core import limits
 from pistage.core.commands import ArtifactKey, ArtifactStored, CacheKey
 from pistage.core.machine.runs.artifacts_and_caches import CACHE_KEY
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
-from pistage.core.machine.runs.logs import IS_READ
-from pistage.core.machine.runs.matrix import HOME
+from pistage.core.machine.runs.logs import ARE_LOGS_NEEDED
+from pistage.core.machine.runs.matrix import ORIGINAL_TASK
 from pistage.core.model import Feature, State
 from pistage.core.plans.git import BRANCHES
 from pistage.core.plans.plan import Task
@@ -26,7 +26,7 @@ from pistage.wire import StoredFiles
 _OF_TASK: Final = f"""
 SELECT task.name, task.leg_of, artifact.bundle
 FROM task LEFT JOIN artifact
-  ON (artifact.run_id, artifact.position) = {HOME}
+  ON (artifact.run_id, artifact.position) = {ORIGINAL_TASK}
   AND artifact.name = ?3
 WHERE task.run_id = ?1 AND task.legs_max IS NULL
   AND (task.name = ?2 OR task.leg_of = (SELECT position FROM task WHERE run_id = ?1 AND name = ?2))
@@ -307,7 +307,7 @@ def _artifact_key(row: Row) -> ArtifactKey:
 
 _EXPIRED: Final = f"""
 SELECT artifact.run_id, artifact.position, artifact.name FROM artifact JOIN run ON run.id = artifact.run_id
-WHERE artifact.kept_until <= ? AND run.finished_at IS NOT NULL AND run.is_pinned = 0 AND NOT {IS_READ}
+WHERE artifact.kept_until <= ? AND run.finished_at IS NOT NULL AND run.is_pinned = 0 AND NOT {ARE_LOGS_NEEDED}
 ORDER BY artifact.kept_until, artifact.run_id, artifact.position, artifact.name LIMIT ?
 """
 

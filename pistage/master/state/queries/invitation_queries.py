@@ -82,13 +82,13 @@ AND (SELECT MIN(revoked_at IS NOT NULL) FROM agent_credential WHERE agent_id = ?
 """
 
 
-async def is_shut_out(snapshot: Snapshot, agent_id: str, token_digest: str) -> bool:
+async def is_enrollment_closed(snapshot: Snapshot, agent_id: str, token_digest: str) -> bool:
     """Return whether an agent is unregistered and the cluster token may not be used to enroll new agents."""
     sql = "SELECT 1 FROM meta WHERE key = ? AND value = ? AND NOT EXISTS (SELECT 1 FROM agent WHERE id = ?)"
     return await snapshot.row(sql, (CLOSED_TOKEN, token_digest, agent_id)) is not None
 
 
-async def is_anothers(snapshot: Snapshot, word: str, agent_id: str) -> bool:
+async def is_name_of_other_agent(snapshot: Snapshot, word: str, agent_id: str) -> bool:
     """Return whether `word` is the name or id of any agent other than `agent_id`, connected or not."""
     return bool(await snapshot.value(_IS_ANOTHERS, (word, agent_id)))
 
@@ -133,7 +133,7 @@ async def grant(snapshot: Snapshot, credential: str) -> Row | None:
     return await snapshot.row(_GRANT, (credential,))
 
 
-async def is_promised(snapshot: Snapshot, name: str, now: int) -> bool:
+async def is_name_reserved(snapshot: Snapshot, name: str, now: int) -> bool:
     """Return whether an agent name is reserved by a valid join token or credential."""
     return bool(await snapshot.value(_IS_PROMISED, (now, name)))
 

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from sqlite3 import Row
 from typing import Final, NamedTuple
 
-from pistage.core.machine.runs.matrix import HOME, MATRIX_NAME
+from pistage.core.machine.runs.matrix import MATRIX_NAME, ORIGINAL_TASK
 from pistage.master.state.database import Snapshot
 
 
@@ -58,7 +58,7 @@ async def attempts_with_output(snapshot: Snapshot, run_id: str) -> dict[str, Att
 
 _ATTEMPTS_WITH_OUTPUT = f"""
 SELECT attempt.id, task.name, attempt.number, {MATRIX_NAME}
-FROM task JOIN attempt ON (attempt.run_id, attempt.position) = {HOME}
+FROM task JOIN attempt ON (attempt.run_id, attempt.position) = {ORIGINAL_TASK}
 WHERE task.run_id = ?
 """
 
@@ -102,7 +102,7 @@ WHERE run.id = ? AND run.output_dropped_at IS NULL AND step.finished_at IS NOT N
 """
 _KEPT_TASKS: Final = f"""
 SELECT task.name, {MATRIX_NAME} AS leg_of, (
-  SELECT attempt.id FROM attempt WHERE (attempt.run_id, attempt.position) = {HOME}
+  SELECT attempt.id FROM attempt WHERE (attempt.run_id, attempt.position) = {ORIGINAL_TASK}
   ORDER BY attempt.number DESC LIMIT 1) AS attempt_id
 FROM task WHERE task.run_id = ? AND task.kept_from = ? ORDER BY task.position
 """
@@ -149,7 +149,7 @@ async def reported_streams(snapshot: Snapshot, attempt_ids: Sequence[str]) -> li
     return await snapshot.rows(_REPORTED, (json.dumps(list(attempt_ids)),))
 
 
-async def attempts_that_printed(snapshot: Snapshot, run_id: str) -> set[str]:
+async def attempts_with_logs(snapshot: Snapshot, run_id: str) -> set[str]:
     """Return the attempts of a run that produced logs, according to their agents."""
     return {row[0] for row in await snapshot.rows(_PRINTED, (run_id,))}
 

@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator
 from typing import Final
 
 from pistage.core.machine.deployments import IS_RELEASE
-from pistage.core.machine.runs.logs import IS_BOUND, IS_READ, IS_REUSED
+from pistage.core.machine.runs.logs import ARE_LOGS_NEEDED, IS_REUSED, IS_SUBJECT_TO_RETENTION
 from pistage.core.machine.runs.removals import IS_FOLLOWED, IS_SHOWN, IS_UNPOSTED, KEPT_UNTIL
-from pistage.core.retention import ALL_PIPELINES, EndedRun, Kept, Retention
+from pistage.core.retention import ALL_PIPELINES, EndedRun, RetainedTotals, Retention
 from pistage.master.state.database import Snapshot
 from pistage.value import Frozen, field
 
@@ -79,26 +79,27 @@ async def pipelines(snapshot: Snapshot) -> AsyncIterator[tuple[Pipeline, int]]:
 
 PIPELINES: Final = f"""
 SELECT pipeline.project, pipeline.name, (
-  SELECT run.finished_at FROM run WHERE run.project = pipeline.project AND run.name = pipeline.name AND {IS_BOUND}
+  SELECT run.finished_at FROM run WHERE run.project = pipeline.project AND run.name = pipeline.name
+  AND {IS_SUBJECT_TO_RETENTION}
   ORDER BY run.finished_at LIMIT 1) AS oldest
 FROM pipeline WHERE (pipeline.project, pipeline.name) > (?, ?) ORDER BY pipeline.project, pipeline.name LIMIT ?
 """
 
 
-async def usage(snapshot: Snapshot, pipeline: Pipeline, *, is_untrusted: bool | None = None) -> Kept:
+async def usage(snapshot: Snapshot, pipeline: Pipeline, *, is_untrusted: bool | None = None) -> RetainedTotals:
     """Return how many of a pipeline's runs have logs subject to retention, and their total size.
 
     The name "*" selects the whole project.
     """
     sql, parameters = (KEPT_OF_ALL, pipeline[:1]) if pipeline[1] == ALL_PIPELINES else (KEPT, pipeline)
     [row] = await snapshot.rows(f"{sql} AND {_IS_OF_TRUST}", (*parameters, is_untrusted))
-    return Kept(runs=row["runs"], output_bytes=int(row["output_bytes"]))
+    return RetainedTotals(runs=row["runs"], output_bytes=int(row["output_bytes"]))
 
 
 # TOTAL instead of SUM: the sizes that agents report could overflow an integer.
 _COUNTED = "SELECT COUNT(*) AS runs, TOTAL(run.output_bytes) AS output_bytes FROM run"
-KEPT: Final = f"{_COUNTED} WHERE run.project = ? AND run.name = ? AND {IS_BOUND}"
-KEPT_OF_ALL: Final = f"{_COUNTED} WHERE run.project = ? AND {IS_BOUND}"
+KEPT: Final = f"{_COUNTED} WHERE run.project = ? AND run.name = ? AND {IS_SUBJECT_TO_RETENTION}"
+KEPT_OF_ALL: Final = f"{_COUNTED} WHERE run.project = ? AND {IS_SUBJECT_TO_RETENTION}"
 
 
 async def oldest(
@@ -118,8 +119,9 @@ async def oldest(
 
 
 OLDEST: Final = f"""
-SELECT run.id, run.finished_at, run.output_bytes, {IS_READ} OR {IS_REUSED} OR {_IS_RESUMED} AS is_read
-FROM run WHERE run.project = ? AND run.name = ? AND {IS_BOUND} AND (run.finished_at, run.id) > (?, ?) AND {_IS_OF_TRUST}
+SELECT run.id, run.finished_at, run.output_bytes, {ARE_LOGS_NEEDED} OR {IS_REUSED} OR {_IS_RESUMED} AS is_read
+FROM run WHERE run.project = ? AND run.name = ? AND {IS_SUBJECT_TO_RETENTION}
+AND (run.finished_at, run.id) > (?, ?) AND {_IS_OF_TRUST}
 ORDER BY run.finished_at, run.id LIMIT ?
 """
 
@@ -129,11 +131,11 @@ async def every_pipeline(snapshot: Snapshot) -> list[Pipeline]:
     return [(row["project"], row["name"]) for row in await snapshot.rows("SELECT project, name FROM pipeline")]
 
 
-async def history(snapshot: Snapshot, pipeline: Pipeline, *, is_untrusted: bool | None = None) -> Kept:
+async def history(snapshot: Snapshot, pipeline: Pipeline, *, is_untrusted: bool | None = None) -> RetainedTotals:
     """Count a pipeline's finished, unpinned runs, whether or not they still have logs."""
     sql = "SELECT COUNT(*) FROM run WHERE project = ? AND name = ? AND finished_at IS NOT NULL AND is_pinned = 0"
     count = await snapshot.value(f"{sql} AND {_IS_OF_TRUST}", (*pipeline, is_untrusted))
-    return Kept(runs=int(count), output_bytes=0)
+    return RetainedTotals(runs=int(count), output_bytes=0)
 
 
 async def oldest_runs(

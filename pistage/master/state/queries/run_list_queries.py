@@ -11,7 +11,7 @@ from pistage.core import ids, limits
 from pistage.core.model import State
 from pistage.core.plans.git import GitEvent
 from pistage.master.state.database import Snapshot
-from pistage.master.state.queries.run_queries import RUN_COLUMNS, TIMED_COLUMNS, names_meant
+from pistage.master.state.queries.run_queries import RUN_COLUMNS, TIMED_COLUMNS, matching_pipeline_names
 from pistage.master.state.timestamps import FOREVER
 from pistage.value import Frozen
 
@@ -87,7 +87,7 @@ async def _newest_of_commits(
 ) -> Sequence[Row]:
     """Return the newest runs that match a Git filter, using the index of its most selective field."""
     if wanted.name is not None:
-        also.add_one_of("name", await names_meant(snapshot, wanted.project, wanted.name))
+        also.add_one_of("name", await matching_pipeline_names(snapshot, wanted.project, wanted.name))
     equal = {"repository": git.repository, "git_ref": git.ref, "pull_request": git.pull_request}
     for column, value in equal.items():
         if value is not None:
@@ -122,7 +122,7 @@ def _by_states(wanted: RunFilter) -> RunFilter:
 async def _names_of(snapshot: Snapshot, wanted: RunFilter) -> Sequence[str] | None:
     """Return the pipeline names that a filter matches, or None if it matches all or too many."""
     if wanted.name_part is None:
-        return None if wanted.name is None else await names_meant(snapshot, wanted.project, wanted.name)
+        return None if wanted.name is None else await matching_pipeline_names(snapshot, wanted.project, wanted.name)
     given = (wanted.name_part, wanted.project, wanted.name, _NAMES_MAX + 1)
     found = [name for (name,) in await snapshot.rows(_NAMES, given)]
     return None if len(found) > _NAMES_MAX else found

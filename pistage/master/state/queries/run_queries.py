@@ -16,7 +16,7 @@ from pistage.core.machine.deployments import IS_REPLACED
 from pistage.core.machine.runs.matrix import MATRIX_NAME
 from pistage.core.model import State
 from pistage.core.notices import Notify
-from pistage.core.partial_retry import EndedTask
+from pistage.core.partial_retry import RetryCandidate
 from pistage.core.plans.captions import Caption
 from pistage.core.plans.plan import Plan, Task
 from pistage.errors import Code, PistageError
@@ -92,7 +92,7 @@ class RunToRetry(Frozen):
 
     title: str
     state: str
-    tasks: tuple[EndedTask, ...]
+    tasks: tuple[RetryCandidate, ...]
 
 
 async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
@@ -109,7 +109,7 @@ async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
     for task, artifact in await removed_artifacts(snapshot, run_id):
         makers.setdefault((group_of[task], artifact), []).append(task)
     tasks = tuple(
-        EndedTask(
+        RetryCandidate(
             name=row["name"],
             state=State(row["state"]),
             needs=tuple(json.loads(row["needs"])),
@@ -157,7 +157,7 @@ SELECT name FROM pipeline WHERE substr(name, -length(?)) = ? ORDER BY name
 """
 
 
-async def names_meant(snapshot: Snapshot, project: str, name: str) -> list[str]:
+async def matching_pipeline_names(snapshot: Snapshot, project: str, name: str) -> list[str]:
     """Return the pipeline names that a name refers to.
 
     For example, `CI` also refers to `shop/CI` if `shop` is a working tree.
@@ -166,7 +166,7 @@ async def names_meant(snapshot: Snapshot, project: str, name: str) -> list[str]:
 
 
 async def name_last_run(snapshot: Snapshot, project: str, name: str) -> str:
-    """Return the name from `names_meant` that has the newest run."""
+    """Return the name from `matching_pipeline_names` that has the newest run."""
     row = await snapshot.row(_NEWEST, (project, name))
     return name if row is None else str(row["name"])
 

@@ -10,22 +10,22 @@ from sqlite3 import Row
 from pistage.core import demand as demands
 from pistage.core.changes import (
     AgentChanged,
-    AttemptBegun,
     AttemptEnded,
+    AttemptPlaced,
     Change,
     QueueChanged,
-    QueuesCounted,
+    QueueScopeChanged,
     QueueSettings,
-    RunBegun,
-    StoredChanged,
+    RunActivated,
+    StorageUseChanged,
     TaskQueued,
     TaskUnqueued,
 )
-from pistage.core.machine.access.project_isolation import HAS_WALLS
+from pistage.core.machine.access.project_isolation import ARE_PROJECTS_ISOLATED
 from pistage.core.machine.cluster.agents import AGENTS, agent_in
 from pistage.core.machine.runs.project_quotas import PROJECTS, project_in
 from pistage.core.machine.runs.queued_tasks import TRIED_ON, WAITING, waiting_task
-from pistage.core.machine.runs.untrusted import BEGUN
+from pistage.core.machine.runs.untrusted import STARTED_RUNS
 from pistage.core.model import State
 from pistage.errors import PistageError
 from pistage.master.state.database import Snapshot
@@ -39,13 +39,13 @@ async def changes(snapshot: Snapshot) -> AsyncIterator[list[Change]]:
     """Yield the current state as batches of scheduler changes, from which a new leader builds its view."""
     queues = await snapshot.rows("SELECT name, priority, run_limit, placing FROM queue ORDER BY name")
     yield [QueueChanged(QueueSettings(name=row[0], priority=row[1], limit=row[2], placing=row[3])) for row in queues]
-    yield [QueuesCounted(is_by_project=bool(await snapshot.value(f"SELECT {HAS_WALLS}")))]
+    yield [QueueScopeChanged(is_by_project=bool(await snapshot.value(f"SELECT {ARE_PROJECTS_ISOLATED}")))]
     yield [project_in(tuple(row)) for row in await snapshot.rows(f"{PROJECTS} ORDER BY name")]
     stored = await snapshot.rows(_STORED)
-    yield [StoredChanged(*row) for row in stored]
+    yield [StorageUseChanged(*row) for row in stored]
     yield [agent for row in await snapshot.rows(f"{AGENTS} ORDER BY id") if (agent := _agent(row))]
-    running = await snapshot.rows(f"{BEGUN} WHERE state = 'running' ORDER BY id")
-    yield [RunBegun(*row) for row in running]
+    running = await snapshot.rows(f"{STARTED_RUNS} WHERE state = 'running' ORDER BY id")
+    yield [RunActivated(*row) for row in running]
     yield [
         change
         for row in await snapshot.rows(_GANG_ATTEMPTS)
@@ -107,8 +107,8 @@ def _can_be_read(demand: str) -> bool:
     return True
 
 
-def _attempt_begun(row: Row) -> AttemptBegun:
-    return AttemptBegun(
+def _attempt_begun(row: Row) -> AttemptPlaced:
+    return AttemptPlaced(
         attempt_id=row["id"],
         agent_id=row["agent_id"],
         run_id=row["run_id"],

@@ -11,7 +11,7 @@ from sqlite3 import Row
 from typing import Any, Final
 
 from pistage.core.commands import TextOf
-from pistage.core.machine import TEXTS
+from pistage.core.machine import SOURCE_COLUMNS
 from pistage.core.plans.secrets import SECRET_GIVEN, SECRET_OF_REGISTRY
 from pistage.master.state.checksums import open_read_only
 from pistage.master.state.database import Snapshot, connect_reader
@@ -93,7 +93,7 @@ async def sealed(snapshot: Snapshot, project: str, names: Iterable[str]) -> dict
     return {row["name"]: row for row in await snapshot.rows(_SEALED, (project, json.dumps(list(names))))}
 
 
-async def sealed_by_others(snapshot: Snapshot, key_id: str, lost: Sequence[str], count: int) -> list[Row]:
+async def secrets_to_reencrypt(snapshot: Snapshot, key_id: str, lost: Sequence[str], count: int) -> list[Row]:
     """Return up to `count` secrets that are encrypted with a data key other than `key_id`.
 
     Secrets that need one of the `lost` cluster keys are skipped.
@@ -111,11 +111,11 @@ async def given_until(snapshot: Snapshot, at: int) -> list[tuple[str, str]]:
     return [(project, name) for project, name in await snapshot.rows(_OLD, (at,))]
 
 
-def texts_naming_given(state: Path) -> Iterator[str]:
+def sources_with_given_secrets(state: Path) -> Iterator[str]:
     """Yield every stored source that may refer to a secret value passed to a run (`SECRET_GIVEN`). This call blocks."""
     with closing(connect_reader(state)) as db:
         db.execute("BEGIN")  # read all tables consistently, because a reference may move between them
-        for table, column, _ in TEXTS.values():
+        for table, column, _ in SOURCE_COLUMNS.values():
             for (text,) in db.execute(f"SELECT {column} FROM {table} WHERE instr({column}, ?)", (SECRET_GIVEN,)):
                 yield text
 
@@ -124,7 +124,7 @@ def texts_with_passwords(db: sqlite3.Connection, of: TextOf, after: int) -> Iter
     """Return the stored sources after rowid `after` that may contain a registry password, as (rowid, text, project,
     *key).
     """
-    table, column, keys = TEXTS[of]
+    table, column, keys = SOURCE_COLUMNS[of]
     project = "(SELECT project FROM run WHERE id = run_id)" if of is TextOf.TASK else "project"
     sign = '"password":"' if of is TextOf.TASK else "auth"
     sql = (

@@ -8,7 +8,7 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.core import codec, limits
-from pistage.core.machine.runs.matrix import HOME, MATRIX_NAME, SPEC
+from pistage.core.machine.runs.matrix import MATRIX_NAME, ORIGINAL_TASK, SPEC
 from pistage.core.model import State
 from pistage.core.plans.plan import Task
 from pistage.master.state.database import Snapshot
@@ -74,7 +74,7 @@ async def steps_by_attempt(snapshot: Snapshot, run_id: str) -> dict[str, dict[st
 
 
 _THEIR_ATTEMPTS = f"""
-task JOIN attempt ON (attempt.run_id, attempt.position) = {HOME}
+task JOIN attempt ON (attempt.run_id, attempt.position) = {ORIGINAL_TASK}
 """
 #: SQL expression: the name of the agent of `attempt`. For a retired agent, it comes from the remaining credential.
 AGENT_NAME: Final = "COALESCE(agent.name, (SELECT MAX(name) FROM agent_credential WHERE agent_id = attempt.agent_id))"

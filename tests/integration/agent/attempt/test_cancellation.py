@@ -3,7 +3,7 @@
 import asyncio
 import time
 
-from pistage.agent.attempt.cancellation import NO_CASES, Brake, Cases, Stop, StoppedError
+from pistage.agent.attempt.cancellation import NO_CASES, Cases, Stop, StopController, StoppedError
 from pistage.core.model import State
 from pistage.core.plans.plan import When
 
@@ -11,7 +11,7 @@ ALWAYS = frozenset({When.ALWAYS})
 STOP = Stop(state=State.CANCELLED, reason="by somebody", spares=ALWAYS)
 
 
-async def stopped_in(brake: Brake, deadline: float | None = None, cases: Cases = NO_CASES) -> Stop | None:
+async def stopped_in(brake: StopController, deadline: float | None = None, cases: Cases = NO_CASES) -> Stop | None:
     try:
         async with brake.scope(deadline, cases):
             await asyncio.sleep(60)
@@ -21,7 +21,7 @@ async def stopped_in(brake: Brake, deadline: float | None = None, cases: Cases =
 
 
 async def test_a_stop_may_come_in_the_moment_of_a_deadline() -> None:
-    brake, loop = Brake(), asyncio.get_running_loop()
+    brake, loop = StopController(), asyncio.get_running_loop()
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         timed = group.create_task(stopped_in(brake, loop.time() + 0.02))
         others = [group.create_task(stopped_in(brake)) for _ in range(5)]
@@ -33,7 +33,7 @@ async def test_a_stop_may_come_in_the_moment_of_a_deadline() -> None:
 
 
 async def test_cleanup_continues_until_a_later_stop_ends_it() -> None:
-    brake = Brake()
+    brake = StopController()
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         work = group.create_task(stopped_in(brake))
         cleanup = group.create_task(stopped_in(brake, cases=ALWAYS))
@@ -48,6 +48,6 @@ async def test_cleanup_continues_until_a_later_stop_ends_it() -> None:
 
 
 async def test_cleanup_steps_have_their_own_deadline_too() -> None:
-    brake = Brake()
+    brake = StopController()
     brake.request(STOP, cleanup_s=60)
     assert await stopped_in(brake, asyncio.get_running_loop().time(), ALWAYS) is None

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from pistage.agent.attempt.env_files import HandedVariables
+from pistage.agent.attempt.env_files import ExportedVariables
 from pistage.agent.attempt.env_vars import step_environment
 from pistage.agent.journal.entries import Journal
 from pistage.agent.logs.masking import Masks
@@ -27,20 +27,20 @@ class Left:
         return self._files[step.id]
 
 
-async def handed_by(directory: Path, *steps: tuple[Step, Mapping[str, bytes]]) -> HandedVariables:
+async def handed_by(directory: Path, *steps: tuple[Step, Mapping[str, bytes]]) -> ExportedVariables:
     """The variables after these steps, as the next agent process finds them."""
     executor: Any = Left({step.id: files for step, files in steps})
     journal = Journal(directory)
     try:
         entry = await journal.begin(an_assign(task(*(step for step, _ in steps), names_env=True)))
-        variables = HandedVariables(entry, executor, lambda _: "'key'")
+        variables = ExportedVariables(entry, executor, lambda _: "'key'")
         for step, _ in steps:
             await variables.collect(step, Masks((SECRET,)))
     finally:
         journal.close()
     again = Journal(directory)
     again.close()
-    return HandedVariables(again.load()[0], executor, lambda _: "'key'")
+    return ExportedVariables(again.load()[0], executor, lambda _: "'key'")
 
 
 async def test_the_step_that_ended_last_has_the_last_word(tmp_path: Path) -> None:

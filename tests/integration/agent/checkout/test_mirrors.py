@@ -11,7 +11,7 @@ from aiohttp import web
 
 from pistage.agent.checkout import mirror as mirror_module
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.background import together
+from pistage.background import run_concurrently
 from pistage.core.plans.git import GitEvent
 from tests.support.agent.checkouts import CheckingOut, CheckoutServer
 from tests.support.git.server import GitServer, WorkingTree
@@ -140,7 +140,7 @@ async def test_a_fetch_ends_once_the_mirror_is_too_large(tmp_path: Path, server:
         (check_out.mirrors[0] / "git" / "objects" / "pack" / "tmp_pack").write_bytes(LARGE)
 
     with pytest.raises(ExecutionError, match="the agent's mirror_max"):
-        await together(grow(), check_out("a" * 40))
+        await run_concurrently(grow(), check_out("a" * 40))
     assert not any(check_out.mirrors[0].iterdir())
 
 

@@ -10,13 +10,13 @@ import pytest
 from aiohttp import web
 from yarl import URL
 
-from pistage.agent.files.block_cache import KeptBlocks
+from pistage.agent.files.block_cache import LocalBlockCache
 from pistage.agent.files.requests import FileRequests, RefusedFilesError
 from pistage.agent.files.transfers import FileTransfers
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.common.file_trees import Piece
+from pistage.agent.runtimes.common.file_trees import ContentChunk
 from pistage.agent.runtimes.process.directory_files import DirectoryTree
-from pistage.agent.runtimes.process.open_directories import Place
+from pistage.agent.runtimes.process.open_directories import MappedDirectory
 from pistage.agent.session.authentication import MasterAccess
 from pistage.agent.session.master_calls import MasterCalls
 from pistage.core import limits
@@ -61,7 +61,7 @@ async def requests_to(stack: AsyncExitStack, *urls: str, wait_s: float = 30.0) -
 
 
 def transfers_by(requests: FileRequests, directory: Path, *, bytes_max: int = 1 << 30) -> FileTransfers:
-    return FileTransfers(requests, KeptBlocks(directory, bytes_max=bytes_max))
+    return FileTransfers(requests, LocalBlockCache(directory, bytes_max=bytes_max))
 
 
 @pytest.fixture(params=["fake", "master"])
@@ -77,7 +77,7 @@ async def transfers(
 
 def tree_of(directory: Path) -> DirectoryTree:
     directory.mkdir(exist_ok=True)
-    return DirectoryTree([Place(directory=directory)], names=("/workspace",), home="/")
+    return DirectoryTree([MappedDirectory(directory=directory)], names=("/workspace",), home="/")
 
 
 def fill(directory: Path) -> None:
@@ -230,7 +230,7 @@ async def test_a_kept_block_that_makes_room_for_others_is_fetched_again(
     tmp_path: Path, files: FakeFiles, stack: AsyncExitStack
 ) -> None:
     class CrowdedTree(DirectoryTree):
-        async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[Piece]) -> None:
+        async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
             for block in (tmp_path / "kept").iterdir():
                 block.unlink()
             await super().write(entries, contents)
@@ -242,13 +242,13 @@ async def test_a_kept_block_that_makes_room_for_others_is_fetched_again(
     fill(tmp_path / "one")
     stored = await transfers.send(tree, (await tree.find(ALL)).entries, is_kept=True)
     (tmp_path / "two").mkdir()
-    crowded = CrowdedTree([Place(directory=tmp_path / "two")], names=("/workspace",), home="/")
+    crowded = CrowdedTree([MappedDirectory(directory=tmp_path / "two")], names=("/workspace",), home="/")
     await transfers.put(stored.name, crowded, is_kept=True)
     assert (tmp_path / "two/a/large").read_bytes() == (tmp_path / "one/a/large").read_bytes()
 
 
 def test_the_least_recently_used_blocks_go_first_and_damaged_ones_at_once(tmp_path: Path) -> None:
-    kept = KeptBlocks(tmp_path / "kept", bytes_max=100)
+    kept = LocalBlockCache(tmp_path / "kept", bytes_max=100)
     blocks = [(block_of(data), data) for data in (bytes([number]) * 40 for number in range(3))]
     for at, (block, data) in enumerate(blocks[:2]):
         kept.keep(block, data)
@@ -257,5 +257,5 @@ def test_the_least_recently_used_blocks_go_first_and_damaged_ones_at_once(tmp_pa
     kept.keep(*blocks[2])
     assert [kept.find(block.name) is not None for block, _ in blocks] == [True, False, True]
     (tmp_path / "kept" / blocks[0][0].name).write_bytes(b"damaged")
-    later = KeptBlocks(tmp_path / "kept", bytes_max=100)
+    later = LocalBlockCache(tmp_path / "kept", bytes_max=100)
     assert [later.find(block.name) is not None for block, _ in blocks] == [False, False, True]

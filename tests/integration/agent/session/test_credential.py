@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from pistage.agent.session.credential import joined
+from pistage.agent.session.credential import join_cluster
 from pistage.config.services import AgentConfig
 from pistage.errors import PistageError
-from pistage.wire.invitations import JOIN_PATH, Invitation, invitation_in
+from pistage.wire.invitations import JOIN_PATH, Invitation, parse_join_token
 from tests.support.master.fakes import a_master
 from tests.support.sites import DrainingSite
 
@@ -45,10 +45,10 @@ async def test_an_agent_waits_for_masters_behind_a_proxy_that_says_nothing(
         web.Response(status=204),
     ]
     async with a_proxy(lambda: answers.pop(0)) as line:
-        settings, secret = await joined(AgentConfig(data_dir=tmp_path, join=line), None)
-        assert settings.masters == invitation_in(line).masters and secret
+        settings, secret = await join_cluster(AgentConfig(data_dir=tmp_path, join=line), None)
+        assert settings.masters == parse_join_token(line).masters and secret
         assert not answers
-        assert (await joined(AgentConfig(data_dir=tmp_path), None))[1] == secret
+        assert (await join_cluster(AgentConfig(data_dir=tmp_path), None))[1] == secret
 
 
 async def test_the_secret_of_an_agent_survives_a_loss_of_power_once_a_master_knows_it(
@@ -69,7 +69,7 @@ async def test_the_secret_of_an_agent_survives_a_loss_of_power_once_a_master_kno
 
     monkeypatch.setattr(os, "fsync", fsync)
     async with a_proxy(answer) as line:
-        await joined(AgentConfig(data_dir=tmp_path, join=line), None)
+        await join_cluster(AgentConfig(data_dir=tmp_path, join=line), None)
     assert [{"credential", "id"} <= names for names in asked] == [True]
 
 
@@ -78,7 +78,7 @@ async def test_an_agent_keeps_its_id_when_it_joins_again_and_a_copy_gets_another
 
         async def join(name: str) -> str:
             _, made = await api.call("POST", "/api/v1/agents/invitations")
-            await joined(AgentConfig(data_dir=tmp_path / name, join=made["line"]), None)
+            await join_cluster(AgentConfig(data_dir=tmp_path / name, join=made["line"]), None)
             return (tmp_path / name / "id").read_text()
 
         known = await join("a")

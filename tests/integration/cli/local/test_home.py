@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from pistage.cli.connection import connect, find
-from pistage.cli.local.home import Endpoint, Home
+from pistage.cli.local.home import Endpoint, LocalDataDir
 from pistage.cli.root import execute
 from pistage.config.client import ClientConfig
 from pistage.config.layers import load
@@ -15,12 +15,12 @@ from pistage.errors import PistageError
 from tests.support.cli.fake_master import FakeMaster
 
 
-def endpoint(home: Home, url: str, *, has_agent: bool = True) -> Endpoint:
+def endpoint(home: LocalDataDir, url: str, *, has_agent: bool = True) -> Endpoint:
     return Endpoint(url=url, pid=os.getpid(), token_file=str(home.token_file), has_agent=has_agent)
 
 
 def test_the_token_is_made_once_and_is_for_its_user_only(tmp_path: Path) -> None:
-    home = Home(tmp_path / "home")
+    home = LocalDataDir(tmp_path / "home")
     with home.lock() as is_owner:
         assert is_owner
         token = home.token()
@@ -31,24 +31,24 @@ def test_the_token_is_made_once_and_is_for_its_user_only(tmp_path: Path) -> None
 
 
 def test_a_data_directory_has_one_owner(tmp_path: Path) -> None:
-    home = Home(tmp_path)
+    home = LocalDataDir(tmp_path)
     with home.lock() as is_owner:
         assert is_owner
-        with Home(tmp_path).lock() as is_second:
+        with LocalDataDir(tmp_path).lock() as is_second:
             assert not is_second
-    with Home(tmp_path).lock() as is_owner:
+    with LocalDataDir(tmp_path).lock() as is_owner:
         assert is_owner
 
 
 async def test_the_endpoint_of_a_dead_owner_is_ignored(tmp_path: Path) -> None:
-    home = Home(tmp_path)
+    home = LocalDataDir(tmp_path)
     home.publish(endpoint(home, "http://127.0.0.1:1"))
     assert await home.endpoint(needs_agent=True) is None
 
 
 async def test_an_owner_is_found_with_its_token(tmp_path: Path, master: FakeMaster) -> None:
     config = load(ClientConfig, flags={"data_dir": tmp_path}, environ={})
-    home = Home(tmp_path)
+    home = LocalDataDir(tmp_path)
     with home.lock():
         home.master_dir.mkdir()
         home.token("t")
@@ -68,7 +68,7 @@ async def test_an_unused_data_directory_gives_an_error_that_says_how_to_start(tm
 
 
 def test_a_second_dev_says_where_the_first_is(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    home = Home(tmp_path)
+    home = LocalDataDir(tmp_path)
     with home.lock():
         home.publish(endpoint(home, "http://127.0.0.1:7"))
         assert execute(["dev", "--data-dir", str(tmp_path)]) == 2

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from pistage.cli.local.init_templates import LAST_STARTERS, STARTERS, FirstTask, definition_of, starters_for
+from pistage.cli.local.init_templates import LAST_STARTERS, STARTERS, StarterTask, definition_of, starters_for
 from pistage.core.definition import lint
 from tests.support import nightly
 from tests.support.paths import ROOT
@@ -61,7 +61,7 @@ CHOICES = [
 ]
 
 
-def starter_for(top: Path, files: dict[str, str]) -> FirstTask:
+def starter_for(top: Path, files: dict[str, str]) -> StarterTask:
     top.mkdir(exist_ok=True)
     for name, text in files.items():
         (top / name).write_text(text, encoding="utf-8")
@@ -99,7 +99,7 @@ def test_a_cache_is_stored_before_the_tests_and_belongs_to_the_files_that_exist(
 
 
 def test_a_task_without_a_recipe_is_one_step_with_its_cache() -> None:
-    text = definition_of([FirstTask("zig", "build.zig", "zig", ("zig build", "zig test"), "~/.cache")])
+    text = definition_of([StarterTask("zig", "build.zig", "zig", ("zig build", "zig test"), "~/.cache")])
     assert lint(text, actions=None).findings == () and "paths: [~/.cache]" in text and text.count("run:") == 1
 
 
@@ -116,6 +116,6 @@ def test_damaged_files_give_a_valid_pipeline_without_their_text(seed: int, tmp_p
 
 
 @pytest.mark.parametrize("starter", [*STARTERS, *LAST_STARTERS], ids=lambda one: one.marker)
-def test_every_first_file_has_no_finding_and_stands_in_the_manual(starter: FirstTask) -> None:
+def test_every_first_file_has_no_finding_and_stands_in_the_manual(starter: StarterTask) -> None:
     assert lint(definition_of([starter]), actions=None).findings == ()
     assert f"`{starter.marker}`" in (ROOT / "docs/guides/local-runs.md").read_text(encoding="utf-8")

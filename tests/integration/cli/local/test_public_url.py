@@ -6,7 +6,7 @@ import aiohttp
 import pytest
 
 from pistage.cli.local import embedded
-from pistage.cli.local.home import Home
+from pistage.cli.local.home import LocalDataDir
 
 
 @pytest.mark.parametrize("is_lasting", [True, False])
@@ -15,7 +15,7 @@ async def test_only_a_cluster_that_stays_has_a_public_url(
 ) -> None:
     monkeypatch.setenv("PISTAGE_PUBLIC_URL", "https://ci.example.org")
     async with (
-        embedded.cluster(Home(tmp_path), choice=None, is_lasting=is_lasting) as cluster,
+        embedded.cluster(LocalDataDir(tmp_path), choice=None, is_lasting=is_lasting) as cluster,
         aiohttp.ClientSession(headers={"Authorization": f"Bearer {cluster.token}"}) as session,
         session.post(f"{cluster.url}/api/v1/session/links", json={}) as response,
     ):

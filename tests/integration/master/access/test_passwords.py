@@ -31,7 +31,7 @@ class HeldChecks:
 
 @pytest.fixture
 def held(monkeypatch: pytest.MonkeyPatch) -> Iterator[HeldChecks]:
-    monkeypatch.setattr(passwords, "is_password", checks := HeldChecks())
+    monkeypatch.setattr(passwords, "verify_password", checks := HeldChecks())
     yield checks
     checks.may_end.release(1000)
 
@@ -61,18 +61,18 @@ async def test_a_new_password_has_a_sensible_length(password: str) -> None:
 def test_without_a_hash_one_of_the_same_cost_is_checked() -> None:
     real, stand_in = passwords.hash_of(RIGHT).split("$"), passwords._hash_of_nothing().split("$")
     assert (real[:4], [len(part) for part in real]) == (stand_in[:4], [len(part) for part in stand_in])
-    assert not any(passwords.is_password(password, stored) for password in ("", RIGHT) for stored in ("", None))
+    assert not any(passwords.verify_password(password, stored) for password in ("", RIGHT) for stored in ("", None))
 
 
 def test_other_threads_run_while_a_password_is_checked() -> None:
     """Python takes the GIL from nobody here, so this thread goes on only if the library lets go of it."""
     stored, checked = passwords.hash_of(RIGHT), []
-    passwords.is_password(RIGHT, stored)  # its imports let go of it, too
+    passwords.verify_password(RIGHT, stored)  # its imports let go of it, too
     is_seen = False
 
     def check() -> None:
         while not is_seen and len(checked) < 200:
-            checked.append(passwords.is_password(RIGHT, stored))
+            checked.append(passwords.verify_password(RIGHT, stored))
 
     interval_s = sys.getswitchinterval()
     sys.setswitchinterval(1000)

@@ -9,7 +9,7 @@ import pytest
 
 from pistage import wire
 from pistage.core import limits
-from pistage.wire.invitations import JOIN_PATH, PROOF, digest_of, invitation_in, proof_of
+from pistage.wire.invitations import JOIN_PATH, PROOF, digest_of, parse_join_token, proof_of
 from tests.support.master.api.chains import failed_chain, retry, work
 from tests.support.master.fakes import TOKEN, Api, a_master, an_agent
 from tests.support.master.logs.retained import a_run, has_output, keep
@@ -123,7 +123,7 @@ async def test_the_credential_of_an_agent_that_is_gone_goes_after_a_while(
 
 async def join(api: Api, agent_id: str) -> None:
     _, made = await api.call("POST", "/api/v1/agents/invitations")
-    body = {"invitation": invitation_in(made["line"]).secret, "agent_id": agent_id, "digest": digest_of(agent_id)}
+    body = {"invitation": parse_join_token(made["line"]).secret, "agent_id": agent_id, "digest": digest_of(agent_id)}
     async with api.session.post(api.url + JOIN_PATH, json=body, headers=proof(body["invitation"])) as answer:
         assert answer.status == 204
 

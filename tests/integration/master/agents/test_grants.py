@@ -8,7 +8,7 @@ import pytest
 
 from pistage import wire
 from pistage.core.commands import AdmitAgent, versions
-from pistage.wire.invitations import digest_of, invitation_in
+from pistage.wire.invitations import digest_of, parse_join_token
 from tests.support.master.agents.states import until_adopted
 from tests.support.master.api.browsers import SESSION, a_browser, log_in
 from tests.support.master.fakes import TOKEN, Api, FakeAgent, a_master, an_info
@@ -130,7 +130,7 @@ async def test_agents_of_older_masters_keep_what_they_have_and_get_no_more(
             line = await a_line(api, agents=9)
             await registered(api, "a", "old", TOKEN, **had[1])  # as older masters do it: with all that it says
             replica = api.master.context.replica  # type: ignore[attr-defined]
-            invitation = digest_of(invitation_in(line["line"]).secret)
+            invitation = digest_of(parse_join_token(line["line"]).secret)
             await replica.propose(AdmitAgent(invitation=invitation, digest=digest_of("a"), agent_id="a"))
             assert await registered(api, "a", "new", zone="prod", ssd="true") == had  # while the upgrade goes on
     async with a_master(tmp_path) as api:

@@ -7,7 +7,7 @@ import pytest
 from pistage import wire
 from pistage.agent import idleness
 from pistage.agent.service import AgentService
-from pistage.agent.session.credential import joined
+from pistage.agent.session.credential import join_cluster
 from pistage.config.services import AgentConfig
 from tests.support.e2e.fleets import agents_of, attempts_of
 from tests.support.master.backup.clusters import restore, save_snapshot
@@ -26,7 +26,7 @@ async def run_agent(directory, token=None, **keys):
     """Run a real agent until it exits by itself."""
     keys |= {"runtime": "host", "allow_host_runtime": True, "ignore_images": True, "data_dir": directory}
     async with asyncio.timeout(120):
-        settings, token = await joined(AgentConfig.model_validate(keys), token)
+        settings, token = await join_cluster(AgentConfig.model_validate(keys), token)
         await AgentService(settings, token=token).run()
 
 

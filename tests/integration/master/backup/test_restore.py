@@ -13,7 +13,7 @@ from pistage.cli.root import execute
 from pistage.core.model import Feature
 from pistage.errors import PistageError
 from pistage.master import recovery
-from pistage.wire.invitations import JOIN_PATH, invitation_in
+from pistage.wire.invitations import JOIN_PATH, parse_join_token
 from tests.support.master.approvals import decide, waiting
 from tests.support.master.audit import rows_of
 from tests.support.master.backup.clusters import (
@@ -170,7 +170,7 @@ async def test_a_restore_lists_what_it_undoes_and_cannot_read(
         await api.submit()
         await api.submit("name: Yearly\nrun: 'true'\nschedule: {cron: '0 0 1 1 *'}\n")
         _, made = await api.call("POST", "/api/v1/agents/invitations", json={})
-        joins = {"invitation": invitation_in(made["line"]).secret, "agent_id": wire.new_id(), "digest": "0" * 64}
+        joins = {"invitation": parse_join_token(made["line"]).secret, "agent_id": wire.new_id(), "digest": "0" * 64}
         await api.call("POST", JOIN_PATH, json=joins)
         await save_snapshot(api, tmp_path / "snapshot")
     assert await restored_by_verb(tmp_path / "new", tmp_path / "snapshot") == 0

@@ -21,7 +21,7 @@ from pistage.master.api.cluster.routes import _is_open_without_tls
 from pistage.master.consensus.raft_log import Identity, RaftLog
 from pistage.master.consensus.replica import Replica
 from pistage.master.state import snapshots
-from pistage.master.state.checksums import PageSums
+from pistage.master.state.checksums import PageChecksums
 from pistage.master.state.snapshots import read_position
 from pistage.wire.entries import pack_command
 from tests.support.claims import each
@@ -326,7 +326,7 @@ async def test_moving_damaged_files_aside_resumes_after_a_kill(tmp_path: Path, m
 async def test_a_state_that_does_not_belong_to_its_raft_log_is_damage(tmp_path: Path) -> None:
     await a_master_of_three(tmp_path)
     path = tmp_path / "state" / "1" / "state.db"
-    sums = PageSums(path)
+    sums = PageChecksums(path)
     db = sums.opened()
     machine.set_position(db, machine.Position(index=1000))
     sums.close(db, 1000)

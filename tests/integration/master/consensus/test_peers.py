@@ -10,8 +10,8 @@ from aiohttp import web
 
 from pistage import wire
 from pistage.background import running
-from pistage.client.tls import trusting
-from pistage.core.clocks import Reading
+from pistage.client.tls import cluster_tls_context
+from pistage.core.clocks import ClockReading
 from pistage.errors import PistageError
 from pistage.master.consensus import handshake as hellos
 from pistage.master.consensus.handshake import HELLO_PATH
@@ -125,7 +125,7 @@ async def test_masters_read_the_clocks_of_those_that_support_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.master.consensus.peers._CLOCK_EVERY_S", 0.01)
-    heard: list[Reading] = []
+    heard: list[ClockReading] = []
     async with a_master(tmp_path, token=None) as api:
         replica = api.master.context.replica  # type: ignore[attr-defined]
         peers = Peers(lambda: replace(a_hello(), group_id=replica.identity.group_id), None)
@@ -155,7 +155,7 @@ async def test_a_master_that_changed_to_tls_unseen_is_reached(tmp_path: Path) ->
     async with a_master(tmp_path / "m", token=None, tls="on", cluster_key_file=tmp_path / "key") as api:
         replica = api.master.context.replica  # type: ignore[attr-defined]
         hello = replace(a_hello(), group_id=replica.identity.group_id)
-        peers = Peers(lambda: hello, None, trusting(read_authorities(tmp_path / "key")))
+        peers = Peers(lambda: hello, None, cluster_tls_context(read_authorities(tmp_path / "key")))
         async with running(peers.serve()):
             await asyncio.sleep(0)
             peers.learn_urls({replica.node_id: api.url.replace("https://", "http://")})

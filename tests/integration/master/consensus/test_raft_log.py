@@ -14,7 +14,7 @@ import pytest
 from pistage import raft
 from pistage.errors import PistageError
 from pistage.master.consensus.raft_log import RaftLog
-from pistage.master.state.checksums import DamagedError, PageSums
+from pistage.master.state.checksums import DamagedError, PageChecksums
 from tests.support.master.fakes import a_log, write
 
 
@@ -108,11 +108,11 @@ def test_closing_on_a_full_disk_leaves_later_check_sums_alone(tmp_path: Path, mo
     former = a_log(tmp_path)
     write(former, entries(1, 3))
 
-    def is_full(sums: PageSums, db: sqlite3.Connection, mark: int) -> bool:
+    def is_full(sums: PageChecksums, db: sqlite3.Connection, mark: int) -> bool:
         raise OSError(errno.ENOSPC, "no space left")
 
     with monkeypatch.context() as patched:
-        patched.setattr(PageSums, "checkpoint", is_full)
+        patched.setattr(PageChecksums, "checkpoint", is_full)
         former.close()
     assert not (tmp_path / "raft.db-sums").exists()
     reopened(tmp_path).close()

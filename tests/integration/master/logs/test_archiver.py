@@ -19,8 +19,8 @@ from pistage import wire
 from pistage.errors import Code, PistageError
 from pistage.master.logs import run_index
 from pistage.master.logs.archive import Archive
-from pistage.master.logs.compacted_file import SealedFile, StreamFile, write
-from pistage.master.logs.compactor import Sealer
+from pistage.master.logs.compacted_file import CompactedFile, StreamFile, write
+from pistage.master.logs.compactor import LogCompactor
 from pistage.master.logs.run_index import RECORD_BYTES
 from pistage.wire import Codec
 from pistage.wire.log_replication import Copy, pack_copy_question, unpack_copy_question
@@ -36,7 +36,7 @@ LINES = b"".join(b"line %d\n" % number for number in range(20_000))
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pistage.master.logs.archiver._CHECK_EVERY_S", 0.05)
-    monkeypatch.setitem(Sealer.__init__.__kwdefaults__, "delay_s", 0.05)
+    monkeypatch.setitem(LogCompactor.__init__.__kwdefaults__, "delay_s", 0.05)
 
 
 @pytest.fixture
@@ -108,7 +108,7 @@ async def test_a_sealed_file_is_replaced_by_a_stub_only_if_the_archive_has_the_s
         run = await a_run(api, agent)
         await until(lambda: is_archived(data_dir, run))
     [path] = (tmp_path / "archive").glob("*/*/*/*.sealed")
-    [(part, sealed)] = SealedFile.open(path).streams.items()
+    [(part, sealed)] = CompactedFile.open(path).streams.items()
     for output in (b"x" * len(LINES), LINES):
         (tmp_path / "plain").write_bytes(output)
         write(path, [StreamFile(*part, tmp_path / "plain", sealed.length)], codec=Codec.RAW)

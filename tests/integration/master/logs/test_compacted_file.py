@@ -13,7 +13,7 @@ import pytest
 from pistage.errors import Code, PistageError
 from pistage.master.logs import compacted_file
 from pistage.master.logs.archive import archive_at
-from pistage.master.logs.compacted_file import OpenFiles, SealedFile, StreamFile, stub_of, unseal
+from pistage.master.logs.compacted_file import CompactedFile, OpenFiles, StreamFile, expand_compacted, stub_of
 from pistage.wire.codecs import Codec
 
 Streams = dict[tuple[str, int], bytes]
@@ -53,7 +53,7 @@ def a_sealed_file(directory: Path, streams: Streams, codec: Codec = Codec.ZLIB) 
 @pytest.mark.parametrize("seed", range(4))
 def test_any_read_of_a_sealed_file_returns_the_bytes_of_the_plain_file(tmp_path: Path, codec: Codec, seed: int) -> None:
     streams, chance = some_streams(seed), random.Random(seed)
-    file = SealedFile.open(a_sealed_file(tmp_path, streams, codec))
+    file = CompactedFile.open(a_sealed_file(tmp_path, streams, codec))
     for (step, stream), data in streams.items():
         places = [0, 1, len(data) - 1, len(data), len(data) + 9, *(chance.randrange(len(data) + 1) for _ in range(30))]
         for place in [place for place in places if place >= 0]:
@@ -72,13 +72,13 @@ def test_a_sealed_file_has_the_length_and_sha_256_of_the_plain_files(tmp_path: P
     assert {part: (one.length, one.sha256) for part, one in told.items()} == {
         part: (len(data), hashlib.sha256(data).hexdigest()) for part, data in streams.items()
     }
-    assert SealedFile.open(path).streams == told
+    assert CompactedFile.open(path).streams == told
 
 
 def test_only_the_given_length_of_a_plain_file_is_sealed(tmp_path: Path) -> None:
     (source,) = plain_files(tmp_path / "plain", {("1", 1): b"kept, and what a crash left"})
     compacted_file.write(tmp_path / "s", [StreamFile("1", 1, source.path, 4)], codec=Codec.ZLIB)
-    assert SealedFile.open(tmp_path / "s").read("1", 1, 0, 99) == b"kept"
+    assert CompactedFile.open(tmp_path / "s").read("1", 1, 0, 99) == b"kept"
 
 
 def test_a_plain_file_that_is_too_short_is_refused_and_leaves_no_sealed_file(tmp_path: Path) -> None:
@@ -108,7 +108,7 @@ def test_incompressible_blocks_are_stored_as_they_are(tmp_path: Path) -> None:
     text = b"the same line, again and again\n" * 30_000
     path = a_sealed_file(tmp_path, {("1", 1): noise, ("1", 2): text})
     assert len(noise) < path.stat().st_size < len(noise) + len(text) // 20
-    assert SealedFile.open(path).read("1", 1, 0, len(noise)) == noise
+    assert CompactedFile.open(path).read("1", 1, 0, len(noise)) == noise
 
 
 def test_a_faulty_compressor_costs_no_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -116,7 +116,7 @@ def test_a_faulty_compressor_costs_no_output(tmp_path: Path, monkeypatch: pytest
     text = b"the same line, again and again\n" * 3_000
     path = a_sealed_file(tmp_path, {("1", 1): text})
     monkeypatch.undo()
-    assert SealedFile.open(path).read("1", 1, 0, len(text)) == text
+    assert CompactedFile.open(path).read("1", 1, 0, len(text)) == text
 
 
 @pytest.mark.parametrize("codec", Codec)
@@ -130,7 +130,7 @@ def test_any_changed_byte_of_a_sealed_file_is_detected(
     for at in range(len(whole)):
         path.write_bytes(whole[:at] + bytes([whole[at] ^ 0x10]) + whole[at + 1 :])
         with pytest.raises(PistageError, match="damaged") as refusal:
-            file = SealedFile.open(path)
+            file = CompactedFile.open(path)
             for part, data in streams.items():
                 file.read(*part, 0, len(data))
         assert refusal.value.code is Code.STORAGE
@@ -144,7 +144,7 @@ def test_a_truncated_sealed_file_is_detected(tmp_path: Path, monkeypatch: pytest
     for end in range(len(whole)):
         path.write_bytes(whole[:end])
         with pytest.raises(PistageError, match="damaged"):
-            SealedFile.open(path)
+            CompactedFile.open(path)
 
 
 def test_a_damaged_block_leaves_the_others_readable(tmp_path: Path) -> None:
@@ -153,7 +153,7 @@ def test_a_damaged_block_leaves_the_others_readable(tmp_path: Path) -> None:
     with path.open("r+b") as file:
         file.seek(compacted_file.BLOCK_BYTES + 100)
         file.write(b"damage")
-    reading = SealedFile.open(path)
+    reading = CompactedFile.open(path)
     first, last = compacted_file.BLOCK_BYTES, 2 * compacted_file.BLOCK_BYTES
     assert reading.read("1", 1, 0, first) == data[:first]
     assert reading.read("1", 1, last, first) == data[last:]
@@ -164,7 +164,9 @@ def test_a_damaged_block_leaves_the_others_readable(tmp_path: Path) -> None:
 def test_a_read_of_a_sealed_file_touches_only_the_blocks_it_needs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    file = SealedFile.open(a_sealed_file(tmp_path, {("1", 1): lines(random.Random(1), 4 * compacted_file.BLOCK_BYTES)}))
+    file = CompactedFile.open(
+        a_sealed_file(tmp_path, {("1", 1): lines(random.Random(1), 4 * compacted_file.BLOCK_BYTES)})
+    )
     touched: list[int] = []
     real = os.pread
     monkeypatch.setattr(os, "pread", lambda fd, length, at: touched.append(at) or real(fd, length, at))
@@ -179,7 +181,7 @@ def test_a_read_of_a_sealed_file_touches_only_the_blocks_it_needs(
 
 def test_many_threads_read_one_sealed_file(tmp_path: Path) -> None:
     data = lines(random.Random(1), 3 * compacted_file.BLOCK_BYTES + 5)
-    file = SealedFile.open(a_sealed_file(tmp_path, {("1", 1): data}, Codec.ZSTD))
+    file = CompactedFile.open(a_sealed_file(tmp_path, {("1", 1): data}, Codec.ZSTD))
     places = [random.Random(seed).randrange(len(data)) for seed in range(300)]
     with ThreadPoolExecutor(8) as threads:
         assert list(threads.map(lambda place: file.read("1", 1, place, 1_000), places)) == [
@@ -193,7 +195,7 @@ def test_many_threads_read_one_sealed_file(tmp_path: Path) -> None:
 def test_unsealing_restores_the_plain_files(tmp_path: Path) -> None:
     streams = some_streams(7)
     path = a_sealed_file(tmp_path, streams, Codec.ZSTD)
-    unseal(path, tmp_path / "attempt")
+    expand_compacted(path, tmp_path / "attempt")
     assert {file.name: file.read_bytes() for file in (tmp_path / "attempt").iterdir()} == {
         f"{step}.{stream}": data for (step, stream), data in streams.items()
     }
@@ -206,7 +208,7 @@ def test_a_damaged_file_is_not_unsealed(tmp_path: Path) -> None:
     raw[500] ^= 1
     path.write_bytes(raw)
     with pytest.raises(PistageError, match="damaged"):
-        unseal(path, tmp_path / "attempt")
+        expand_compacted(path, tmp_path / "attempt")
     assert sorted(os.listdir(tmp_path)) == ["attempt.sealed", "plain"]  # noqa: PTH208 - two names, no paths
 
 
@@ -242,7 +244,7 @@ def test_a_crash_during_unsealing_leaves_the_sealed_or_the_plain_files_whole(tmp
         with pytest.MonkeyPatch.context() as patch:
             calls = crash_at(patch, step)
             try:
-                unseal(path, plain)
+                expand_compacted(path, plain)
             except Crash:
                 pass
             else:
@@ -250,8 +252,8 @@ def test_a_crash_during_unsealing_leaves_the_sealed_or_the_plain_files_whole(tmp
         assert calls() == step + 1 or calls() == step + 2  # its error handling fails as well
         assert path.exists() or plain.exists()
         if path.exists():
-            assert SealedFile.open(path).read("1", 1, 0, 999) == streams["1", 1]
-            unseal(path, plain)  # at the next start
+            assert CompactedFile.open(path).read("1", 1, 0, 999) == streams["1", 1]
+            expand_compacted(path, plain)  # at the next start
         assert {file.name: file.read_bytes() for file in plain.iterdir()} == {"1.1": b"hello " * 20, "2.2": b"world"}
     assert step > 6
 
@@ -288,7 +290,7 @@ def test_sealed_files_without_readers_are_closed(tmp_path: Path) -> None:
 
 def test_a_large_stream_is_sealed_and_read_whole(tmp_path: Path) -> None:
     data = lines(random.Random(1), 500_001) * 40
-    file = SealedFile.open(a_sealed_file(tmp_path, {("1", 1): data}, Codec.ZSTD))
+    file = CompactedFile.open(a_sealed_file(tmp_path, {("1", 1): data}, Codec.ZSTD))
     digest = hashlib.sha256()
     for block in file.blocks("1", 1):
         digest.update(block)
@@ -301,18 +303,18 @@ def test_a_stub_reads_from_the_archive_and_reports_a_missing_object(tmp_path: Pa
     (tmp_path / "archive").mkdir()
     url = f"file://{tmp_path}/archive"
     archive_at(url).put("run/attempt", path)
-    told = SealedFile.open(path).streams
+    told = CompactedFile.open(path).streams
     made, streams_there = stub_of(url, "run/attempt")
     assert streams_there == told
     stub.write_bytes(made)
     path.unlink()
-    file = SealedFile.open(stub)
+    file = CompactedFile.open(stub)
     assert file.streams == told
     for (step, stream), data in streams.items():
         assert file.read(step, stream, 100, 1 << 20) == data[100 : 100 + (1 << 20)]
     archive_at(url).delete_below("run")
     with pytest.raises(PistageError, match="has lost run/attempt"):
-        SealedFile.open(stub).read(*next(key for key, data in streams.items() if data), 0, 10)
+        CompactedFile.open(stub).read(*next(key for key, data in streams.items() if data), 0, 10)
 
 
 def test_a_damaged_stub_is_detected(tmp_path: Path) -> None:
@@ -322,7 +324,7 @@ def test_a_damaged_stub_is_detected(tmp_path: Path) -> None:
     for at in range(0, len(whole), 7):
         stub.write_bytes(whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :])
         with pytest.raises(PistageError, match="damaged"):
-            SealedFile.open(stub)
+            CompactedFile.open(stub)
 
 
 @pytest.mark.parametrize("left", [0, 5, 100, -1])

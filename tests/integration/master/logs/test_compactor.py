@@ -24,12 +24,12 @@ from pistage.errors import Code, PistageError
 from pistage.master.logs import compacted_file as sealed
 from pistage.master.logs import compactor as sealer
 from pistage.master.logs import run_index
-from pistage.master.logs.compactor import Sealer, SealOutcome
+from pistage.master.logs.compactor import CompactionOutcome, LogCompactor
 from pistage.master.logs.repair import OutputRepair
 from pistage.master.logs.run_index import RECORD_BYTES
-from pistage.master.logs.run_state import files_seen
+from pistage.master.logs.run_state import file_stamps
 from pistage.master.logs.store import OutputStore
-from pistage.master.logs.writer import Appended, IncomingFrame, OutputLimits, OutputWriter
+from pistage.master.logs.writer import AppendResult, IncomingFrame, OutputLimits, OutputWriter
 from pistage.master.state.database import Reader
 from pistage.wire import GapReason
 from pistage.wire.codecs import Codec
@@ -107,16 +107,16 @@ class Group:
 class Place:
     """A store, its sealer, and the state that the sealer reads."""
 
-    def __init__(self, directory: Path, store: OutputStore, sealer: Sealer, tables: AttemptTables) -> None:
+    def __init__(self, directory: Path, store: OutputStore, sealer: LogCompactor, tables: AttemptTables) -> None:
         self.directory, self.store, self.sealer, self.tables = directory, store, sealer, tables
 
     async def put(
         self, data: bytes, offset: int = 0, *, stream: int = 1, attempt: str = ATTEMPT, run: str = RUN
-    ) -> Appended:
+    ) -> AppendResult:
         frame = wire.OutputFrame(attempt_id=attempt, step="1", stream=stream, offset=offset, at=7, data=data)
         return await (await self.store.append(run, frame, term=0))
 
-    async def seal(self, attempt: str = ATTEMPT) -> SealOutcome:
+    async def seal(self, attempt: str = ATTEMPT) -> CompactionOutcome:
         return (await self.sealer.seal_ended([attempt]))[attempt]
 
     async def read(self, stream: int = 1) -> bytes:
@@ -140,7 +140,7 @@ async def a_place(
     await reader.open()
     async with a_store(directory / "logs") as store:
         repair = OutputRepair(group or Group("here"), LocalTransport(stores or {}), directory / "logs")
-        service = Sealer(lambda: reader, store, directory / "logs", repair=repair, delay_s=delay_s)
+        service = LogCompactor(lambda: reader, store, directory / "logs", repair=repair, delay_s=delay_s)
         try:
             yield Place(directory, store, service, tables)
         finally:
@@ -162,13 +162,13 @@ async def test_the_output_of_an_ended_attempt_becomes_one_smaller_file_that_read
         await place.put(b"error\n", stream=2)
         before = await place.store.read_batch(RUN, 0, 10, 1 << 20)
         place.tables.ended(ATTEMPT, TEXT, b"error\n")
-        assert await place.seal() is SealOutcome.SEALED
+        assert await place.seal() is CompactionOutcome.SEALED
         assert not place.plain.exists()
         assert place.sealed.stat().st_size < len(TEXT) // 10
         assert (await place.read(1), await place.read(2)) == (TEXT, b"error\n")
         assert bytes_in(place.store, RUN, (ATTEMPT, "1", 1), 1_000, 50) == TEXT[1_000:1_050]
         assert await place.store.read_batch(RUN, 0, 10, 1 << 20) == before  # so another master gets a copy
-        assert await place.seal() is SealOutcome.NOTHING
+        assert await place.seal() is CompactionOutcome.NOTHING
         assert place.sealer.sealed_count == 1
 
 
@@ -177,30 +177,30 @@ async def test_a_run_that_is_not_open_is_sealed_from_its_index(tmp_path: Path) -
         await place.put(b"before a restart")
         await place.store.end(RUN)
         place.tables.ended(ATTEMPT, b"before a restart")
-        assert await place.seal() is SealOutcome.SEALED
+        assert await place.seal() is CompactionOutcome.SEALED
         assert await place.read() == b"before a restart"
-        assert await place.put(b"", 16) == Appended(16)
+        assert await place.put(b"", 16) == AppendResult(16)
 
 
 async def test_running_and_unknown_attempts_are_not_sealed(tmp_path: Path) -> None:
     async with a_place(tmp_path) as place:
         await place.put(b"so far")
-        assert await place.seal() is SealOutcome.NOTHING
+        assert await place.seal() is CompactionOutcome.NOTHING
         place.tables.attempt(ATTEMPT, state="running")
-        assert await place.seal() is SealOutcome.NOTHING
+        assert await place.seal() is CompactionOutcome.NOTHING
         assert place.plain.exists()
 
 
 async def test_output_that_is_incomplete_here_is_not_sealed_yet(tmp_path: Path) -> None:
     async with a_place(tmp_path) as place:
         place.tables.ended(ATTEMPT, b"hello world")
-        assert await place.seal() is SealOutcome.NOTHING  # nothing of the run is here: it is found when it comes
+        assert await place.seal() is CompactionOutcome.NOTHING  # nothing of the run is here: it is found when it comes
         await place.put(b"of another attempt", attempt=wire.new_id())
-        assert await place.seal() is SealOutcome.LATER
+        assert await place.seal() is CompactionOutcome.LATER
         await place.put(b"hello")
-        assert await place.seal() is SealOutcome.LATER
+        assert await place.seal() is CompactionOutcome.LATER
         await place.put(b" world", 5)
-        assert await place.seal() is SealOutcome.SEALED
+        assert await place.seal() is CompactionOutcome.SEALED
         assert await place.read() == b"hello world"
 
 
@@ -211,7 +211,7 @@ async def test_the_stored_part_of_a_stream_with_a_gap_is_sealed(tmp_path: Path) 
         await (await place.store.append(RUN, gap, term=0))
         await place.put(b"tail", 94)
         place.tables.ended(ATTEMPT, b"head" + b"." * 90 + b"tail")
-        assert await place.seal() is SealOutcome.SEALED
+        assert await place.seal() is CompactionOutcome.SEALED
         assert await place.read() == b"headtail"
 
 
@@ -220,9 +220,9 @@ async def test_output_that_no_agent_reported_is_sealed_an_hour_later(tmp_path: P
         await place.put(b"then the agent was gone")
         place.tables.attempt(ATTEMPT, state="lost", finished_at=wire.now_ms())
         place.tables.step(ATTEMPT, "1", None)
-        assert await place.seal() is SealOutcome.LATER
+        assert await place.seal() is CompactionOutcome.LATER
         place.tables.attempt(ATTEMPT, state="lost", finished_at=wire.now_ms() - 3_700_000)
-        assert await place.seal() is SealOutcome.SEALED
+        assert await place.seal() is CompactionOutcome.SEALED
         assert await place.read() == b"then the agent was gone"
 
 
@@ -230,7 +230,7 @@ async def test_an_attempt_without_output_is_not_sealed(tmp_path: Path) -> None:
     async with a_place(tmp_path) as place:
         await place.put(b"of another attempt", attempt=wire.new_id())
         place.tables.ended(ATTEMPT, b"")
-        assert await place.seal() is SealOutcome.NOTHING
+        assert await place.seal() is CompactionOutcome.NOTHING
 
 
 async def test_output_that_changes_while_it_is_sealed_stays_plain(
@@ -247,11 +247,11 @@ async def test_output_that_changes_while_it_is_sealed_stays_plain(
 
         with monkeypatch.context() as patch:
             patch.setattr(place.store, "seal", late)
-            assert await place.seal() is SealOutcome.LATER
+            assert await place.seal() is CompactionOutcome.LATER
         assert not place.sealed.exists()
         assert await place.read() == b"so far, and more"
         assert list((tmp_path / "logs").glob("*.sealing")) == []
-        assert await place.seal() is SealOutcome.SEALED
+        assert await place.seal() is CompactionOutcome.SEALED
         assert await place.read() == b"so far, and more"
 
 
@@ -263,11 +263,11 @@ async def test_output_is_not_sealed_while_the_disk_has_no_room_for_both_forms(
         place.tables.ended(ATTEMPT, TEXT)
         with monkeypatch.context() as patch:
             patch.setattr(shutil, "disk_usage", lambda path: shutil._ntuple_diskusage(1, 1, len(TEXT) - 1))
-            assert await place.seal() is SealOutcome.LATER
+            assert await place.seal() is CompactionOutcome.LATER
         with monkeypatch.context() as patch:
             patch.setattr(sealed, "write", lambda *given, **named: (_ for _ in ()).throw(OSError(28, "No space left")))
-            assert await place.seal() is SealOutcome.LATER
-        assert await place.seal() is SealOutcome.SEALED
+            assert await place.seal() is CompactionOutcome.LATER
+        assert await place.seal() is CompactionOutcome.SEALED
 
 
 async def test_sealing_and_unsealing_keep_the_file_permissions(tmp_path: Path) -> None:
@@ -275,7 +275,7 @@ async def test_sealing_and_unsealing_keep_the_file_permissions(tmp_path: Path) -
         await place.put(b"hello")
         mode = (place.plain / "1.1").stat().st_mode
         place.tables.attempt(ATTEMPT, state="lost")
-        assert await place.seal() is SealOutcome.SEALED
+        assert await place.seal() is CompactionOutcome.SEALED
         assert place.sealed.stat().st_mode == mode
         await place.put(b" world", 5)
         assert (place.plain / "1.1").stat().st_mode == mode
@@ -293,7 +293,7 @@ async def test_output_that_differs_from_its_sha_256_stays_plain_and_is_logged_on
         file = place.plain / "1.1"
         file.write_bytes(b"A" + TEXT[1:])
         for _ in range(2):
-            assert await place.seal() is SealOutcome.DAMAGED
+            assert await place.seal() is CompactionOutcome.DAMAGED
         assert set(place.sealer.damaged) == {ATTEMPT}
         errors = [record.message for record in caplog.records if record.levelname == "ERROR"]
         assert len(errors) == 1
@@ -302,7 +302,7 @@ async def test_output_that_differs_from_its_sha_256_stays_plain_and_is_logged_on
         assert await place.read() == b"A" + TEXT[1:]
         assert not place.sealed.exists()
         file.write_bytes(TEXT)
-        assert await place.seal() is SealOutcome.SEALED
+        assert await place.seal() is CompactionOutcome.SEALED
         assert place.sealer.damaged == {}
 
 
@@ -311,7 +311,7 @@ async def test_a_plain_file_shorter_than_its_index_says_counts_as_damaged(tmp_pa
         await place.put(TEXT)
         place.tables.ended(ATTEMPT, TEXT)
         os.truncate(place.plain / "1.1", 100)
-        assert await place.seal() is SealOutcome.DAMAGED
+        assert await place.seal() is CompactionOutcome.DAMAGED
 
 
 async def test_readers_of_a_damaged_sealed_file_get_an_error_and_other_attempts_are_read(tmp_path: Path) -> None:
@@ -320,10 +320,10 @@ async def test_readers_of_a_damaged_sealed_file_get_an_error_and_other_attempts_
         await place.put(TEXT)
         await place.put(b"whole", attempt=other)
         place.tables.ended(ATTEMPT, TEXT)
-        assert await place.seal() is SealOutcome.SEALED
+        assert await place.seal() is CompactionOutcome.SEALED
         spoil(place.sealed)
         await place.store.end(RUN)
-        assert await place.put(b"", 5, attempt=other) == Appended(5)  # its index is as it was
+        assert await place.put(b"", 5, attempt=other) == AppendResult(5)  # its index is as it was
         assert bytes_in(place.store, RUN, (other, "1", 1), 0, 9) == b"whole"
         with pytest.raises(PistageError, match="damaged") as refusal:
             await place.read()
@@ -354,7 +354,7 @@ async def test_damaged_output_is_repaired_from_a_master_that_has_what_was_printe
         place.tables.ended(ATTEMPT, whole)
         for name in {"leader", "other", "logs"} - {whole_at}:
             spoil(tmp_path / name / RUN / ATTEMPT / "1.1")
-        assert await place.seal() is SealOutcome.SEALED
+        assert await place.seal() is CompactionOutcome.SEALED
         assert await place.read() == whole
         assert place.sealer.damaged == {}
         assert sorted(path.name for path in (tmp_path / "logs").iterdir()) == [RUN]
@@ -372,7 +372,7 @@ async def test_each_stream_is_sealed_from_the_master_where_it_is_intact(tmp_path
         place.tables.ended(ATTEMPT, TEXT, TEXT)
         spoil(place.plain / "1.1")
         spoil(tmp_path / "leader" / RUN / ATTEMPT / "1.2")
-        assert await place.seal() is SealOutcome.SEALED
+        assert await place.seal() is CompactionOutcome.SEALED
         assert (await place.read(1), await place.read(2)) == (TEXT, TEXT)
 
 
@@ -399,7 +399,7 @@ async def test_damaged_output_is_repaired_from_a_master_that_has_only_stubs(tmp_
         (directory / f"{stubbed}.stub").write_bytes(sealed.stub_of(url, "it")[0])
         shutil.rmtree(directory / stubbed)
         spoil(place.plain / "1.1")
-        assert await place.seal() is SealOutcome.SEALED
+        assert await place.seal() is CompactionOutcome.SEALED
         assert await place.read() == TEXT[:3_000]
 
 
@@ -414,7 +414,7 @@ async def test_a_repair_that_cannot_write_its_files_does_not_stop_the_master(tmp
         place.tables.ended(ATTEMPT, TEXT)
         spoil(place.plain / "1.1")
         (tmp_path / "logs" / f"{ATTEMPT}.mending").write_text("in the way")
-        assert await place.seal() is SealOutcome.DAMAGED
+        assert await place.seal() is CompactionOutcome.DAMAGED
         assert place.sealer.damaged == {ATTEMPT: False}
 
 
@@ -428,10 +428,10 @@ async def test_damage_on_every_master_is_final_and_not_fetched_again(tmp_path: P
         for store in (leader, place.store):
             await (await store.append(RUN, frame, term=0))
         place.tables.ended(ATTEMPT, b"was sent!")
-        assert await place.seal() is SealOutcome.DAMAGED
+        assert await place.seal() is CompactionOutcome.DAMAGED
         assert place.sealer.damaged == {ATTEMPT: False}  # one is away
         group.membership = raft.Membership(voters=("here", "leader"))
-        assert await place.seal() is SealOutcome.DAMAGED
+        assert await place.seal() is CompactionOutcome.DAMAGED
         assert place.sealer.damaged == {ATTEMPT: True}
         assert await place.read() == b"what came"
 
@@ -461,13 +461,13 @@ async def test_late_output_unseals_the_attempt_and_is_sealed_with_it(tmp_path: P
     async with a_place(tmp_path) as place:
         await place.put(b"hello")
         place.tables.attempt(ATTEMPT, state="lost")
-        assert await place.seal() is SealOutcome.SEALED
-        assert await place.put(b"hello") == Appended(5)  # a repeat changes nothing
+        assert await place.seal() is CompactionOutcome.SEALED
+        assert await place.put(b"hello") == AppendResult(5)  # a repeat changes nothing
         assert place.sealed.exists()
-        assert await place.put(b" world", 5) == Appended(11)
+        assert await place.put(b" world", 5) == AppendResult(11)
         assert not place.sealed.exists()
         assert await place.read() == b"hello world"
-        assert await place.seal() is SealOutcome.SEALED
+        assert await place.seal() is CompactionOutcome.SEALED
         assert await place.read() == b"hello world"
 
 
@@ -477,14 +477,14 @@ async def test_late_output_of_a_damaged_attempt_is_refused_and_other_frames_are_
     async with a_place(tmp_path) as place:
         await place.put(TEXT)
         place.tables.ended(ATTEMPT, TEXT)
-        assert await place.seal() is SealOutcome.SEALED
+        assert await place.seal() is CompactionOutcome.SEALED
         spoil(place.sealed, 20)
         answers = await asyncio.gather(
             place.put(b"late", len(TEXT)), place.put(b"other", attempt=wire.new_id()), return_exceptions=True
         )
         assert isinstance(answers[0], PistageError)
         assert answers[0].code is Code.STORAGE
-        assert answers[1] == Appended(5)
+        assert answers[1] == AppendResult(5)
         assert "steps are blocked" not in caplog.text  # which would mean a full disk
 
 
@@ -501,7 +501,7 @@ async def test_a_leader_replaces_the_output_of_a_sealed_attempt(tmp_path: Path) 
     async with a_place(tmp_path) as place:
         await place.put(b"another")
         place.tables.attempt(ATTEMPT, state="lost")
-        assert await place.seal() is SealOutcome.SEALED
+        assert await place.seal() is CompactionOutcome.SEALED
         assert await place.store.extend(2, [batch]) == (Fit(True, 1),)
         assert await place.read() == b"what was printed"
         assert not place.sealed.exists()
@@ -516,7 +516,7 @@ async def test_a_damaged_sealed_file_that_the_leader_writes_to_is_set_aside_and_
         async with a_place(tmp_path) as place:
             assert await place.store.extend(0, [await leader.read_batch(RUN, 0, 3, 1 << 20)]) == (Fit(True, 3),)
             place.tables.attempt(ATTEMPT, state="lost")
-            assert await place.seal() is SealOutcome.SEALED
+            assert await place.seal() is CompactionOutcome.SEALED
             spoil(place.sealed, 10)
             late = await leader.read_batch(RUN, 3, 4, 1 << 20)
             assert await place.store.extend(0, [late]) == (Fit(False, 1),)
@@ -531,13 +531,13 @@ async def test_sealed_output_beyond_the_index_is_cut_off_when_the_run_is_opened(
         await place.put(b"hello")
         await place.put(b" world", 5)
         place.tables.attempt(ATTEMPT, state="lost")
-        assert await place.seal() is SealOutcome.SEALED
+        assert await place.seal() is CompactionOutcome.SEALED
         await place.store.end(RUN)
         os.truncate(tmp_path / "logs" / RUN / "index", RECORD_BYTES)
         (place.plain.with_suffix(".unsealing")).mkdir()  # and what a crash has left of that
-        assert await place.put(b"") == Appended(5)
+        assert await place.put(b"") == AppendResult(5)
         assert await place.read() == b"hello"
-        assert await place.put(b", you", 5) == Appended(10)
+        assert await place.put(b", you", 5) == AppendResult(10)
         assert await place.read() == b"hello, you"
         assert not place.plain.with_suffix(".unsealing").exists()
 
@@ -546,7 +546,7 @@ async def test_a_removed_run_leaves_no_file_open(tmp_path: Path) -> None:
     async with a_place(tmp_path) as place:
         await place.put(b"hello")
         place.tables.ended(ATTEMPT, b"hello")
-        assert await place.seal() is SealOutcome.SEALED
+        assert await place.seal() is CompactionOutcome.SEALED
         assert await place.read() == b"hello"
         assert str(place.sealed) in open_files()
         await place.store.remove(RUN)
@@ -595,7 +595,7 @@ def a_crash_after(steps: int) -> Iterator[None]:
 def seal_by_hand(writer: OutputWriter, directory: Path, text: bytes) -> None:
     """Seal an attempt as the service does, in this thread."""
     plain = directory / RUN / ATTEMPT
-    seen = files_seen(plain)
+    seen = file_stamps(plain)
     fresh = directory / f"{ATTEMPT}.sealing"
     aside = directory / f"{ATTEMPT}.removed"
     sealed.write(fresh, [sealed.StreamFile("1", 1, plain / "1.1", len(text))], codec=Codec.ZLIB)
@@ -611,7 +611,7 @@ def test_a_crash_at_any_step_of_sealing_leaves_the_output_readable_and_writable(
         directory = tmp_path / str(steps)
         directory.mkdir()
         with closing(OutputWriter(directory, OutputLimits(1 << 30, 1 << 30, 0))) as writer:
-            assert writer.write([IncomingFrame(RUN, frame, 0)]) == [Appended(5)]
+            assert writer.write([IncomingFrame(RUN, frame, 0)]) == [AppendResult(5)]
             try:
                 with a_crash_after(steps):
                     seal_by_hand(writer, directory, b"hello")
@@ -622,10 +622,10 @@ def test_a_crash_at_any_step_of_sealing_leaves_the_output_readable_and_writable(
                 break
             assert run_index.read_bytes(directory / RUN, key, 0, 5) == b"hello"
         with closing(OutputWriter(directory, OutputLimits(1 << 30, 1 << 30, 0))) as writer:
-            assert writer.write([IncomingFrame(RUN, late, 0)]) == [Appended(11)]
+            assert writer.write([IncomingFrame(RUN, late, 0)]) == [AppendResult(11)]
             assert run_index.read_bytes(directory / RUN, key, 0, 99) == b"hello world"
     assert steps > 15
-    run_index.close_sealed(tmp_path)
+    run_index.close_compacted(tmp_path)
 
 
 def test_output_is_read_whole_while_it_is_sealed_and_unsealed(tmp_path: Path) -> None:
@@ -648,12 +648,12 @@ def test_output_is_read_whole_while_it_is_sealed_and_unsealed(tmp_path: Path) ->
             reader.start()
         for _ in range(12):
             seal_by_hand(writer, tmp_path, text)
-            sealed.unseal(tmp_path / RUN / f"{ATTEMPT}.sealed", tmp_path / RUN / ATTEMPT)
+            sealed.expand_compacted(tmp_path / RUN / f"{ATTEMPT}.sealed", tmp_path / RUN / ATTEMPT)
         is_over.set()
         for reader in readers:
             reader.join()
     assert wrong == []
-    run_index.close_sealed(tmp_path)
+    run_index.close_compacted(tmp_path)
 
 
 # --- the service -----------------------------------------------------------------------------------------------------
@@ -667,7 +667,7 @@ async def test_a_new_sealer_finds_attempts_that_ended_before_and_removes_the_res
         place.tables.attempt(alive, state="running")
         for attempt in (ATTEMPT, both):
             place.tables.ended(attempt, b"hello")
-        assert await place.seal(both) is SealOutcome.SEALED
+        assert await place.seal(both) is CompactionOutcome.SEALED
         shutil.copytree(tmp_path / "logs" / RUN / ATTEMPT, tmp_path / "logs" / RUN / both)
         (tmp_path / "logs" / f"{ATTEMPT}.sealing").write_bytes(b"half a file")
         async with running(place.sealer.serve()):
@@ -687,10 +687,10 @@ async def test_an_attempt_whose_output_is_incomplete_is_tried_again_until_it_is_
     async with a_place(tmp_path) as place, running(place.sealer.serve()):
         await place.put(b"hello")
         place.tables.ended(ATTEMPT, b"hello world")
-        looks: list[SealOutcome] = []
+        looks: list[CompactionOutcome] = []
         real_seal_ended = place.sealer.seal_ended
 
-        async def seal_ended(attempt_ids: list[str]) -> dict[str, SealOutcome]:
+        async def seal_ended(attempt_ids: list[str]) -> dict[str, CompactionOutcome]:
             outcomes = await real_seal_ended(attempt_ids)
             looks.extend(outcomes.values())
             return outcomes
@@ -698,7 +698,7 @@ async def test_an_attempt_whose_output_is_incomplete_is_tried_again_until_it_is_
         monkeypatch.setattr(place.sealer, "seal_ended", seal_ended)
         place.sealer.on_applied(Outcome(changes=(AttemptEnded(ATTEMPT),)))
         await until(lambda: len(looks) >= 3)
-        assert set(looks) == {SealOutcome.LATER}
+        assert set(looks) == {CompactionOutcome.LATER}
         await place.put(b" world", 5)
         await until(place.sealed.exists)
         assert await place.read() == b"hello world"
@@ -828,7 +828,7 @@ async def seal_all_there_is(group: replicas.Group, name: str) -> bool:
     """Seal a running attempt, which no master does."""
     store, directory = group.up[name].store, group.directory / name
     plain, fresh = directory / replicas.RUN / replicas.ATTEMPT, directory / "fresh"
-    seen = files_seen(plain)
+    seen = file_stamps(plain)
     try:
         streams = await store.streams(replicas.RUN, {replicas.ATTEMPT})
         sources = [sealed.StreamFile("1", 1, plain / "1.1", stream.kept) for stream in (streams or {}).values()]

@@ -21,7 +21,7 @@ from pistage.master.logs import index_blocks, run_state
 from pistage.master.logs.index_blocks import block_of
 from pistage.master.logs.run_index import RECORD_BYTES, FrameRecord
 from pistage.master.logs.store import OutputStore
-from pistage.master.logs.writer import Appended
+from pistage.master.logs.writer import AppendResult
 from pistage.wire import GapReason
 from tests.support.master.stored_output import a_store, blocks_in, bytes_in, records_in
 from tests.support.waiting import until
@@ -39,7 +39,7 @@ def a_gap(offset: int, length: int, reason: GapReason = GapReason.LIMIT) -> wire
     return wire.OutputGap(attempt_id=ATTEMPT, step="1", stream=1, offset=offset, length=length, at=7, reason=reason)
 
 
-async def put(store: OutputStore, frame: wire.OutputFrame | wire.OutputGap) -> Appended:
+async def put(store: OutputStore, frame: wire.OutputFrame | wire.OutputGap) -> AppendResult:
     return await (await store.append(RUN, frame, term=0))
 
 
@@ -52,7 +52,7 @@ async def test_a_stream_holds_exactly_the_appended_bytes(tmp_path: Path) -> None
         for piece in pieces:
             waiting.append(await store.append(RUN, a_frame(piece, offset), term=0))
             offset += len(piece)
-        assert (await asyncio.gather(*waiting))[-1] == Appended(offset)
+        assert (await asyncio.gather(*waiting))[-1] == AppendResult(offset)
         whole = bytes_in(store, RUN, (ATTEMPT, "1", 1), 0, offset + 1)
         assert hashlib.sha256(whole).digest() == hashlib.sha256(b"".join(pieces)).digest()
         records = records_in(store, RUN, 0, 1000)
@@ -61,11 +61,11 @@ async def test_a_stream_holds_exactly_the_appended_bytes(tmp_path: Path) -> None
 
 async def test_a_repeated_frame_is_trimmed_and_one_beyond_the_end_is_refused(tmp_path: Path) -> None:
     async with a_store(tmp_path) as store:
-        assert await put(store, a_frame(b"hello")) == Appended(5)
-        assert await put(store, a_frame(b"hello")) == Appended(5)
-        assert await put(store, a_frame(b"lo world", 3)) == Appended(11)
-        assert await put(store, a_frame(b"later", 20)) == Appended(11, is_gap=True)
-        assert await put(store, a_frame(b"")) == Appended(11)
+        assert await put(store, a_frame(b"hello")) == AppendResult(5)
+        assert await put(store, a_frame(b"hello")) == AppendResult(5)
+        assert await put(store, a_frame(b"lo world", 3)) == AppendResult(11)
+        assert await put(store, a_frame(b"later", 20)) == AppendResult(11, is_gap=True)
+        assert await put(store, a_frame(b"")) == AppendResult(11)
         assert bytes_in(store, RUN, (ATTEMPT, "1", 1), 0, 100) == b"hello world"
 
 
@@ -74,7 +74,7 @@ async def test_foreign_files_beside_the_output_are_ignored(tmp_path: Path) -> No
         await put(store, a_frame(b"hello"))
     (tmp_path / RUN / ATTEMPT / "1.1.bak").write_bytes(b"hello")
     async with a_store(tmp_path) as store:
-        assert await put(store, a_frame(b" world", 5)) == Appended(11)
+        assert await put(store, a_frame(b" world", 5)) == AppendResult(11)
     assert (tmp_path / RUN / ATTEMPT / "1.1.bak").read_bytes() == b"hello"
 
 
@@ -116,7 +116,7 @@ async def test_lengths_are_found_again_after_a_restart(tmp_path: Path) -> None:
     async with a_store(tmp_path) as store:
         await put(store, a_frame(b"hello"))
     async with a_store(tmp_path) as store:
-        assert await put(store, a_frame(b" world", 5)) == Appended(11)
+        assert await put(store, a_frame(b" world", 5)) == AppendResult(11)
 
 
 async def test_bytes_beyond_the_index_after_a_crash_are_cut_off_and_accepted_again(tmp_path: Path) -> None:
@@ -127,8 +127,8 @@ async def test_bytes_beyond_the_index_after_a_crash_are_cut_off_and_accepted_aga
     with (tmp_path / RUN / "index").open("ab") as file:
         file.write(b"x" * (RECORD_BYTES // 2))
     async with a_store(tmp_path) as store:
-        assert await put(store, a_frame(b"")) == Appended(5)
-        assert await put(store, a_frame(b" world", 5)) == Appended(11)
+        assert await put(store, a_frame(b"")) == AppendResult(5)
+        assert await put(store, a_frame(b" world", 5)) == AppendResult(11)
         assert bytes_in(store, RUN, (ATTEMPT, "1", 1), 0, 100) == b"hello world"
         assert len(records_in(store, RUN, 0, 10)) == 2
 
@@ -143,7 +143,7 @@ async def test_a_full_disk_refuses_output_until_there_is_space(tmp_path: Path, m
                 await put(store, a_frame(b" world", 5))
             assert caught.value.code is Code.STORAGE
         assert os.write is real_write
-        assert await put(store, a_frame(b" world", 5)) == Appended(11)
+        assert await put(store, a_frame(b" world", 5)) == AppendResult(11)
 
 
 async def test_output_is_refused_when_less_than_the_reserve_is_free(tmp_path: Path) -> None:
@@ -158,13 +158,13 @@ async def test_a_stream_at_its_limit_accepts_a_gap_and_then_a_tail_also_after_a_
 ) -> None:
     async with a_store(tmp_path, **{bound: 1_000}) as store:
         await put(store, a_frame(b"x" * 800))
-        assert await put(store, a_frame(b"y" * 300, 800)) == Appended(800, is_full=True)
-        assert await put(store, a_gap(800, 0)) == Appended(800)  # a gap without a length, reported at the limit
-        assert await put(store, a_frame(b"y" * 300, 800)) == Appended(800, is_full=True)
-        assert await put(store, a_gap(800, 9_000)) == Appended(9_800, missing=9_000)
-        assert await put(store, a_frame(b"tail", 9_800)) == Appended(9_804, missing=9_000)
+        assert await put(store, a_frame(b"y" * 300, 800)) == AppendResult(800, is_full=True)
+        assert await put(store, a_gap(800, 0)) == AppendResult(800)  # a gap without a length, reported at the limit
+        assert await put(store, a_frame(b"y" * 300, 800)) == AppendResult(800, is_full=True)
+        assert await put(store, a_gap(800, 9_000)) == AppendResult(9_800, missing=9_000)
+        assert await put(store, a_frame(b"tail", 9_800)) == AppendResult(9_804, missing=9_000)
     async with a_store(tmp_path, **{bound: 1_000}) as store:
-        assert await put(store, a_frame(b"s", 9_804)) == Appended(9_805, missing=9_000)
+        assert await put(store, a_frame(b"s", 9_804)) == AppendResult(9_805, missing=9_000)
         assert bytes_in(store, RUN, (ATTEMPT, "1", 1), 799, 99) == b"xtails"
         records = records_in(store, RUN, 0, 99)
         assert [(one.offset, one.place, one.length, one.gap) for one in records] == [
@@ -210,9 +210,9 @@ async def test_the_number_of_gaps_and_tails_of_a_run_is_limited(
         for _ in range(2):
             at = await fill(store, (await put(store, a_gap(at, 1))).length)
         assert at == 2 * (1 + limits.LOG_TAIL_BYTES_MAX)
-        assert await put(store, a_gap(at, 1)) == Appended(at, missing=2, is_full=True)
+        assert await put(store, a_gap(at, 1)) == AppendResult(at, missing=2, is_full=True)
     async with a_store(tmp_path, run_bytes_max=10) as store:
-        assert await put(store, a_gap(at, 1)) == Appended(at, missing=2, is_full=True)
+        assert await put(store, a_gap(at, 1)) == AppendResult(at, missing=2, is_full=True)
         for length in (1, 1, 1):
             at = (await put(store, a_gap(at, length, GapReason.LOST))).length
         assert (await put(store, a_gap(at, 1, GapReason.LOST))).is_full
@@ -229,15 +229,15 @@ async def test_a_gap_that_is_sent_again_is_recorded_once(tmp_path: Path) -> None
     async with a_store(tmp_path) as store:
         await put(store, a_frame(b"hello"))
         for _ in range(2):
-            assert await put(store, a_gap(5, 0, GapReason.ENGINE)) == Appended(5)
+            assert await put(store, a_gap(5, 0, GapReason.ENGINE)) == AppendResult(5)
         for _ in range(2):
-            assert await put(store, a_gap(5, 7, GapReason.LOST)) == Appended(12, missing=7)
-        assert await put(store, a_gap(10, 4, GapReason.LOST)) == Appended(14, missing=9)
+            assert await put(store, a_gap(5, 7, GapReason.LOST)) == AppendResult(12, missing=7)
+        assert await put(store, a_gap(10, 4, GapReason.LOST)) == AppendResult(14, missing=9)
         assert (await put(store, a_gap(15, 1, GapReason.LOST))).is_gap
         assert [one.length for one in records_in(store, RUN, 0, 99)] == [5, 0, 7, 2]
-        assert await put(store, a_frame(b"gone and there", 2)) == Appended(16, missing=9)
+        assert await put(store, a_frame(b"gone and there", 2)) == AppendResult(16, missing=9)
         assert bytes_in(store, RUN, (ATTEMPT, "1", 1), 0, 99) == b"hellore"
-        assert await put(store, a_gap(5, 0, GapReason.ENGINE)) == Appended(16, missing=9)
+        assert await put(store, a_gap(5, 0, GapReason.ENGINE)) == AppendResult(16, missing=9)
         assert len(records_in(store, RUN, 0, 99)) == 5
 
 
@@ -308,8 +308,8 @@ async def test_output_damaged_below_an_index_block_is_cut_off(tmp_path: Path, sp
             index.seek(1_500 * RECORD_BYTES)
             index.write(bytes(RECORD_BYTES))
     async with a_store(tmp_path) as store:
-        assert await put(store, a_frame(b"")) == Appended(1_500)
-        assert await put(store, a_frame(b"y" * 600, 1_500)) == Appended(2_100)
+        assert await put(store, a_frame(b"")) == AppendResult(1_500)
+        assert await put(store, a_frame(b"y" * 600, 1_500)) == AppendResult(2_100)
         assert len(blocks_in(store, RUN)) == 1
 
 
@@ -339,7 +339,7 @@ async def test_many_runs_keep_few_files_open(tmp_path: Path, monkeypatch: pytest
         runs = [wire.new_id() for _ in range(20)]
         for offset in range(3):
             for run_id in runs:
-                assert await (await store.append(run_id, a_frame(b"x", offset), term=0)) == Appended(offset + 1)
+                assert await (await store.append(run_id, a_frame(b"x", offset), term=0)) == AppendResult(offset + 1)
         assert len(os.listdir("/proc/self/fd")) - before < 12  # noqa: PTH208
     assert len(os.listdir("/proc/self/fd")) == before  # noqa: PTH208
 
@@ -391,5 +391,5 @@ async def test_an_index_of_many_records_is_read_in_parts_and_a_tail_of_zeros_is_
     with (tmp_path / RUN / "index").open("ab") as index:
         index.write(bytes(3 * RECORD_BYTES))
     async with a_store(tmp_path) as store:
-        assert await put(store, a_frame(b"y", 10)) == Appended(11)
+        assert await put(store, a_frame(b"y", 10)) == AppendResult(11)
         assert [record.offset for record in records_in(store, RUN, 0, 99)] == list(range(11))

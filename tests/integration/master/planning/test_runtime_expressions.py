@@ -12,7 +12,7 @@ from pistage.core.machine import Outcome
 from pistage.core.model import Result, State
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning import runtime_expressions
-from pistage.master.planning.runtime_expressions import Resolver
+from pistage.master.planning.runtime_expressions import RuntimeExpressionResolver
 from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
 
 TEXT = """
@@ -57,11 +57,11 @@ async def test_a_task_is_assigned_with_the_values_that_another_left(tmp_path: Pa
 async def test_the_next_leader_evaluates_what_the_last_one_did_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def no_service(_: Resolver) -> None:
+    async def no_service(_: RuntimeExpressionResolver) -> None:
         pass
 
     with monkeypatch.context() as idle:
-        idle.setattr(Resolver, "serve", no_service)
+        idle.setattr(RuntimeExpressionResolver, "serve", no_service)
         async with a_master(tmp_path) as api, an_agent(api, features=FEATURES) as (agent, _):
             run = await api.submit(TEXT)
             await end(agent, await agent.receive(wire.Assign), '{"version": "1", "rows": 2}')
@@ -149,11 +149,11 @@ uses:
 async def test_legs_are_made_by_the_next_leader_if_the_last_one_was_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def no_service(_: Resolver) -> None:
+    async def no_service(_: RuntimeExpressionResolver) -> None:
         pass
 
     with monkeypatch.context() as idle:
-        idle.setattr(Resolver, "serve", no_service)
+        idle.setattr(RuntimeExpressionResolver, "serve", no_service)
         async with a_master(tmp_path) as api, an_agent(api, features=FEATURES) as (agent, _):
             run = await api.submit(LEGS)
             await end(agent, await agent.receive(wire.Assign), '{"names": ["a b", "c"]}')

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from pistage.background import together
+from pistage.background import run_concurrently
 from pistage.core.limits import GIB, MIB
 from pistage.errors import PistageError
 from pistage.master.repositories.mirror import MasterMirror
@@ -65,7 +65,7 @@ async def test_an_eviction_does_not_wait_for_a_fetch_that_waits_for_room(
         monkeypatch.setattr("pistage.master.repositories.mirror_space.run_in_thread", release_while_listing)
         await lock.acquire()
         async with asyncio.timeout(30):
-            await together(fetch(), space.make_room())
+            await run_concurrently(fetch(), space.make_room())
         assert (disk / "busy").exists()
 
 

@@ -13,7 +13,7 @@ from aiohttp.test_utils import RawTestServer
 from pistage.core import limits
 from pistage.core.commands import DeleteRepository
 from pistage.errors import PistageError
-from pistage.master.backup.reverted_changes import undone
+from pistage.master.backup.reverted_changes import describe_reverted_changes
 from pistage.master.repositories.mirror import MasterMirror
 from pistage.master.state.checksums import open_read_only
 from pistage.wire.git import GitRemote
@@ -117,7 +117,7 @@ async def test_a_restore_runs_only_what_is_pushed_after_it_and_a_trial_asks_no_s
         async with a_master(tmp_path / "trial") as api:
             assert (await api.call("GET", "/api/v1/repositories/shop%2Fprices"))[0] == 200
             with closing(open_read_only(api.master.context.replica.reader.path)) as db:
-                assert "retry the runs that you need: shop/prices" in "".join(undone(db))
+                assert "retry the runs that you need: shop/prices" in "".join(describe_reverted_changes(db))
         assert (server.requests, (tmp_path / "trial/mirrors").exists()) == ([], False)
 
         restore(tmp_path / "restored", tmp_path / "backups")

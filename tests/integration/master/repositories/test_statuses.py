@@ -6,7 +6,7 @@ from pathlib import Path
 
 from pistage.core import commands as c
 from pistage.core.model import Feature, State
-from pistage.core.repositories.statuses import CommitStatus, RunStanding, state_and_description
+from pistage.core.repositories.statuses import CommitStatus, RunStatusInputs, state_and_description
 from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.http import ForgeRefusalError
 from pistage.master.repositories.forges.interface import RateLimitedError
@@ -157,5 +157,7 @@ async def test_a_status_names_the_first_failed_tests(tmp_path: Path) -> None:
 
 
 def test_a_status_has_no_test_names_of_a_stranger() -> None:
-    run = RunStanding(number=1, state=State.FAILED, is_untrusted=True, failed_tests=1, failed_test_names=("visit me",))
+    run = RunStatusInputs(
+        number=1, state=State.FAILED, is_untrusted=True, failed_tests=1, failed_test_names=("visit me",)
+    )
     assert state_and_description(run)[1] == "#1 failed: members of the project can see why"

@@ -18,7 +18,7 @@ from pistage.core.model import Feature
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.secrets.cluster_key import make_key_file, replace_key
-from pistage.master.secrets.stored_passwords import StoredPasswords
+from pistage.master.secrets.stored_passwords import PasswordMigration
 from pistage.wire import Assign
 from tests.support.e2e.processes import until
 from tests.support.live_files import contents_in
@@ -240,7 +240,7 @@ async def test_a_master_that_leads_again_looks_for_what_another_has_stored(
         await until(lambda: not values.has_passwords_left)
         monkeypatch.setattr(values, "take_passwords", unchanged)
         await api.submit(pipeline())
-        async with running(StoredPasswords(api.master.context.replica, values).serve()):
+        async with running(PasswordMigration(api.master.context.replica, values).serve()):
             await until(partial(given, api))
         assert [value for _, value in await given(api)] == [VALUE]
 

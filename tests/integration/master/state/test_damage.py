@@ -16,7 +16,7 @@ from pistage import raft
 from pistage.core import commands as c
 from pistage.errors import PistageError
 from pistage.master.consensus.raft_log import RaftLog
-from pistage.master.state.checksums import DamagedError, PageSums, is_disk_full
+from pistage.master.state.checksums import DamagedError, PageChecksums, is_disk_full
 from pistage.master.state.database import StateDatabase
 from pistage.master.state.snapshots import Snapshots, copy_state
 from pistage.wire.entries import pack_command
@@ -194,7 +194,7 @@ def killed_in(step: str, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
     def die(*_: object) -> None:
         raise KeyboardInterrupt
 
-    return lambda: monkeypatch.setattr(f"pistage.master.state.checksums.PageSums.{step}", die)
+    return lambda: monkeypatch.setattr(f"pistage.master.state.checksums.PageChecksums.{step}", die)
 
 
 def test_a_snapshot_killed_during_its_first_checkpoint_is_not_damaged(
@@ -222,9 +222,9 @@ def test_a_checkpoint_that_could_not_write_its_check_sums_is_not_reported_as_dam
     log = a_log(tmp_path / "live")
     persist(log, [submitted(1)])
     persist(log, [submitted(n) for n in range(2, 400)])
-    write, written = PageSums._write, 0
+    write, written = PageChecksums._write, 0
 
-    def full(sums: PageSums, mark: int) -> None:
+    def full(sums: PageChecksums, mark: int) -> None:
         nonlocal written
         written += 1
         if written > 1:
@@ -232,7 +232,7 @@ def test_a_checkpoint_that_could_not_write_its_check_sums_is_not_reported_as_dam
         write(sums, mark)
 
     with monkeypatch.context() as patch:
-        patch.setattr(PageSums, "_write", full)
+        patch.setattr(PageChecksums, "_write", full)
         log._checkpoint()
     assert written == 2
     persist(log, [submitted(400)])
@@ -318,7 +318,7 @@ def test_new_sums_are_durable_before_the_log_is_emptied(tmp_path: Path, monkeypa
 
     def sync(directory: Path) -> None:
         size = (directory / "state.db-wal").stat().st_size
-        synced.append((size > 0, PageSums(state.path)._read()))
+        synced.append((size > 0, PageChecksums(state.path)._read()))
 
     monkeypatch.setattr("pistage.master.state.checksums.sync_directory", sync)
     state.checkpoint()

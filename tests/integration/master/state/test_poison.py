@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from pistage import wire
-from pistage.core.definition import Planned
+from pistage.core.definition import PlanningResult
 from pistage.master.planning.planner import Planner, Submission
 from tests.support.master.fakes import a_master, an_agent
 from tests.support.master.triggers.outcomes import run_one, shown, until_fired
@@ -94,7 +94,7 @@ async def test_a_broken_schedule_stops_neither_the_leader_nor_other_schedules(
     poison(tmp_path, "UPDATE schedule SET spec = '{' WHERE name = 'unreadable'")
     plan = Planner.plan
 
-    async def stumble(planner: Planner, submission: Submission, project: str) -> tuple[Planned, str]:
+    async def stumble(planner: Planner, submission: Submission, project: str) -> tuple[PlanningResult, str]:
         if "name: bug" in str(submission.text):
             raise AssertionError("a bug of ours")
         return await plan(planner, submission, project)
@@ -116,7 +116,7 @@ async def test_a_broken_after_rule_stops_neither_the_leader_nor_other_rules(
     poison(tmp_path, "UPDATE after_rule SET spec = '{' WHERE definition = 'unreadable'")
     plan, faults = Planner.plan, [sqlite3.OperationalError("disk I/O error")] * 2
 
-    async def stumble(planner: Planner, submission: Submission, project: str) -> tuple[Planned, str]:
+    async def stumble(planner: Planner, submission: Submission, project: str) -> tuple[PlanningResult, str]:
         if "name: bug" in str(submission.text):
             raise AssertionError("a bug of ours")
         if "name: late" in str(submission.text) and faults:

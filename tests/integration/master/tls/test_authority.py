@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from pistage.background import running
-from pistage.client.tls import trusting
+from pistage.client.tls import cluster_tls_context
 from pistage.errors import PistageError
 from pistage.files import load_key_pair
 from pistage.master.secrets.cluster_key import ClusterKey, make_key_file, replace_key
@@ -58,7 +58,7 @@ async def test_masters_of_one_cluster_trust_each_other_by_any_name(tmp_path: Pat
     make_key_file(tmp_path / "key")
     one, other = certificates(tmp_path / "key"), certificates(tmp_path / "key")
     assert await answer(one.server, other.to_masters) == b"hello"
-    assert await answer(one.server, trusting(read_authorities(tmp_path / "key"))) == b"hello"
+    assert await answer(one.server, cluster_tls_context(read_authorities(tmp_path / "key"))) == b"hello"
 
 
 async def test_a_master_of_another_cluster_is_not_trusted(tmp_path: Path) -> None:
@@ -150,7 +150,7 @@ async def test_browsers_keep_the_last_certificate_while_a_new_one_has_no_key_yet
 @pytest.mark.parametrize("text", ["nothing", "/no/such/file", "TUlJ", "-----BEGIN CERTIFICATE-----\nAAAA\n"])
 def test_what_is_no_certificate_is_refused_with_what_to_do(text: str) -> None:
     with pytest.raises(PistageError, match="tls_ca is not a certificate") as refused:
-        trusting(text)
+        cluster_tls_context(text)
     assert "pistage cluster authority" in (refused.value.hint or "")
 
 

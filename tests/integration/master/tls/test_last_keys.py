@@ -9,7 +9,7 @@ from pistage.errors import PistageError
 from pistage.master import recovery
 from pistage.master.secrets.cluster_key import make_key_file, replace_key
 from pistage.master.service import Master
-from pistage.master.tls.certificates import LastKeys
+from pistage.master.tls.certificates import RecordedKeyFingerprints
 
 
 async def test_a_key_may_be_replaced_in_turn_but_not_swapped(tmp_path: Path) -> None:
@@ -32,8 +32,10 @@ async def test_a_key_may_be_replaced_in_turn_but_not_swapped(tmp_path: Path) -> 
 
 
 def test_a_master_with_tls_can_join_anew_and_with_the_key_that_the_group_has_then(tmp_path: Path) -> None:
-    def last_keys(key: str) -> LastKeys:
-        return LastKeys(MasterConfig(data_dir=tmp_path / "m"), [make_key_file(tmp_path / key).fingerprint])
+    def last_keys(key: str) -> RecordedKeyFingerprints:
+        return RecordedKeyFingerprints(
+            MasterConfig(data_dir=tmp_path / "m"), [make_key_file(tmp_path / key).fingerprint]
+        )
 
     (tmp_path / "m").mkdir()
     last_keys("former").remember()

@@ -13,7 +13,7 @@ from aiohttp import web
 
 from pistage import wire
 from pistage.cli.local import embedded
-from pistage.cli.local.home import Home
+from pistage.cli.local.home import LocalDataDir
 from pistage.core import limits
 from pistage.core.commands import NewSchedule, PutSchedules
 from pistage.core.cron import Schedule
@@ -406,7 +406,7 @@ async def test_an_embedded_cluster_sends_its_notices_before_it_stops(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PISTAGE_NOTICE_ALLOW", "127.0.0.0/8")
-    home = Home(tmp_path)
+    home = LocalDataDir(tmp_path)
     async with a_receiver(statuses=[204, 500]) as receiver:
         for number in (1, 2):  # the second is refused, and not waited for
             async with (

@@ -12,7 +12,7 @@ from pistage.core import limits
 from pistage.errors import Code, PistageError
 from pistage.master import service
 from pistage.master.api.triggers import webhook_runs
-from pistage.master.triggers.webhook_inbox import Inbox
+from pistage.master.triggers.webhook_inbox import WebhookInbox
 from pistage.wire.deliveries import AcceptedDelivery, pack_accepted, unpack_accepted
 from tests.support.master.fakes import a_master
 from tests.support.master.triggers.deliveries import PUSH, put, runs, send
@@ -31,11 +31,11 @@ def test_a_forwarded_delivery_needs_the_proof_of_the_secret() -> None:
 
 
 async def test_the_inbox_forwards_deliveries_in_order_even_after_a_restart(tmp_path: Path) -> None:
-    first = Inbox(tmp_path / "inbox")
+    first = WebhookInbox(tmp_path / "inbox")
     assert list(tmp_path.iterdir()) == []  # most masters never need one
     for number in (2, 1, 3):
         await first.keep(a_delivery(number))
-    inbox = Inbox(tmp_path / "inbox")
+    inbox = WebhookInbox(tmp_path / "inbox")
     taken: list[int] = []
 
     async def hand_on(accepted: AcceptedDelivery) -> None:
@@ -52,7 +52,7 @@ async def test_the_inbox_removes_refused_deliveries_and_keeps_those_that_hit_a_b
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.master.triggers.webhook_inbox._RETRY_S", 0.0)
-    inbox = Inbox(tmp_path)
+    inbox = WebhookInbox(tmp_path)
     outcomes: list[Exception | None] = [
         PistageError(Code.UNAVAILABLE, "no leader"),
         PistageError(Code.STORAGE, "full"),
@@ -71,7 +71,7 @@ async def test_the_inbox_removes_refused_deliveries_and_keeps_those_that_hit_a_b
     for number in range(1, 5):
         await inbox.keep(a_delivery(number))
     (tmp_path / f"{5:026}").write_bytes(b"{")
-    inbox = Inbox(tmp_path)
+    inbox = WebhookInbox(tmp_path)
     async with running(inbox.serve(hand_on)):
         await inbox.until_empty(10)
     assert taken == [1, 1, 1, 2, 3, 4]
@@ -79,7 +79,7 @@ async def test_the_inbox_removes_refused_deliveries_and_keeps_those_that_hit_a_b
 
 
 async def test_the_inbox_refuses_what_it_cannot_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    inbox = Inbox(tmp_path)
+    inbox = WebhookInbox(tmp_path)
 
     def full(fd: int) -> None:
         raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
@@ -92,14 +92,14 @@ async def test_the_inbox_refuses_what_it_cannot_store(tmp_path: Path, monkeypatc
     with pytest.raises(PistageError, match="1 deliveries are waiting") as refused:
         await inbox.keep(a_delivery(3))
     assert refused.value.code is Code.STORAGE
-    assert Inbox(tmp_path).count == 1
+    assert WebhookInbox(tmp_path).count == 1
 
 
 async def test_a_project_that_fills_the_inbox_leaves_room_for_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "DELIVERIES_KEPT_BYTES_MAX", 8 * len(pack_accepted(a_delivery(1))))
-    inbox = Inbox(tmp_path)
+    inbox = WebhookInbox(tmp_path)
     for number in range(6):
         await inbox.keep(a_delivery(number), "busy")
     with pytest.raises(PistageError, match="the inbox is full"):

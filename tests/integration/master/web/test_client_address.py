@@ -8,7 +8,7 @@ from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 
 from pistage.errors import PistageError
-from pistage.master.web.client_address import address_of, naming_client, trust_proxies
+from pistage.master.web.client_address import address_of, client_address_header, trust_proxies
 
 
 async def received(peer: str, headers: dict[str, str], *, token: str = "token") -> web.Request:
@@ -35,7 +35,7 @@ async def test_only_a_trusted_proxy_names_its_client(peer: str, forwarded_for: s
 
 
 async def test_only_a_master_of_the_cluster_names_its_client() -> None:
-    named = naming_client(await received("192.0.2.9", {}))
+    named = client_address_header(await received("192.0.2.9", {}))
     assert address_of(await received("192.0.2.1", named)) == "192.0.2.9"
     assert address_of(await received("192.0.2.1", named, token="another")) == "192.0.2.1"
 

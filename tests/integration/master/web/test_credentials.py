@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from pistage.client.tls import trusting
+from pistage.client.tls import cluster_tls_context
 from pistage.master.consensus.handshake import HELLO_PATH
 from pistage.master.consensus.replica import Replica
 from pistage.master.secrets.cluster_key import make_key_file, replace_key
@@ -18,7 +18,7 @@ async def test_the_routes_of_masters_need_a_cluster_key_once_all_of_them_show_it
 ) -> None:
     keys = make_key_file(tmp_path / "key"), replace_key(tmp_path / "key"), make_key_file(tmp_path / "foreign")
     old, new, foreign = (key.derive(f"masters {credential_of(TOKEN)}").hex() for key in keys)
-    tls = trusting(read_authorities(tmp_path / "key"))
+    tls = cluster_tls_context(read_authorities(tmp_path / "key"))
     async with a_master(tmp_path / "m", tls="on", cluster_key_file=tmp_path / "key") as api:
 
         async def refusal(headers: dict[str, str]) -> str:

@@ -21,7 +21,7 @@ def site(where: str) -> dict[str, str]:
 def is_refused(method: str, headers: dict[str, str], *, is_by_cookie: bool) -> bool:
     request = make_mocked_request(method, "/api/v1/runs", headers={"Host": "pistage.example:8470"} | headers)
     try:
-        csrf.refuse_foreign_page(request, is_by_cookie=is_by_cookie)
+        csrf.reject_cross_origin(request, is_by_cookie=is_by_cookie)
     except PistageError as refusal:
         assert (refusal.http_status, bool(refusal.hint)) == (403, True)
         return True
@@ -89,8 +89,8 @@ def test_without_a_token_browsers_are_answered_at_known_names_only(host: str, is
     for headers in ({"Accept-Language": "en"}, {"User-Agent": "Mozilla/5.0"}, {"Origin": "http://a"}, site("none")):
         request = make_mocked_request("GET", "/api/v1/runs", headers={"Host": host} | headers)
         if is_known:
-            csrf.refuse_unknown_name(request, {"ci.example"})
+            csrf.reject_unknown_host(request, {"ci.example"})
         else:
             with pytest.raises(PistageError, match="rejects browser requests for the host"):
-                csrf.refuse_unknown_name(request, {"ci.example"})
-    csrf.refuse_unknown_name(make_mocked_request("GET", "/api/v1/runs", headers={"Host": host}), set())  # a program
+                csrf.reject_unknown_host(request, {"ci.example"})
+    csrf.reject_unknown_host(make_mocked_request("GET", "/api/v1/runs", headers={"Host": host}), set())  # a program

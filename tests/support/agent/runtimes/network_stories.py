@@ -12,9 +12,9 @@ import sys
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
-from pistage.agent.runtimes.oci.namespace_holders import Holder
+from pistage.agent.runtimes.oci.namespace_holders import NamespaceHolder
 from pistage.agent.runtimes.oci.network.networks import ContainerEndpoint, Networks
-from pistage.agent.runtimes.oci.network.router import TABLE_OUT, Router
+from pistage.agent.runtimes.oci.network.router import OUTBOUND_TABLE, Router
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.tools import ToolError, call_tool
 from pistage.config.services import AgentConfig
@@ -108,11 +108,11 @@ async def reach(directory: Path) -> None:
         for address in ("127.0.0.1", "10.213.0.2", forwarder_of(client)):
             assert not await site.reaches(client, address)
         assert OUTSIDE in await site.run(client, "nslookup", "-type=a", "server.example.test", forwarder_of(client))
-        router = Holder.find(directory / "a/network/router.pid")
+        router = NamespaceHolder.find(directory / "a/network/router.pid")
         assert router is not None
         inside = ("nsenter", f"--net=/proc/{router.pid}/ns/net")
         routes = await site.root.call(*inside, "ip", "route", "show", "table", "all")
-        assert f"unreachable 169.254.0.0/16 table {TABLE_OUT}" in routes.decode()
+        assert f"unreachable 169.254.0.0/16 table {OUTBOUND_TABLE}" in routes.decode()
         assert [name for _, name in socket.if_nameindex() if name.startswith(("v", "tap"))] == []
 
 
@@ -133,7 +133,7 @@ async def restart(directory: Path) -> None:
             await asyncio.sleep(0.3)
 
         for name in ("slirp4netns", "router"):
-            holder = Holder.find(directory / "network" / f"{name}.pid")
+            holder = NamespaceHolder.find(directory / "network" / f"{name}.pid")
             assert holder is not None
             holder.stop()
             assert await site.reaches(await site.attach(f"after-{name}"), OUTSIDE)

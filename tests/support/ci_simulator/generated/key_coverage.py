@@ -9,11 +9,11 @@ from collections.abc import Iterable, Iterator
 from itertools import combinations
 from random import Random
 
-from pistage.core.definition.document.declaration import KeySpec, Where
+from pistage.core.definition.document.declaration import KeyPlacement, KeySpec
 from tests.support.ci_simulator.generated import generator
 from tests.support.ci_simulator.generated.models import Document, GeneratedPipeline, action_document
 
-_LEVELS = {"pipeline": Where.DEFINITION, "task": Where.TASK, "step": Where.STEP}
+_LEVELS = {"pipeline": KeyPlacement.DEFINITION, "task": KeyPlacement.TASK, "step": KeyPlacement.STEP}
 _REASONS = {
     "It only describes the pipeline to readers.": "description title todo step.name",
     "It is another spelling of a generated key.": "uses",

@@ -20,7 +20,7 @@ from pistage.core.definition.source.loading import read_document
 from pistage.core.definition.source.parsing import Definition, parse_pistages
 from pistage.core.plans.plan import Step, Task
 from pistage.core.plans.runtime_expressions import LateKind
-from pistage.core.values.nodes import MapNode, ScalarNode, below
+from pistage.core.values.nodes import MapNode, ScalarNode, walk_nodes
 from pistage.errors import PistageError
 from pistage.master.planning.planner import predefined_action
 from tests.support.core.definition.commits import a_commit
@@ -215,7 +215,7 @@ def _keys_by_line(text: str) -> dict[int, list[ScalarNode]]:
     document = read_document(text, LintReport())
     assert document is not None
     found: dict[int, list[ScalarNode]] = {}
-    for node in below(document.root):
+    for node in walk_nodes(document.root):
         for key in node.keys.values() if isinstance(node, MapNode) else ():
             found.setdefault(key.line, []).append(key)
     return found

@@ -9,7 +9,7 @@ import pytest
 from pistage.core.definition import (
     Actions,
     ActionText,
-    Planned,
+    PlanningResult,
     make_plan,
 )
 from pistage.core.definition.templates.values import Number
@@ -55,7 +55,7 @@ def planned(
     actions: Mapping[str, str] | None = None,
     parameters: Mapping[str, object] | None = None,
     start_node: str | None = None,
-) -> Planned:
+) -> PlanningResult:
     return make_plan(text, actions=library(actions or {}), parameters=parameters or {}, start_node=start_node)
 
 

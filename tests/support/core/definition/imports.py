@@ -5,18 +5,18 @@ from typing import Any
 
 from pistage.core.definition import lint
 from pistage.core.definition.importers.crontab import CronMachine
-from pistage.core.definition.planner.importing import ImportedFile, imported
-from pistage.core.definition.planner.runtime_expressions import resolved
+from pistage.core.definition.planner.importing import ImportedFile, import_foreign_file
+from pistage.core.definition.planner.runtime_expressions import resolve_task
 from pistage.core.plans.env_vars import matrix_variable_of
 from pistage.core.plans.plan import Step
-from pistage.core.plans.resolved_tasks import texts_of, with_late_values
+from pistage.core.plans.resolved_tasks import texts_of, with_runtime_values
 from pistage.core.values.parameters import loads
 from pistage.value import replace
 from tests.support.core.definition.commits import a_commit, plan_at
 
 
 def converted(text: str, files: Mapping[str, str] | None = None) -> ImportedFile:
-    (one,) = imported(text, "ci.yml", read=(files or {}).get, machine=CronMachine())
+    (one,) = import_foreign_file(text, "ci.yml", read=(files or {}).get, machine=CronMachine())
     return one
 
 
@@ -37,12 +37,12 @@ def what_runs(text: str, files: Mapping[str, str] | None = None, **facts: Any) -
     parameters = facts.pop("parameters", None)
     found: dict[str, list[Step]] = {}
     for task in plan_at(a_commit(pipeline, **facts), parameters=parameters).tasks:
-        if task.skip_reason is not None or (made := resolved(task, ())).skip_reason is not None:
+        if task.skip_reason is not None or (made := resolve_task(task, ())).skip_reason is not None:
             continue
         for name, matrix, own in [(f":{one.label}", one.matrix, one.task) for one in made.legs or ()] or [
             ("", "{}", made)
         ]:
-            leg = with_late_values(task, own.values)
+            leg = with_runtime_values(task, own.values)
             env = {matrix_variable_of(key): value for key, value in texts_of(loads(matrix)).items()}
             steps = (step for step in leg.steps() if step.skip_reason is None)
             found[task.name + name] = [replace(s, env={**s.env, **env}, context=leg.context_of(s).image) for s in steps]

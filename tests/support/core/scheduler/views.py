@@ -75,7 +75,7 @@ class Desk:
         want = demands.from_json(task.demand).resources
         self.attempts[name] = attempt_id
         self.take(
-            ch.AttemptBegun(
+            ch.AttemptPlaced(
                 attempt_id=attempt_id,
                 agent_id=agent_id,
                 run_id=task.run_id,
@@ -87,7 +87,7 @@ class Desk:
                 gpus=want.gpus,
                 project=task.project,
             ),
-            ch.RunBegun(task.run_id, task.queue, task.group, task.project),
+            ch.RunActivated(task.run_id, task.queue, task.group, task.project),
         )
 
     def end(self, name: str, *, is_run_over: bool = True) -> None:

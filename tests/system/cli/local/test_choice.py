@@ -13,7 +13,7 @@ import pytest
 from pistage.agent.runtimes.oci.tools import find_programs
 from pistage.cli.local import probes
 from pistage.cli.local.embedded import RuntimeChoice, choose_runtime
-from pistage.cli.local.home import Home
+from pistage.cli.local.home import LocalDataDir
 from tests.support.oci_images import FakeRegistry, Layer, engine_images, entry
 from tests.support.ordinary_user import as_ordinary_user
 from tests.support.ports import no_registry
@@ -37,7 +37,7 @@ def archives() -> str:
 
 
 async def chosen(directory: Path) -> RuntimeChoice:
-    return await choose_runtime(None, home=Home(directory))
+    return await choose_runtime(None, home=LocalDataDir(directory))
 
 
 async def test_without_a_registry_it_is_the_sandbox_and_the_note_says_why(tmp_path: Path) -> None:
@@ -69,12 +69,12 @@ async def test_it_is_oci_once_the_image_can_be_had_and_stays_so_without_the_regi
         choice = await chosen(tmp_path)
     assert (choice.runtime, choice.ignores_images) == ("oci", False)
     assert "no engine answers at" in choice.note
-    Home(tmp_path).oci_probe_file.write_text("damaged")
+    LocalDataDir(tmp_path).oci_probe_file.write_text("damaged")
     assert await chosen(tmp_path) == choice
 
 
 async def test_it_is_the_sandbox_for_a_mount_that_has_the_data_directory(tmp_path: Path) -> None:
-    choice = await choose_runtime(None, home=Home(tmp_path / "data"), open_paths=[str(tmp_path)])
+    choice = await choose_runtime(None, home=LocalDataDir(tmp_path / "data"), open_paths=[str(tmp_path)])
     assert choice.runtime == "sandbox"
     assert f"oci: cannot mount {tmp_path}: it contains the runtime's data" in choice.note
 
@@ -100,7 +100,7 @@ run: echo "I am $(id -u)"
 
 def test_a_full_disk_is_named_as_the_reason_why_oci_does_not_start(tmp_path: Path) -> None:
     fill = 'mount -t tmpfs -o size=1m small "$0"; head -c 2000000 /dev/zero >"$0/ballast" || exec "$@"'
-    (agent := Home(tmp_path).agent_dir).mkdir()
+    (agent := LocalDataDir(tmp_path).agent_dir).mkdir()
     (agent / "oci").mkdir()
     words = ["unshare", "--mount", "sh", "-ec", fill, str(agent / "oci"), *PISTAGE, "run", "--runtime", "oci", "-"]
     environ = {"PISTAGE_DATA_DIR": str(tmp_path), "HOME": str(tmp_path), "PATH": os.environ["PATH"], **no_registry()}

@@ -9,7 +9,7 @@ import pytest
 
 from pistage.background import running
 from pistage.core import commands as c
-from pistage.core.clocks import Reading
+from pistage.core.clocks import ClockReading
 from pistage.core.commands import TurnBack
 from pistage.core.cron import CatchUp, Overlap, Schedule
 from pistage.core.machine import Outcome
@@ -62,10 +62,10 @@ class Master(simulated_masters.Master):
         self.service = self
         group.loop.create_task(self.clock.serve())
 
-    def _readings(self) -> dict[str, Reading]:
+    def _readings(self) -> dict[str, ClockReading]:
         others = {} if self.group.is_one else self.group.machines
         now = self.machine.boottime_ms()
-        return {name: Reading(one.own_base_ms(), 1, now) for name, one in others.items() if name != self.name}
+        return {name: ClockReading(one.own_base_ms(), 1, now) for name, one in others.items() if name != self.name}
 
     async def serve(self) -> None:
         """As `master.service` leads."""

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from pistage.agent.attempt.cancellation import NO_CASES, Brake, Cases, Stop
+from pistage.agent.attempt.cancellation import NO_CASES, Cases, Stop, StopController
 from pistage.agent.attempt.step_tree import AttemptWalk
 from pistage.core.model import State
 from pistage.core.plans.plan import Block, Node, Step, When
@@ -25,7 +25,7 @@ def block(*children: Node, when: When = When.SUCCESS, is_async: bool = False, ma
 class Steps:
     """Stands for the steps' runner: each step ends as the test says, at once or when that has come about."""
 
-    def __init__(self, brake: Brake, **does: Callable[[], Awaitable[bool]]) -> None:
+    def __init__(self, brake: StopController, **does: Callable[[], Awaitable[bool]]) -> None:
         self.ran: list[str] = []
         self.skipped: dict[str, str] = {}
         self.is_stop_noted = False
@@ -56,18 +56,18 @@ class Steps:
 
 async def walked(body: Block, **does: Callable[[], Awaitable[bool]]) -> tuple[Steps, bool]:
     """What became of the steps; each of `does` may stop the attempt through `brake`, which it is given."""
-    brake = Brake()
+    brake = StopController()
     steps = Steps(brake, **{name: lambda act=act: act(brake) for name, act in does.items()})  # type: ignore[misc]
     async with asyncio.timeout(60):
         return steps, await AttemptWalk(steps, brake).through(body)  # type: ignore[arg-type]
 
 
-async def fails(_: Brake) -> bool:
+async def fails(_: StopController) -> bool:
     return False
 
 
-def stops(stop: Stop, cleanup_s: float = 60.0) -> Callable[[Brake], Awaitable[bool]]:
-    async def act(brake: Brake) -> bool:
+def stops(stop: Stop, cleanup_s: float = 60.0) -> Callable[[StopController], Awaitable[bool]]:
+    async def act(brake: StopController) -> bool:
         brake.request(stop, cleanup_s=cleanup_s)
         return False
 
@@ -83,11 +83,11 @@ async def test_what_follows_a_block_that_may_fail_goes_on_and_its_own_steps_do_n
 async def test_a_failure_in_the_background_is_seen_by_what_follows_it() -> None:
     has_failed = asyncio.Event()
 
-    async def server(_: Brake) -> bool:
+    async def server(_: StopController) -> bool:
         has_failed.set()
         return False
 
-    async def tests(_: Brake) -> bool:
+    async def tests(_: StopController) -> bool:
         await has_failed.wait()
         return True
 
@@ -105,7 +105,7 @@ async def test_a_failure_in_the_background_is_seen_by_what_follows_it() -> None:
 
 
 async def test_steps_of_a_task_that_could_not_be_set_up_are_skipped_for_that_reason() -> None:
-    brake = Brake()
+    brake = StopController()
     steps = Steps(brake)
     brake.request(Stop(state=State.FAILED, reason="the volume is missing"))
     await AttemptWalk(steps, brake).through(block(step("build"), step("test")))  # type: ignore[arg-type]
@@ -117,11 +117,11 @@ async def test_final_failure_steps_wait_for_async_steps() -> None:
     """Nothing is left that could end it, so nothing is held up."""
     published = asyncio.Event()
 
-    async def server(_: Brake) -> bool:
+    async def server(_: StopController) -> bool:
         await published.wait()
         return False
 
-    async def publish(_: Brake) -> bool:
+    async def publish(_: StopController) -> bool:
         published.set()
         return True
 
@@ -133,10 +133,10 @@ async def test_final_failure_steps_wait_for_async_steps() -> None:
 async def test_a_step_that_may_end_the_background_does_not_wait_for_it() -> None:
     stopped = asyncio.Event()
 
-    async def server(_: Brake) -> bool:
+    async def server(_: StopController) -> bool:
         return await stopped.wait()
 
-    async def stop(_: Brake) -> bool:
+    async def stop(_: StopController) -> bool:
         stopped.set()
         return True
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pistage.agent.attempt.workspace_files import in_checkpoint, inner_target, top_of
+from pistage.agent.attempt.workspace_files import artifact_root, in_checkpoint, inner_target
 from pistage.wire.bundles import BundleEntry, FileKind
 
 FOUND = [
@@ -29,7 +29,7 @@ FOUND = [
     ],
 )
 def test_an_artifact_begins_at_the_directory_that_its_patterns_share(patterns: list[str], top: str) -> None:
-    assert top_of(patterns, FOUND) == top
+    assert artifact_root(patterns, FOUND) == top
 
 
 @pytest.mark.parametrize(

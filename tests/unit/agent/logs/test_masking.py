@@ -12,7 +12,7 @@ import urllib.parse
 import pytest
 
 from pistage.agent.logs.masking import Masker, Masks
-from pistage.core.values.text import beginning_of, end_of
+from pistage.core.values.text import end_of, truncate_end
 from tests.support.agent.masked import SECRET, cut, masked, oracle
 
 KEY = "-----BEGIN KEY-----\r\nMIIEvQIBADANBgkq\nhkiG9w0B/+AQEF==\nx\n-----END KEY-----\n"
@@ -169,7 +169,7 @@ def test_a_sentence_is_masked_as_its_readers_will_see_it() -> None:
 def test_the_piece_of_a_secret_beside_a_cut_is_masked() -> None:
     masks = Masks([secret := SECRET.replace(" ", "-")])
     for length in range(4, len(secret) + 1):
-        assert masks.in_text(beginning_of(f"is {secret} too", 3 + length + 1)) == "is ***…"
+        assert masks.in_text(truncate_end(f"is {secret} too", 3 + length + 1)) == "is ***…"
         assert masks.in_text(end_of(f"is {secret} too", 1 + length + 4)) == "…*** too"
         assert masks.in_text(f"a {secret[:length]} … {secret[-length:]} z") == "a *** … *** z"
     assert masks.in_text("wait… for … it…") == "wait… for … it…"

@@ -5,7 +5,7 @@ import struct
 
 import pytest
 
-from pistage.agent.runtimes.common.contract import ShellPlace
+from pistage.agent.runtimes.common.contract import ShellLauncher
 from pistage.agent.runtimes.supervisor.shell import ShellGoneError, SupervisedShell
 from pistage.errors import PistageError
 from pistage.wire.shells import DATA_BYTES_MAX, ShellAnswer, ShellFrame, ShellOrder, unpack_shell_frame
@@ -28,7 +28,7 @@ class Printed:
 
 
 def a_shell(data: bytes, rng: random.Random) -> SupervisedShell:
-    return SupervisedShell(ShellPlace(pipes=Printed(data, rng), env={}, workdir="/"))
+    return SupervisedShell(ShellLauncher(pipes=Printed(data, rng), env={}, workdir="/"))
 
 
 def piped(frames: list[ShellFrame]) -> bytes:

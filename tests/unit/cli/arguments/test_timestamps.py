@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from pistage.cli.arguments.timestamps import moment_of
+from pistage.cli.arguments.timestamps import parse_timestamp_argument
 
 NOW = datetime(2026, 1, 31, 9, 30, tzinfo=UTC)
 
@@ -19,15 +19,15 @@ NOW = datetime(2026, 1, 31, 9, 30, tzinfo=UTC)
     ],
 )
 def test_a_large_number_is_a_unix_time_and_a_small_one_is_seconds_ago(text: str, moment: str) -> None:
-    assert moment_of(text, now=NOW) == moment
+    assert parse_timestamp_argument(text, now=NOW) == moment
 
 
 @pytest.mark.parametrize("text", ["1769851800000", "1769851800000000000"])
 def test_a_unix_time_in_a_smaller_unit_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="a Unix time in seconds"):
-        moment_of(text, now=NOW)
+        parse_timestamp_argument(text, now=NOW)
 
 
 def test_a_date_is_its_midnight_in_the_zone_of_this_machine() -> None:
-    local = datetime.fromisoformat(moment_of("2026-01-31", now=NOW)).astimezone()
+    local = datetime.fromisoformat(parse_timestamp_argument("2026-01-31", now=NOW)).astimezone()
     assert local.strftime("%Y-%m-%d %H:%M") == "2026-01-31 00:00"

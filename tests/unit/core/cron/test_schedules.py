@@ -2,7 +2,7 @@
 
 import pytest
 
-from pistage.core.cron import CatchUp, Due, Missed, Schedule, Timer
+from pistage.core.cron import CatchUp, DueOccurrences, MissedOccurrences, Schedule, Timer
 from pistage.core.cron.schedules import LATE_MS
 from tests.support.core.cron.clocks import instant
 
@@ -16,42 +16,46 @@ def timer(cron: str = "* * * * *", share: float = 0.0, **said: object) -> Timer:
 
 
 def test_a_time_fires_once_it_has_come_and_not_before() -> None:
-    assert timer().due(NOON, NOON + MINUTE - 1) == Due()
-    assert timer().due(NOON, NOON + MINUTE) == Due(fires=(NOON + MINUTE,))
+    assert timer().due(NOON, NOON + MINUTE - 1) == DueOccurrences()
+    assert timer().due(NOON, NOON + MINUTE) == DueOccurrences(fires=(NOON + MINUTE,))
     assert timer().next_due(NOON) == NOON + MINUTE
 
 
 @pytest.mark.parametrize("catch_up", CatchUp)
 def test_a_time_that_is_seconds_late_fires_without_catching_up(catch_up: CatchUp) -> None:
     hourly = timer("0 * * * *", catch_up=catch_up)
-    assert hourly.due(NOON - 1, NOON + LATE_MS) == Due(fires=(NOON,))
-    assert timer("0 * * * *", catch_up=catch_up, window_ms=0).due(NOON - 1, NOON + 5) == Due(fires=(NOON,))
+    assert hourly.due(NOON - 1, NOON + LATE_MS) == DueOccurrences(fires=(NOON,))
+    assert timer("0 * * * *", catch_up=catch_up, window_ms=0).due(NOON - 1, NOON + 5) == DueOccurrences(fires=(NOON,))
 
 
 def test_without_catching_up_times_during_an_outage_are_missed() -> None:
     hourly = timer("0 * * * *")
-    late = Missed(NOON - 2 * 60 * MINUTE, NOON, 3)
-    assert hourly.due(NOON - 180 * MINUTE, NOON + LATE_MS + 1) == Due(late)
-    assert timer().due(NOON, NOON + 3 * MINUTE) == Due(
-        Missed(NOON + MINUTE, NOON + 2 * MINUTE, 2), (NOON + 3 * MINUTE,)
+    late = MissedOccurrences(NOON - 2 * 60 * MINUTE, NOON, 3)
+    assert hourly.due(NOON - 180 * MINUTE, NOON + LATE_MS + 1) == DueOccurrences(late)
+    assert timer().due(NOON, NOON + 3 * MINUTE) == DueOccurrences(
+        MissedOccurrences(NOON + MINUTE, NOON + 2 * MINUTE, 2), (NOON + 3 * MINUTE,)
     )
 
 
 def test_catching_up_the_last_time_skips_it_if_it_is_too_old() -> None:
     hourly = timer("0 * * * *", catch_up=CatchUp.LAST, window_ms=30 * MINUTE)
     since = NOON - 121 * MINUTE
-    earlier = Missed(NOON - 120 * MINUTE, NOON - 60 * MINUTE, 2)
-    assert hourly.due(since, NOON + 30 * MINUTE) == Due(earlier, (NOON,))
-    assert hourly.due(since, NOON + 30 * MINUTE + 1) == Due(Missed(NOON - 120 * MINUTE, NOON, 3))
+    earlier = MissedOccurrences(NOON - 120 * MINUTE, NOON - 60 * MINUTE, 2)
+    assert hourly.due(since, NOON + 30 * MINUTE) == DueOccurrences(earlier, (NOON,))
+    assert hourly.due(since, NOON + 30 * MINUTE + 1) == DueOccurrences(MissedOccurrences(NOON - 120 * MINUTE, NOON, 3))
 
 
 def test_catching_up_all_times_respects_the_limit_and_the_window() -> None:
     every = timer(catch_up=CatchUp.ALL, limit=3)
     fires = tuple(NOON + n * MINUTE for n in (8, 9, 10))
-    assert every.due(NOON, NOON + 10 * MINUTE) == Due(Missed(NOON + MINUTE, NOON + 7 * MINUTE, 7), fires)
+    assert every.due(NOON, NOON + 10 * MINUTE) == DueOccurrences(
+        MissedOccurrences(NOON + MINUTE, NOON + 7 * MINUTE, 7), fires
+    )
     few = timer(catch_up=CatchUp.ALL, window_ms=MINUTE)
     assert few.due(NOON, NOON + 10 * MINUTE).fires == tuple(NOON + n * MINUTE for n in (9, 10))
-    assert timer(catch_up=CatchUp.ALL).due(NOON, NOON + 2 * MINUTE) == Due(fires=(NOON + MINUTE, NOON + 2 * MINUTE))
+    assert timer(catch_up=CatchUp.ALL).due(NOON, NOON + 2 * MINUTE) == DueOccurrences(
+        fires=(NOON + MINUTE, NOON + 2 * MINUTE)
+    )
 
 
 def test_missed_times_are_counted_up_to_a_limit() -> None:
@@ -63,10 +67,10 @@ def test_missed_times_are_counted_up_to_a_limit() -> None:
 def test_jitter_delays_a_fire_without_changing_its_nominal_time() -> None:
     late = timer("0 * * * *", share=0.5, jitter_ms=10 * MINUTE)
     assert late.next_due(NOON - 1) == NOON + 5 * MINUTE
-    assert late.due(NOON - 1, NOON + 5 * MINUTE - 1) == Due()
-    assert late.due(NOON - 1, NOON + 5 * MINUTE) == Due(fires=(NOON,))
+    assert late.due(NOON - 1, NOON + 5 * MINUTE - 1) == DueOccurrences()
+    assert late.due(NOON - 1, NOON + 5 * MINUTE) == DueOccurrences(fires=(NOON,))
 
 
 def test_a_schedule_that_has_no_time_left_is_never_due() -> None:
     over = timer("0 0 12 1 1 ? 2026")
-    assert over.next_due(NOON) is None and over.due(NOON, NOON + 10**12) == Due()
+    assert over.next_due(NOON) is None and over.due(NOON, NOON + 10**12) == DueOccurrences()

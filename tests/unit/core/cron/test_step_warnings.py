@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from pistage.core.cron import CronError, parse_cron, remarks_on, zone_named
+from pistage.core.cron import CronError, cron_step_warnings, parse_cron, zone_named
 from pistage.core.cron.fire_times import times_between
 
 DAY_MS = 86_400_000
@@ -36,7 +36,7 @@ def times_of_a_day(crontabs: list[str]) -> list[int]:
 )
 def test_the_suggested_crontabs_fire_at_the_intended_interval(text: str, every_s: int) -> None:
     try:
-        (remark,) = remarks_on(parse_cron(text))
+        (remark,) = cron_step_warnings(parse_cron(text))
         hint: str | None = remark.hint
     except CronError as refusal:
         hint = refusal.hint
@@ -57,7 +57,7 @@ def test_the_suggested_crontabs_fire_at_the_intended_interval(text: str, every_s
     ],
 )
 def test_without_a_suitable_crontab_the_remark_explains_the_given_one(text: str, means: str, plain: str) -> None:
-    (remark,) = remarks_on(parse_cron(text))
+    (remark,) = cron_step_warnings(parse_cron(text))
     assert means in remark.message and f"'{plain}'" in remark.hint
     assert times_of_a_day([plain]) == times_of_a_day([text])
 
@@ -66,4 +66,4 @@ def test_without_a_suitable_crontab_the_remark_explains_the_given_one(text: str,
     "text", ["* * * * *", "*/7 * * * *", "*/30 * * * *", "*/60 * * * *", "0 */24 * * *", "@hourly", "0 0 12 1 1/12 ? *"]
 )
 def test_usual_steps_get_no_remark(text: str) -> None:
-    assert remarks_on(parse_cron(text)) == ()
+    assert cron_step_warnings(parse_cron(text)) == ()

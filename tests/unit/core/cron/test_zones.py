@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from pistage.core.cron import CronError, zone_named
-from pistage.core.cron.zones import change_between, first_shown, furthest_shown, offset_at
+from pistage.core.cron.zones import change_between, first_instant_at, latest_local_time, offset_at
 
 DAY_S = 86_400
 
@@ -76,10 +76,10 @@ def test_local_times_match_the_zone_file_at_every_clock_change() -> None:
             low, high = sorted((at + before, at + after))
             for local in (low, (low + high) // 2, high - 1):
                 # Skipped, or shown for the first time.
-                assert first_shown(zone, local) == (at if before < after else local - before)
-            assert first_shown(zone, high) == high - after
-            assert first_shown(zone, low - 1) == low - 1 - before
+                assert first_instant_at(zone, local) == (at if before < after else local - before)
+            assert first_instant_at(zone, high) == high - after
+            assert first_instant_at(zone, low - 1) == low - 1 - before
             if before > after:
-                assert furthest_shown(zone, at) == furthest_shown(zone, at + high - low - 1) == high - 1
-            assert furthest_shown(zone, at - 1) == at - 1 + before
-            assert furthest_shown(zone, at + high - low) == at + high - low + after
+                assert latest_local_time(zone, at) == latest_local_time(zone, at + high - low - 1) == high - 1
+            assert latest_local_time(zone, at - 1) == at - 1 + before
+            assert latest_local_time(zone, at + high - low) == at + high - low + after

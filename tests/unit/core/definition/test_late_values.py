@@ -7,12 +7,12 @@ import pytest
 
 from pistage.core.codec import from_json, to_json
 from pistage.core.definition import lint
-from pistage.core.definition.planner.runtime_expressions import NeededTask, ResolutionError, ResolvedTask, resolved
+from pistage.core.definition.planner.runtime_expressions import NeededTask, ResolutionError, ResolvedTask, resolve_task
 from pistage.core.definition.readers.outputs import values_in
 from pistage.core.model import State
 from pistage.core.plans.env_vars import environment_of
 from pistage.core.plans.plan import Constraint, Plan, Step, Task
-from pistage.core.plans.resolved_tasks import with_late_values
+from pistage.core.plans.resolved_tasks import with_runtime_values
 from pistage.core.plans.shared_parameters import with_shared_parameters
 from tests.support.core.definition.documents import plan_of, refused
 
@@ -44,12 +44,12 @@ def use_of(**keys: object) -> Task:
 def known(task: Task, state: State = State.SUCCEEDED, **outputs: object) -> ResolvedTask:
     """What becomes of the task after `build` has left these outputs."""
     declared = plan_of(BUILD).task_of("build").outputs
-    return resolved(task, [NeededTask(name="build", state=state, declared=declared, outputs=json.dumps(outputs))])
+    return resolve_task(task, [NeededTask(name="build", state=state, declared=declared, outputs=json.dumps(outputs))])
 
 
 def step_with(task: Task, **outputs: object) -> Step:
     """The first step, once its late values are known."""
-    return next(iter(with_shared_parameters(with_late_values(task, known(task, **outputs).values)).steps()))
+    return next(iter(with_shared_parameters(with_runtime_values(task, known(task, **outputs).values)).steps()))
 
 
 def test_a_plan_holds_the_template_until_the_value_is_known() -> None:
@@ -68,7 +68,7 @@ def test_values_reach_steps_as_images_variables_parameters_and_labels() -> None:
     )
     made = known(task, version="1.20", names=["a", "b c"])
     assert made.constraints == (Constraint(key="zone", operator="in", values=("1.20",)),)
-    filled = with_late_values(task, made.values)
+    filled = with_runtime_values(task, made.values)
     assert filled.contexts[0].image == "app:1.20" and filled.late == ()
     assert environment_of(next(iter(filled.steps())))["PISTAGE_PARAM_P"] == "a+b c"
 
@@ -184,7 +184,7 @@ def test_a_late_condition_beside_dep_skips_all_steps_of_the_action() -> None:
         ({"rows": 2, "version": ""}, [None, "its condition is false: .go", None]),
         ({"rows": 2, "version": "never"}, ["its condition is false: .go != 'never'"] * 2 + [None]),
     ):
-        made = with_late_values(task, known(task, **outputs).values)
+        made = with_runtime_values(task, known(task, **outputs).values)
         assert [step.skip_reason for step in made.steps()] == reasons
 
 

@@ -9,8 +9,8 @@ import pytest
 
 from pistage.core.cron import Schedule, days
 from pistage.core.definition import inputs_schema, lint, make_plan
-from pistage.core.plans.changes import without_date
 from pistage.core.plans.plan import Plan, Step
+from pistage.core.plans.transforms import without_date
 from pistage.errors import PistageError
 from tests.support.core.definition.documents import library
 
@@ -38,7 +38,7 @@ def test_a_run_for_no_time_has_the_present_in_the_zone_of_its_schedule() -> None
 
 
 def test_only_a_plan_that_depends_on_its_time_has_it() -> None:
-    time = days.time_of(BERLIN, "s", days.time_named(BERLIN, "2026-01-02"))
+    time = days.time_of(BERLIN, "s", days.parse_scheduled_time(BERLIN, "2026-01-02"))
     assert plan_of(NIGHT + "run: x", scheduled=time).scheduled is None
     action = {"A": "name: A\nrun: x {{ .schedule.date }}"}
     assert step_of(NIGHT + "uses: {a: {dep: A}}", action, scheduled=time).script == "x 2026-01-02"
@@ -141,13 +141,15 @@ def test_the_times_of_a_range_are_on_its_local_days_and_cover_them(zone: str, cr
 
 
 def test_a_time_is_named_by_its_date_its_local_time_or_its_instant() -> None:
-    gap = {days.time_named(BERLIN, text) for text in ("2026-03-29", "2026-03-29T02:30", "2026-03-29T01:00:00Z")}
+    gap = {
+        days.parse_scheduled_time(BERLIN, text) for text in ("2026-03-29", "2026-03-29T02:30", "2026-03-29T01:00:00Z")
+    }
     assert [days.local_time(at, BERLIN.timezone) for at in gap] == ["2026-03-29T03:00:00+02:00"]
     with pytest.raises(PistageError, match="no time at 2026-03-01T04:00") as refusal:
-        days.time_named(BERLIN, "2026-03-01T04:00")
+        days.parse_scheduled_time(BERLIN, "2026-03-01T04:00")
     assert refusal.value.hint == "specify a scheduled time, such as 2026-03-01T02:30:00+01:00"
     with pytest.raises(PistageError, match="several times on 2026-03-01"):
-        days.time_named(Schedule(cron="@hourly"), "2026-03-01")
+        days.parse_scheduled_time(Schedule(cron="@hourly"), "2026-03-01")
 
 
 def test_any_text_names_a_scheduled_time_or_is_refused() -> None:
@@ -157,7 +159,7 @@ def test_any_text_names_a_scheduled_time_or_is_refused() -> None:
         for _ in range(rng.randrange(3)):
             chars[rng.randrange(len(chars))] = rng.choice(["", *"0129-:TZ+. \0é"])
         try:
-            at = days.time_named(BERLIN, "".join(chars))
+            at = days.parse_scheduled_time(BERLIN, "".join(chars))
         except PistageError:
             continue
         named += 1

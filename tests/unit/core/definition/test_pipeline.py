@@ -6,9 +6,9 @@ import pytest
 
 from pistage.core.cron import Schedule
 from pistage.core.definition import lint
-from pistage.core.plans.changes import redacted
 from pistage.core.plans.env_vars import environment_of
 from pistage.core.plans.plan import Attachment, Mount, Plan, RegistryAuth, Volume, When
+from pistage.core.plans.transforms import redacted
 from tests.support.core.definition.documents import only_task, plan_of, planned, refused
 
 

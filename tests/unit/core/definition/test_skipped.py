@@ -5,11 +5,11 @@ from collections.abc import Mapping
 
 import pytest
 
-from pistage.core.definition.planner.runtime_expressions import NeededTask, ResolutionError, ResolvedTask, resolved
+from pistage.core.definition.planner.runtime_expressions import NeededTask, ResolutionError, ResolvedTask, resolve_task
 from pistage.core.demand import constraint_text
 from pistage.core.model import State
 from pistage.core.plans.plan import Task
-from pistage.core.plans.resolved_tasks import with_late_values
+from pistage.core.plans.resolved_tasks import with_runtime_values
 from pistage.errors import PistageError
 from tests.support.core.definition.documents import plan_of, refused
 
@@ -35,9 +35,9 @@ def outcome(source: str, value: object, **group: object) -> tuple[Task, Resolved
     task = plan_of(document(source, value, group), ACTIONS).task_of("use")
     if task.skip_reason is not None:
         return task, ResolvedTask(skip_reason=task.skip_reason)
-    made = resolved(task, [NeededTask(name="first", state=State.SUCCEEDED, outputs=json.dumps({"x": value}))])
+    made = resolve_task(task, [NeededTask(name="first", state=State.SUCCEEDED, outputs=json.dumps({"x": value}))])
     made = made.legs[0].task if made.legs else made
-    return with_late_values(task, made.values), made
+    return with_runtime_values(task, made.values), made
 
 
 def labels(source: str, value: str, **group: object) -> list[str]:

@@ -10,14 +10,14 @@ import pytest
 from pistage.core import commands as c
 from pistage.core.codec import from_json, to_json
 from pistage.core.commands.versions import version_of
-from pistage.core.definition import Planned, lint, make_plan
-from pistage.core.definition.planner.runtime_expressions import NeededTask, ResolutionError, ResolvedTask, resolved
+from pistage.core.definition import PlanningResult, lint, make_plan
+from pistage.core.definition.planner.runtime_expressions import NeededTask, ResolutionError, ResolvedTask, resolve_task
 from pistage.core.demand import demand_with
 from pistage.core.model import Feature, State
 from pistage.core.nested_secrets import with_inner_secrets
 from pistage.core.plans.env_vars import environment_of
 from pistage.core.plans.plan import Constraint, Plan
-from pistage.core.plans.resolved_tasks import with_late_values
+from pistage.core.plans.resolved_tasks import with_runtime_values
 from pistage.core.plans.shared_parameters import with_shared_parameters
 from pistage.errors import PistageError
 from tests.support.core.definition.documents import library, refused
@@ -34,7 +34,7 @@ ACTIONS = {
 }
 
 
-def planned_with(source: str, value: object, **group: object) -> Planned:
+def planned_with(source: str, value: object, **group: object) -> PlanningResult:
     """The plan of a group `use` with these keys, in which X is a value from the source."""
     own = {"needs": "first"} | ({"matrix": {"x": ["{{ .x }}"]}} if source == "matrix" else {}) | group
     top: dict[str, object] = {"inputs": {"x": {"secret": True}}} if source in SECRET else {}
@@ -50,13 +50,13 @@ def _digest(text: str) -> str:
 
 def resolved_with(plan: Plan, value: object) -> ResolvedTask:
     first = NeededTask(name="first", state=State.SUCCEEDED, outputs=json.dumps({"x": value}))
-    return resolved(from_json(Plan, to_json(Plan, plan)).tasks[-1], [first])
+    return resolve_task(from_json(Plan, to_json(Plan, plan)).tasks[-1], [first])
 
 
-def variables_of(planned: Planned, value: Any) -> Mapping[str, str]:
+def variables_of(planned: PlanningResult, value: Any) -> Mapping[str, str]:
     """What the first step of the last task gets, where `value` is the output, and the stored secret `kept`."""
     made = resolved_with(planned.plan, value)
-    task = with_late_values(planned.plan.tasks[-1], (made.legs[0].task if made.legs else made).values)
+    task = with_runtime_values(planned.plan.tasks[-1], (made.legs[0].task if made.legs else made).values)
     step = next(with_shared_parameters(task).steps())
     secrets = {one.variable: {"kept": value, **planned.secrets}[one.name] for one in step.secrets}
     return with_inner_secrets(environment_of(step) | secrets, is_plugin=step.is_plugin)

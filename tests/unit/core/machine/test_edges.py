@@ -122,7 +122,7 @@ def test_addresses_of_masters_are_kept_until_they_leave_the_membership() -> None
             )
         )
     assert cluster.db.execute("SELECT id, command_version FROM master ORDER BY id").fetchall() == [("m1", 2), ("m2", 2)]
-    machine.forget_all_but(cluster.db, ["m2"])
+    machine.delete_former_masters(cluster.db, ["m2"])
     assert cluster.db.execute("SELECT id FROM master").fetchall() == [("m2",)]
 
 

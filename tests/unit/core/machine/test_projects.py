@@ -91,7 +91,7 @@ def test_a_queue_counts_by_project_from_the_first_user_on(cluster: Cluster) -> N
         submit(cluster, run_id, project=project)
     assert [is_assigned(cluster, run_id) for run_id in ("r1", "r2", "r3")] == [True, False, False]
     raised = cluster.apply(c.AddUser(name="ada", owner="cluster"))
-    assert raised.changes == (ch.QueuesCounted(is_by_project=True),)
+    assert raised.changes == (ch.QueueScopeChanged(is_by_project=True),)
     assert [is_assigned(cluster, run_id) for run_id in ("r2", "r3")] == [False, True]
 
 
@@ -175,7 +175,7 @@ def test_the_stored_bytes_follow_output_artifacts_and_caches(cluster: Cluster) -
         (c.RemoveRuns(at=9_999, removals=(Drop(run_id="r1", reason=""), Drop(run_id="r2", reason="")), owner=""), 4000),
         (c.RemoveCaches(keys=(cache,)), 0),
     ):
-        assert cluster.apply(command).changes[-1] == ch.StoredChanged("web", left)
+        assert cluster.apply(command).changes[-1] == ch.StorageUseChanged("web", left)
         assert stored(cluster) == left
 
 

@@ -200,7 +200,7 @@ def test_assignments_of_one_command_are_accepted_or_refused_one_by_one(cluster: 
     refused = outcome.value["refused"]
     assert isinstance(refused, dict)
     assert sorted(refused) == ["t2", "t9"]
-    assert [type(change).__name__ for change in outcome.changes] == ["AttemptBegun", "RunBegun"] * 2
+    assert [type(change).__name__ for change in outcome.changes] == ["AttemptPlaced", "RunActivated"] * 2
     assert {effect.attempt_id for effect in outcome.effects if hasattr(effect, "attempt_id")} == {"t0", "t1"}
 
 

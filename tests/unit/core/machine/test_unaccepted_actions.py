@@ -7,7 +7,7 @@ import pytest
 
 from pistage.core import commands as c
 from pistage.core.definition import ActionText, make_plan
-from pistage.core.machine.unaccepted_actions import UNACCEPTED, reaching
+from pistage.core.machine.unaccepted_actions import UNACCEPTED, influencing_actions
 from tests.support.core.machine.cluster import Cluster
 
 TEXTS = {
@@ -28,7 +28,7 @@ def reaching_deploy(*groups: str, is_isolated: bool = False) -> list[str]:
         text = "name: CI\nimage: i\nuses:\n" + "".join(f"  {group}\n" for group in groups)
         cluster.submit(make_plan(text, actions=lambda name: ActionText(name=name, text=TEXTS[name], version=1)).plan)
         (unaccepted,) = cluster.db.execute(f"SELECT {UNACCEPTED} FROM run").fetchone()
-    return list(reaching(unaccepted, "deploy", is_isolated=is_isolated))
+    return list(influencing_actions(unaccepted, "deploy", is_isolated=is_isolated))
 
 
 @pytest.mark.parametrize(

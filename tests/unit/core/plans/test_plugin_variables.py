@@ -6,10 +6,10 @@ from dataclasses import replace
 import pytest
 
 from pistage.core.ids import make_id, time_of
-from pistage.core.plans.plugin_variables import FROM_PARAMETERS, PluginFacts, plugin_variables
+from pistage.core.plans.plugin_variables import FROM_PARAMETERS, PluginStepInfo, plugin_variables
 from tests.support import manual
 
-FACTS = PluginFacts(
+FACTS = PluginStepInfo(
     run_name="Build", run_number=7, task="main", step="send", workspace="/workspace", created_at=1, started_at=2
 )
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pistage.core.plans.registries import refuse_unless_username, registry_host, registry_of
+from pistage.core.plans.registries import check_registry_username, registry_host, registry_of
 from pistage.errors import Code, PistageError
 
 
@@ -77,5 +77,5 @@ def test_an_image_comes_from_the_registry_that_engines_ask(image: str, host: str
 @pytest.mark.parametrize("username", ["", "ada:hunter2", "a\nb"])
 def test_a_name_that_no_registry_accepts_is_refused_and_not_repeated(username: str) -> None:
     with pytest.raises(PistageError) as refusal:
-        refuse_unless_username(username)
+        check_registry_username(username)
     assert "hunter2" not in str(refusal.value)

@@ -6,7 +6,7 @@ from urllib.parse import quote, urlsplit
 
 import pytest
 
-from pistage.core.repositories.addresses import checked_path, checked_url, refuse_unless_name
+from pistage.core.repositories.addresses import check_name, checked_path, checked_url
 from pistage.core.repositories.settings import ForgeKind
 from pistage.errors import PistageError
 
@@ -38,7 +38,7 @@ def test_a_path_or_name_that_passes_stays_below_where_it_is_put() -> None:
         with suppress(PistageError):
             passed.append(checked_path(text, ForgeKind.GITLAB))
         with suppress(PistageError):
-            refuse_unless_name(text, "a repository", has_slashes=True)
+            check_name(text, "a repository", has_slashes=True)
             passed.append(text)
     assert len(passed) > 100
     assert all(quote(one, safe="/+") == one and not {"", ".", ".."} & set(one.split("/")) for one in passed)

@@ -1,16 +1,16 @@
 """Which commits of the merge queue may have a fork's code."""
 
 from pistage.core.plans.git import PullRequest
-from pistage.core.repositories.comparison import SeenHead
+from pistage.core.repositories.comparison import ObservedHead
 from pistage.core.repositories.merge_queue import has_code_of_fork, queued_in
 
 PULLS = {n: PullRequest(number=n, branch="topic", base="release/1", is_fork=n == 9) for n in (1, 2, 9)}
 
 
-def queue(*entries: tuple[int, str, str]) -> dict[str, SeenHead]:
+def queue(*entries: tuple[int, str, str]) -> dict[str, ObservedHead]:
     """Each is a pull request, the commit that it was put onto, and its own."""
     refs = {f"refs/heads/gh-readonly-queue/release/1/pr-{n}-{onto}": commit for n, onto, commit in entries}
-    return {ref: SeenHead(commit=commit, git_ref=ref) for ref, commit in refs.items()}
+    return {ref: ObservedHead(commit=commit, git_ref=ref) for ref, commit in refs.items()}
 
 
 def test_a_branch_names_its_pull_request_and_an_unknown_one_is_a_fork() -> None:
@@ -35,6 +35,6 @@ def test_all_that_is_behind_an_entry_that_has_left_may_have_it() -> None:
 
 def test_a_fork_that_claims_a_queued_commit_changes_nothing() -> None:
     seen = queue((1, "0", "a")) | {
-        "refs/pull/9": SeenHead(commit="f", git_ref="refs/pull/9/head", pull_request=PULLS[9])
+        "refs/pull/9": ObservedHead(commit="f", git_ref="refs/pull/9/head", pull_request=PULLS[9])
     }
     assert not has_code_of_fork({"a", "f"}, seen, PULLS)

@@ -6,12 +6,12 @@ import pytest
 
 from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
 from pistage.core.repositories.settings import Repository
-from pistage.core.repositories.untrusted import Distrust
+from pistage.core.repositories.untrusted import UntrustedRules
 
 
 def is_marked(settings: dict[str, Any], *, is_strict: bool = False, **facts: Any) -> bool:
     git = GitFacts(**{"repository": "r", "event": GitEvent.PUSH, "commit": "c", "default_branch": "main"} | facts)
-    return Distrust.of(Repository(url="u", **settings), is_strict=is_strict).marked(git).is_untrusted
+    return UntrustedRules.of(Repository(url="u", **settings), is_strict=is_strict).marked(git).is_untrusted
 
 
 def request(branch: str = "topic", author: str = "ada") -> dict[str, Any]:
@@ -53,5 +53,5 @@ def test_with_marked_authors_an_unknown_sender_is_untrusted(facts: dict[str, Any
 
 def test_a_pull_request_is_marked_by_who_pushed_its_branch() -> None:
     git = GitFacts(repository="r", commit="c", sender="ada", **request())
-    distrust = Distrust.of(Repository(url="u", untrusted_authors=("intern",)), is_strict=False)
+    distrust = UntrustedRules.of(Repository(url="u", untrusted_authors=("intern",)), is_strict=False)
     assert [distrust.marked(git, pusher).is_untrusted for pusher in ("intern", "", "bea")] == [True, True, False]

@@ -20,7 +20,7 @@ from tests.support.core.plans import a_plan
 def test_counting_takes_the_same_calls_however_many_runs_wait(queue, group, count):
     view, calls = View(), []
     view.take(ch.QueueChanged(ch.QueueSettings(name="full", limit=1)), 0)
-    view.take(ch.RunBegun("first", "full", None), 0)
+    view.take(ch.RunActivated("first", "full", None), 0)
     alike = {"position": 0, "name": "t", "owner": "o", "priority": 0, "ready_at": 0, "demand": demands_of(a_plan())[0]}
     for numbers in (range(200), range(200, 2_000)):
         for n in numbers:

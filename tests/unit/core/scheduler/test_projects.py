@@ -51,7 +51,7 @@ def test_a_run_that_has_begun_goes_on_under_a_quota_that_came_later(desk: Desk, 
     desk.places()
     desk.task("cleanup", run_id="r", project="web")
     desk.task("new", project="web")
-    desk.take(ch.StoredChanged("web", 5))
+    desk.take(ch.StorageUseChanged("web", 5))
     limit(desk, **quota)
     assert desk.places().keys() == {"cleanup"}
     limit(desk)
@@ -109,11 +109,11 @@ def test_a_refused_placement_gives_its_quota_back(desk: Desk) -> None:
 
 def test_new_runs_wait_while_a_project_stores_too_much(desk: Desk) -> None:
     limit(desk, stored_bytes=GIB)
-    desk.take(ch.StoredChanged("web", 2 * GIB))
+    desk.take(ch.StorageUseChanged("web", 2 * GIB))
     desk.task("r1", project="web")
     assert desk.places() == {}
     assert desk.explain("r1").brief.startswith("project web stores 2.0 GiB of its 1.0 GiB, so its runs cannot start (")
-    desk.take(ch.StoredChanged("web", GIB - 1))
+    desk.take(ch.StorageUseChanged("web", GIB - 1))
     assert desk.places().keys() == {"r1"}
 
 
@@ -228,14 +228,14 @@ def test_a_gang_says_that_its_agent_was_given_away() -> None:
 
 
 def test_a_queue_counts_by_project_once_projects_are_kept_apart(desk: Desk) -> None:
-    desk.take(ch.QueuesCounted(is_by_project=False), ch.QueueChanged(ch.QueueSettings(name="default", limit=1)))
+    desk.take(ch.QueueScopeChanged(is_by_project=False), ch.QueueChanged(ch.QueueSettings(name="default", limit=1)))
     desk.task("r1", project="web")
     desk.places()
     desk.task("r2", project="web")
     desk.task("r3", project="api")
     assert desk.places() == {}
     assert desk.explain("r3").brief == "queue default: 1 of 1 runs running (of other projects)"
-    desk.take(ch.QueuesCounted(is_by_project=True))
+    desk.take(ch.QueueScopeChanged(is_by_project=True))
     assert desk.places().keys() == {"r3"}
     assert desk.explain("r2").brief == "queue default: 1 of 1 runs running (r1)"
 
@@ -291,7 +291,7 @@ class Office:
                 desk.agent(agent, projects=self.agents[agent])
             case "stored":
                 self.stored[project] = rng.randrange(8)
-                desk.take(ch.StoredChanged(project, self.stored[project]))
+                desk.take(ch.StorageUseChanged(project, self.stored[project]))
 
     def milli_of(self, name: str) -> int:
         return demands.from_json(self.desk.waiting[name].demand).resources.cpus_milli or 0
@@ -336,7 +336,7 @@ def order_of(desk: Desk) -> list[str]:
 
 @pytest.mark.parametrize(("has_walls", "order"), [(True, ["other", "high", "low"]), (False, ["high", "other", "low"])])
 def test_the_priority_of_a_run_counts_only_in_its_project(desk: Desk, has_walls: bool, order: list[str]) -> None:
-    desk.take(ch.QueuesCounted(is_by_project=has_walls))
+    desk.take(ch.QueueScopeChanged(is_by_project=has_walls))
     for name, project, priority in (("other", "api", 0), ("low", "web", 0), ("high", "web", 1000)):
         desk.now += 1
         desk.task(name, project=project, priority=priority)
@@ -364,17 +364,17 @@ def test_an_untrusted_run_holds_up_only_its_like(desk: Desk, is_of_queue: bool) 
     desk.task("main", project="web")
     desk.task("more", project="web")
     assert desk.places() == {}
-    desk.take(ch.RunBegun("fork", "default", None, "web", is_apart=True))
+    desk.take(ch.RunActivated("fork", "default", None, "web", is_apart=True))
     assert desk.places().keys() == {"main"}
 
 
 def test_what_untrusted_runs_store_holds_up_only_their_like(desk: Desk) -> None:
     limit(desk, stored_bytes=10)
-    desk.take(ch.StoredChanged("web", 30, 20))
+    desk.take(ch.StorageUseChanged("web", 30, 20))
     desk.task("fork", project="web", is_untrusted=True)
     desk.task("main", project="web")
     assert desk.places() == {}
-    desk.take(ch.StoredChanged("web", 29, 20))
+    desk.take(ch.StorageUseChanged("web", 29, 20))
     assert desk.places().keys() == {"main"}
-    desk.take(ch.StoredChanged("web", 9, 0))
+    desk.take(ch.StorageUseChanged("web", 9, 0))
     assert desk.places().keys() == {"fork"}

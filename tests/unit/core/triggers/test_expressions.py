@@ -6,12 +6,12 @@ import random
 import pytest
 
 from pistage.core import limits
-from pistage.core.triggers.expressions import ExpressionError, Found, find, parse_expression
+from pistage.core.triggers.expressions import ExpressionError, PathResult, find, parse_expression
 from pistage.core.values.json_writer import dumps
 from tests.support.claims import each
 from tests.support.core.triggers.payloads import PAYLOAD
 
-ABSENT = Found(is_absent=True)
+ABSENT = PathResult(is_absent=True)
 
 
 @pytest.mark.parametrize(
@@ -36,7 +36,7 @@ ABSENT = Found(is_absent=True)
 )
 def test_a_path_leads_to_a_value_or_to_its_default(text: str, value: object) -> None:
     found = find(parse_expression(text), PAYLOAD)
-    assert (found, isinstance(found.value, bool)) == (Found(value), isinstance(value, bool))
+    assert (found, isinstance(found.value, bool)) == (PathResult(value), isinstance(value, bool))
 
 
 def test_numbers_keep_their_spelling() -> None:
@@ -135,4 +135,4 @@ def test_each_value_of_a_payload_is_found_by_its_path(seed: int) -> None:
 
     payload = json.loads(json.dumps({"root": made(0)}))
     for path, value in paths(payload, ""):
-        assert find(parse_expression(path), payload) == Found(value)
+        assert find(parse_expression(path), payload) == PathResult(value)

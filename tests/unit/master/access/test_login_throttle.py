@@ -4,10 +4,10 @@ import pytest
 
 from pistage.errors import PistageError
 from pistage.master.access import login_throttle
-from pistage.master.access.login_throttle import Guesses, origin_of
+from pistage.master.access.login_throttle import LoginThrottle, origin_of
 
 
-def wait_s(counts: Guesses, user: str, origin: str, now_s: float) -> int:
+def wait_s(counts: LoginThrottle, user: str, origin: str, now_s: float) -> int:
     try:
         counts.refuse_if_slowed(user, origin, now_s)
     except PistageError as refusal:
@@ -15,7 +15,7 @@ def wait_s(counts: Guesses, user: str, origin: str, now_s: float) -> int:
     return 0
 
 
-def guess(counts: Guesses, times: int) -> tuple[list[int], float]:
+def guess(counts: LoginThrottle, times: int) -> tuple[list[int], float]:
     """Try wrong passwords for ada from `there` as early as allowed; returns the waits, and the time after them."""
     waits, now_s = [], 0.0
     for _ in range(times):
@@ -26,13 +26,13 @@ def guess(counts: Guesses, times: int) -> tuple[list[int], float]:
 
 
 def test_after_five_wrong_passwords_the_wait_doubles_up_to_a_quarter_of_an_hour() -> None:
-    waits, _ = guess(Guesses(), 2000)
+    waits, _ = guess(LoginThrottle(), 2000)
     assert waits[:16] == [0, 0, 0, 0, 0, 1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 900]
     assert set(waits[16:]) == {900}
 
 
 def test_only_that_name_from_that_address_waits() -> None:
-    _, now_s = guess(counts := Guesses(), 10)
+    _, now_s = guess(counts := LoginThrottle(), 10)
     with pytest.raises(PistageError, match="try again in 32 s"):
         counts.begin("ada", "there", now_s)
     assert wait_s(counts, "ada", "there", now_s) == 32  # a refused try does not count
@@ -40,16 +40,16 @@ def test_only_that_name_from_that_address_waits() -> None:
 
 
 def test_the_right_password_ends_the_count_and_so_does_time() -> None:
-    _, now_s = guess(counts := Guesses(), 10)
+    _, now_s = guess(counts := LoginThrottle(), 10)
     counts.begin("ada", "there", now_s + login_throttle.KEPT_S)
     assert wait_s(counts, "ada", "there", now_s + login_throttle.KEPT_S) == 0
-    _, now_s = guess(counts := Guesses(), 10)
+    _, now_s = guess(counts := LoginThrottle(), 10)
     counts.note_right("ada", "there")
     assert wait_s(counts, "ada", "there", now_s) == 0
 
 
 def test_the_number_of_counts_is_limited() -> None:
-    counts = Guesses()
+    counts = LoginThrottle()
     for number in range(login_throttle.KEPT_MAX):
         counts.begin(f"user-{number}", f"origin-{number}", 0.0)
         counts.note_wrong(f"origin-{number}", 0.0)
@@ -57,7 +57,7 @@ def test_the_number_of_counts_is_limited() -> None:
 
 
 def test_other_names_push_out_no_count_before_its_wait_is_over() -> None:
-    _, now_s = guess(counts := Guesses(), 16)
+    _, now_s = guess(counts := LoginThrottle(), 16)
     for number in range(2 * login_throttle.KEPT_MAX):
         counts.begin(f"user-{number}", "there", now_s)
     assert (wait_s(counts, "ada", "there", now_s), len(counts)) == (900, login_throttle.KEPT_MAX + 1)

@@ -3,20 +3,20 @@
 from dataclasses import replace
 
 from pistage.core.commands import AuditEntry, AuditOutcome
-from pistage.master.audit.refusals import KINDS_OF_POOL_MAX, KINDS_OF_SENDER_MAX, OTHER, PAUSE_MAX_MS, Refusals
+from pistage.master.audit.refusals import KINDS_OF_POOL_MAX, KINDS_OF_SENDER_MAX, OTHER, PAUSE_MAX_MS, RejectionCounter
 
 REFUSED = AuditEntry(address="192.0.2.1", action="runs.read", outcome=AuditOutcome.REFUSED)
 START_MS = 1_800_000_000_000
 
 
-def flushed(refusals: Refusals, now_ms: int, *, is_last: bool = False) -> list[AuditEntry]:
+def flushed(refusals: RejectionCounter, now_ms: int, *, is_last: bool = False) -> list[AuditEntry]:
     rows = refusals.due(now_ms, is_last=is_last)
     refusals.written(rows, now_ms)
     return rows
 
 
 def test_the_first_refusal_is_due_at_once_and_a_flood_of_ten_hours_takes_few_rows() -> None:
-    refusals, rows = Refusals(), []
+    refusals, rows = RejectionCounter(), []
     for second in range(36_000):
         refusals.count(REFUSED, now_ms := START_MS + 1000 * second)
         rows += flushed(refusals, now_ms)
@@ -27,7 +27,7 @@ def test_the_first_refusal_is_due_at_once_and_a_flood_of_ten_hours_takes_few_row
 
 
 def test_a_sender_has_few_kinds_and_takes_no_room_from_its_neighbour() -> None:
-    refusals = Refusals()
+    refusals = RejectionCounter()
     for number in range(1000):
         refusals.count(replace(REFUSED, target=str(number)), START_MS)
     refusals.count(neighbour := replace(REFUSED, address="192.0.2.2"), START_MS)
@@ -38,7 +38,7 @@ def test_a_sender_has_few_kinds_and_takes_no_room_from_its_neighbour() -> None:
 
 
 def test_a_flood_from_many_addresses_hides_neither_users_nor_wrong_passwords() -> None:
-    refusals = Refusals()
+    refusals = RejectionCounter()
     for number in range(10_000):
         refusals.count(replace(REFUSED, address=f"2001:db8::{number:x}"), START_MS)
     assert len(refusals) == KINDS_OF_POOL_MAX + 1
@@ -50,7 +50,7 @@ def test_a_flood_from_many_addresses_hides_neither_users_nor_wrong_passwords() -
 
 
 def test_what_was_not_written_stays_and_what_is_over_is_forgotten() -> None:
-    refusals = Refusals()
+    refusals = RejectionCounter()
     refusals.count(REFUSED, START_MS)
     refusals.due(START_MS)
     rows = refusals.due(later_ms := START_MS + 2 * PAUSE_MAX_MS)

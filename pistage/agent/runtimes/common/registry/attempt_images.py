@@ -11,7 +11,7 @@ from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin
 from pistage.agent.runtimes.common.pulls import AttemptPulls, PullProgress
 from pistage.agent.runtimes.common.registry.attempt_tags import AttemptTags
 from pistage.agent.runtimes.common.registry.logins import AttemptLogins, mask_password
-from pistage.background import together
+from pistage.background import run_concurrently
 from pistage.core.plans.plan import FailureClass, RegistryAuth
 from pistage.core.plans.registries import digest_in
 from pistage.wire import Assign
@@ -74,7 +74,9 @@ class AttemptImages(Generic[Image_co]):
                     await tags.pin(name, auth)
 
         if self._tags is not None:
-            await together(*(resolve(self._tags, name, auth) for name, auth in self._tags.used_images().items()))
+            await run_concurrently(
+                *(resolve(self._tags, name, auth) for name, auth in self._tags.used_images().items())
+            )
 
     async def ensure(self, name: str, auth: RegistryAuth | None) -> Image_co:
         """Pin and return an image, pulling it if needed. If `auth` has no credentials, the masters' are used."""

@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from pistage.agent.runtimes.common.contract import ExecutionError, FetchLogin, Notebook
+from pistage.agent.runtimes.common.contract import AttemptNotes, ExecutionError, FetchLogin
 from pistage.agent.runtimes.common.pulls import AttemptPulls
 from pistage.agent.runtimes.common.registry.logins import AttemptLogins
 from pistage.agent.runtimes.common.registry.tags import TagResolver
@@ -28,7 +28,7 @@ PIN: Final = "image:"
 class AttemptTags:
     """The pinned images of one attempt. They are stored in the journal, so a restarted agent uses the same images."""
 
-    def __init__(self, resolver: TagResolver, assign: Assign, notebook: Notebook, fetch_login: FetchLogin) -> None:
+    def __init__(self, resolver: TagResolver, assign: Assign, notebook: AttemptNotes, fetch_login: FetchLogin) -> None:
         self._resolver, self._assign, self._notebook, self._fetch_login = resolver, assign, notebook, fetch_login
         self.policies = policies_of(assign.task, resolver.default)
         self.pulls = AttemptPulls()

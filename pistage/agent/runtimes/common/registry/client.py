@@ -32,7 +32,7 @@ from pistage.client.aio import through_proxy
 from pistage.config.addresses import is_loopback
 from pistage.core.plans.plan import FailureClass, RegistryAuth
 from pistage.core.plans.registries import DOCKER_HUB
-from pistage.core.values.text import beginning_of
+from pistage.core.values.text import truncate_end
 from pistage.value import Mutable, field
 
 T = TypeVar("T")
@@ -128,7 +128,7 @@ class RegistryClient:
         try:
             return await self._with_retries(reference, auth, fetch)
         except RegistryError as error:
-            return beginning_of(mask_password(str(error), auth), 600)
+            return truncate_end(mask_password(str(error), auth), 600)
 
     async def _with_retries(
         self, reference: ImageReference, auth: RegistryAuth | None, fetch: Callable[[ImageRepository], Awaitable[T]]

@@ -10,7 +10,7 @@ from msgspec import Meta
 
 from pistage.agent.runtimes.common.registry.go_json import MAY_BE_UNKNOWN, OR_ONE, decode_for
 from pistage.agent.runtimes.common.registry.references import DIGEST
-from pistage.core.values.text import beginning_of
+from pistage.core.values.text import truncate_end
 from pistage.validation import InvalidValueError, Model, validated
 from pistage.value import Frozen, field
 
@@ -141,7 +141,7 @@ class ImageManifest(Model):
         if self.config is None:
             raise RegistryError("its manifest names no configuration; a schema 1 image must be pushed again")
         if self.config.media_type not in _CONFIGURATION_TYPES:
-            raise RegistryError(f"it is not a container image, but {beginning_of(self.config.media_type, 100)!r}")
+            raise RegistryError(f"it is not a container image, but {truncate_end(self.config.media_type, 100)!r}")
         return self.config
 
 
@@ -276,7 +276,7 @@ def _processor_of(platform: ImagePlatform) -> str:
 def _not_built(wanted: ImagePlatform, others: Sequence[ImagePlatform]) -> RegistryError:
     # "unknown" marks attestations.
     names = ", ".join(sorted({str(one) for one in others if one.architecture not in {"", "unknown"}}))
-    return RegistryError(f"the image is not built for {wanted}, only for {beginning_of(names, 300) or 'nothing'}")
+    return RegistryError(f"the image is not built for {wanted}, only for {truncate_end(names, 300) or 'nothing'}")
 
 
 class _Check(Model):

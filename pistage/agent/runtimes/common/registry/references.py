@@ -8,7 +8,7 @@ from typing import Final
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.core.plans.plan import FailureClass
 from pistage.core.plans.registries import DOCKER_HUB, registry_host, registry_of, without_registry
-from pistage.core.values.text import beginning_of
+from pistage.core.values.text import truncate_end
 from pistage.errors import PistageError
 from pistage.value import Frozen
 
@@ -32,7 +32,7 @@ class ImageReference(Frozen):
 
 def parse_reference(name: str) -> ImageReference:
     """Parse an image name. Raises ExecutionError `pull` if it is invalid. The parts need no escaping in a URL."""
-    shown = repr(beginning_of(name, 200))
+    shown = repr(truncate_end(name, 200))
     try:
         registry = registry_host(registry_of(name))
     except PistageError as error:

@@ -28,7 +28,7 @@ from pistage.agent.runtimes.common.registry.documents import (
 from pistage.config.addresses import is_loopback
 from pistage.core import limits
 from pistage.core.plans.plan import RegistryAuth
-from pistage.core.values.text import beginning_of
+from pistage.core.values.text import truncate_end
 from pistage.errors import PistageError
 from pistage.validation import InvalidValueError, Model
 from pistage.value import Frozen
@@ -45,7 +45,7 @@ _CHALLENGE_PART: Final = re.compile(r'([^\s,="]+)(\s*=\s*(?:"((?:[^"\\]|\\.)*)"|
 _REPOSITORY_IN_PATH: Final = re.compile(r"/v2/(.+)/(?:manifests|blobs)/[^/]+")
 
 #: Receives the next chunk of a blob. It must not raise OSError, which would be treated as a broken connection.
-WritePiece = Callable[[bytes], Awaitable[None]]
+WriteChunk = Callable[[bytes], Awaitable[None]]
 
 
 class ImageRepository:
@@ -106,7 +106,7 @@ class ImageRepository:
             return False
         return True
 
-    async def send(self, layer: ImageLayer, write: WritePiece) -> None:
+    async def send(self, layer: ImageLayer, write: WriteChunk) -> None:
         """Download exactly `layer.size` bytes to `write`, resuming after broken connections.
 
         The digest is not verified here, so `write` must check it.
@@ -191,7 +191,7 @@ class ImageRepository:
             is_protected = url.scheme == "https" or (url.scheme == self._base.scheme and is_here)
             if host and url.port and is_protected and url.user is None and url.password is None:
                 return url
-        shown = beginning_of(text.partition("?")[0], 200)
+        shown = truncate_end(text.partition("?")[0], 200)
         raise RegistryError(f"{source.host} refers to {shown!r}, which is not an https:// URL")
 
     async def _ask(self, url: URL, request: _Request, headers: dict[str, str]) -> _Answer:
@@ -275,7 +275,7 @@ def _silence(url: URL, error: Exception) -> RegistryError:
 class _Download:
     """The download of one layer, which can be resumed over any number of connections."""
 
-    def __init__(self, layer: ImageLayer, write: WritePiece) -> None:
+    def __init__(self, layer: ImageLayer, write: WriteChunk) -> None:
         self._layer, self._write = layer, write
         self.received = 0
 

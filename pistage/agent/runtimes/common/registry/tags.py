@@ -15,7 +15,7 @@ from typing import Final, Protocol, runtime_checkable
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.registry.documents import RegistryError
 from pistage.agent.runtimes.common.registry.logins import mask_password
-from pistage.background import begin_in
+from pistage.background import start_in_group
 from pistage.core.plans.plan import FailureClass, RegistryAuth
 from pistage.core.plans.registries import digest_in, registry_of
 from pistage.core.runtimes import PullPolicy
@@ -106,7 +106,7 @@ class TagResolver:
             return ResolvedTag(pin=fallback, problem=self._outages[registry][1])
         auth, answered = await find_auth(), asyncio.Event()
         started = time.monotonic()
-        lookup = begin_in(self.background, self._ask(name, auth, local, answered))
+        lookup = start_in_group(self.background, self._ask(name, auth, local, answered))
         with suppress(TimeoutError):
             await asyncio.wait_for(answered.wait(), _ANSWER_S)
         outcome = await lookup if answered.is_set() else TimeoutError()

@@ -25,7 +25,7 @@ from pistage.agent.runtimes.docker.engine.aiodocker_adapter import Message, Stre
 from pistage.core import limits
 
 #: The engine's grace period for reading output after a container exits, minus a small margin.
-FORGIVEN_S: Final = 1.9
+OUTPUT_GRACE_S: Final = 1.9
 _HANG_UP_S: Final = 1.5
 _LOOK_EVERY_S: Final = 0.25
 _BEHIND_S: Final = 1.0
@@ -61,7 +61,7 @@ class UrgentReads:
         await self._none.wait()
 
 
-class Attached:
+class AttachedOutput:
     """The attached output stream of one container.
 
     Run `look` and `watch` in the background, call `read_out` until it returns None, and then call `close`.

@@ -19,12 +19,12 @@ def time_of(message: bytes) -> int:
     return int(datetime.fromisoformat(seconds + zone).timestamp()) * 1_000_000_000 + int(nanoseconds)
 
 
-def untimed(message: bytes) -> bytes:
+def strip_timestamp(message: bytes) -> bytes:
     """Return a log message without its timestamp."""
     return message.partition(b" ")[2]
 
 
-class LineMender:
+class LineReassembler:
     """Reassembles one output stream from log messages, restoring the newlines that the engine dropped.
 
     Call `feed` for each message, then `finish` once.

@@ -21,7 +21,7 @@ T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 #: How long to wait for resources to be released before the attempt counts as lost and is retried elsewhere.
-PATIENCE_S: Final = 60.0
+SHORTAGE_TIMEOUT_S: Final = 60.0
 _AGAIN_S: Final = 1.0
 #: Lowercase fragments of engine error messages. Engines have no error code for this: the status is 404 for one of these
 #: errors and 500 for most.
@@ -54,8 +54,8 @@ def is_shortage(error: EngineError | int) -> bool:
 
 
 async def retry_during_shortage(call: Callable[[], Awaitable[T]]) -> T:
-    """Retry `call` while the engine is out of resources. Raise `ExecutionError` (`lost`) after `PATIENCE_S`."""
-    deadline, has_said = time.monotonic() + PATIENCE_S, False
+    """Retry `call` while the engine is out of resources. Raise `ExecutionError` (`lost`) after `SHORTAGE_TIMEOUT_S`."""
+    deadline, has_said = time.monotonic() + SHORTAGE_TIMEOUT_S, False
     while True:
         try:
             return await call()
@@ -63,7 +63,7 @@ async def retry_during_shortage(call: Callable[[], Awaitable[T]]) -> T:
             if not is_shortage(error) or _LACKING in error.message:
                 raise
             if not has_said:
-                log.warning("the engine is out of resources; retrying for up to %g s: %s", PATIENCE_S, error)
+                log.warning("the engine is out of resources; retrying for up to %g s: %s", SHORTAGE_TIMEOUT_S, error)
             has_said = True
             if time.monotonic() >= deadline:
                 raise ExecutionError(FailureClass.LOST, f"the engine is out of resources: {error.message}") from None

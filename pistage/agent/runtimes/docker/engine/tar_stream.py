@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from pistage.agent.runtimes.common.file_trees import Piece
+from pistage.agent.runtimes.common.file_trees import ContentChunk
 from pistage.background import run_in_thread
 from pistage.core import limits
 from pistage.wire.bundles import BundleEntry, FileKind
@@ -25,7 +25,7 @@ class Owner(NamedTuple):
 
 
 async def tar_stream(
-    entries: Sequence[BundleEntry], contents: AsyncIterator[Piece], *, top: str, owner: Owner
+    entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk], *, top: str, owner: Owner
 ) -> AsyncIterator[bytes]:
     """Yield chunks of a tar archive that has `entries` below `top`.
 

@@ -17,7 +17,7 @@ from weakref import WeakSet
 import aiohttp
 
 from pistage import __version__
-from pistage.agent.runtimes.kubernetes.api.credentials import ApiCredentials, Presented
+from pistage.agent.runtimes.kubernetes.api.credentials import ApiCredentials, RequestCredentials
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.api.kubeconfig import ApiAccess
 from pistage.core import limits
@@ -230,7 +230,7 @@ class KubernetesApi:
             raise KubernetesGoneError("the agent is stopping")
         return self._session
 
-    def _options(self, presented: Presented, headers: Mapping[str, str]) -> dict[str, Any]:
+    def _options(self, presented: RequestCredentials, headers: Mapping[str, str]) -> dict[str, Any]:
         return {
             "headers": {**presented.headers, **headers},
             "ssl": presented.tls,
@@ -238,7 +238,7 @@ class KubernetesApi:
             "proxy": self._server.proxy_url,
         }
 
-    async def _check(self, response: aiohttp.ClientResponse, presented: Presented) -> None:
+    async def _check(self, response: aiohttp.ClientResponse, presented: RequestCredentials) -> None:
         with suppress(ValueError):
             self._ahead_s = parsedate_to_datetime(response.headers.get("Date", "")).timestamp() - time.time()
         status = response.status

@@ -27,7 +27,7 @@ _EARLY_S: Final = 10.0  # refresh a plugin's credential this long before it expi
 _SAID_CHARS: Final = 300
 
 
-class Presented(Frozen):
+class RequestCredentials(Frozen):
     """The TLS context and headers that authenticate a request to the API server."""
 
     tls: ssl.SSLContext
@@ -40,11 +40,11 @@ class ApiCredentials:
     def __init__(self, access: ApiAccess) -> None:
         self._access = access
         self._lock = asyncio.Lock()
-        self._known: Presented | None = None
+        self._known: RequestCredentials | None = None
         self._until = 0.0  # expiry of the cached credentials, in Unix time
         self._tls_of: tuple[bytes, ...] = ()
 
-    async def current(self) -> Presented:
+    async def current(self) -> RequestCredentials:
         """Return the current credentials. Raise `KubernetesGoneError` if they cannot be loaded."""
         async with self._lock:
             if self._known is None or time.time() >= self._until:
@@ -54,12 +54,12 @@ class ApiCredentials:
                     raise KubernetesGoneError(f"the credentials cannot be used: {error}") from None
             return self._known
 
-    def note_refused(self, presented: Presented) -> None:
+    def note_refused(self, presented: RequestCredentials) -> None:
         """Force a reload after the server rejected these credentials with a 401."""
         if presented is self._known:
             self._until = 0.0
 
-    async def _load(self) -> Presented:
+    async def _load(self) -> RequestCredentials:
         server, user = self._access.server, self._access.user
         authority = _content(server.certificate_authority_data, server.certificate_authority)
         certificate = _content(user.client_certificate_data, user.client_certificate)
@@ -78,7 +78,7 @@ class ApiCredentials:
         is_same = self._known is not None and self._tls_of == (authority, certificate, key)
         tls = self._known.tls if self._known and is_same else _tls(server, authority, certificate, key)
         self._tls_of, self._until = (authority, certificate, key), until
-        return Presented(tls=tls, headers={"Authorization": f"Bearer {token}"} if token else {})
+        return RequestCredentials(tls=tls, headers={"Authorization": f"Bearer {token}"} if token else {})
 
 
 def _content(data: bytes | None, file: Path | None) -> bytes:

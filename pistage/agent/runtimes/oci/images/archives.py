@@ -26,7 +26,7 @@ from pistage.agent.runtimes.common.registry.documents import (
     verified,
 )
 from pistage.agent.runtimes.common.registry.references import ImageReference, parse_reference
-from pistage.agent.runtimes.common.registry.repository import WritePiece
+from pistage.agent.runtimes.common.registry.repository import WriteChunk
 from pistage.background import run_in_thread
 from pistage.core import limits
 from pistage.validation import Model
@@ -112,7 +112,7 @@ class ImageArchive:
     async def offers(self, layer: ImageLayer) -> bool:
         return True
 
-    async def send(self, layer: ImageLayer, write: WritePiece) -> None:
+    async def send(self, layer: ImageLayer, write: WriteChunk) -> None:
         try:
             file, start, size = self._place(self._members_of_layers[layer])
             for done in range(0, size, _PIECE_BYTES):

@@ -21,7 +21,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
-from pistage.agent.directory import has_locked
+from pistage.agent.directory import try_lock
 from pistage.agent.runtimes.common.registry.documents import ImageContents, ImageLayer
 from pistage.agent.runtimes.common.registry.references import ImageReference
 from pistage.validation import InvalidValueError, Model
@@ -91,7 +91,7 @@ class ImageDirectory:
         """Lock the store against other tasks and processes. Raise `TimeoutError` if the lock stays taken."""
         with _opened(self._root) as fd:
             async with asyncio.timeout(_LOCK_WAIT_MAX_S):
-                while not has_locked(fd):  # noqa: ASYNC110 -- another process sets no event
+                while not try_lock(fd):  # noqa: ASYNC110 -- another process sets no event
                     await asyncio.sleep(_LOCK_AGAIN_S)
             yield
 
@@ -132,7 +132,7 @@ class ImageDirectory:
         async with self.locked():
             place.mkdir()
             fd = os.open(place, os.O_RDONLY)
-            has_locked(fd)
+            try_lock(fd)
         try:
             (place / "files").mkdir()
             yield place / "files"
@@ -206,7 +206,7 @@ class ImageDirectory:
         found = []
         for place in _listed(self._work):
             with suppress(FileNotFoundError), _opened(place) as fd:  # another process may be removing it
-                if has_locked(fd):
+                if try_lock(fd):
                     found.append(place)
         return found
 
@@ -265,7 +265,7 @@ def key_of(layer: ImageLayer) -> str:
     return layer.diff_id.partition(":")[2][:20]
 
 
-def stacked(layers: Sequence[ImageLayer], hiding: Collection[str]) -> tuple[str, ...]:
+def overlay_layer_keys(layers: Sequence[ImageLayer], hiding: Collection[str]) -> tuple[str, ...]:
     """Return the layer keys for an overlay mount, topmost first, down to the first opaque layer in `hiding`.
 
     Overlayfs rejects duplicate directories. Only the upper copy of a repeated layer is used, since it hides the lower

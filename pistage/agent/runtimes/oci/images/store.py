@@ -38,12 +38,18 @@ from pistage.agent.runtimes.common.registry.known_digests import KnownDigests
 from pistage.agent.runtimes.common.registry.references import ImageReference, parse_reference
 from pistage.agent.runtimes.common.registry.tags import TagResolver
 from pistage.agent.runtimes.oci.images.archives import ImageArchives
-from pistage.agent.runtimes.oci.images.directory import ImageDirectory, LayerRecord, NameRecord, key_of, stacked
+from pistage.agent.runtimes.oci.images.directory import (
+    ImageDirectory,
+    LayerRecord,
+    NameRecord,
+    key_of,
+    overlay_layer_keys,
+)
 from pistage.agent.runtimes.oci.images.unpacker import UnpackOrder
 from pistage.agent.runtimes.oci.images.unpacking import LayerSource, unpack_layer
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.tools import ToolError, call_tool
-from pistage.background import run_in_thread, together, wait_at_most
+from pistage.background import run_concurrently, run_in_thread, wait_at_most
 from pistage.config.services import AgentConfig
 from pistage.core import limits
 from pistage.core.plans.plan import RegistryAuth
@@ -344,7 +350,9 @@ class ImageStore:
         records = {layer: self._directory.layer(layer) for layer in contents.layers}
         if not 0 < len(contents.layers) <= LAYERS_MAX or None in records.values():
             return None
-        layers = stacked(contents.layers, [key_of(layer) for layer, one in records.items() if one and one.hides_all])
+        layers = overlay_layer_keys(
+            contents.layers, [key_of(layer) for layer, one in records.items() if one and one.hides_all]
+        )
         directory = self._directory.layers
         return StoredImage(id=contents.id, configuration=contents.configuration, directory=directory, layers=layers)
 
@@ -376,7 +384,7 @@ class ImageStore:
         async with self._directory.locked():
             self._directory.hold(holder, str(reference), contents, is_given=False)
         try:
-            await together(*map(fetch, layers))
+            await run_concurrently(*map(fetch, layers))
         finally:
             self._has_changed.set()
         if (image := await self._give(holder, reference, contents)) is None:

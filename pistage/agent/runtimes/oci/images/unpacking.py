@@ -14,7 +14,7 @@ from typing import Protocol
 
 from pistage.agent.runtimes.common.pulls import PullProgress
 from pistage.agent.runtimes.common.registry.documents import ImageLayer, RegistryError
-from pistage.agent.runtimes.common.registry.repository import WritePiece
+from pistage.agent.runtimes.common.registry.repository import WriteChunk
 from pistage.agent.runtimes.oci.images import unpacker
 from pistage.agent.runtimes.oci.images.unpacker import UnpackOrder, UnpackOutcome
 from pistage.core.values.text import end_of
@@ -30,7 +30,7 @@ class LayerSource(Protocol):
     async def offers(self, layer: ImageLayer) -> bool:
         """Return whether the source confirms that it would send the layer."""
 
-    async def send(self, layer: ImageLayer, write: WritePiece) -> None:
+    async def send(self, layer: ImageLayer, write: WriteChunk) -> None:
         """Pass the layer's data to `write` in chunks, without decompressing it."""
 
 

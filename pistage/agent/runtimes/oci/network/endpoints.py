@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from pistage.agent.runtimes.oci.network import name_resolution
-from pistage.agent.runtimes.oci.network.router import TABLE_OUT
+from pistage.agent.runtimes.oci.network.router import OUTBOUND_TABLE
 from pistage.value import Frozen, asdict
 
 _FILES: Final = ("hosts", "resolv.conf", "hostname")
@@ -68,7 +68,7 @@ class NetworkMembers:
             if network in member.tables:
                 return member.tables[network]
         taken = {table for member in self._members.values() for table in member.tables.values()}
-        while (table := TABLE_OUT + 1 + secrets.randbelow(2**30)) in taken:
+        while (table := OUTBOUND_TABLE + 1 + secrets.randbelow(2**30)) in taken:
             pass
         return table
 

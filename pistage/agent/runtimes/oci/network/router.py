@@ -19,7 +19,7 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final
 
-from pistage.agent.runtimes.oci.namespace_holders import Holder, holding
+from pistage.agent.runtimes.oci.namespace_holders import NamespaceHolder, holder_command
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.tools import ToolError, call_tool, find_tool
 from pistage.background import run_in_thread
@@ -27,7 +27,7 @@ from pistage.background import run_in_thread
 #: Address offsets in the subnet. slirp4netns determines the first two.
 _WAY_OUT, RESOLVER, _ROUTER, FIRST_NUMBER = 2, 3, 100, 256
 #: The id of the outbound routing table. The tables of networks have higher ids.
-TABLE_OUT: Final = 1000
+OUTBOUND_TABLE: Final = 1000
 #: The largest MTU that slirp4netns accepts. Its overhead is per packet.
 _MTU: Final = 65_520
 #: A new namespace inherits the machine's sysctls, so every relevant one is set. `rp_filter` drops packets with spoofed
@@ -95,19 +95,19 @@ END
 class Router:
     """Controls the router namespace and slirp4netns, which both outlive the agent. Methods raise `ToolError`."""
 
-    def __init__(self, holder: Holder, subnet: IPv4Network, privileges: Privileges) -> None:
+    def __init__(self, holder: NamespaceHolder, subnet: IPv4Network, privileges: Privileges) -> None:
         self.subnet = subnet
         self._holder = holder
         self._privileges = privileges
         self._slirp_file = holder.file.with_name("slirp4netns.pid")
-        self._slirp = Holder.find(self._slirp_file)
+        self._slirp = NamespaceHolder.find(self._slirp_file)
         user = ("--user", "--preserve-credentials") if privileges.holder else ()
         self._inside = ("nsenter", f"--target={holder.pid}", *user, "--mount", "--net", "--")
 
     @classmethod
     def find(cls, directory: Path, privileges: Privileges) -> Router | None:
         """Return the router from before an agent restart, with its original subnet, or None."""
-        if (holder := Holder.find(directory / "router.pid")) is None:
+        if (holder := NamespaceHolder.find(directory / "router.pid")) is None:
             return None
         with contextlib.suppress(OSError, ValueError):
             owner = privileges.holder.pid if privileges.holder else "self"
@@ -119,9 +119,17 @@ class Router:
     @classmethod
     async def start(cls, directory: Path, subnet: IPv4Network, privileges: Privileges) -> Router:
         """Start a new router, without outbound access."""
-        file, setup = directory / "router.pid", _SETUP.format(router=subnet[_ROUTER], subnet=subnet, out=TABLE_OUT)
-        argv = [*privileges.prefix, "unshare", "--net", "--mount", "--propagation", "slave", *holding(file, setup)]
-        holder = await run_in_thread(Holder.start, file, argv)
+        file, setup = directory / "router.pid", _SETUP.format(router=subnet[_ROUTER], subnet=subnet, out=OUTBOUND_TABLE)
+        argv = [
+            *privileges.prefix,
+            "unshare",
+            "--net",
+            "--mount",
+            "--propagation",
+            "slave",
+            *holder_command(file, setup),
+        ]
+        holder = await run_in_thread(NamespaceHolder.start, file, argv)
         (directory / "subnet").write_text(str(subnet), encoding="ascii")
         return cls(holder, subnet, privileges)
 
@@ -147,9 +155,9 @@ class Router:
                 raise ToolError("slirp4netns is not installed")
             script = _SLIRP.format(mtu=_MTU, subnet=self.subnet, pid=self._holder.pid)
             argv = [*self._privileges.prefix, "/bin/sh", "-c", script]
-            self._slirp = await run_in_thread(Holder.start, self._slirp_file, argv)
+            self._slirp = await run_in_thread(NamespaceHolder.start, self._slirp_file, argv)
         at = self.subnet
-        await self._shell(_TAP.format(mtu=_MTU, resolver=at[RESOLVER], way_out=at[_WAY_OUT], out=TABLE_OUT))
+        await self._shell(_TAP.format(mtu=_MTU, resolver=at[RESOLVER], way_out=at[_WAY_OUT], out=OUTBOUND_TABLE))
 
     async def close_way_out(self) -> None:
         """Disable outbound access by stopping slirp4netns, if it is running."""

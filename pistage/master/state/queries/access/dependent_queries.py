@@ -18,7 +18,7 @@ SELECT EXISTS (SELECT 1 FROM former_user WHERE name = ?1) AS was_user,
 
 
 async def of_user(snapshot: Snapshot, name: str, now: int) -> list[Row]:
-    """Return the objects that depend on a user's role, as rows for `owners.lost_among`."""
+    """Return the objects that depend on a user's role, as rows for `owners.stopped_dependents`."""
     return await snapshot.rows(owners.DEPENDENTS, (name, now))
 
 
@@ -30,7 +30,7 @@ async def stop_reason(snapshot: Snapshot, kind: DependentKind, project: str, nam
     for maker in makers:
         ((was_user, is_editor),) = await snapshot.rows(_STANDING, (maker, project))
         if is_editor == 0 or (is_editor is None and was_user):
-            return owners.stop_text(kind, name, maker, is_removed=is_editor is None)
+            return owners.stop_message(kind, name, maker, is_removed=is_editor is None)
     return ""
 
 

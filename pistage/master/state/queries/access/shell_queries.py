@@ -51,7 +51,7 @@ async def open_steps(snapshot: Snapshot, attempt_id: str) -> list[Row]:
     return await snapshot.rows(_OPEN_STEPS, (attempt_id,))
 
 
-async def begun_within_reach(snapshot: Snapshot, run_id: str, position: int) -> list[Row]:
+async def reachable_tasks(snapshot: Snapshot, run_id: str, position: int) -> list[Row]:
     """Return a task and its co-located tasks that have had an attempt.
 
     A shell can reach them through shared volumes or networks.

@@ -7,7 +7,7 @@ from typing import Final
 from pistage.core import codec
 from pistage.core.machine.repositories.rows import COLUMNS, StoredRepository
 from pistage.core.plans.git import PullRequest
-from pistage.core.repositories.comparison import SeenHead
+from pistage.core.repositories.comparison import ObservedHead
 from pistage.master.state.database import Snapshot
 
 _ALL: Final = f"SELECT {COLUMNS} FROM repository"
@@ -74,10 +74,10 @@ async def past_of_commit(snapshot: Snapshot, repository_id: str, ref: str, commi
     return bool(was_head), bool(was_untrusted)
 
 
-async def pull_requests(snapshot: Snapshot, repository_id: str) -> tuple[SeenHead, ...]:
+async def pull_requests(snapshot: Snapshot, repository_id: str) -> tuple[ObservedHead, ...]:
     """Return a repository's open pull requests as of their last update."""
     rows = await snapshot.rows(_PULL_REQUESTS, (repository_id,))
     return tuple(
-        SeenHead(commit=commit, git_ref=ref, pull_request=codec.from_json(PullRequest, about))
+        ObservedHead(commit=commit, git_ref=ref, pull_request=codec.from_json(PullRequest, about))
         for ref, commit, about in rows
     )

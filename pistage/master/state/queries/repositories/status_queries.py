@@ -11,7 +11,7 @@ from typing import Final
 from pistage.core.machine.commit_statuses import CHECKED_TASKS, HAS_DEPLOYMENTS, IS_AT_HEAD
 from pistage.core.model import State
 from pistage.core.repositories.approval_gates import CheckedTask
-from pistage.core.repositories.statuses import TESTS_NAMED_MAX, RefStanding, RunStanding
+from pistage.core.repositories.statuses import TESTS_NAMED_MAX, RefStatusInputs, RunStatusInputs
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import run_queries
 from pistage.value import Frozen, field, replace
@@ -47,22 +47,22 @@ class OpenStatus(Frozen):
     ref: str
     posted: str
     problem: str
-    run: RunStanding | None  # None if the run was deleted
+    run: RunStatusInputs | None  # None if the run was deleted
     finished_at: int | None
     source_ref: str = ""
     is_final: bool = False  # the run's final result was posted, or posting was abandoned
     is_at_head: bool = True
     is_of_fork: bool = False
     is_covered: bool = False
-    deployments: Mapping[str, RunStanding] = field(default_factory=dict)  # by environment
+    deployments: Mapping[str, RunStatusInputs] = field(default_factory=dict)  # by environment
 
     @property
     def has_ended(self) -> bool:
         return self.run is None or self.finished_at is not None
 
     @property
-    def standing(self) -> RefStanding:
-        return RefStanding(
+    def standing(self) -> RefStatusInputs:
+        return RefStatusInputs(
             ref=self.ref, run_id=self.run_id, run=self.run, is_at_head=self.is_at_head, is_covered=self.is_covered
         )
 
@@ -139,9 +139,9 @@ def _status_of(row: Row) -> OpenStatus:
     )
 
 
-def _standing_of(row: Row) -> RunStanding:
+def _standing_of(row: Row) -> RunStatusInputs:
     started_at, finished_at = row["started_at"], row["finished_at"]
-    return RunStanding(
+    return RunStatusInputs(
         number=row["number"],
         state=State(row["state"]),
         reason=row["reason"],

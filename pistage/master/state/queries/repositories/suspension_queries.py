@@ -44,6 +44,6 @@ async def suspended(
     ]
 
 
-async def barring(snapshot: Snapshot, run_id: str, secret: str) -> list[Row]:
+async def blocking_suspensions(snapshot: Snapshot, run_id: str, secret: str) -> list[Row]:
     """Return the suspensions that deny a run access to a secret, with repository-wide ones first."""
     return await snapshot.rows(_BARRING, (run_id, secret))

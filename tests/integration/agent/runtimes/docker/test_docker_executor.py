@@ -232,7 +232,7 @@ async def test_a_shortage_of_the_machine_is_waited_for(
         place, _ = await there.place(SERVED)
         await place.prepare()
         assert (engine.times, len(engine.networks), len(engine.containers)) == (0, 1, 1)
-        monkeypatch.setattr(resource_exhaustion, "PATIENCE_S", 0.0)
+        monkeypatch.setattr(resource_exhaustion, "SHORTAGE_TIMEOUT_S", 0.0)
         engine.times = 1
         place, _ = await there.place(SERVED)
         with pytest.raises(ExecutionError, match=f"the engine is out of resources: {message}") as caught:

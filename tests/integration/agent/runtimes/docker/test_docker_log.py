@@ -13,7 +13,7 @@ from pistage.agent.attempt.step_logs import StepOutput
 from pistage.agent.logs.masking import Masks
 from pistage.agent.logs.outbox import Outbox
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, ExecutionError
-from pistage.agent.runtimes.docker.container_log import ContainerLog, Heard
+from pistage.agent.runtimes.docker.container_log import ContainerLog, ReceivedOutput
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineGoneError
 from pistage.agent.runtimes.docker.engine.loglines import time_of
@@ -73,7 +73,7 @@ class Agent:
     def again(self) -> "Agent":
         return Agent(self.engine, self.notes, self.store, is_new=False)
 
-    async def attached(self, stream: int, data: bytes, heard: dict[int, Heard]) -> None:
+    async def attached(self, stream: int, data: bytes, heard: dict[int, ReceivedOutput]) -> None:
         await self.output.write(stream, heard[stream].length, data)
         heard[stream].add(data)
 
@@ -125,8 +125,8 @@ class World:
             self.engine.write(stream, self.at_ns, piece)
         return written, heard
 
-    async def hear(self, heard: dict[int, bytes]) -> dict[int, Heard]:
-        told = {STDOUT: Heard(), STDERR: Heard()}
+    async def hear(self, heard: dict[int, bytes]) -> dict[int, ReceivedOutput]:
+        told = {STDOUT: ReceivedOutput(), STDERR: ReceivedOutput()}
         for stream, data in heard.items():
             for at in range(0, len(data), 3):
                 await self.agent.attached(stream, data[at : at + 3], told)
@@ -232,7 +232,7 @@ async def test_received_output_that_cannot_be_read_again_is_reported_lost() -> N
 
 
 def test_only_the_end_of_received_output_is_remembered() -> None:
-    heard = Heard()
+    heard = ReceivedOutput()
     text = random.Random(3).randbytes(300_000)
     for at in range(0, len(text), 1_000):
         heard.add(text[at : at + 1_000])

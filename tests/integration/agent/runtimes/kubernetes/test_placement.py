@@ -11,7 +11,7 @@ from pistage.agent.runtimes.kubernetes import specs
 from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi
 from pistage.agent.runtimes.kubernetes.api.kubeconfig import ApiAccess, ServerEntry, UserEntry
 from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState, PodState, state_of
-from pistage.agent.runtimes.kubernetes.namespace import PodSite
+from pistage.agent.runtimes.kubernetes.namespace import AgentNamespace
 from pistage.agent.runtimes.kubernetes.placement import PodPlacement
 from pistage.config.services import AgentConfig
 from pistage.core.plans.plan import FailureClass
@@ -34,7 +34,7 @@ async def placed(*states: PodState | ContainerState | None, **settings: Any) -> 
     api = NoEvents(ApiAccess(server=ServerEntry(server="https://kubernetes.invalid"), user=UserEntry(), namespace="n"))
     assign, config = an_assign(task(script("true"))), AgentConfig().model_copy(update=settings)
     async with asyncio.TaskGroup() as group:
-        site = PodSite(api, config, "a", group, lambda: 60.0)
+        site = AgentNamespace(api, config, "a", group, lambda: 60.0)
         watched = site.watch.follow(specs.pod_name(assign))
         watched.update(PodState(uid="u"))
         placement = PodPlacement(site, assign, cast(Any, NoNotes()), AttemptLogins(assign, no_login), {})

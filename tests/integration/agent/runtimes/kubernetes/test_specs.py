@@ -11,8 +11,8 @@ import pytest
 from pistage.agent.runtimes.kubernetes import specs
 from pistage.agent.runtimes.kubernetes.api.pod_states import state_of
 from pistage.agent.runtimes.kubernetes.images import as_pulled
-from pistage.agent.runtimes.kubernetes.quotas import amount_of, capacity_in
-from pistage.agent.runtimes.kubernetes.template import template_in
+from pistage.agent.runtimes.kubernetes.quotas import capacity_in, parse_quantity
+from pistage.agent.runtimes.kubernetes.template import parse_pod_template
 from pistage.config.services import AgentConfig
 from pistage.core.model import Capacity
 from pistage.core.plans.plan import (
@@ -34,7 +34,7 @@ SETTINGS = AgentConfig(labels={"arch": "arm64"})
 
 
 def pod_of(work: Task, template: dict[str, Any] | None = None, settings: AgentConfig = SETTINGS, **more: Any) -> Any:
-    return specs.pod_of(an_assign(work, **more), settings, template_in(template or {}).of(work), OWNER)
+    return specs.pod_of(an_assign(work, **more), settings, parse_pod_template(template or {}).of(work), OWNER)
 
 
 def test_a_definition_reaches_no_field_but_images_limits_names_and_mounts() -> None:
@@ -69,8 +69,10 @@ def test_requests_add_up_to_the_reservation_and_stay_within_limits() -> None:
         reserved = rng.choice((max, sum))(one.cpus_milli or 0 for one in sizes)
         pod = pod_of(task(*steps, contexts=contexts, resources=Resources(cpus_milli=reserved)))
         found = [one["resources"] for one in pod["spec"]["containers"]]
-        assert sum(amount_of(one["requests"]["cpu"]) for one in found) == Fraction(reserved or 10, 1000), seed
-        assert all(amount_of(one["requests"]["cpu"]) <= amount_of(one["limits"].get("cpu", 99)) for one in found)
+        assert sum(parse_quantity(one["requests"]["cpu"]) for one in found) == Fraction(reserved or 10, 1000), seed
+        assert all(
+            parse_quantity(one["requests"]["cpu"]) <= parse_quantity(one["limits"].get("cpu", 99)) for one in found
+        )
 
 
 def test_a_reservation_is_requested_by_the_container_that_has_asked_for_it() -> None:
@@ -124,7 +126,7 @@ def test_a_template_adds_what_the_labels_of_a_task_ask_for(operator: Any, is_ask
 )
 def test_a_wrong_template_is_refused_with_its_place(document: dict[str, Any], said: str) -> None:
     with pytest.raises(ValueError, match=said):
-        template_in(document)
+        parse_pod_template(document)
 
 
 def test_pods_with_a_volume_of_their_run_share_a_node_unless_it_may_be_on_many() -> None:
@@ -153,10 +155,10 @@ def test_quantities_are_read_exactly_and_other_texts_are_none() -> None:
         "1x": None,
         "": None,
     }
-    assert {text: amount_of(text) for text in known} == known
+    assert {text: parse_quantity(text) for text in known} == known
     rng = Random(1)
     for _ in range(3_000):
-        amount = amount_of("".join(rng.choices("0123456789.eE+-mkKMGi ٣", k=rng.randint(0, 6))))
+        amount = parse_quantity("".join(rng.choices("0123456789.eE+-mkKMGi ٣", k=rng.randint(0, 6))))
         assert amount is None or amount >= 0
 
 

@@ -10,12 +10,12 @@ import pytest
 
 from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.agent.runtimes.oci.cgroups import ContainerGroups, would_move_processes
+from pistage.agent.runtimes.oci.cgroups import ContainerCgroups, would_move_processes
 from pistage.agent.runtimes.oci.seccomp import seccomp_profile
 from pistage.agent.runtimes.oci.specification import (
     ContainerHost,
-    ContainerWish,
     DirectoryMount,
+    OciContainerOptions,
     specification_of,
     throttle_counters,
 )
@@ -25,7 +25,7 @@ from pistage.core.plans.plan import FailureClass, Resources
 from tests.support.agent.fake_master import script, task
 from tests.support.agent.runtimes.contexts import with_contexts
 
-GROUPS = ContainerGroups(top=Path("/none"), parent=PurePosixPath("/pistage"), is_unified=True, limits_swap=True)
+GROUPS = ContainerCgroups(top=Path("/none"), parent=PurePosixPath("/pistage"), is_unified=True, limits_swap=True)
 ROOT = ContainerHost(architecture="amd64", groups=GROUPS, gids=2**32 - 1)
 USER = ContainerHost(architecture="amd64", groups=None, gids=1)
 PARTS = ("", ".", "..", "proc", "sys", "dev", ".pistage", "supervisor", "workspace", '"}', "\n", "a,rw", "é")
@@ -33,11 +33,11 @@ MIB = limits.MIB
 BIND_OPTIONS = {"rbind", "rprivate", "ro", "nosuid", "nodev", "noexec"}
 
 
-def written(wish: ContainerWish, host: ContainerHost = ROOT) -> dict[str, Any]:
+def written(wish: OciContainerOptions, host: ContainerHost = ROOT) -> dict[str, Any]:
     return json.loads(json.dumps(specification_of(wish, host, name="a-c1", hostname="host")))
 
 
-def a_wish(rng: Random) -> ContainerWish:
+def a_wish(rng: Random) -> OciContainerOptions:
     def text() -> str:
         return rng.choice(("/", "/", "//", "")) + "/".join(rng.choices(PARTS, k=rng.randint(0, 3)))
 
@@ -46,7 +46,7 @@ def a_wish(rng: Random) -> ContainerWish:
         for descriptor in rng.choices((None, 7), k=rng.randint(0, 2))
     ]
     sizes = Resources(cpus_milli=rng.choice((None, 1, 10**9)), memory_bytes=rng.choice((None, None, 8 * MIB)))
-    return ContainerWish(env={text(): text() for _ in range(2)}, mounts=mounts, resources=sizes)
+    return OciContainerOptions(env={text(): text() for _ in range(2)}, mounts=mounts, resources=sizes)
 
 
 def test_no_wish_gives_more_than_its_own_mounts_and_limits() -> None:
@@ -54,7 +54,7 @@ def test_no_wish_gives_more_than_its_own_mounts_and_limits() -> None:
     for seed in range(1_000):
         rng = Random(seed)
         wish, host = a_wish(rng), rng.choice((ROOT, ROOT, USER))
-        plain = written(ContainerWish(), host)
+        plain = written(OciContainerOptions(), host)
         try:
             made = written(wish, host)
         except ExecutionError as refusal:
@@ -90,7 +90,7 @@ def test_each_architecture_has_a_profile_that_keeps_the_kernel_closed(architectu
 
 
 def test_limits_are_those_of_an_engine() -> None:
-    made = written(ContainerWish(resources=Resources(cpus_milli=500, memory_bytes=64 * MIB)))["linux"]
+    made = written(OciContainerOptions(resources=Resources(cpus_milli=500, memory_bytes=64 * MIB)))["linux"]
     assert made["cgroupsPath"] == "/pistage/a-c1"
     assert made["resources"] == {
         "devices": [{"allow": False, "access": "rwm"}],
@@ -111,7 +111,7 @@ def test_limits_are_those_of_an_engine() -> None:
 )
 def test_what_the_machine_cannot_give_is_refused(sizes: Resources, host: ContainerHost, word: str) -> None:
     with pytest.raises(ExecutionError, match=word):
-        written(ContainerWish(resources=sizes), host)
+        written(OciContainerOptions(resources=sizes), host)
 
 
 def test_the_masters_say_why_such_an_agent_gets_no_such_task() -> None:
@@ -152,7 +152,7 @@ def test_an_ordinary_user_has_groups_below_one_that_is_delegated(
         f"{service}/cgroup.subtree_control": "",
         f"{service}/cgroup.type": "domain",
     }
-    found = ContainerGroups.find(is_rootless=True, root=a_machine(tmp_path, files))
+    found = ContainerCgroups.find(is_rootless=True, root=a_machine(tmp_path, files))
     assert (found and str(found.parent)) == parent
 
 
@@ -161,9 +161,9 @@ def test_root_closes_devices_on_any_machine_and_limits_with_its_controllers(
     tmp_path: Path, controllers: str, can_limit: bool
 ) -> None:
     files = {"sys/fs/cgroup/cgroup.controllers": controllers, "sys/fs/cgroup/cgroup.procs": "2\n"}
-    host = replace(ROOT, groups=ContainerGroups.find(is_rootless=False, root=a_machine(tmp_path, files)))
+    host = replace(ROOT, groups=ContainerCgroups.find(is_rootless=False, root=a_machine(tmp_path, files)))
     assert host.can_limit is can_limit
-    assert written(ContainerWish(), host)["linux"]["resources"]["devices"] == [{"allow": False, "access": "rwm"}]
+    assert written(OciContainerOptions(), host)["linux"]["resources"]["devices"] == [{"allow": False, "access": "rwm"}]
     assert not (tmp_path / "sys/fs/cgroup/init").exists()
 
 
@@ -183,7 +183,7 @@ def test_in_a_container_limits_take_that_its_processes_leave_the_top(tmp_path: P
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Path, "write_text", as_the_kernel)
         assert would_move_processes(tmp_path)
-        groups = ContainerGroups.find(is_rootless=False, root=tmp_path)
+        groups = ContainerCgroups.find(is_rootless=False, root=tmp_path)
     assert groups is not None
     assert would_move_processes(tmp_path) != do_move
     assert (groups.can_limit, moved) == ((True, ["1", "7"]) if do_move else (False, []))
@@ -194,7 +194,7 @@ def test_kills_for_memory_are_read_in_both_versions(tmp_path: Path, file: str) -
     unified = {"sys/fs/cgroup/cgroup.controllers": ""} if file.endswith("events") else {}
     for count in (0, 2):
         root = a_machine(tmp_path, unified | {f"sys/fs/cgroup/{file}": f"oom_kill_disable 1\noom_kill {count}\n"})
-        groups = ContainerGroups.find(is_rootless=False, root=root)
+        groups = ContainerCgroups.find(is_rootless=False, root=root)
         assert groups is not None
         assert (groups.has_killed("c"), groups.has_killed("other")) == (bool(count), False)
 
@@ -202,6 +202,6 @@ def test_kills_for_memory_are_read_in_both_versions(tmp_path: Path, file: str) -
 def test_a_container_sees_neither_the_heat_of_processors_nor_the_agents_control_group(tmp_path: Path) -> None:
     counters = "sys/devices/system/cpu/cpu12/thermal_throttle"
     root = a_machine(tmp_path, {f"{counters}/core_throttle_count": "3", "sys/devices/system/cpu/cpu0/online": "1"})
-    made = written(ContainerWish(), replace(USER, masked=throttle_counters(root)))["linux"]
+    made = written(OciContainerOptions(), replace(USER, masked=throttle_counters(root)))["linux"]
     assert [path for path in made["maskedPaths"] if "/cpu/" in path] == [f"/{counters}"]
     assert {"type": "cgroup"} in made["namespaces"]

@@ -11,7 +11,7 @@ from aiohttp import web
 
 from pistage.cli.root import execute
 from pistage.client import Client
-from pistage.client.aio import AioAnswer, AioNetwork
+from pistage.client.aio import AioNetwork, AioResponse
 from pistage.client.network import BrokenError
 from tests.support.cli.fake_master import FakeMaster, Pistage
 from tests.support.cli.served_master import Served, Verb
@@ -183,7 +183,7 @@ class LosingNetwork(AioNetwork):
 
     async def send(
         self, method: str, url: str, headers: Mapping[str, str], body: bytes | None, *, silence_s: float
-    ) -> AioAnswer:
+    ) -> AioResponse:
         answer = await super().send(method, url, headers, body, silence_s=silence_s)
         if method in {"PUT", "POST"} - self.lost:
             self.lost.add(method)

@@ -15,10 +15,10 @@ import pytest
 
 from pistage.cli.arguments import options
 from pistage.cli.commands.access import login
-from pistage.cli.process.background import beside
+from pistage.cli.process.background import run_service_in_thread
 from pistage.cli.root import execute
 from pistage.config.layers import read_token
-from pistage.config.saved_tokens import KeptLogin, read_logins, write_logins
+from pistage.config.saved_tokens import SavedLogin, read_logins, write_logins
 from pistage.core import limits
 from pistage.errors import PistageError
 from pistage.master.secrets.cluster_key import make_key_file
@@ -28,8 +28,8 @@ from tests.support.master.fakes import Api, a_master
 from tests.support.master.passwords import PASSWORD, a_person, an_invitation
 from tests.support.master.people import a_project, a_user
 
-ONE = KeptLogin(["https://one-a", "https://one-b"], "AUTHORITY", "ada", "1", "token-of-one")
-TWO = KeptLogin(["https://two"], "", "ada", "2", "token-of-two")
+ONE = SavedLogin(["https://one-a", "https://one-b"], "AUTHORITY", "ada", "1", "token-of-one")
+TWO = SavedLogin(["https://two"], "", "ada", "2", "token-of-two")
 
 
 @dataclass
@@ -55,7 +55,7 @@ async def serving(data_dir: Path, **settings: Any) -> AsyncIterator[MasterBeside
 @pytest.fixture
 def real(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[MasterBeside]:
     monkeypatch.setattr(limits, "LOGIN_REFUSAL_S", 0.0)
-    with beside(serving(tmp_path / "master"), when_failed=lambda _: None) as made:
+    with run_service_in_thread(serving(tmp_path / "master"), when_failed=lambda _: None) as made:
         yield made
 
 
@@ -121,7 +121,7 @@ def test_the_authority_of_the_masters_is_kept_with_the_token(
 ) -> None:
     make_key_file(tmp_path / "key")
     service = serving(tmp_path / "master", tls="on", cluster_key_file=tmp_path / "key")
-    with beside(service, when_failed=lambda _: None) as real:
+    with run_service_in_thread(service, when_failed=lambda _: None) as real:
         real.do(a_person(real.api, "ada"))
         (authority := tmp_path / "authority.pem").write_text(real.api.master.context.authority)
         typed(PASSWORD)
@@ -166,7 +166,7 @@ def test_what_cannot_log_in_says_why(pistage: Pistage, capsys: pytest.CaptureFix
 def test_a_token_that_cannot_be_revoked_is_forgotten_and_named(
     pistage: Pistage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    write_logins(options.logins_file(), [TWO, KeptLogin([os.environ["PISTAGE_SERVER"]], "", "ada", "1f", "token")])
+    write_logins(options.logins_file(), [TWO, SavedLogin([os.environ["PISTAGE_SERVER"]], "", "ada", "1f", "token")])
     assert pistage("logout") != 0
     assert "pistage token rm 1f" in capsys.readouterr().err
     assert read_logins(options.logins_file()) == [TWO]

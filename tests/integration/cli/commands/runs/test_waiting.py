@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from pistage.cli.process.background import beside
+from pistage.cli.process.background import run_service_in_thread
 from pistage.cli.root import execute
 from pistage.core import limits
 from tests.support.git.checked import Checked, a_checked
@@ -30,7 +30,7 @@ def test_the_lists_show_what_waits_and_the_commits_that_it_would_deploy(
             await ci.push({"a": "2"}, message="Fix the \x1b[31mtax")
             yield ci
 
-    with beside(second_deployment(), when_failed=lambda _: None) as ci:
+    with run_service_in_thread(second_deployment(), when_failed=lambda _: None) as ci:
         monkeypatch.setenv("PISTAGE_SERVER", ci.watched.api.url)
         monkeypatch.setenv("PISTAGE_TOKEN", TOKEN)
         assert execute(["ps", "--waiting"]) == 0

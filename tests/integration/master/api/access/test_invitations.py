@@ -10,7 +10,7 @@ from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.model import Feature
 from pistage.master.secrets.cluster_key import make_key_file
-from pistage.wire.invitations import JOIN_PATH, PROOF, digest_of, invitation_in, proof_of
+from pistage.wire.invitations import JOIN_PATH, PROOF, digest_of, parse_join_token, proof_of
 from pistage.wire.secrets import RegistryLoginRequest, SecretsRequest
 from pistage.wire.stored_files import CacheRequest, UploadRequest, pack_fields
 from tests.support.master.fakes import TOKEN, Api, a_master, an_agent
@@ -27,7 +27,7 @@ async def test_an_agent_whose_answer_was_lost_joins_again_after_its_invitation_i
                 return answer.status
 
         _, made = await api.call("POST", "/api/v1/agents/invitations")
-        invitation = invitation_in(made["line"]).secret
+        invitation = parse_join_token(made["line"]).secret
         assert await join("mine") == 204
         monkeypatch.setattr(limits, "INVITATIONS_MAX", 1)
         await api.call("POST", "/api/v1/agents/invitations")  # takes the place of the first
@@ -38,7 +38,7 @@ async def test_an_agent_whose_answer_was_lost_joins_again_after_its_invitation_i
 async def test_an_agent_that_is_in_no_list_any_more_can_be_revoked_by_its_id(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         _, made = await api.call("POST", "/api/v1/agents/invitations")
-        body = {"invitation": invitation_in(made["line"]).secret, "agent_id": "a", "digest": digest_of("mine")}
+        body = {"invitation": parse_join_token(made["line"]).secret, "agent_id": "a", "digest": digest_of("mine")}
         async with api.session.post(api.url + JOIN_PATH, json=body) as answer:
             assert answer.status == 204
         assert (await api.call("POST", "/api/v1/agents/b/revoke"))[0] == 404
@@ -53,7 +53,7 @@ async def test_an_agent_that_is_in_no_list_any_more_can_be_revoked_by_its_id(tmp
 async def invited(api: Api, agent_id: str, secret: str, former: str = "") -> int:
     """The answer to an agent that joins by a new line."""
     _, made = await api.call("POST", "/api/v1/agents/invitations")
-    invitation = invitation_in(made["line"]).secret
+    invitation = parse_join_token(made["line"]).secret
     body = {"invitation": invitation, "agent_id": agent_id, "digest": digest_of(secret)}
     headers = {"Authorization": "", PROOF: proof_of(digest_of(former), invitation)} if former else {}
     async with api.session.post(api.url + JOIN_PATH, json=body, headers=headers) as answer:

@@ -73,8 +73,8 @@ async def test_every_wrong_login_gets_the_same_answer_after_the_same_work_and_ch
     await a_user(api, "invited")
     await a_user(api, "robot", kind=UserKind.SERVICE)
     await a_user(api, "remote", kind=UserKind.SSO)
-    checked, check = [], passwords.is_password
-    monkeypatch.setattr(passwords, "is_password", lambda *given: checked.append(given) or check(*given))
+    checked, check = [], passwords.verify_password
+    monkeypatch.setattr(passwords, "verify_password", lambda *given: checked.append(given) or check(*given))
     changes = api.master.context.directory.changes
     answers = [
         await browser.call("POST", path, json={"user": name, "password": "not the password"})

@@ -14,7 +14,7 @@ from pistage import wire
 from pistage.core.model import Feature
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.secrets.id_tokens import DISCOVERY_PATH, KEYS_PATH
-from pistage.wire.invitations import JOIN_PATH, invitation_in
+from pistage.wire.invitations import JOIN_PATH, parse_join_token
 from tests.support.forges.github import FakeGitHub
 from tests.support.forges.servers import CI, a_forge, route_of
 from tests.support.master.api.browsers import a_browser
@@ -50,7 +50,7 @@ async def let_in_and_revoke(api: CheckedApi) -> None:
     """An invitation lets in a new agent, which can be revoked."""
     agent_id = wire.new_id()
     _, made = await api.call("POST", "/api/v1/agents/invitations", json={"agents": 2, "age_s": 60})
-    accepted = {"invitation": invitation_in(made["line"]).secret, "agent_id": agent_id, "digest": "0" * 64}
+    accepted = {"invitation": parse_join_token(made["line"]).secret, "agent_id": agent_id, "digest": "0" * 64}
     async with api.session.post(api.url + JOIN_PATH, json=accepted) as answer:
         assert answer.status == 204
     await ask(api, "GET", "/api/v1/agents/invitations")

@@ -10,7 +10,7 @@ from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.commands import versions
 from pistage.core.model import State
-from pistage.core.repositories.statuses import RunStanding, state_and_description
+from pistage.core.repositories.statuses import RunStatusInputs, state_and_description
 from pistage.master.api import anonymous_fields
 from tests.support.chaos.group import until
 from tests.support.git.watched import FILE, a_watched
@@ -63,7 +63,9 @@ async def test_stored_warnings_are_bounded(tmp_path: Path) -> None:
     assert [one["code"] for one in run["warnings"]] == ["unknown-key"] * limits.RUN_WARNINGS_MAX + ["more-warnings"]
     assert max(len(str(value)) for one in run["warnings"] for value in one.values()) <= limits.WARNING_CHARS_MAX
     assert run["warnings"][0]["hint"] == "custom keys start with 'x-'"
-    standing = RunStanding(number=1, state=State.FAILED, reason="task 'a': exit code 1", warnings=len(run["warnings"]))
+    standing = RunStatusInputs(
+        number=1, state=State.FAILED, reason="task 'a': exit code 1", warnings=len(run["warnings"])
+    )
     assert state_and_description(standing)[1] == "#1 failed (over 20 warnings): task 'a': exit code 1"
 
 

@@ -11,9 +11,9 @@ import pytest
 from pistage.agent import runtimes
 from pistage.agent.gpus import GpuPool
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, FileChangedError, StepCommand
-from pistage.agent.runtimes.common.file_trees import FileTree, Piece
+from pistage.agent.runtimes.common.file_trees import ContentChunk, FileTree
 from pistage.agent.runtimes.process.directory_files import DirectoryTree
-from pistage.agent.runtimes.process.open_directories import Place
+from pistage.agent.runtimes.process.open_directories import MappedDirectory
 from pistage.background import running
 from pistage.config.services import AgentConfig
 from pistage.core.paths.selection import Selection
@@ -150,7 +150,7 @@ async def contents_of(tree: FileTree, files: list[BundleEntry]) -> bytes:
     return b"".join([bytes(piece) async for piece in tree.read(files, lengths)])
 
 
-async def pieces(*data: Piece) -> AsyncIterator[Piece]:
+async def pieces(*data: ContentChunk) -> AsyncIterator[ContentChunk]:
     for piece in data:
         yield piece
 
@@ -270,7 +270,10 @@ async def test_files_that_the_machine_has_are_left_as_they_are(tmp_path: Path) -
         (directory / "a/old").write_text("old")
         (directory / "a/link").symlink_to("old")
     (tmp_path / "piece").write_bytes(large)
-    places = [Place(path="workspace", directory=workspace), Place(directory=machine, is_shared=True)]
+    places = [
+        MappedDirectory(path="workspace", directory=workspace),
+        MappedDirectory(directory=machine, is_shared=True),
+    ]
     tree = DirectoryTree(places, names=("/",), home="/")
     for above, kept in (("workspace/", False), ("", True)):
         entries = [

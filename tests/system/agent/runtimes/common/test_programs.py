@@ -235,14 +235,14 @@ async def test_a_removal_that_was_left_in_the_middle_takes_nothing_from_who_inst
 
 
 def test_nothing_but_requirements_follows_the_installers_own_options() -> None:
-    words = programs.install_words(NEEDY, ("python3",), Interpreter(index="https://i"), packages="/p", index="/i")
+    words = programs.install_argv(NEEDY, ("python3",), Interpreter(index="https://i"), packages="/p", index="/i")
     assert words[:4] == ["python3", "-m", "pip", "install"]
     assert words[-5:] == ["--index-url", "https://i", "--", "b", "a"]
 
 
 def test_an_index_without_tls_is_believed_since_who_runs_the_agent_named_it() -> None:
     index = "http://u:p@i.example:3141/root/pypi"
-    words = programs.install_words(NEEDY, ("python3",), Interpreter(index=index), packages="/p", index="/i")
+    words = programs.install_argv(NEEDY, ("python3",), Interpreter(index=index), packages="/p", index="/i")
     assert words[-7:] == ["--index-url", index, "--trusted-host", "i.example:3141", "--", "b", "a"]
 
 

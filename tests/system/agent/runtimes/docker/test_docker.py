@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from aiodocker.stream import Stream
 
-from pistage.agent.attempt.cancellation import Brake, Stop
+from pistage.agent.attempt.cancellation import Stop, StopController
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.service import AgentService
 from pistage.core import limits
@@ -233,7 +233,7 @@ async def test_output_printed_before_the_engine_confirms_the_start_is_kept(
     master: FakeMaster, monkeypatch: pytest.MonkeyPatch, steps: int
 ) -> None:
     may_answer, is_asked = asyncio.Event(), asyncio.Event()
-    start, start_exec, request = Engine.start, Engine.start_exec, Brake.request
+    start, start_exec, request = Engine.start, Engine.start_exec, StopController.request
 
     async def late_start(engine: Engine, container: str) -> None:
         await start(engine, container)
@@ -244,13 +244,13 @@ async def test_output_printed_before_the_engine_confirms_the_start_is_kept(
         await may_answer.wait()
         return stream
 
-    def noted_request(brake: Brake, stop: Stop, **fields: float) -> None:
+    def noted_request(brake: StopController, stop: Stop, **fields: float) -> None:
         request(brake, stop, **fields)
         is_asked.set()
 
     monkeypatch.setattr(Engine, "start", late_start)
     monkeypatch.setattr(Engine, "start_exec", late_start_exec)
-    monkeypatch.setattr(Brake, "request", noted_request)
+    monkeypatch.setattr(StopController, "request", noted_request)
     commands = [script("echo printed; trap 'echo stopped; exit 3' TERM; sleep 100 & wait"), script("true", id="2")]
     assign = await master.assign(task(*commands[:steps]))
     async with client_of(os.environ["DOCKER_HOST"]) as client:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from pistage.agent.runtimes.oci.namespace_holders import Holder
+from pistage.agent.runtimes.oci.namespace_holders import NamespaceHolder
 from pistage.agent.runtimes.oci.tools import find_tool
 from tests.support.live_files import files_in
 from tests.support.ordinary_user import as_ordinary_user
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.skipif(
 def home(tmp_path: Path) -> Iterator[Path]:
     yield tmp_path / "home"
     for file in files_in(tmp_path, "*.pid"):
-        if holder := Holder.find(file):
+        if holder := NamespaceHolder.find(file):
             holder.stop()
 
 

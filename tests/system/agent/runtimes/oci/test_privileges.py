@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from pistage.agent.runtimes.oci.namespace_holders import Holder, holding
+from pistage.agent.runtimes.oci.namespace_holders import NamespaceHolder, holder_command
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.tools import ToolError
 from tests.support.ordinary_user import FIRST_SUBORDINATE_ID, USER, as_ordinary_user
@@ -37,7 +37,7 @@ asyncio.run(main())
 @pytest.fixture
 def home(tmp_path: Path) -> Iterator[Path]:
     yield tmp_path / "home"
-    if holder := Holder.find(tmp_path / "home" / "user.pid"):
+    if holder := NamespaceHolder.find(tmp_path / "home" / "user.pid"):
         holder.stop()
 
 
@@ -75,18 +75,18 @@ async def test_root_needs_no_process_and_no_prefix(home: Path) -> None:
 
 def test_a_holder_is_found_until_it_ends_but_not_by_a_copy_nor_as_another_process(home: Path) -> None:
     file = home / "user.pid"
-    holder = Holder.start(file, holding(file))
-    assert Holder.find(file) == holder
-    assert Holder.find(shutil.copytree(home, home.with_name("copy")) / file.name) is None
+    holder = NamespaceHolder.start(file, holder_command(file))
+    assert NamespaceHolder.find(file) == holder
+    assert NamespaceHolder.find(shutil.copytree(home, home.with_name("copy")) / file.name) is None
     _, rest = file.read_text().split(" ", 1)
     holder.stop()
     assert not holder.is_alive
     file.write_text(f"{os.getpid()} {rest}")
-    assert Holder.find(file) is None
+    assert NamespaceHolder.find(file) is None
 
 
 def test_a_holder_that_cannot_begin_says_why(home: Path) -> None:
     file = home / "user.pid"
     with pytest.raises(ToolError, match="no room"):
-        Holder.start(file, holding(file, "echo no room >&2; false"))
+        NamespaceHolder.start(file, holder_command(file, "echo no room >&2; false"))
     assert not file.exists()

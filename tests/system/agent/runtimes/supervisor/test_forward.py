@@ -13,7 +13,7 @@ from random import Random
 import pytest
 
 from pistage.agent.runtimes import supervisor
-from pistage.agent.runtimes.supervisor.ports import forward_words
+from pistage.agent.runtimes.supervisor.ports import forward_argv
 from pistage.core.plans.plan import ServicePort
 
 EMULATED = {"386": "i386", "amd64": "x86_64", "arm64": "aarch64"}
@@ -48,7 +48,7 @@ async def target(program: list[str]) -> AsyncIterator[int]:
 
 
 async def forward(program: list[str], *ports: ServicePort) -> tuple[int | None, bytes]:
-    words = forward_words(program[-1], [(port, "127.0.0.1") for port in ports])
+    words = forward_argv(program[-1], [(port, "127.0.0.1") for port in ports])
     process = await asyncio.create_subprocess_exec(*program[:-1], *words, stderr=asyncio.subprocess.PIPE)
     _, said = await process.communicate()
     return process.returncode, said

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from pistage.agent.runtimes import supervisor
-from pistage.agent.runtimes.common.contract import ExecutionError, ShellPlace
+from pistage.agent.runtimes.common.contract import ExecutionError, ShellLauncher
 from pistage.agent.runtimes.process.child import ProcessSpec
 from pistage.agent.runtimes.process.guarded_child import GuardedProcess
 from pistage.agent.runtimes.process.namespaces import SYSTEM
@@ -75,7 +75,7 @@ def program(request: pytest.FixtureRequest) -> list[str]:
 async def test_a_shell_gets_a_terminal_of_its_size(program: list[str], tmp_path: Path) -> None:
     pipes = ShellChild(ProcessSpec(argv=[*program, "shell"], env={}, directory=tmp_path))
     try:
-        shell = SupervisedShell(ShellPlace(pipes=pipes, env={}, workdir="/"))
+        shell = SupervisedShell(ShellLauncher(pipes=pipes, env={}, workdir="/"))
         terminal = ShellTerminal(rows=24, columns=300, name="dumb")
         await shell.start(["/bin/sh", "-c", "stty size </dev/tty; exit 3"], terminal)
         printed = b""

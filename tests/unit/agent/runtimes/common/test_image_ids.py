@@ -5,7 +5,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-from pistage.agent.runtimes.common.image_ids import ImageAnswers
+from pistage.agent.runtimes.common.image_ids import ImageQueryResponder
 from pistage.agent.runtimes.common.registry.tags import TagResolver
 from pistage.background import running
 from pistage.wire import AskImages, ImageIds
@@ -24,7 +24,7 @@ async def test_a_slow_lookup_does_not_delay_the_next_question() -> None:
     source: Any = SimpleNamespace(is_remote=False, untraced=(), find_local=find_local, look_up=look_up)
     resolver = TagResolver(source)
     runtime: Any = SimpleNamespace(name="oci", tag_resolver=lambda: resolver)
-    answers = ImageAnswers(runtime)
+    answers = ImageQueryResponder(runtime)
     async with asyncio.TaskGroup() as resolver.background, running(answers.pump(sent.put)):
         for name in ("slow", "fast"):
             answers.take(AskImages(question=name, names=(name,)))

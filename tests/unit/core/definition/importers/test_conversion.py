@@ -10,7 +10,7 @@ from pistage.core.definition import lint
 from pistage.core.definition.importers.conversion import escaped, read_foreign
 from pistage.core.definition.importers.crontab import CronMachine
 from pistage.core.definition.importers.writer import yaml_of
-from pistage.core.definition.planner.importing import imported
+from pistage.core.definition.planner.importing import import_foreign_file
 from pistage.core.values.nodes import text_values
 from pistage.errors import Code, PistageError
 from tests.support.core.definition.documents import only_step
@@ -58,7 +58,7 @@ def mutated(text: str, random: Random) -> str:
 
 def check(text: str) -> None:
     try:
-        files = imported(text, "ci.yml", read={}.get, machine=CronMachine())
+        files = import_foreign_file(text, "ci.yml", read={}.get, machine=CronMachine())
     except PistageError as error:
         assert error.code is Code.INVALID
         return

@@ -7,7 +7,7 @@ import pytest
 
 from pistage.core.definition import lint
 from pistage.core.definition.importers.crontab import CronMachine
-from pistage.core.definition.planner.importing import imported
+from pistage.core.definition.planner.importing import import_foreign_file
 from tests.support.core.definition.commits import a_commit, of_pull_request, of_tag, plan_at
 from tests.support.core.definition.imports import converted, said, what_runs
 
@@ -161,7 +161,7 @@ MAILTO=ops@example.org
 MAILTO=""
 @reboot start
 """
-    files = imported(text, "crontab", read={}.get, machine=CronMachine(host="web", timezone="Europe/Berlin"))
+    files = import_foreign_file(text, "crontab", read={}.get, machine=CronMachine(host="web", timezone="Europe/Berlin"))
     assert [(one.name, one.secrets) for one in files] == [
         ("backup", ()),
         *((name, ("db-password",)) for name in ("report", "backup-3", "start")),

@@ -5,10 +5,10 @@ import pytest
 from pistage.core import limits
 from pistage.core.definition import ActionText, Finding, lint, make_plan
 from pistage.core.definition.document.foreign_expressions import translated
-from pistage.core.definition.planner.runtime_expressions import NeededTask, resolved
+from pistage.core.definition.planner.runtime_expressions import NeededTask, resolve_task
 from pistage.core.model import State
 from pistage.core.plans.git import BRANCHES, TAGS, GitEvent, GitFacts
-from pistage.core.plans.resolved_tasks import with_late_values
+from pistage.core.plans.resolved_tasks import with_runtime_values
 from pistage.core.repositories.commits import Commit
 from pistage.predefined import predefined_actions
 from tests.support.core.definition.ports import MAIN, PORTS, TAG, Port
@@ -62,9 +62,9 @@ def test_a_port_runs_what_the_original_would(port: Port) -> None:
         plan = make_plan(plain(port), actions=actions, commit=commit_of(ref, plain(port))).plan
         runs = []
         for task in (task for task in plan.tasks if task.skip_reason is None):
-            made = resolved(task, [NeededTask(name="count", state=State.SUCCEEDED, outputs='{"LINES": "3"}')])
+            made = resolve_task(task, [NeededTask(name="count", state=State.SUCCEEDED, outputs='{"LINES": "3"}')])
             for values in [leg.task.values for leg in made.legs] if made.legs else [made.values]:
-                leg = with_late_values(task, values)
+                leg = with_runtime_values(task, values)
                 own = (step for step in leg.steps() if step.action is None and step.skip_reason is None)
                 runs += [f"{task.name} {leg.context_of(step).image} {step.name}" for step in own]
             assert task.shares_workspace or len(task.contexts) == 1

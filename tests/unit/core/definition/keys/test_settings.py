@@ -2,7 +2,7 @@
 
 import pytest
 
-from pistage.core.definition.document.units import bytes_of, constraint_of, constraints_in, milli_of
+from pistage.core.definition.document.units import bytes_of, constraint_of, constraints_in, parse_millicores
 from pistage.core.plans.plan import (
     Attachment,
     Backoff,
@@ -52,7 +52,7 @@ def test_memory_sizes_are_parsed_or_refused(text: str, size: int | None) -> None
     [("0.5", 500), ("2", 2000), ("500m", 500), ("0", None), ("0m", None), ("a", None), ("5000", None)],
 )
 def test_cpu_amounts_are_parsed_or_refused(text: str, milli: int | None) -> None:
-    assert milli_of(text) == milli
+    assert parse_millicores(text) == milli
 
 
 @pytest.mark.parametrize(

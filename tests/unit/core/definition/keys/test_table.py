@@ -3,13 +3,13 @@
 from collections import Counter
 from dataclasses import fields
 
-from pistage.core.definition.document.declaration import Where
+from pistage.core.definition.document.declaration import KeyPlacement
 from pistage.core.definition.keys.table import EVERYWHERE, KEYS, ROOTS, TASKS
 from pistage.core.plans.plan import Plan, Step, Task
 
 
 def test_a_name_is_declared_once_for_a_place() -> None:
-    declared = Counter((key.name, place) for key in KEYS for place in Where if place in key.places)
+    declared = Counter((key.name, place) for key in KEYS for place in KeyPlacement if place in key.places)
     assert [one for one, times in declared.items() if times > 1] == []
 
 

@@ -7,12 +7,12 @@ import pytest
 from pistage.core import limits
 from pistage.core.codec import from_json, to_json
 from pistage.core.definition import lint
-from pistage.core.definition.planner.runtime_expressions import NeededTask, ResolutionError, resolved
+from pistage.core.definition.planner.runtime_expressions import NeededTask, ResolutionError, resolve_task
 from pistage.core.model import State
 from pistage.core.paths.patterns import PathPatternError, clean_pattern
 from pistage.core.plans.artifacts_and_caches import Artifact, Cache, FilesFrom, KeepWhen, ReportPaths
 from pistage.core.plans.plan import Plan, Task
-from pistage.core.plans.resolved_tasks import with_late_values
+from pistage.core.plans.resolved_tasks import with_runtime_values
 from tests.support.core.definition.documents import only_step, only_task, plan_of, refused
 
 TEXT = """
@@ -190,8 +190,8 @@ def test_keys_and_paths_may_be_known_late() -> None:
     reports = {"junit": "{{ .matrix.v }}.xml"}
     use = use_of(steps=steps, matrix={"v": ["1.20"]}, artifacts=artifacts, reports=reports)
     left = NeededTask(name="build", state=State.SUCCEEDED, outputs='{"version": "./7/"}')
-    (leg,) = resolved(use, [left]).legs or ()
-    made = with_late_values(use, leg.task.values)
+    (leg,) = resolve_task(use, [left]).legs or ()
+    made = with_runtime_values(use, leg.task.values)
     assert next(iter(made.steps())).cache == Cache(paths=("c-1.20",), key="k1.20", files=("l",))
     assert made.artifacts == (Artifact(name="a", paths=("p/1.20",), exclude=("7",)),)
     assert made.reports == ReportPaths(junit=("1.20.xml",))
@@ -202,7 +202,7 @@ def test_a_late_path_that_leaves_the_workspace_fails_the_task(version: str) -> N
     task = use_of(artifacts={"a": "{{ .needs.build.outputs.version }}"})
     left = NeededTask(name="build", state=State.SUCCEEDED, outputs=json.dumps({"version": version}))
     with pytest.raises(ResolutionError, match="of its files"):
-        resolved(task, [left])
+        resolve_task(task, [left])
 
 
 def test_an_action_keeps_only_what_the_group_that_uses_it_keeps() -> None:
@@ -221,8 +221,8 @@ def test_pipeline_json_keeps_files_too() -> None:
     first = {"name": "t", "steps": [step], "matrix": {"v": [1]}, "artifacts": {"out": "a-{{ .matrix.v }}"}}
     then = {"name": "u", "dependencies": ["t"], "files": {"in": "t.out"}, "steps": [{"image": "i"}]}
     plan = plan_of(json.dumps({"name": "a", "pipelineTasks": [first, then]}))
-    (leg,) = resolved(plan.tasks[0], []).legs or ()
-    made = with_late_values(plan.tasks[0], leg.task.values)
+    (leg,) = resolve_task(plan.tasks[0], []).legs or ()
+    made = with_runtime_values(plan.tasks[0], leg.task.values)
     made_step = next(iter(made.steps()))
     assert (made_step.cache, made.artifacts[0].paths) == (Cache(paths=("~/x",), key="k-1"), ("a-1",))
     assert made_step.env == {"PLUGIN_A_B": "1,2"} and made_step.is_plugin

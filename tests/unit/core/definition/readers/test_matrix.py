@@ -10,11 +10,11 @@ from pistage.core.definition.planner.runtime_expressions import (
     NeededTask,
     ResolutionError,
     ResolvedTask,
-    resolved,
+    resolve_task,
 )
 from pistage.core.model import State
 from pistage.core.plans.plan import Task
-from pistage.core.plans.resolved_tasks import texts_of, with_late_values
+from pistage.core.plans.resolved_tasks import texts_of, with_runtime_values
 from pistage.core.values.parameters import loads
 from tests.support.core.definition.documents import library, plan_of, refused
 
@@ -40,7 +40,7 @@ def task_with(matrix: str, **keys: object) -> Task:
 
 def resolve(task: Task, **outputs: object) -> ResolvedTask:
     declared = plan_of(TEXT.replace("MATRIX", "{a: [1]}")).task_of("list").outputs
-    return resolved(
+    return resolve_task(
         task, [NeededTask(name="list", state=State.SUCCEEDED, declared=declared, outputs=json.dumps(outputs))]
     )
 
@@ -68,7 +68,7 @@ def test_an_item_of_include_may_have_values_that_other_legs_lack() -> None:
     legs = resolve(task).legs or ()
     assert [leg.label for leg in legs] == ["1", "2,arm", "3,x86", "2,mips"]
     assert [texts_of(loads(leg.matrix))["arch"] for leg in legs] == ["", "arm", "x86", "mips"]
-    assert [with_late_values(task, leg.task.values).body.children[0].env["ARCH"] for leg in legs[:2]] == ["", "arm"]  # type: ignore[union-attr]
+    assert [with_runtime_values(task, leg.task.values).body.children[0].env["ARCH"] for leg in legs[:2]] == ["", "arm"]  # type: ignore[union-attr]
     assert [leg.task.skip_reason is None for leg in legs] == [True, True, False, True]
     assert [leg.may_fail for leg in legs] == [False, False, False, True]
 
@@ -110,7 +110,7 @@ def test_more_legs_than_may_be_fail_the_group_and_are_never_counted_out() -> Non
 def test_a_leg_has_its_values_in_images_variables_and_conditions() -> None:
     task = task_with("{v: [1.20, 2]}", image="python:{{ .matrix.v }}", when=".matrix.v != 2")
     first, second = resolve(task).legs or ()
-    assert with_late_values(task, first.task.values).contexts[0].image == "python:1.20"
+    assert with_runtime_values(task, first.task.values).contexts[0].image == "python:1.20"
     assert second.task.skip_reason == "its condition is false: .matrix.v != 2"
     assert resolve(task_with("{v: [2]}", when=".matrix.v != 2")).skip_reason is not None
 
@@ -122,7 +122,7 @@ def test_who_needs_a_matrix_sees_all_of_its_legs() -> None:
         EndedLeg(matrix='{"v": 1}', state=State.SUCCEEDED, outputs='{"rows": 7}'),
         EndedLeg(matrix='{"v": 2}', state=State.FAILED, outputs="{}"),
     )
-    made = resolved(plan_of(text).task_of("sum"), [NeededTask(name="test", state=State.FAILED, legs=legs)])
+    made = resolve_task(plan_of(text).task_of("sum"), [NeededTask(name="test", state=State.FAILED, legs=legs)])
     assert json.loads(made.values[0]) == [
         {"matrix": {"v": 1}, "state": "succeeded", "outputs": {"rows": 7}},
         {"matrix": {"v": 2}, "state": "failed", "outputs": {}},
@@ -193,9 +193,9 @@ uses:
     assert task.matrix is not None and (task.matrix.max_parallel, task.matrix.fail_fast) == (2, True)
     found = NeededTask(name="list", state=State.SUCCEEDED, outputs='{"found": ["x", "y"]}')
     for made, needed, labels in ((task, [found], ["x,a", "y,a"]), (plan.task_of("known"), [], ["1,a", "2,a"])):
-        legs = resolved(made, needed).legs or ()
+        legs = resolve_task(made, needed).legs or ()
         assert [leg.label for leg in legs] == labels
-        images = [with_late_values(made, leg.task.values).contexts[0].image for leg in legs]
+        images = [with_runtime_values(made, leg.task.values).contexts[0].image for leg in legs]
         assert images == [f"i:{label[0]}" for label in labels]
 
 
@@ -211,7 +211,7 @@ def test_pipeline_json_spells_the_keys_in_its_own_way() -> None:
     made = plan_of(json.dumps({"name": "a", "pipelineTasks": [task]})).tasks[0]
     assert made.matrix is not None and made.may_fail and next(iter(made.steps())).may_fail
     assert (made.matrix.max_parallel, made.matrix.fail_fast) == (1, True)
-    legs = resolved(made, []).legs or ()
+    legs = resolve_task(made, []).legs or ()
     assert [leg.task.values for leg in legs] == [("i:1",), ("i:2",)]
     assert legs[1].may_fail
     findings = refused(json.dumps({"name": "a", "pipelineTasks": [task | {"matrix": None}]}))

@@ -5,7 +5,7 @@ import pytest
 from pistage.core import limits
 from pistage.core.definition import lint, make_plan, name_and_notify
 from pistage.core.notices import End, Notify
-from pistage.core.plans.changes import redacted
+from pistage.core.plans.transforms import redacted
 from pistage.errors import PistageError
 
 YAML = "name: a\nimage: i\nrun: x\n"

@@ -2,9 +2,9 @@
 
 import pytest
 
-from pistage.core.definition.planner.runtime_expressions import resolved
+from pistage.core.definition.planner.runtime_expressions import resolve_task
 from pistage.core.plans.plan import StepSecret
-from pistage.core.plans.resolved_tasks import with_late_values
+from pistage.core.plans.resolved_tasks import with_runtime_values
 from tests.support.core.definition.documents import only_step, only_task, plan_of, refused
 
 SETTINGS = """
@@ -51,8 +51,8 @@ def test_a_plugin_has_the_files_of_the_steps_before_it() -> None:
 def test_a_setting_may_be_known_late() -> None:
     text = "name: a\nuses: {m: {matrix: {v: [1.20]}, steps: [{image: i, settings: {tags: 'v{{ .matrix.v }}'}}]}}\n"
     task = plan_of(text).tasks[0]
-    (leg,) = resolved(task, []).legs or ()
-    assert next(iter(with_late_values(task, leg.task.values).steps())).env == {"PLUGIN_TAGS": "v1.20"}
+    (leg,) = resolve_task(task, []).legs or ()
+    assert next(iter(with_runtime_values(task, leg.task.values).steps())).env == {"PLUGIN_TAGS": "v1.20"}
 
 
 def test_a_setting_may_be_a_secret() -> None:

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from pistage.core.commands import SubmitRun, versions
-from pistage.core.plans.changes import with_mounts
 from pistage.core.plans.plan import Mount, StepSecret
+from pistage.core.plans.transforms import with_mounts
 from tests.support.core.definition.documents import only_step, only_task, plan_of, refused
 
 RELEASE = "name: Release\nimage: tools\nrun: release\nsecrets: {TOKEN: release-token}\n"

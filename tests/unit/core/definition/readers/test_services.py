@@ -5,14 +5,14 @@ import json
 import pytest
 
 from pistage.core import codec, demand, limits
-from pistage.core.definition.planner.local_runs import within_secrets
-from pistage.core.definition.planner.runtime_expressions import resolved
+from pistage.core.definition.planner.local_runs import skip_steps_without_secrets
+from pistage.core.definition.planner.runtime_expressions import resolve_task
 from pistage.core.field_versions import versions_in
 from pistage.core.model import Feature, Trait
-from pistage.core.plans import changes
+from pistage.core.plans import transforms
 from pistage.core.plans.external_names import with_external_names
 from pistage.core.plans.plan import Mount, Resources, Service, ServicePort, Task, WorkspaceLink
-from pistage.core.plans.resolved_tasks import with_late_values
+from pistage.core.plans.resolved_tasks import with_runtime_values
 from pistage.core.plans.secrets import secret_uses_of
 from pistage.core.plans.untrusted import confined
 from tests.support.core.definition.documents import only_task, plan_of, planned, refused
@@ -137,7 +137,7 @@ def test_the_image_and_the_variables_of_a_service_may_come_from_the_matrix(diale
     else:
         text = {"name": "a", "pipelineTasks": [{"name": "t", **one, "steps": [{"image": "i"}]}]}
     task = only_task(json.dumps(text))
-    legs = [with_late_values(task, leg.task.values).services for leg in resolved(task, ()).legs or ()]
+    legs = [with_runtime_values(task, leg.task.values).services for leg in resolve_task(task, ()).legs or ()]
     assert [(a.image, db.image, db.env) for a, db in legs] == [("x", f"pg:{v}", {"V": v}) for v in ("15", "16")]
     assert max(versions_in(task)) == 5
 
@@ -153,16 +153,16 @@ def test_the_secrets_of_a_service_are_among_those_of_its_task() -> None:
     (task,) = made.plan.tasks
     assert [one.name for one in task.secret_uses()] == ["password"]
     assert secret_uses_of(codec.to_jsonable(Task, task), None) == list(task.secret_uses())
-    assert within_secrets(made, ()).plan.tasks[0].skip_reason == "this machine has no secret 'password'"
-    mounted = changes.with_mounts(made.plan, [Mount(kind="bind", source="/a", target="/a")])
-    for plan in (mounted, changes.with_exposed_secrets(made.plan)):
+    assert skip_steps_without_secrets(made, ()).plan.tasks[0].skip_reason == "this machine has no secret 'password'"
+    mounted = transforms.with_mounts(made.plan, [Mount(kind="bind", source="/a", target="/a")])
+    for plan in (mounted, transforms.with_exposed_secrets(made.plan)):
         assert [one.is_exposed for one in plan.tasks[0].secret_uses()] == [True]
 
 
 def test_what_a_service_mounts_is_its_projects_and_read_only_for_strangers() -> None:
     plan = plan_of(document("volumes: ['kept:/a', '/srv:/b', 'own:/c']", "volumes: {kept: {external: true}}"))
     plan, task = with_external_names(plan, plan.tasks[0], "shop")
-    mounts = changes.with_shared_mounts_read_only(task, plan.volumes).services[0].mounts
+    mounts = transforms.with_shared_mounts_read_only(task, plan.volumes).services[0].mounts
     assert [(one.source, one.is_read_only) for one in mounts] == [
         ("pistage.shop.kept", True),
         ("/srv", True),

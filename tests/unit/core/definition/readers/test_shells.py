@@ -5,7 +5,7 @@ import json
 import pytest
 
 from pistage.core.definition import lint
-from pistage.core.definition.planner.runtime_expressions import resolved
+from pistage.core.definition.planner.runtime_expressions import resolve_task
 from pistage.core.demand import demands_of
 from pistage.core.plans.compat import EVENTS
 from pistage.core.plans.git import GitEvent
@@ -88,7 +88,7 @@ def test_a_todo_in_a_called_file_fails_the_push() -> None:
 def test_mappings_are_values_of_a_matrix() -> None:
     matrix = "{t: [{cc: gcc, v: 1}, {cc: clang, v: 2}], n: [a, b], exclude: [{t: {cc: gcc}, n: a}]}"
     task = only_task(f"name: a\ntasks: {{a: {{matrix: {matrix}, env: {{CC: '{{{{ .matrix.t.cc }}}}'}}, run: x}}}}")
-    legs = resolved(task, ()).legs or ()
+    legs = resolve_task(task, ()).legs or ()
     assert [(leg.label, leg.task.values) for leg in legs] == [
         ("gcc,1,b", ("gcc",)),
         ("clang,2,a", ("clang",)),

@@ -5,7 +5,7 @@ import shlex
 import pytest
 
 from pistage.core.definition import lint
-from pistage.core.definition.planner.runtime_expressions import resolved
+from pistage.core.definition.planner.runtime_expressions import resolve_task
 from tests.support.core.definition.commits import a_commit, errors_at, of_pull_request, plan_at
 from tests.support.core.definition.documents import only_task
 
@@ -36,7 +36,7 @@ def test_without_a_pull_request_its_facts_are_false_and_empty() -> None:
 def test_facts_go_with_late_values_and_stay_text() -> None:
     env = "env: {A: '{{ .matrix.n }}{{ .git.pull_request.base }}{{ .git.author }}'}"
     text = "uses: {a: {matrix: {n: [1]}, run: x, " + env + "}}"
-    (leg,) = resolved(plan_at(a_commit(text, author=HOSTILE)).tasks[0], []).legs or ()
+    (leg,) = resolve_task(plan_at(a_commit(text, author=HOSTILE)).tasks[0], []).legs or ()
     assert leg.task.values == (f"1{HOSTILE}",)
 
 

@@ -18,7 +18,7 @@ END = LOGIN_AT + GROUPS_AGE_MS
 FAR = 100 * END
 
 
-@pytest.fixture(params=[4, versions.PERSONS_SINCE], ids=["logged in before the upgrade", "after it"])
+@pytest.fixture(params=[4, versions.LINKED_ACCOUNTS_SINCE], ids=["logged in before the upgrade", "after it"])
 def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """A group makes ada an editor of two projects, neither of which is strict yet."""
     cluster = Cluster()
@@ -26,7 +26,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     for name in ("shop", "lab"):
         cluster.apply(c.PutProject(name=name, owner="cluster"))
     log_in(cluster, LOGIN_AT)
-    cluster.apply(c.RaiseVersion(command_version=versions.PERSONS_SINCE))
+    cluster.apply(c.RaiseVersion(command_version=versions.LINKED_ACCOUNTS_SINCE))
     yield cluster
     cluster.db.close()
 

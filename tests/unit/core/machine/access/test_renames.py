@@ -8,7 +8,7 @@ import pytest
 from pistage.core import codec
 from pistage.core import commands as c
 from pistage.core.access import Role
-from pistage.core.approvals import ApprovalTerms, Approver, meets_demand
+from pistage.core.approvals import ApprovalTerms, Approver, satisfies_approved_by
 from pistage.core.machine.access.rows import account_of
 from pistage.core.notices import End, Receiver
 from pistage.core.plans.approvals import Approval
@@ -106,8 +106,8 @@ def test_an_approval_that_was_given_still_meets_the_demand_of_a_secret(cluster: 
     rule = codec.from_json(SecretRule, value(cluster, "SELECT rule FROM secret"))
     who = codec.from_json(Approver, value(cluster, "SELECT approver FROM approval"))
     assert rule.approved_by == ("lovelace", "group:ada")
-    assert meets_demand(who, ApprovalTerms(), rule.approved_by)
-    assert not meets_demand(who, ApprovalTerms(starters=("ada",)), rule.approved_by)
+    assert satisfies_approved_by(who, ApprovalTerms(), rule.approved_by)
+    assert not satisfies_approved_by(who, ApprovalTerms(starters=("ada",)), rule.approved_by)
 
 
 def test_only_its_user_gets_the_old_name_again(cluster: Cluster) -> None:

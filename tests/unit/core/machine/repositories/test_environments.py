@@ -11,7 +11,7 @@ from pistage.core import limits
 from pistage.core.access import Role, UserKind
 from pistage.core.machine.cluster import restores
 from pistage.core.model import State
-from pistage.core.partial_retry import EndedTask, kept_when_retrying_failed, kept_when_rolling_back
+from pistage.core.partial_retry import RetryCandidate, kept_when_retrying_failed, kept_when_rolling_back
 from pistage.core.plans.approvals import Approval
 from pistage.core.plans.plan import Concurrency, Task, When
 from pistage.core.plans.runtime_expressions import Matrix
@@ -291,9 +291,9 @@ async def test_a_removed_project_leaves_no_environment_and_no_history(shop: Depl
 
 
 def test_a_rollback_keeps_what_was_built_and_is_refused_without_its_artifacts() -> None:
-    lint = EndedTask(name="lint", state=State.FAILED)
-    build = EndedTask(name="build", state=State.SUCCEEDED, needs=("lint",))
-    deploy = EndedTask(name="ship", state=State.SUCCEEDED, needs=("build",))
+    lint = RetryCandidate(name="lint", state=State.FAILED)
+    build = RetryCandidate(name="build", state=State.SUCCEEDED, needs=("lint",))
+    deploy = RetryCandidate(name="ship", state=State.SUCCEEDED, needs=("build",))
     assert kept_when_rolling_back([lint, build, deploy], "ship", "CI#1") == ("build",)
     with pytest.raises(PistageError, match="the artifacts of 'build' in CI#1 were removed"):
         kept_when_rolling_back([lint, build, replace(deploy, lacks_files_of=("build",))], "ship", "CI#1")

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from pistage.core import commands as c
-from pistage.core.changes import QueueSettings, RunBegun
+from pistage.core.changes import QueueSettings, RunActivated
 from pistage.core.commands import versions
 from pistage.core.notices import End, Notify, Receiver
 from pistage.core.plans import untrusted
@@ -113,4 +113,4 @@ def test_an_untrusted_run_takes_no_place_of_a_trusted_one(
     for run_id in ("r1", "r2", "r3", "r4"):
         older.submit(run_id=run_id, is_untrusted=run_id < "r3")
         changes += older.assign(attempt_id=run_id, run_id=run_id).changes
-    assert [(one.run_id, one.is_apart) for one in changes if isinstance(one, RunBegun)] == begun
+    assert [(one.run_id, one.is_apart) for one in changes if isinstance(one, RunActivated)] == begun

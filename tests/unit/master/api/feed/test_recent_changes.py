@@ -3,12 +3,12 @@
 import pytest
 
 from pistage.master.api.feed import recent_changes
-from pistage.master.api.feed.recent_changes import ChangedThing, RecentChanges
+from pistage.master.api.feed.recent_changes import ChangedObject, RecentChanges
 
-A, B, C = (ChangedThing("run", name) for name in "abc")
+A, B, C = (ChangedObject("run", name) for name in "abc")
 
 
-def things_since(ring: RecentChanges, entry: int) -> list[ChangedThing] | None:
+def things_since(ring: RecentChanges, entry: int) -> list[ChangedObject] | None:
     position = ring.position_of(entry)
     changes = None if position is None else ring.since(position)
     return None if changes is None else [change.thing for change in changes]

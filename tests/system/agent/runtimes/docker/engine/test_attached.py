@@ -12,7 +12,7 @@ from aiodocker.stream import Message
 from pistage.agent.runtimes.common.contract import STDERR, STDOUT, LaunchGate
 from pistage.agent.runtimes.docker import policy
 from pistage.agent.runtimes.docker.container_log import ContainerLog
-from pistage.agent.runtimes.docker.engine.attached import Attached, UrgentReads
+from pistage.agent.runtimes.docker.engine.attached import AttachedOutput, UrgentReads
 from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.process_end import _kills_of, process_end
 from pistage.agent.runtimes.docker.main_process import MainProcess
@@ -190,7 +190,7 @@ async def ended() -> bool:
 
 async def test_only_as_much_is_held_as_the_engine_needs_to_read_the_rest() -> None:
     stream: Any = Piped(100)
-    attached = Attached(stream, UrgentReads())
+    attached = AttachedOutput(stream, UrgentReads())
     await attached.watch(ended)
     assert stream.left == 100 - 24 and attached.safe_ns
     taken = 0
@@ -205,7 +205,7 @@ async def test_a_reader_that_is_late_can_lack_output_only_if_the_engine_held_as_
 ) -> None:
     monkeypatch.setattr("pistage.agent.runtimes.docker.engine.attached._BEHIND_S", -1.0)
     stream: Any = Piped(messages)
-    attached = Attached(stream, UrgentReads())
+    attached = AttachedOutput(stream, UrgentReads())
     await attached.watch(ended)
     assert attached.was_behind is may_lack_some
 
@@ -213,7 +213,7 @@ async def test_a_reader_that_is_late_can_lack_output_only_if_the_engine_held_as_
 async def test_readers_of_running_containers_wait_for_those_of_ended_ones() -> None:
     urgent = UrgentReads()
     busy: Any = Piped(3)
-    attached = Attached(busy, urgent)
+    attached = AttachedOutput(busy, urgent)
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         with urgent.claim(), urgent.claim():
             reading = group.create_task(attached.read_out())
@@ -227,4 +227,4 @@ async def test_readers_of_running_containers_wait_for_those_of_ended_ones() -> N
 async def test_what_an_engine_says_for_itself_breaks_the_stream() -> None:
     stream: Any = Piped(1, number=3)
     with pytest.raises(OSError, match="the engine reported"):
-        await Attached(stream, UrgentReads()).read_out()
+        await AttachedOutput(stream, UrgentReads()).read_out()

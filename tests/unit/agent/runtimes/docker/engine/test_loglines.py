@@ -1,6 +1,6 @@
 import pytest
 
-from pistage.agent.runtimes.docker.engine.loglines import LineMender
+from pistage.agent.runtimes.docker.engine.loglines import LineReassembler
 
 CUT = 16 * 1024
 
@@ -44,7 +44,7 @@ def stored(text: bytes, *, loses_newlines: bool) -> list[bytes]:
     ids=lambda value: f"{len(value)} bytes" if isinstance(value, bytes) else None,
 )
 def test_lines_are_put_together_as_they_were(text: bytes, loses_newlines: bool) -> None:
-    mender = LineMender(loses_newlines=loses_newlines)
+    mender = LineReassembler(loses_newlines=loses_newlines)
     got = b"".join(mender.feed(message) for message in stored(text, loses_newlines=loses_newlines))
     got += mender.finish()
     # The one thing that such an engine does not tell: whether a long last line had a newline.

@@ -10,7 +10,7 @@ _LARGEST_SHARE = 16  # one value may take at most 1/16 of the capacity
 _BYTES_MIN = 1_024  # every value counts as at least this size
 
 
-class Recent(Generic[T]):
+class BoundedCache(Generic[T]):
     """A cache of small values that is cleared completely when it is full.
 
     Threads may share it, provided that a key always maps to the same value.

@@ -1,17 +1,17 @@
 """Recent values are bounded in number and size."""
 
-from pistage.core.lru_cache import Recent
+from pistage.core.bounded_cache import BoundedCache
 
 
 def test_a_large_value_is_not_kept_and_displaces_none() -> None:
-    recent = Recent[str](64_000)
+    recent = BoundedCache[str](64_000)
     recent.keep("small", "a", 4_000)
     recent.keep("large", "b", 4_001)
     assert (recent.get("small"), recent.get("large")) == ("a", None)
 
 
 def test_the_newest_is_kept_and_never_more_than_fit() -> None:
-    recent = Recent[int](65_536)
+    recent = BoundedCache[int](65_536)
     for n in range(300):
         recent.keep(n, n, 1)
         assert recent.get(n) == n

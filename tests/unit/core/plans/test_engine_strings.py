@@ -6,9 +6,9 @@ from random import Random
 import pytest
 
 from pistage.core.definition import lint
-from pistage.core.plans.alphabets import Alphabet, problems_of
-from pistage.core.plans.changes import with_steps
+from pistage.core.plans.engine_strings import Alphabet, problems_of
 from pistage.core.plans.plan import Attachment, Mount, Service, Volume
+from pistage.core.plans.transforms import with_steps
 from pistage.value import replace
 from tests.support.core.definition.documents import only_task
 

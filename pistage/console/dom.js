@@ -1,6 +1,6 @@
 // Draws descriptions of nodes into the page: what changed, and no more. Text only ever becomes text nodes.
 
-import { closed } from './marks.js'
+import { withoutControls } from './marks.js'
 
 const SVG = 'http://www.w3.org/2000/svg'
 // The user changes these by themselves; the attribute would only set where they begin.
@@ -68,7 +68,7 @@ function reuse(one, keyed, others) {
 }
 
 function create(one, parent) {
-  const node = one.tag === undefined ? document.createTextNode(closed(one.text)) : createElement(one.tag, parent)
+  const node = one.tag === undefined ? document.createTextNode(withoutControls(one.text)) : createElement(one.tag, parent)
   drawn.set(node, { tag: one.tag, key: one.key, text: one.text, props: {} })
   return node
 }
@@ -82,7 +82,7 @@ function patch(node, one) {
   const before = drawn.get(node)
   drawn.set(node, one)
   if (one.tag === undefined) {
-    if (before.text !== one.text) node.data = closed(one.text)
+    if (before.text !== one.text) node.data = withoutControls(one.text)
     return
   }
   const { mount, update } = one.props

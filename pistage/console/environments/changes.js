@@ -49,7 +49,7 @@ export function changesOf(one, draw) {
   if (!value) return h('p', { class: 'quiet' }, error ? unknown(error) : 'Loading the commits …')
   const { current, commits, problem } = value
   const count = `${commits.length}${value.has_more ? '+' : ''} ${commits.length === 1 ? 'commit' : 'commits'}`
-  const heading = !current ? 'Latest commits' : value.is_rollback ? `Takes back ${count}` : `${count} since that deployment`
+  const heading = !current ? 'Latest commits' : value.is_rollback ? `Reverts ${count}` : `${count} since that deployment`
   return h('div', { class: 'changes' },
     h('p', {}, current ? ['Deployed now: ', summaryOf(current)] : 'Nothing has been deployed here yet.'),
     h('p', { class: 'quiet' }, problem ? unknown(problem) : heading),
@@ -58,4 +58,4 @@ export function changesOf(one, draw) {
 }
 
 /** @param {string} problem */
-const unknown = (problem) => h('bdi', {}, sentence(`no list of commits: ${problem}`))
+const unknown = (problem) => h('bdi', {}, sentence(`cannot list the commits: ${problem}`))

@@ -65,7 +65,7 @@ const question = ({ code, address, is_same_address: isSame, age_s: ageS, project
     isSame ? ', the address of this browser.' : [', which is ', h('strong', {}, 'not'), ' the address of this browser.']),
   h('p', {}, 'The command line will get a token to act as ', h('bdi', {}, h('strong', {}, user)),
     project === null ? ' in all your projects.' : [' in the project ', h('bdi', {}, project), '.']),
-  h('p', {}, 'Confirm only if you ran ', h('code', {}, 'pistage login'), ' yourself and it shows this code. If somebody sent you here, close the page.'),
+  h('p', {}, 'Confirm only if you ran ', h('code', {}, 'pistage login'), ' yourself and it shows this code. If someone else sent you this link, close the page.'),
 ]
 
 /** @param {SubmitEvent} event */

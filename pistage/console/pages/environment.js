@@ -30,7 +30,7 @@ export function open({ path: [, name] }, frame) {
    * @param {Deployment} target
    */
   const rollBack = (target) => confirm(inText`Roll back ${name}`,
-    ['Deploy ', nameOf(target), ' ', versionOf(target), ' again, with the artifacts of that run. If its task needs an approval, it asks again.'],
+    ['Deploy ', nameOf(target), ' ', versionOf(target), ' again, with the artifacts of that run. If the task requires approval, it must be approved again.'],
     'Roll back', async () => {
       const run = await frame.act(inText`Rolling back ${name}`, 'POST', `${path}/rollback`, { to: target.run_id })
       if (run) go(address(['runs', run.id], { task: target.task }))
@@ -71,7 +71,7 @@ export function open({ path: [, name] }, frame) {
 
 /** @param {Rule?} rule */
 function ruleOf(rule) {
-  if (!rule) return 'No rule. Once a default branch has deployed here, only that branch and its tags may.'
+  if (!rule) return 'No rule. Once a default branch has deployed here, only that branch and its tags may deploy.'
   /** @param {string} word @param {string[]} names */
   const part = (word, names) => names.length > 0 && [word, ' ', names.map((one) => h('bdi', { class: 'label' }, one)), ' ']
   return [part('Repositories', rule.repositories), part('branches', rule.branches), part('tags', rule.tags)]

@@ -48,7 +48,7 @@ export function open(place, frame) {
   const askAdd = () => ask('Add a user', () => [
     h('label', {}, 'Username', h('input', { name: 'user', required: true, spellcheck: 'false', autocapitalize: 'off' })),
     h('label', {}, 'Type', h('select', { name: 'kind' },
-      h('option', { value: 'local' }, 'person (logs in with a password)'), h('option', { value: 'service' }, 'service account (tokens only)'))),
+      h('option', { value: 'local' }, 'user account (logs in with a password)'), h('option', { value: 'service' }, 'service account (tokens only)'))),
     h('label', { class: 'check' }, h('input', { type: 'checkbox', name: 'operator' }), 'Cluster administrator (full access)'),
     h('p', { class: 'hint' }, 'Single sign-on (SSO) users are added automatically at their first login.'),
   ], 'Add', add)

@@ -13,7 +13,7 @@ import { lasting } from './figures.js'
  * Return a run's state, with a note if it was debugged or reused results.
  * @param {Point} point
  */
-export const wordOfRun = (point) => `${wordOf(shownState(point))}${point.is_debugged ? ' (debugged)' : point.has_hits ? ' (with hits)' : ''}`
+export const wordOfRun = (point) => `${wordOf(shownState(point))}${point.is_debugged ? ' (debugged)' : point.has_hits ? ' (reused results)' : ''}`
 
 /**
  * Return the text alternative of a chart.

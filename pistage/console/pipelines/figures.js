@@ -26,7 +26,7 @@ export const lasting = (seconds) => (seconds === null ? NONE : duration(seconds 
  * Render the median duration of runs that reused results. The other statistics exclude these runs.
  * @param {Pipeline} pipeline
  */
-export const withHitsOf = ({ usual_with_hits_s: seconds = null }) => seconds !== null && h('div', {}, `${lasting(seconds)} with hits`)
+export const withHitsOf = ({ usual_with_hits_s: seconds = null }) => seconds !== null && h('div', {}, `${lasting(seconds)} with reuse`)
 
 /** @param {Reuse} reuse */
 export const hitsOf = ({ hits, misses }) => `${hits} of ${hits + misses}`

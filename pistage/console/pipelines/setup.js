@@ -95,11 +95,11 @@ async function loadDefinition(name, signal) {
   const { git, action } = source
   const ofFile = git?.repository ? { repository: git.repository, file: git.file } : null
   const start = address('start', ofFile ?? (action ? { action } : { run: last.id }))
-  return { text: source.definition, origin: ['As run by ', link(address(['runs', last.id]), `#${last.number}`)], problem, start, ...ofFile }
+  return { text: source.definition, origin: ['As used in run ', link(address(['runs', last.id]), `#${last.number}`)], problem, start, ...ofFile }
 }
 
 /** @param {Definition} definition */
-const definitionView = ({ text, origin, problem }) => h('section', { class: 'definition', 'aria-label': 'Definition' }, h('h2', {}, 'Definition'),
+const definitionView = ({ text, origin, problem }) => h('section', { class: 'definition', 'aria-label': 'Pipeline source' }, h('h2', {}, 'Pipeline file'),
   problem && h('p', { class: 'is-failed' }, 'Cannot read the repository: ', h('bdi', {}, said(problem))),
   h('p', { class: 'quiet' }, origin), editor({ id: 'definition', label: 'Pipeline file', text }))
 
@@ -112,7 +112,7 @@ const environmentLine = ({ name, current, waiting }) => [
   link(address(['environments', name]), h('bdi', {}, name)),
   h('span', { class: 'reason' }, current
     ? [h('bdi', {}, `${current.name}#${current.number}`), current.commit && [' at ', commitLink({ commit: current.commit })], ` ${current.state}, `, since(current.begun_at)]
-    : 'nothing is deployed', waiting > 0 && `; ${waiting} waiting`)]
+    : 'nothing deployed yet', waiting > 0 && `; ${waiting} waiting`)]
 
 /** @param {Schedule} schedule */
 const scheduleLine = ({ name, cron, timezone, is_enabled: isEnabled, next: [at] }) => [

@@ -58,5 +58,5 @@ export function originView(task) {
   if (!source) return reuse?.reason && callout(h('bdi', {}, sentence(`not reused: ${reuse.reason}`)))
   const title = /^reused from (.+)/.exec(reason)?.[1] ?? 'an earlier run'
   return callout(isHit(task) ? 'Reused from ' : 'Kept from ', link(address(['runs', source], { task: name }), h('bdi', {}, title)),
-    isHit(task) && `, which saved ${savedBy([task])}`, '. The logs, artifacts and tests are those of that run.')
+    isHit(task) && `, which saved ${savedBy([task])}`, '. The logs, artifacts and tests come from that run.')
 }

@@ -1,15 +1,15 @@
 // Who or what began a run, in words.
 
-import { me } from '../access.js'
 import { h } from '../dom.js'
 import { apart, inText } from '../marks.js'
 
 const TRIGGERS = { api: 'a backfill of', schedule: 'schedule', webhook: 'webhook', run: 'upstream run', repository: 'repository' }
+const IDENTITIES = { cluster: 'a user with the cluster token', local: 'a local user' } // as in cli/screen/holds.py
 const EVENTS = { push: 'a push', tag: 'a tag', pull_request: 'a pull request' }
 
 // The API calls all who have the cluster's token "cluster", and "local" where none is needed. They have no name.
 const isNamed = (owner) => Boolean(owner) && !['cluster', 'local'].includes(owner)
-export const personOf = (owner) => (isNamed(owner) ? owner : owner === 'cluster' && me()?.kind ? 'the cluster token' : 'a user')
+export const personOf = (owner) => (isNamed(owner) ? owner : IDENTITIES[owner] ?? 'a user')
 // Why a trigger or a receiver does not act for its owner, and what takes it over.
 export const stopped = (one) => Boolean(one.stopped) && h('p', { class: 'is-failed' }, 'Stopped: ', h('bdi', {}, one.stopped))
 

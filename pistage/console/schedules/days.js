@@ -73,7 +73,7 @@ export function dayGrid(frame, path) {
     const again = () => (timesOf(day) > 1
       ? change(`Backfill of ${date} started`, 'POST', `${path}/backfill`, { from: date, to: date })
       : change(`Run for ${date} started`, 'POST', `${path}/run`, { at: date }))
-    const does = timesOf(day) > 1 ? `Run all ${timesOf(day)} times` : day.run ? 'Run again' : 'Run this day'
+    const does = timesOf(day) > 1 ? `Start all ${timesOf(day)} runs` : day.run ? 'Run again' : 'Run this day'
     dialog.open(date, () => [
       h('p', {}, stateMark(RESULTS[resultsOf(day)[0]][0], wordsOf(day))),
       h('p', { class: 'actions' },

@@ -100,7 +100,7 @@ export function manualSheet(query, frame) {
     frame.draw()
   }
 
-  const refFields = () => h('fieldset', { class: 'ref' }, h('legend', {}, 'Run at'),
+  const refFields = () => h('fieldset', { class: 'ref' }, h('legend', {}, 'Branch or tag'),
     field('ref-kind', 'Type', h('select', { id: 'ref-kind', value: at.kind, on: changed((kind) => move({ kind, name: '', commit: '' })) },
       h('option', { value: 'branch' }, 'Branch'), h('option', { value: 'tag' }, 'Tag'))),
     field('ref-name', 'Name', h('input', {
@@ -143,6 +143,6 @@ function commitView({ git, is_untrusted: isUntrusted }, file, pipeline) {
   return h('section', { class: 'sheet', 'aria-label': 'Commit' },
     h('p', {}, h('bdi', { class: 'label' }, git.branch || `tag ${git.tag}`), ' ', commitLink(git), ' ', h('bdi', {}, git.subject)),
     fault && h('p', { class: 'is-failed' }, fault),
-    isUntrusted && h('p', { class: 'is-waiting' }, 'This run will be untrusted and get no secrets: the repository distrusts the branch or its author, or this commit was never the latest of the branch.'),
+    isUntrusted && h('p', { class: 'is-waiting' }, 'This run will be untrusted and get no secrets: the repository lists the branch or its author as untrusted, or this commit was never the branch’s latest commit.'),
     pipeline && editor({ id: 'definition', label: 'Pipeline file', text: pipeline.definition }))
 }

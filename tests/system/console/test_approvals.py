@@ -49,7 +49,7 @@ async def test_a_task_is_approved_with_inputs_and_another_rejected(cluster: Serv
 
     await cluster.client.add_user("ada")
     await page.reload()
-    await expect(cards).to_contain_text("only a person decides")
+    await expect(cards).to_contain_text("only a logged-in user can approve")
     await expect(cards.get_by_role("button")).to_have_count(0)
 
 

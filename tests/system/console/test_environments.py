@@ -62,7 +62,7 @@ async def test_a_commit_is_approved_seen_in_its_environment_and_rolled_back(
         await expect(dialog).to_contain_text("Ship#1")
         assert await barriers_of(page) == []
         await dialog.get_by_role("button", name="Roll back").click()
-        await expect(card).to_contain_text("Takes back 2 commits")
+        await expect(card).to_contain_text("Reverts 2 commits")
         await ci.on_run("POST", 3, "/approve", task="ship")
         assert await ci.work() == ["ship"]
         await page.goto("/environments/eu%2Fproduction")

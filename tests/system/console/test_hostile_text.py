@@ -195,18 +195,28 @@ async def test_text_from_right_to_left_turns_nothing_but_itself(browser: Browser
     assert not found, json.dumps(found, indent=1, ensure_ascii=True)
 
 
-async def test_marks_that_turn_text_end_with_it(page: Page) -> None:
+async def test_bidi_controls_are_removed_except_matched_isolates(page: Page) -> None:
     await page.goto("/login")
     texts = {
         "plain": "plain",
-        "a\u202eb": "a\u202eb\u202c",
-        "\u2067a\u202eb": "\u2067a\u202eb\u202c\u2069",
+        "a\u202eb": "ab",
+        "\u2067a\u202eb\u202c\u2069": "ab",
         "a\u2069b\u202c": "ab",
-        "\u2066a\u202bb\u2069c": "\u2066a\u202bb\u2069c",
-        "\u202ea\nb": "\u202ea\u202c\nb",
+        "\u2068a\u202bb\u2069c": "\u2068ab\u2069c",
+        "\u2068a\u2068b\u2069": "a\u2068b\u2069",
+        "\u2068a\nb\u2069": "a\nb",
     }
-    script = "async (texts) => texts.map((await import('/console/marks.js')).closed)"
+    script = "async (texts) => texts.map((await import('/console/marks.js')).withoutControls)"
     assert await page.evaluate(script, list(texts)) == list(texts.values())
+
+
+async def test_an_input_cannot_reverse_the_approval_question(cluster: Served, page: Page) -> None:
+    text = "name: CD\ninputs: {note: {}}\napprove: {message: 'Deploy {{ .note }} to production?'}\nrun: 'true'\n"
+    run = await cluster.run(text, note="v1\u202e")
+    await page.goto(f"/runs/{run['id']}")
+    await page.get_by_role("button", name="Approve").click()
+    for place in (page.locator("section.card"), page.get_by_role("dialog")):
+        assert await place.get_by_text("to production?").inner_text() == "Deploy v1 to production?"
 
 
 async def test_what_a_commit_says_is_text(browser: Browser, tmp_path: Path) -> None:

@@ -70,6 +70,6 @@ async def test_a_report_that_breaks_off_does_not_look_like_success(cluster: Serv
     text = """{name: Cut, reports: {junit: a.xml}, run: "echo '<testsuite><testcase/><testca' >a.xml"}"""
     await page.goto(f"/runs/{(await cluster.ended(text))['id']}?view=tests")
     tests = page.locator(".report")
-    for said in ("incomplete", "1 passed", "breaks off in line 1"):
+    for said in ("incomplete", "1 passed", "is truncated at line 1"):
         await expect(tests).to_contain_text(said)
     await expect(tests.locator(".is-succeeded")).to_have_count(0)

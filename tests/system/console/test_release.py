@@ -112,7 +112,7 @@ async def test_a_release_is_started_at_a_tag_approved_by_a_second_person_and_rol
                 await starter.get_by_role("button", name="Roll back", exact=True).click()
                 await look_at(starter, "rollback")
                 await starter.get_by_role("dialog").get_by_role("button", name="Roll back").click()
-                await approve(approver, "Takes back 1 commit", "rollback-approval")
+                await approve(approver, "Reverts 1 commit", "rollback-approval")
                 await starter.goto("/environments/production")
                 await expect(current).to_contain_text(f"Release#3 rollback tag v1 {commits[0][:7]} succeeded")
                 await look_at(starter, "rolled-back")

@@ -132,7 +132,9 @@ async def test_a_step_is_held_from_the_start_form_or_by_a_retry_and_goes_on_wher
     (tmp_path / "mended").touch()
     await hold.get_by_role("button", name="Resume").click()
     await expect(heading).to_contain_text("succeeded")
-    await expect(page.locator(".why")).to_contain_text("Paused on failure at “check”: resumed by a user.")
+    await expect(page.locator(".why")).to_contain_text(
+        "Paused on failure at “check”: resumed by a user with the cluster token."
+    )
 
 
 async def test_states_change_without_a_reload(cluster: Served, page: Page) -> None:
@@ -164,7 +166,7 @@ async def test_a_waiting_task_says_why_it_waits(cluster: Served, page: Page) -> 
     await expect(page.get_by_role("button", name="Priority 7")).to_be_visible()
     await page.get_by_role("button", name="Cancel task").click()
     await page.get_by_role("button", name="Cancel this task").click()
-    await expect(task).to_contain_text("The task was cancelled by a user")
+    await expect(task).to_contain_text("The task was cancelled by a user with the cluster token")
 
 
 async def test_parameters_are_those_that_were_given_and_the_plan_has_the_others(cluster: Served, page: Page) -> None:

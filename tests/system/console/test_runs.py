@@ -114,7 +114,7 @@ async def test_the_list_says_why_a_run_waits_and_who_started_it(cluster: Served,
     row = page.get_by_role("row").filter(has_text="Waiting#1")
     (task,) = (await cluster.client.fetch_run(run["id"]))["tasks"]
     await expect(row).to_contain_text(task["waiting"], ignore_case=True)
-    await expect(row).to_contain_text("a user")
+    await expect(row).to_contain_text("a user with the cluster token")
 
 
 async def test_an_old_link_to_the_top_with_filters_leads_to_the_list(page: Page) -> None:

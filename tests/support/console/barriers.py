@@ -1,11 +1,11 @@
-"""What keeps somebody out of a page, as axe-core finds it, in both colour schemes."""
+"""Finds accessibility violations on a page with axe-core, in both color schemes."""
 
 from __future__ import annotations
 
 from axe_playwright_python.async_playwright import Axe
 from playwright.async_api import Page
 
-#: A scheme changes nothing but colours, so the second one is held against the rules of colours alone.
+#: The schemes differ only in colors, so the second is checked only against the color rules.
 _RULES = {"light": {}, "dark": {"runOnly": ["color-contrast", "link-in-text-block"]}}
 _FIND = """async ([within, rules]) => {
   const { violations } = await axe.run(within, { resultTypes: ['violations'], ...rules })
@@ -14,7 +14,7 @@ _FIND = """async ([within, rules]) => {
 
 
 async def barriers_of(page: Page, within: str = "html") -> list[str]:
-    """A line for each element of the page, as it is now, that breaks a rule."""
+    """Return one line for each element of the current page that violates an accessibility rule."""
     await page.evaluate(Axe().axe_script)
     found = []
     for scheme, rules in _RULES.items():

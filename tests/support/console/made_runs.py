@@ -1,4 +1,4 @@
-"""Runs in the form in which the API gives them, larger or rarer than a cluster in a test makes them."""
+"""Synthetic runs in the API's format, for cases that are too large or too rare to produce on a test cluster."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _OVER = {"succeeded", "failed", "lost", "cancelled"}
 
 
 def made_task(name: str, needs: Sequence[str] = (), state: str = "succeeded", **fields: Any) -> dict[str, Any]:
-    """A task with one step; it has an attempt unless it never began."""
+    """Build a task with one step. The task has an attempt only if its state implies that it started."""
     has_begun, is_over = state in _OVER | {"running"}, state in _OVER
     times = {"started_at": _BEGIN if has_begun else None, "finished_at": _END if is_over else None}
     step = {"id": "1", "name": "work", "image": "alpine:3", "action": None}
@@ -54,7 +54,7 @@ def made_task(name: str, needs: Sequence[str] = (), state: str = "succeeded", **
 
 
 def made_run(tasks: Iterable[dict[str, Any]], state: str = "succeeded", **fields: Any) -> dict[str, Any]:
-    """A run of these tasks."""
+    """Build a run with the given tasks."""
     return {
         "id": "made",
         "number": 7,
@@ -85,7 +85,7 @@ def made_run(tasks: Iterable[dict[str, Any]], state: str = "succeeded", **fields
 
 
 async def show_run(page: Page, run: dict[str, Any], view: str = "", *, reports: Sequence[Any] = ()) -> None:
-    """Open the page of a run that only this browser knows."""
+    """Open the page of a synthetic run, by mocking the API responses in the browser."""
     answers = {"why": {"tasks": []}, "plan": {"plan": {"tasks": []}}, "source": {"with": {}}}
     answers |= {"artifacts": {"items": [], "next": None}, "tests": {"items": list(reports)}}
     texts = {name: json.dumps(answer) for name, answer in answers.items()} | {"": json.dumps(run), "logs": ""}
@@ -99,7 +99,7 @@ async def show_run(page: Page, run: dict[str, Any], view: str = "", *, reports: 
 
 
 def tangled(count: int, width: int, seed: int) -> list[dict[str, Any]]:
-    """Tasks with up to three needs each, chosen by chance among those shortly before, and names that share nothing."""
+    """Build tasks with unrelated names, each depending on up to three random tasks among those shortly before it."""
     random = Random(seed)
     names = [
         f"{random.choice('bcdfghklmnprst')}{random.choice('aeiou')}{random.choice('lmnrst')}{at}" for at in range(count)
@@ -113,9 +113,9 @@ def tangled(count: int, width: int, seed: int) -> list[dict[str, Any]]:
 
 
 def warehouse(tables: int = 49, marts: int = 50, seed: int = 1, joint: str = ":") -> list[dict[str, Any]]:
-    """A nightly load as teams write it: tables are extracted, loaded and checked, and marts made of some of them.
+    """Build a realistic nightly ETL pipeline that extracts, loads and checks tables, then builds data marts from them.
 
-    The joint stands in the names of what is done to each table: ":" if they are legs of a matrix.
+    `joint` separates the operation from the table in task names. With ":", the names resemble matrix jobs.
     """
     random = Random(seed)
     known = [f"table_{at}" for at in range(tables)]

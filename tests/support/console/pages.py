@@ -1,4 +1,4 @@
-"""The pages of a cluster's console, in a browser that is logged in."""
+"""Helpers that open a cluster's console pages in a logged-in browser."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from playwright.async_api import Browser, Page, Request, expect
 from pistage.client import Client
 from tests.support.master.fakes import TOKEN, Api
 
-PATIENCE_MS = 240_000  # nothing takes a twentieth of it on a machine with nothing else to do
+PATIENCE_MS = 240_000  # on an idle machine, nothing takes even 5% of this
 
 
 @dataclass
 class Served:
-    """A master with an agent whose steps are plain processes."""
+    """A running master and its client, with an agent that runs steps as host processes."""
 
     url: str
     token: str
     client: Client
 
     async def run(self, definition: str, **parameters: Any) -> dict[str, Any]:
-        """Begin a run."""
+        """Start a run."""
         return await self.client.submit_run({"definition": definition, "with": parameters})
 
     async def ended(self, definition: str, **parameters: Any) -> dict[str, Any]:
-        """A run that is over."""
+        """Start a run and wait until it finishes."""
         run = await self.run(definition, **parameters)
         while run["finished_at"] is None:
             await asyncio.sleep(0.05)
@@ -42,7 +42,7 @@ class Served:
 async def a_page(
     browser: Browser, cluster: Served, *, login: dict[str, str] | None = None, **looks: Any
 ) -> AsyncIterator[Page]:
-    """A page that is logged in, by default with the cluster's token. An error that nobody caught fails the test."""
+    """Yield a logged-in page, by default using the cluster token. An uncaught JavaScript error fails the test."""
     context = await browser.new_context(
         base_url=cluster.url,
         **{"viewport": {"width": 1280, "height": 800}, **looks},
@@ -61,13 +61,13 @@ async def a_page(
 
 @asynccontextmanager
 async def a_page_of_master(browser: Browser, api: Api, **looks: Any) -> AsyncIterator[Page]:
-    """As `a_page`, for a master whose state the test makes by commands."""
+    """Yield a page like `a_page`, for a master whose state the test sets up with Raft commands."""
     async with Client((api.url,), TOKEN) as client, a_page(browser, Served(api.url, TOKEN, client), **looks) as page:
         yield page
 
 
 class Settling:
-    """Opens pages, and waits until all that they ask for has come, but for streams."""
+    """Opens pages and waits until all their requests, except streams, have completed."""
 
     def __init__(self, page: Page) -> None:
         self._page = page
@@ -81,9 +81,9 @@ class Settling:
             self._asked.add(request)
 
     async def open(self, path: str, *, sign: str = "h1") -> None:
-        """Open a page, which has begun to show something once there is a `sign` of it."""
+        """Open a page, and wait until the selector `sign` is visible and the page's requests have completed."""
         await self._page.goto("about:blank")
-        self._asked.clear()  # the end of what the last page asked for as it was left may never be reported
+        self._asked.clear()  # requests that the previous page left pending may never be reported as finished
         await self._page.goto(path)
         await expect(self._page.locator(sign).first).to_be_visible()
         deadline = time.monotonic() + PATIENCE_MS / 1000

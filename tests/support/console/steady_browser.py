@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""Becomes the browser of PISTAGE_TEST_BROWSER, which then hears nothing of changes to this machine's networks.
+"""Launch the browser in PISTAGE_TEST_BROWSER so that it cannot detect changes to this machine's networks.
 
-Chromium drops its new connections whenever an address comes or goes, and tests beside it make networks all the time.
-It learns of them by a netlink socket, which it cannot open here. test_breaks.py drops connections on purpose.
+Chromium drops its new connections whenever an IP address is added or removed, and concurrent tests create networks
+constantly. It detects such changes through a netlink socket, which this wrapper blocks. test_breaks.py tests dropped
+connections deliberately.
 """
 
 import ctypes

@@ -1,7 +1,7 @@
-"""A cluster in this process and a real browser that shows its console.
+"""Fixtures for the console tests: an in-process cluster and a real browser.
 
-One browser serves all tests, for its start takes longer than most of them. It lives in one event loop, so the tests
-and their fixtures share that.
+All tests share one browser, because starting it takes longer than most tests. The browser is bound to one event loop,
+so the tests and their fixtures share that loop too.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.support.console.pages import PATIENCE_MS, Served, a_page
 from tests.support.e2e.processes import until
 from tests.support.paths import ROOT
 
-#: A browser trusts loopback addresses more than others. By such a name it finds the master, and does not.
+#: Browsers treat loopback addresses as secure. A *.test name reaches the master without that special treatment.
 NAMES = "--host-resolver-rules=MAP *.test 127.0.0.1"
 expect.set_options(timeout=PATIENCE_MS)
 shared = pytest_asyncio.fixture(loop_scope="session")
@@ -53,7 +53,7 @@ async def _has_agent(client: Client) -> bool:
 
 
 def browser_path() -> str:
-    """The browser of this machine. Without one, skips the test; fails it in CI."""
+    """Return the path of the installed browser. If there is none, skip the test, or fail it in CI."""
     named = os.environ.get("PISTAGE_TEST_BROWSER")
     for name in [named] if named else ["chromium-headless-shell", "chromium"]:
         if path := shutil.which(name):
@@ -67,7 +67,7 @@ def browser_path() -> str:
 async def browser() -> AsyncIterator[Browser]:
     path = browser_path()
     async with async_playwright() as playwright:
-        # As root a browser has no sandbox of its own; it shows pages of these tests alone.
+        # Chromium's sandbox does not work as root. The browser opens only the pages of these tests.
         chromium = await playwright.chromium.launch(
             executable_path=ROOT / "tests/support/console/steady_browser.py",
             args=["--no-sandbox", NAMES],

@@ -1,4 +1,4 @@
-"""Actions: found, read, changed and deleted in the page."""
+"""Browser tests for finding, registering, editing and deleting actions in the console."""
 
 import pytest
 from playwright.async_api import Page, expect
@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.browser]
 BUILD = "name: Build\ndescription: makes <i>it</i>\ninputs: {tag: {default: edge}}\nrun: echo {{ .tag | q }}\n"
 
 
-async def test_an_action_is_registered_and_changed_with_its_mistakes_shown(cluster: Served, page: Page) -> None:
+async def test_action_editor_shows_errors_and_registers_versions(cluster: Served, page: Page) -> None:
     await page.goto("/actions")
     await page.get_by_role("link", name="Register an action").click()
     text = page.get_by_role("textbox", name="Action source")
@@ -34,7 +34,7 @@ async def test_an_action_is_registered_and_changed_with_its_mistakes_shown(clust
     await expect(text).to_have_value(BUILD + "# theirs\n")
 
 
-async def test_the_question_before_a_deletion_names_what_uses_the_action(cluster: Served, page: Page) -> None:
+async def test_delete_confirmation_lists_the_users_of_the_action(cluster: Served, page: Page) -> None:
     await cluster.client.put_action("Build", BUILD)
     await cluster.client.put_action("Release", "name: Release\nuses: {a: [{dep: Build}]}\n")
     await page.goto("/actions/Build")
@@ -48,7 +48,7 @@ async def test_the_question_before_a_deletion_names_what_uses_the_action(cluster
     await expect(page.get_by_role("link", name="Build", exact=True)).to_have_count(0)
 
 
-async def test_the_list_follows_what_others_register(cluster: Served, page: Page) -> None:
+async def test_action_list_updates_when_an_action_is_registered(cluster: Served, page: Page) -> None:
     await page.goto("/actions")
     await expect(page.get_by_role("link", name="Clone Repository", exact=True)).to_be_visible()
     await page.get_by_label("Find an action").press_sequentially("build")

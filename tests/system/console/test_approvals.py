@@ -1,4 +1,4 @@
-"""Approvals in the console: on the page of a run and on their own, with buttons only for who may decide."""
+"""Browser tests for approvals on the run page and the approvals page, with buttons only for permitted users."""
 
 import pytest
 from playwright.async_api import Page, expect
@@ -22,7 +22,7 @@ uses:
 """
 
 
-async def test_a_task_is_approved_with_inputs_and_another_rejected(cluster: Served, page: Page) -> None:
+async def test_tasks_can_be_approved_with_inputs_or_rejected(cluster: Served, page: Page) -> None:
     first, *_ = [await cluster.run(DEPLOY) for _ in range(3)]
     cards, dialog = page.locator("section.card"), page.get_by_role("dialog")
     await page.goto(f"/runs/{first['id']}")
@@ -53,7 +53,7 @@ async def test_a_task_is_approved_with_inputs_and_another_rejected(cluster: Serv
     await expect(cards.get_by_role("button")).to_have_count(0)
 
 
-async def test_runs_that_wait_are_counted_shown_and_filtered(cluster: Served, page: Page) -> None:
+async def test_waiting_runs_are_counted_and_can_be_filtered(cluster: Served, page: Page) -> None:
     await cluster.ended("name: Build\nrun: echo\n")
     gate = "name: Ship\ntasks:\n  test: {run: echo}\n  ship: {needs: test, approve: true, run: echo}\n"
     first = await cluster.run(gate)

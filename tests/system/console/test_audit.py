@@ -1,4 +1,4 @@
-"""The page of the audit trail."""
+"""Browser tests for the console's audit log page."""
 
 import pytest
 from playwright.async_api import Page, expect
@@ -9,7 +9,7 @@ from tests.support.console.pages import Served
 pytestmark = [pytest.mark.browser]
 
 
-async def test_rows_are_shown_as_text_chosen_and_continued(cluster: Served, page: Page) -> None:
+async def test_audit_log_can_be_filtered_and_paged(cluster: Served, page: Page) -> None:
     for number in range(101):
         await cluster.client.put_action(f"<b>{number}", f"name: <b>{number}\nrun: echo\n")
     await page.goto("/audit")
@@ -28,7 +28,7 @@ async def test_rows_are_shown_as_text_chosen_and_continued(cluster: Served, page
     await expect(page.get_by_text("No matching events")).to_be_visible()
 
 
-async def test_a_long_target_breaks_no_address_or_action(cluster: Served, page: Page) -> None:
+async def test_long_target_does_not_wrap_the_other_columns(cluster: Served, page: Page) -> None:
     name = "a-long-name-" * 8
     await cluster.client.put_action(name, f"name: {name}\nrun: echo\n")
     await page.set_viewport_size({"width": 1000, "height": 800})

@@ -1,4 +1,4 @@
-"""The console behind a proxy that shows the master below /ci."""
+"""Browser tests for the console behind a reverse proxy that serves the master under the path prefix /ci."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -18,7 +18,7 @@ REPORT = "name: Report\nartifacts: {report: r/}\nrun: mkdir -p r/a; echo '<h1>Pa
 
 @asynccontextmanager
 async def below_ci(cluster: Served, header: bytes, strays: list[bytes]) -> AsyncIterator[str]:
-    """The URL of such a proxy. It adds `header`, and notes requests that are not for the master."""
+    """Run such a proxy and yield its URL. The proxy adds `header`, and records requests outside /ci in `strays`."""
 
     async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(ConnectionError):
@@ -41,7 +41,7 @@ async def below_ci(cluster: Served, header: bytes, strays: list[bytes]) -> Async
 
 
 @pytest.mark.parametrize("header", [b"", b"X-Forwarded-Prefix: /ci\r\n"], ids=["silent", "named"])
-async def test_logins_pages_and_reports_stay_below_the_path(cluster: Served, browser: Browser, header: bytes) -> None:
+async def test_logins_pages_and_reports_stay_under_the_prefix(cluster: Served, browser: Browser, header: bytes) -> None:
     run, strays = await cluster.ended(REPORT), list[bytes]()
     async with (
         below_ci(cluster, header, strays) as url,

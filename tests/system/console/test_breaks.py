@@ -1,4 +1,4 @@
-"""A page comes by itself, whichever of its connections broke."""
+"""Browser tests that console pages recover automatically from dropped connections."""
 
 import pytest
 from playwright.async_api import Page, Route, expect
@@ -8,7 +8,7 @@ from tests.support.paths import ROOT
 
 pytestmark = [pytest.mark.browser]
 
-#: Until the page is loaded again, the rules of a sheet that did not come may not be read.
+#: Reading the rules of a style sheet that failed to load can throw until the page has reloaded.
 HAS_ALL_STYLES = """(count) => {
   try { return [...document.styleSheets].filter((one) => one.cssRules.length).length === count } catch { return false }
 }"""
@@ -17,7 +17,7 @@ HAS_ALL_STYLES = """(count) => {
 @pytest.mark.parametrize(
     "files", ["main.js", "dom.js", "masters.js", "style.css", "log.css", "reloads.js main.js style.css"]
 )
-async def test_a_page_is_loaded_again_after_connections_of_its_files_broke(page: Page, files: str) -> None:
+async def test_page_reloads_after_its_assets_fail_to_load(page: Page, files: str) -> None:
     unbroken = set(files.split())
 
     async def break_once(route: Route) -> None:
@@ -36,9 +36,7 @@ async def test_a_page_is_loaded_again_after_connections_of_its_files_broke(page:
     assert not unbroken
 
 
-async def test_a_page_that_got_no_answers_fills_and_follows_once_the_master_is_back(
-    cluster: Served, page: Page
-) -> None:
+async def test_page_recovers_when_the_master_responds_again(cluster: Served, page: Page) -> None:
     await cluster.ended("name: Before\nrun: echo\n")
     await page.route("**/api/v1/**", lambda route: route.abort("connectionreset"))
     await page.goto("/runs")
@@ -50,7 +48,7 @@ async def test_a_page_that_got_no_answers_fills_and_follows_once_the_master_is_b
     await expect(page.get_by_role("row").filter(has_text="After#1")).to_be_visible()
 
 
-async def test_an_answer_that_breaks_off_is_asked_for_again(cluster: Served, page: Page) -> None:
+async def test_truncated_response_is_requested_again(cluster: Served, page: Page) -> None:
     await cluster.client.submit({"definition": "name: Nightly\nrun: date\nschedule: 0 2 * * *\n"})
     await page.route("**/api/v1/schedules/Nightly", lambda route: route.fulfill(body='{"name": "Nig'), times=1)
     await page.goto("/schedules/Nightly")
@@ -58,15 +56,16 @@ async def test_an_answer_that_breaks_off_is_asked_for_again(cluster: Served, pag
     await expect(page.get_by_role("alert")).to_be_empty()
 
 
-async def test_what_a_run_left_is_shown_once_the_master_answers(cluster: Served, page: Page) -> None:
+async def test_artifacts_appear_once_the_master_responds(cluster: Served, page: Page) -> None:
     run = await cluster.ended("name: Build\nrun: echo >file\nartifacts: {out: file}\n")
-    await page.route("**/artifacts*", lambda route: route.abort("connectionreset"), times=4)  # all tries of one read
+    # Fails every retry of one request.
+    await page.route("**/artifacts*", lambda route: route.abort("connectionreset"), times=4)
     await page.goto(f"/runs/{run['id']}")
     await expect(page.get_by_role("link", name="Artifacts 1")).to_be_visible()
     await expect(page.get_by_role("alert")).to_be_empty()
 
 
-async def test_a_search_without_an_answer_does_not_say_that_there_is_nothing(page: Page) -> None:
+async def test_failed_search_does_not_claim_that_nothing_matches(page: Page) -> None:
     await page.route("**/api/v1/logs*", lambda route: route.abort("connectionreset"))
     await page.goto("/search?grep=needle")
     await expect(page.get_by_text("The search stopped early, so there may be more matches.")).to_be_visible()

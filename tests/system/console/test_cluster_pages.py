@@ -1,4 +1,4 @@
-"""Agents, masters, queues, triggers, and the search in all logs."""
+"""Browser tests for the console's agent, master and queue pages, join tokens, and the search across all logs."""
 
 import asyncio
 import re
@@ -17,7 +17,7 @@ from tests.support.console.pages import Served
 pytestmark = [pytest.mark.browser]
 
 
-async def test_an_agent_shows_its_tasks_is_drained_and_takes_work_again(cluster: Served, page: Page) -> None:
+async def test_agent_can_be_drained_and_resumed(cluster: Served, page: Page) -> None:
     await page.goto("/agents")
     (agent,) = (await cluster.client.fetch_agents())["items"]
     card = page.get_by_role("region", name=agent["name"])
@@ -38,7 +38,7 @@ async def test_an_agent_shows_its_tasks_is_drained_and_takes_work_again(cluster:
     await expect(card).to_contain_text("ready")
 
 
-async def test_of_many_agents_some_are_shown_and_each_is_found(cluster: Served, page: Page) -> None:
+async def test_long_agent_list_is_truncated_but_searchable(cluster: Served, page: Page) -> None:
     (agent,) = (await cluster.client.fetch_agents())["items"]
     many = [{**agent, "id": f"{n}", "name": f"m{n}", "labels": {"rack": f"r{n % 150}"}} for n in range(300)]
 
@@ -57,10 +57,10 @@ async def test_of_many_agents_some_are_shown_and_each_is_found(cluster: Served, 
     await expect(cards).to_have_count(2)
 
 
-async def test_what_takes_long_to_read_is_shown_however_often_it_changes(cluster: Served, page: Page) -> None:
+async def test_slow_response_is_shown_despite_frequent_changes(cluster: Served, page: Page) -> None:
     async def answer_after_a_change(route: Route) -> None:
         await cluster.run("name: Busy\nagent: no=such\nrun: echo\n")
-        await asyncio.sleep(2)  # the page has heard of it, and would ask again
+        await asyncio.sleep(2)  # time for the page to receive the event and want a reload
         with suppress(Error):
             await route.continue_()
 
@@ -69,14 +69,14 @@ async def test_what_takes_long_to_read_is_shown_however_often_it_changes(cluster
     await expect(page.get_by_role("row").filter(has_text="default")).to_be_visible()
 
 
-async def test_the_masters_are_shown_with_who_leads_and_their_versions(cluster: Served, page: Page) -> None:
+async def test_masters_page_shows_the_leader_and_its_version(cluster: Served, page: Page) -> None:
     await page.goto("/masters")
     card = page.get_by_role("region", name=cluster.url)
     await expect(card).to_contain_text("leader")
     await expect(card).to_contain_text(__version__)
 
 
-async def test_a_queue_gets_a_limit_and_loses_it(cluster: Served, page: Page) -> None:
+async def test_queue_limit_can_be_set_and_reset(cluster: Served, page: Page) -> None:
     await page.goto("/queues")
     await page.get_by_role("button", name="Add a queue").click()
     await page.get_by_label("Name").fill("<i>nights</i>")
@@ -93,7 +93,7 @@ async def test_a_queue_gets_a_limit_and_loses_it(cluster: Served, page: Page) ->
     await expect(row).to_have_count(0)
 
 
-async def test_an_untrusted_run_stays_so_when_it_is_started_again_with_changes(cluster: Served, page: Page) -> None:
+async def test_edited_rerun_of_an_untrusted_run_stays_untrusted(cluster: Served, page: Page) -> None:
     await cluster.client.put_action("Fork", "name: Fork\nrun: 'true'\n")
     run = await cluster.client.submit_run({"action": "Fork", "untrusted": True})
     await page.goto(f"/start?run={run['id']}")
@@ -104,7 +104,7 @@ async def test_an_untrusted_run_stays_so_when_it_is_started_again_with_changes(c
     assert (await cluster.client.fetch_run("Fork#2"))["is_untrusted"]
 
 
-async def test_a_search_finds_lines_of_all_runs_and_leads_to_them(cluster: Served, page: Page) -> None:
+async def test_log_search_links_to_matching_lines_of_all_runs(cluster: Served, page: Page) -> None:
     run = await cluster.ended('name: Long\nrun: for n in 1 2 3; do printf "\\033[1mnumber $n <b>\\033[0m\\n"; done\n')
     await cluster.ended("name: Other\nrun: echo nothing\n")
     await page.goto("/search")
@@ -119,9 +119,7 @@ async def test_a_search_finds_lines_of_all_runs_and_leads_to_them(cluster: Serve
     assert address.endswith("#L3")
 
 
-async def test_an_agent_joins_by_a_line_that_is_shown_once_and_is_revoked(
-    cluster: Served, page: Page, tmp_path: Path
-) -> None:
+async def test_agent_joins_with_a_join_token_and_can_be_revoked(cluster: Served, page: Page, tmp_path: Path) -> None:
     await page.goto("/agents")
     await page.get_by_role("button", name="Add an agent").click()
     dialog = page.get_by_role("dialog")
@@ -140,7 +138,7 @@ async def test_an_agent_joins_by_a_line_that_is_shown_once_and_is_revoked(
     async with asyncio.TaskGroup() as group:
         group.create_task(agent.run())
         await expect(card).to_contain_text("ready")
-        await expect(page.get_by_role("button", name="Revoke")).to_have_count(1)  # the other has the cluster's token
+        await expect(page.get_by_role("button", name="Revoke")).to_have_count(1)  # the other uses the cluster token
         await card.get_by_role("button", name="Revoke").click()
         await dialog.get_by_role("button", name="Revoke agent").click()
         await expect(card).not_to_contain_text("ready")
@@ -148,7 +146,7 @@ async def test_an_agent_joins_by_a_line_that_is_shown_once_and_is_revoked(
         agent.request_stop()
 
 
-async def test_a_line_grants_what_was_typed_and_is_listed_until_it_is_ended(cluster: Served, page: Page) -> None:
+async def test_join_token_with_labels_is_listed_until_revoked(cluster: Served, page: Page) -> None:
     await page.goto("/agents")
     await page.get_by_role("button", name="Add with labels").click()
     await page.get_by_label("Name", exact=True).fill("<b>deploy")

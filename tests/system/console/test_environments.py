@@ -1,4 +1,4 @@
-"""Environments in the console: the commits on an approval card, what is deployed, and a rollback."""
+"""Browser tests for environments: the commits on an approval card, the current deployment, and a rollback."""
 
 from pathlib import Path
 
@@ -23,7 +23,7 @@ tasks:
 """
 
 
-async def test_a_commit_is_approved_seen_in_its_environment_and_rolled_back(
+async def test_deployment_can_be_approved_and_rolled_back(
     browser: Browser, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 0)

@@ -1,4 +1,4 @@
-"""What holds on every page: nothing that keeps somebody out, nothing cut off, no colour without a word."""
+"""Browser tests that apply to every console page: accessibility, layout at different widths, and navigation."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.console.pages import Served, Settling, a_page
 
 pytestmark = [pytest.mark.browser]
 
-#: Of the page, once it has drawn itself for the size of its window.
+#: Returns the page's width after it has been redrawn for the current window size.
 WIDTH = """async () => {
   for (const _ of [1, 2]) await new Promise(requestAnimationFrame)
   return document.documentElement.scrollWidth
@@ -31,7 +31,7 @@ uses:
 
 
 async def pages_of(cluster: Served) -> list[str]:
-    """An address for every page, with something on each."""
+    """Create sample data, and return a URL for every console page."""
     run = await cluster.ended(FAILING)
     await cluster.client.put_action("Build", "name: Build\ninputs: {tag: {type: string}}\nrun: echo {{ .tag }}\n")
     await cluster.client.put_schedule(
@@ -51,13 +51,13 @@ async def pages_of(cluster: Served) -> list[str]:
     return [*(re.sub(r"{\w+}", names.get(path, "Build"), path) for path in PAGES), *forms]
 
 
-async def test_no_page_keeps_somebody_out_or_is_wider_than_the_window(cluster: Served, page: Page) -> None:
+async def test_every_page_is_accessible_and_does_not_overflow(cluster: Served, page: Page) -> None:
     wrong = []
     settling = Settling(page)
     for path in await pages_of(cluster):
         await settling.open(path)
         wrong += [f"{path}: {one}" for one in await barriers_of(page)]
-        if not path.startswith("/device"):  # it is about a login in a terminal
+        if not path.startswith("/device"):  # this page is about logging in from a terminal
             wrong += [f"{path}: {one}" for one in FOR_TERMINALS.findall(await page.locator("main").inner_text())]
         for width in (360, 2560, 1280):
             await page.set_viewport_size({"width": width, "height": 800})
@@ -66,13 +66,13 @@ async def test_no_page_keeps_somebody_out_or_is_wider_than_the_window(cluster: S
     assert_none(wrong)
 
 
-async def test_a_narrow_screen_shows_where_one_is(browser: Browser, cluster: Served) -> None:
+async def test_current_tab_is_visible_on_a_narrow_screen(browser: Browser, cluster: Served) -> None:
     async with a_page(browser, cluster, viewport={"width": 360, "height": 740}) as page:
         await page.goto("/masters")
         await expect(page.get_by_role("link", name="Masters")).to_be_in_viewport(ratio=1)
 
 
-async def test_a_mistyped_address_leads_on(browser: Browser, cluster: Served) -> None:
+async def test_mistyped_url_shows_not_found_with_a_link_to_runs(browser: Browser, cluster: Served) -> None:
     async with a_page(browser, cluster) as page:
         for path in ("/rnus", "/100%", "/agent/v1/", "/a%zz/b#c%"):
             await page.goto(path)
@@ -81,7 +81,7 @@ async def test_a_mistyped_address_leads_on(browser: Browser, cluster: Served) ->
             await expect(page.get_by_role("heading", name="Runs", exact=True)).to_be_visible()
 
 
-async def test_every_tab_is_seen_on_a_small_laptop(page: Page) -> None:
+async def test_every_tab_is_visible_on_a_small_laptop(page: Page) -> None:
     await page.set_viewport_size({"width": 950, "height": 800})
     await page.goto("/runs")
     await expect(page.get_by_role("link", name="Settings")).to_be_in_viewport(ratio=0.99)

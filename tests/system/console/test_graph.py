@@ -1,4 +1,4 @@
-"""The graph of a run: its layout and its folding, for many graphs that chance made, and how it is drawn."""
+"""Browser tests for the task graph: layout and folding of many random graphs, rendering, and navigation."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _FOLD = """async (graphs) => {
 
 
 async def _made_of(page: Page, function: str, *given: Any) -> Any:
-    """What a function of the page returns. Values travel as JSON: Playwright takes seconds for large ones."""
+    """Call a JavaScript function in the page. Values are passed as JSON, because Playwright is slow with large ones."""
     call = f"async (given) => JSON.stringify(await ({function})(...JSON.parse(given)))"
     return json.loads(await page.evaluate(call, json.dumps(given)))
 
@@ -41,12 +41,12 @@ def _graphs() -> list[Tasks]:
     return [tangled(count, width, seed) for count, width in sizes for seed in range(6)] + [
         warehouse(),
         [made_task(f"lone{at}") for at in range(40)],
-        [made_task(f"turn{at}", [f"turn{(at + 1) % 20}"]) for at in range(20)],  # no plan has a circle
+        [made_task(f"turn{at}", [f"turn{(at + 1) % 20}"]) for at in range(20)],  # a cycle, which no real plan has
     ]
 
 
 @pytest.mark.parametrize("is_down", [False, True])
-async def test_boxes_never_overlap_and_stand_after_what_they_need(page: Page, is_down: bool) -> None:
+async def test_boxes_follow_their_dependencies_without_overlap(page: Page, is_down: bool) -> None:
     await page.goto("/runs")
     graphs = _graphs()
     for tasks, made in zip(graphs, await _made_of(page, _LAYOUT, graphs, is_down), strict=True):
@@ -62,7 +62,7 @@ async def test_boxes_never_overlap_and_stand_after_what_they_need(page: Page, is
             assert places[before][axis] + places[before][axis + 2] < places[after][axis]
 
 
-async def test_folding_keeps_every_task_and_every_need(page: Page) -> None:
+async def test_folding_preserves_every_task_and_dependency(page: Page) -> None:
     await page.goto("/runs")
     graphs = _graphs()
     for tasks, made in zip(graphs, await _made_of(page, _FOLD, graphs), strict=True):
@@ -77,7 +77,7 @@ async def test_folding_keeps_every_task_and_every_need(page: Page) -> None:
                 assert box_of[need] == box_of[task["name"]] or _leads(after, box_of[need], box_of[task["name"]])
 
 
-async def test_what_repeats_is_one_box_and_a_chain_is_another(page: Page) -> None:
+async def test_repeated_tasks_and_chains_fold_into_single_boxes(page: Page) -> None:
     await page.goto("/runs")
     legs = [made_task(f"load:{at}", ["fetch"]) for at in range(500)]
     matrix = [made_task("fetch"), *legs, made_task("report", [leg["name"] for leg in legs])]
@@ -99,7 +99,7 @@ async def test_what_repeats_is_one_box_and_a_chain_is_another(page: Page) -> Non
     assert (names[4], folded[4]["edges"]) == ([("test", 2), ("pack", 1)], [[0, 1]])
 
 
-async def test_a_fold_counts_its_tasks_and_opens_with_the_failed_ones_first(page: Page) -> None:
+async def test_expanded_fold_lists_failed_tasks_first(page: Page) -> None:
     states = {17: "failed", 250: "failed", 400: "lost"} | dict.fromkeys(range(490, 500), "running")
     legs = [made_task(f"load:<b>{at}</b>", ["fetch"], states.get(at, "succeeded")) for at in range(500)]
     tasks = [made_task("fetch"), *legs, made_task("report", ["load:<b>1</b>"], "pending")]
@@ -107,7 +107,7 @@ async def test_a_fold_counts_its_tasks_and_opens_with_the_failed_ones_first(page
     fold = page.get_by_role("button", name="load 487/500, 3 failed, 10 running")
     await expect(fold).to_have_attribute("aria-expanded", "false")
     shown = page.locator(".cell")
-    await expect(shown).to_have_count(5)  # the tasks around it, and what failed in it
+    await expect(shown).to_have_count(5)  # the two neighboring tasks and the three failures in the fold
     await fold.click()
     await expect(fold).to_have_attribute("aria-expanded", "true")
     names = await shown.evaluate_all("(cells) => cells.map((cell) => cell.title)")
@@ -130,7 +130,7 @@ async def test_two_hundred_tasks_are_readable_on_a_laptop(page: Page) -> None:
         await show_run(page, made_run(tasks), "graph")
         await _is_readable(page)
         assert joint == "_" or await page.locator(".cell bdi, .head bdi").evaluate_all(cut) == []
-        for name in ("prepare", "tell"):  # the first and the last one: all of it is seen at once
+        for name in ("prepare", "tell"):  # the first and last tasks, so the whole graph is visible
             await expect(page.locator(".cell").filter(has_text=name)).to_be_in_viewport(ratio=0.99)
     await show_run(page, made_run(tangled(200, 10, seed=3)), "graph")
     await _is_readable(page)
@@ -138,7 +138,7 @@ async def test_two_hundred_tasks_are_readable_on_a_laptop(page: Page) -> None:
 
 
 async def _is_readable(page: Page) -> None:
-    """Several tasks are in view with names of at least 8 px, among them the one that the page tells of."""
+    """Assert that the selected task is in view, along with several task names that are at least 8 px high."""
     await expect(page.locator(".cell[aria-current]")).to_be_in_viewport()
     heights = await page.locator(".cell bdi, .head bdi").evaluate_all("""(names) => names
       .map((name) => name.getBoundingClientRect())
@@ -148,7 +148,7 @@ async def _is_readable(page: Page) -> None:
     assert min(heights) >= 8
 
 
-async def test_of_five_thousand_tasks_only_some_are_elements_of_the_page(page: Page) -> None:
+async def test_graph_of_five_thousand_tasks_renders_only_some(page: Page) -> None:
     await show_run(page, made_run([made_task("one")]))
     drawn = await page.evaluate(
         """async (text) => {
@@ -162,12 +162,12 @@ async def test_of_five_thousand_tasks_only_some_are_elements_of_the_page(page: P
       await new Promise((done) => requestAnimationFrame(() => setTimeout(done)))
       return element.querySelectorAll('.cell').length
     }""",
-        json.dumps(tangled(5000, 60, seed=1)),  # Playwright takes ten seconds to hand so many values over
+        json.dumps(tangled(5000, 60, seed=1)),  # Playwright takes ten seconds to pass this many values
     )
     assert 0 < drawn < 1000
 
 
-async def test_arrow_keys_follow_the_lines(page: Page) -> None:
+async def test_arrow_keys_follow_dependencies(page: Page) -> None:
     needs = {"build": [], "unit": ["build"], "docs": ["build"], "publish": ["unit", "docs"]}
     await show_run(page, made_run(made_task(name, before) for name, before in needs.items()))
     cell = page.locator(".cell")
@@ -185,12 +185,12 @@ async def test_arrow_keys_follow_the_lines(page: Page) -> None:
     await expect(page).to_have_url("/runs/made?task=publish")
 
 
-async def test_the_graph_grows_and_shrinks_and_a_click_from_afar_comes_near(page: Page) -> None:
+async def test_graph_zooms_with_buttons_and_on_click(page: Page) -> None:
     await show_run(page, made_run(tangled(200, 10, seed=3)), "graph")
     cells = page.locator(".cell")
     await expect(cells.nth(20)).to_be_attached()
     await page.get_by_role("button", name="Fit", exact=True).click()
-    await expect(cells).to_have_count(1)  # the rest are patches of colour
+    await expect(cells).to_have_count(1)  # the others are drawn as patches of color
     await page.locator(".graph-sheet").click()
     await expect(cells.nth(5)).to_be_attached()
     before = await _width(cells.first)

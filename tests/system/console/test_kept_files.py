@@ -1,4 +1,4 @@
-"""What tasks leave, on the page of their run: artifacts, and what the reports of their tests say."""
+"""Browser tests for the artifacts and test reports on a run page."""
 
 import re
 
@@ -36,7 +36,7 @@ uses:
 """
 
 
-async def test_a_run_shows_its_artifacts_and_what_its_tests_said(cluster: Served, page: Page) -> None:
+async def test_run_page_shows_artifacts_and_test_results(cluster: Served, page: Page) -> None:
     run = await cluster.ended(TESTED)
     await page.goto(f"/runs/{run['id']}")
     await page.get_by_role("link", name="1 test failed").click()
@@ -66,7 +66,7 @@ async def test_a_run_shows_its_artifacts_and_what_its_tests_said(cluster: Served
     await expect(site).to_be_visible()
 
 
-async def test_a_report_that_breaks_off_does_not_look_like_success(cluster: Served, page: Page) -> None:
+async def test_truncated_report_is_not_shown_as_a_success(cluster: Served, page: Page) -> None:
     text = """{name: Cut, reports: {junit: a.xml}, run: "echo '<testsuite><testcase/><testca' >a.xml"}"""
     await page.goto(f"/runs/{(await cluster.ended(text))['id']}?view=tests")
     tests = page.locator(".report")

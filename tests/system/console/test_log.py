@@ -1,4 +1,4 @@
-"""The output of runs, in the page."""
+"""Browser tests for the console's log viewer: scrolling, colors, links, copying, searching and following."""
 
 import asyncio
 import json
@@ -15,7 +15,7 @@ from tests.support.e2e.processes import TOKEN, a_cluster, until
 
 pytestmark = [pytest.mark.browser]
 
-#: What is seen of each line: its number, and its text without that of its columns.
+#: Returns the number and text of each visible line, without the other columns.
 SEEN = """() => {
   const frame = document.querySelector('.lines').getBoundingClientRect()
   const isSeen = ({ top, bottom }) => bottom > frame.top + 2 && top < frame.bottom - 2
@@ -29,7 +29,7 @@ async def seen(page: Page) -> list[tuple[int, str]]:
 
 
 async def seen_numbers(page: Page) -> list[int]:
-    """Of lines that hold their own numbers, those that are seen, once the text of each has come."""
+    """Return the visible line numbers once their text has loaded. Each line must contain its own number."""
     async with asyncio.timeout(PATIENCE_MS / 1000):
         while not (shown := await seen(page)) or any(str(number) != text for number, text in shown):
             await page.evaluate("() => new Promise(requestAnimationFrame)")
@@ -40,7 +40,7 @@ def line(page: Page, number: int) -> Any:
     return page.locator(f'.row[data-line="{number - 1}"]')
 
 
-#: Prints ten million lines within a second: those that are looked at hold their numbers, all others are empty.
+#: Prints ten million lines within a second. The lines that the test inspects contain their numbers; the rest are empty.
 LONG = """
 blank() { head -c $1 /dev/zero | tr '\\0' '\\n'; }
 seq 1 200
@@ -50,9 +50,7 @@ blank 2345400; seq 9999801 10000000
 """
 
 
-async def test_of_ten_million_lines_only_those_exist_that_are_seen_and_all_are_searched(
-    cluster: Served, page: Page
-) -> None:
+async def test_ten_million_lines_are_searchable_but_rendered_lazily(cluster: Served, page: Page) -> None:
     run = await cluster.ended(json.dumps({"name": "Long", "run": LONG}))
     await page.goto(f"/runs/{run['id']}/log#L7654321")
     await expect(line(page, 7_654_321)).to_be_in_viewport()
@@ -77,7 +75,7 @@ async def test_of_ten_million_lines_only_those_exist_that_are_seen_and_all_are_s
     await expect(line(page, 7_654_320).locator("mark")).to_be_in_viewport()
 
 
-async def test_a_colour_goes_on_until_it_is_reset(cluster: Served, page: Page) -> None:
+async def test_ansi_color_continues_until_it_is_reset(cluster: Served, page: Page) -> None:
     printed = r"\033[31mred\nstill red\n\033[1mbold, too\033[0m\nplain\n"
     run = await cluster.ended(json.dumps({"name": "Coloured", "run": f"printf '{printed}'; echo other >&2"}))
     await page.goto(f"/runs/{run['id']}/log?stream=stdout")
@@ -87,7 +85,7 @@ async def test_a_colour_goes_on_until_it_is_reset(cluster: Served, page: Page) -
     await expect(line(page, 4).locator(".text > span")).to_have_count(0)
 
 
-async def test_an_address_marks_lines_and_a_click_on_a_number_makes_it(cluster: Served, page: Page) -> None:
+async def test_line_links_highlight_the_selected_lines(cluster: Served, page: Page) -> None:
     run = await cluster.ended("name: Links\nrun: seq 1 500\n")
     await page.goto(f"/runs/{run['id']}/log#L99999")
     await expect(line(page, 500)).to_be_in_viewport()
@@ -116,7 +114,7 @@ async def test_the_download_has_the_exact_bytes(cluster: Served, browser: Browse
 
 
 async def pasted(page: Page) -> str:
-    """What is in the clipboard, by way of the field of the search."""
+    """Return the clipboard's contents by pasting them into a temporary text area."""
     await page.evaluate("""() => {
       const field = document.createElement('textarea')
       field.id = 'pasted'
@@ -130,13 +128,13 @@ async def pasted(page: Page) -> str:
 
 
 async def point(page: Page, number: int, right: int = 1) -> tuple[float, float]:
-    """A place on the text of a line."""
+    """Return the coordinates of a point on the text of a line."""
     box = await line(page, number).locator(".text").bounding_box()
     assert box is not None
     return box["x"] + right, box["y"] + 10
 
 
-async def test_a_selection_lives_on_while_lines_pass_and_copies_exactly_their_text(cluster: Served, page: Page) -> None:
+async def test_selection_survives_scrolling_and_copies_exactly(cluster: Served, page: Page) -> None:
     run = await cluster.ended("name: Copied\nrun: seq 1 500\n")
     await page.goto(f"/runs/{run['id']}/log")
     await expect(line(page, 20)).to_be_in_viewport()
@@ -155,7 +153,7 @@ async def test_a_selection_lives_on_while_lines_pass_and_copies_exactly_their_te
     assert await pasted(page) == "\n".join(map(str, range(3, last + 1)))
 
 
-async def test_a_range_of_lines_is_copied_whole_though_few_of_them_exist(cluster: Served, page: Page) -> None:
+async def test_copying_a_range_includes_unrendered_lines(cluster: Served, page: Page) -> None:
     run = await cluster.ended("name: Copied\nrun: seq 1 5000\n")
     await page.goto(f"/runs/{run['id']}/log#L120-L4120")
     await page.get_by_role("button", name="Copy").click()
@@ -181,7 +179,7 @@ async def test_a_line_of_a_megabyte_is_shown_in_parts(cluster: Served, page: Pag
     assert {number for number, _ in await seen(page)} == {2}
 
 
-async def test_text_is_text_with_its_colours_whatever_it_holds(cluster: Served, page: Page) -> None:
+async def test_markup_in_a_log_is_shown_as_colored_text(cluster: Served, page: Page) -> None:
     printed = r"\033[1;31m<b>red</b>\033[0m &amp; \033]0;title\007\033[2Jplain \342\200\256back\n"
     run = await cluster.ended(json.dumps({"name": "Marked", "run": f"printf '{printed}'"}))
     await page.goto(f"/runs/{run['id']}/log")
@@ -190,7 +188,7 @@ async def test_text_is_text_with_its_colours_whatever_it_holds(cluster: Served, 
     assert await page.locator(".log b").count() == 0
 
 
-async def test_colours_of_programs_can_be_read(cluster: Served, browser: Browser) -> None:
+async def test_ansi_colors_have_sufficient_contrast(cluster: Served, browser: Browser) -> None:
     codes = [*range(30, 38), *range(40, 48), *range(90, 98), *range(100, 108), 2, 7, "38;5;52", "48;5;196"]
     printed = "\\n".join(f"\\033[{code}mcolour {code}\\033[0m" for code in codes)
     run = await cluster.ended(json.dumps({"name": "Palette", "run": f"printf '{printed}'"}))
@@ -201,7 +199,7 @@ async def test_colours_of_programs_can_be_read(cluster: Served, browser: Browser
         assert await barriers_of(page, ".log") == []
 
 
-async def test_streams_are_shown_apart_and_times_in_the_chosen_zone(cluster: Served, page: Page) -> None:
+async def test_stream_filter_and_timestamps_apply_to_the_log(cluster: Served, page: Page) -> None:
     run = await cluster.ended("name: Two\nrun: echo out; echo err >&2\n")
     await page.goto(f"/runs/{run['id']}/log")
     await expect(page.locator(".row")).to_have_count(2)
@@ -215,7 +213,7 @@ async def test_streams_are_shown_apart_and_times_in_the_chosen_zone(cluster: Ser
     await expect(page.locator(".row .at")).to_have_text([at[11:23]])
 
 
-async def test_a_gap_is_a_row_that_gives_its_reason(cluster: Served, page: Page) -> None:
+async def test_log_gap_is_shown_as_a_row_with_its_reason(cluster: Served, page: Page) -> None:
     run = await cluster.ended("name: Gap\nrun: echo one; echo two\n")
 
     async def with_gap(route: Route) -> None:
@@ -230,7 +228,7 @@ async def test_a_gap_is_a_row_that_gives_its_reason(cluster: Served, page: Page)
     await expect(page.locator(".is-gap .number")).to_have_count(0)
 
 
-async def test_a_search_counts_all_hits_and_keys_walk_through_them(cluster: Served, page: Page) -> None:
+async def test_search_counts_matches_and_keys_step_through_them(cluster: Served, page: Page) -> None:
     run = await cluster.ended("name: Found\nrun: seq 1 30000; echo The END\n")
     await page.goto(f"/runs/{run['id']}/log")
     await expect(line(page, 1)).to_be_in_viewport()
@@ -255,7 +253,7 @@ async def test_a_search_counts_all_hits_and_keys_walk_through_them(cluster: Serv
 
 
 @pytest.mark.nightly("tests/system/console/test_log.py")
-async def test_hits_are_walked_through_however_many_there_are(cluster: Served, page: Page) -> None:
+async def test_keys_step_through_any_number_of_matches(cluster: Served, page: Page) -> None:
     run = await cluster.ended("name: Frequent\nrun: seq 1 250000\n")
     await page.goto(f"/runs/{run['id']}/log?grep=[02468]$&regex=1")
     await expect(page.locator(".count")).to_have_text("1 of 125,000 lines")
@@ -267,7 +265,7 @@ async def test_hits_are_walked_through_however_many_there_are(cluster: Served, p
         await expect(page).to_have_url(re.compile(f"#L{there}$"))
 
 
-async def test_f_goes_to_the_end_of_each_failed_step(cluster: Served, page: Page) -> None:
+async def test_f_key_jumps_to_the_end_of_each_failed_step(cluster: Served, page: Page) -> None:
     uses = {
         "good": [{"run": "seq 1 100"}],
         "bad": [{"run": "seq 1 300; exit 3"}],
@@ -290,7 +288,8 @@ async def has_printed(page: Page, run_id: str, last: str) -> bool:
     return (await printed.text()).endswith(f"\n{last}\n")
 
 
-#: A list at its end gets more room and more lines within one frame, as when a master is back and its note goes away.
+#: Enlarges a list that is scrolled to its end and adds lines within one frame, as when a master returns and the
+#: connection notice disappears.
 FOLLOWS_WHILE_GROWING = """async () => {
   const { lineList } = await import('/console/log/list.js')
   const frames = async () => { for (let left = 4; left; left -= 1) await new Promise(requestAnimationFrame) }
@@ -312,9 +311,7 @@ FOLLOWS_WHILE_GROWING = """async () => {
 }"""
 
 
-async def test_it_follows_while_the_end_is_seen_and_tells_of_new_lines_otherwise(
-    cluster: Served, page: Page, tmp_path: Path
-) -> None:
+async def test_log_follows_new_lines_only_when_scrolled_to_the_end(cluster: Served, page: Page, tmp_path: Path) -> None:
     gate = tmp_path / "gate"
     wait = f"until test -e {gate}; do sleep 0.05; done"
     script = f"seq 1 100; {wait}; seq 101 300; until test -e {gate}2; do sleep 0.05; done; seq 301 400"
@@ -336,7 +333,7 @@ async def test_it_follows_while_the_end_is_seen_and_tells_of_new_lines_otherwise
     assert await page.evaluate(FOLLOWS_WHILE_GROWING)
 
 
-async def test_dropped_output_says_so(cluster: Served, page: Page) -> None:
+async def test_deleted_logs_are_reported_as_deleted(cluster: Served, page: Page) -> None:
     run = await cluster.ended("name: Gone\nrun: echo one\n")
     await cluster.ended("name: Gone\nrun: echo two\n")
     await cluster.client.put_retention("Gone", age_s=None, bytes_max=None, runs_max=1)
@@ -344,7 +341,7 @@ async def test_dropped_output_says_so(cluster: Served, page: Page) -> None:
     await expect(page.locator(".log")).to_contain_text("the logs of Gone#1 were deleted at")
 
 
-async def test_output_that_cannot_be_read_says_so_until_it_can(cluster: Served, page: Page) -> None:
+async def test_load_error_is_shown_until_the_log_is_readable(cluster: Served, page: Page) -> None:
     run = await cluster.ended("name: Archived\nrun: echo one\n")
     await page.route("**/logs?by=line&offset=0*", lambda route: route.abort())
     await page.goto(f"/runs/{run['id']}/log")
@@ -355,7 +352,7 @@ async def test_output_that_cannot_be_read_says_so_until_it_can(cluster: Served, 
     await expect(note).not_to_be_visible()
 
 
-async def test_a_page_goes_on_by_itself_when_the_master_was_away(browser: Browser, tmp_path: Path) -> None:
+async def test_log_continues_after_the_master_restarts(browser: Browser, tmp_path: Path) -> None:
     gate = tmp_path / "gate"
     flags = ("--allow-host-runtime", "--ignore-images")
     async with a_cluster(tmp_path, "host", flags) as (processes, api):

@@ -1,4 +1,4 @@
-"""Getting in: by a link, by the token, and out again."""
+"""Browser tests for logging in to the console with a login link or the cluster token, and for logging out."""
 
 import aiohttp
 import pytest
@@ -10,7 +10,7 @@ from tests.support.console.pages import PATIENCE_MS, Served, a_page
 pytestmark = [pytest.mark.browser]
 
 
-async def test_a_link_logs_in_once_and_opens_its_page(cluster: Served, browser: Browser) -> None:
+async def test_login_link_works_only_once(cluster: Served, browser: Browser) -> None:
     run = await cluster.ended("name: Hello\nrun: echo hello\n")
     link = await cluster.client.make_login_link(f"/runs/{run['id']}")
     for is_first in (True, False):
@@ -31,9 +31,7 @@ async def test_a_link_logs_in_once_and_opens_its_page(cluster: Served, browser: 
         await context.close()
 
 
-async def test_a_person_shows_the_token_once_and_gets_the_page_that_was_asked_for(
-    cluster: Served, browser: Browser
-) -> None:
+async def test_token_login_returns_to_the_requested_page(cluster: Served, browser: Browser) -> None:
     context = await browser.new_context(base_url=cluster.url)
     context.set_default_timeout(PATIENCE_MS)
     page = await context.new_page()
@@ -54,7 +52,7 @@ async def test_a_person_shows_the_token_once_and_gets_the_page_that_was_asked_fo
     await context.close()
 
 
-async def test_a_page_that_is_left_open_asks_for_the_token_once_its_login_is_over(
+async def test_open_page_asks_for_the_token_when_its_session_ends(
     cluster: Served, page: Page, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sessions, "_LOOK_EVERY_S", 0.1)
@@ -68,7 +66,7 @@ async def test_a_page_that_is_left_open_asks_for_the_token_once_its_login_is_ove
     await expect(page.get_by_label("Cluster token")).to_be_visible()
 
 
-async def test_all_tabs_are_logged_out_and_in_together(cluster: Served, browser: Browser) -> None:
+async def test_all_tabs_share_login_and_logout(cluster: Served, browser: Browser) -> None:
     async with a_page(browser, cluster) as page:
         await page.goto("/runs")
         other = await page.context.new_page()
@@ -84,8 +82,8 @@ async def test_all_tabs_are_logged_out_and_in_together(cluster: Served, browser:
         await expect(other.get_by_role("heading", name="Agents")).to_be_visible()
 
 
-async def test_the_console_works_by_a_name_without_tls(cluster: Served, browser: Browser) -> None:
-    """There a browser says less of where its requests come from."""
+async def test_console_works_over_plain_http_with_a_host_name(cluster: Served, browser: Browser) -> None:
+    """Outside a secure context, the browser sends fewer headers about the origin of its requests."""
     context = await browser.new_context(base_url=cluster.url.replace("127.0.0.1", "ci.test"))
     context.set_default_timeout(PATIENCE_MS)
     page = await context.new_page()
@@ -95,5 +93,5 @@ async def test_the_console_works_by_a_name_without_tls(cluster: Served, browser:
     await expect(page.get_by_role("heading", name="Runs", exact=True)).to_be_visible()
     assert not await page.evaluate("isSecureContext")
     await cluster.run("name: Later\nrun: echo\n")
-    await expect(page.get_by_role("row").filter(has_text="Later#1")).to_be_visible()  # it came by itself
+    await expect(page.get_by_role("row").filter(has_text="Later#1")).to_be_visible()  # without a reload
     await context.close()

@@ -1,4 +1,4 @@
-"""Starting a pipeline of a repository by hand, from its page and from the list of what can be started."""
+"""Browser tests for manual runs of a repository's pipeline, from the pipeline's page and from the start page."""
 
 from pathlib import Path
 
@@ -30,7 +30,7 @@ tasks:
 """
 
 
-async def test_a_release_is_started_at_a_tag_and_again_at_the_same_commit(browser: Browser, tmp_path: Path) -> None:
+async def test_manual_run_at_a_tag_can_be_rerun_at_the_same_commit(browser: Browser, tmp_path: Path) -> None:
     async with a_checked(tmp_path, RELEASE) as ci, a_page_of_master(browser, ci.watched.api) as page:
         tree, main, commit = ci.watched.tree, page.locator("main"), page.get_by_role("region", name="Commit")
         tagged = tree.git("rev-parse", "HEAD")
@@ -75,7 +75,7 @@ async def test_a_release_is_started_at_a_tag_and_again_at_the_same_commit(browse
         assert source["with"] == {"target": "production", "note": "again", "copies": "2", "day": "2026-03-01"}
 
 
-async def test_a_run_of_a_push_says_why_its_text_alone_cannot_be_started(browser: Browser, tmp_path: Path) -> None:
+async def test_rerun_of_a_push_explains_why_it_cannot_start(browser: Browser, tmp_path: Path) -> None:
     text = "on: push\nimage: alpine\nrun: echo {{ .git.commit }}\n"
     async with a_checked(tmp_path, text) as ci, a_page_of_master(browser, ci.watched.api) as page:
         await ci.push({FILE: f"name: CI\n{text}"})

@@ -1,4 +1,4 @@
-"""A report that a task left opens in a browser that is logged in: it works, and can do nothing there."""
+"""Browser test that an HTML report artifact works in a logged-in browser, but cannot use the session."""
 
 import pytest
 from playwright.async_api import Page, expect
@@ -26,7 +26,7 @@ run: |
 """
 
 
-async def test_a_report_works_with_its_links_and_reaches_nothing_of_the_cluster(cluster: Served, page: Page) -> None:
+async def test_html_report_works_but_cannot_reach_the_api(cluster: Served, page: Page) -> None:
     run = await cluster.ended(REPORT)
     assert run["state"] == "succeeded", run
     await page.goto(f"/api/v1/runs/{run['id']}/artifacts/main/report?view=1")

@@ -1,4 +1,4 @@
-"""The home page, and the page of a pipeline."""
+"""Browser tests for the console's home page and the page of a pipeline."""
 
 import pytest
 from playwright.async_api import Page, expect
@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.browser]
 BUILD = "name: shop/Build\nretry: 0\nuses: {compile: [{name: make, run: 'exit CODE'}]}\n"
 
 
-async def test_the_home_page_follows_its_pipelines_and_leads_to_their_tasks(cluster: Served, page: Page) -> None:
+async def test_home_page_shows_live_statistics_of_pipelines(cluster: Served, page: Page) -> None:
     await page.goto("/")
     await expect(page.get_by_role("heading", name="No runs yet")).to_be_visible()
     await cluster.ended(BUILD.replace("CODE", "0"))

@@ -1,4 +1,4 @@
-"""A release in the browser, with a real Gitea and agent: started at a tag, approved by another, and rolled back."""
+"""Browser test of a release with a real Gitea and agent: started at a tag, approved by a second user, rolled back."""
 
 import os
 from pathlib import Path
@@ -34,7 +34,7 @@ tasks:
 
 
 async def look_at(page: Page, name: str) -> None:
-    """Check the page for barriers. PISTAGE_TEST_SHOTS names a directory for a screenshot."""
+    """Check the page's accessibility. If PISTAGE_TEST_SHOTS names a directory, also save a screenshot there."""
     if shots := os.environ.get("PISTAGE_TEST_SHOTS"):
         await page.emulate_media(color_scheme="light")
         await page.screenshot(path=Path(shots) / f"release-{name}.png")
@@ -63,7 +63,7 @@ async def approve(page: Page, changes: str, name: str) -> None:
 
 
 @pytest.mark.nightly("tests/system/console/test_environments.py")
-async def test_a_release_is_started_at_a_tag_approved_by_a_second_person_and_rolled_back(
+async def test_release_from_manual_start_through_approval_to_rollback(
     browser: Browser, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     be_patient(monkeypatch)
@@ -120,4 +120,4 @@ async def test_a_release_is_started_at_a_tag_approved_by_a_second_person_and_rol
             agent.kill()
             agent.wait()
     old, new, again = live.read_text().splitlines()
-    assert (old.split()[0], new.split()[0], again) == (*commits, old)  # the very artifact, not one built again
+    assert (old.split()[0], new.split()[0], again) == (*commits, old)  # the same artifact, not a rebuild

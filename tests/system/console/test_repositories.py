@@ -1,4 +1,4 @@
-"""Repositories, and the runs of their commits."""
+"""Browser tests for the repository pages: adding a Git provider and a repository, and the runs of each ref."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.master.repositories import a_pull_request, a_push, a_reposito
 pytestmark = [pytest.mark.browser]
 
 
-async def test_from_no_repository_to_the_runs_of_a_branch_and_of_a_fork(browser: Browser, tmp_path: Path) -> None:
+async def test_repository_pages_lead_to_branch_and_fork_runs(browser: Browser, tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, a_page_of_master(browser, api) as page:
         main, rows = page.get_by_role("main"), page.locator("main tbody tr")
         await page.goto("/repositories")
@@ -41,7 +41,7 @@ async def test_from_no_repository_to_the_runs_of_a_branch_and_of_a_fork(browser:
 
         await branches.get_by_role("link", name="main").click()
         await expect(page).to_have_url(re.compile("branch=main"))
-        await expect(rows).to_have_count(2)  # without the fork's
+        await expect(rows).to_have_count(2)  # excludes the fork's run
         assert await barriers_of(page) == []
         await page.get_by_role("searchbox", name="Branch").fill("")
         await page.get_by_role("searchbox", name="Pull request").fill("7")
@@ -54,7 +54,7 @@ async def test_from_no_repository_to_the_runs_of_a_branch_and_of_a_fork(browser:
         await expect(main).to_contain_text("because the original run is untrusted")
 
 
-async def test_an_empty_page_leads_to_a_forge_and_a_repository(
+async def test_empty_page_guides_to_adding_a_provider_and_a_repository(
     browser: Browser, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     be_patient(monkeypatch)

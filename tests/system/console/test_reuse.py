@@ -1,4 +1,4 @@
-"""Reused tasks on the pages of a run and of its pipeline."""
+"""Browser tests for reused tasks on the run page and the pipeline page."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.console.pages import Served
 pytestmark = [pytest.mark.browser]
 
 
-async def test_open_pages_show_a_hit_with_its_log_and_its_origin(cluster: Served, page: Page, tmp_path: Path) -> None:
+async def test_open_pages_show_the_log_and_origin_of_a_reused_task(cluster: Served, page: Page, tmp_path: Path) -> None:
     opened, ended = tmp_path / "opened", tmp_path / "ended"
     api = {"reuse": True, "run": "echo built"}
     first = await cluster.ended(json.dumps({"name": "CI", "uses": {"api": api}}))

@@ -1,4 +1,4 @@
-"""Everybody is offered what their role allows, in the projects that they see, and nothing that would be refused."""
+"""Browser tests that the console offers each role exactly its permitted actions, and for managing users and tokens."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ uses:
   bad: {needs: [good], steps: [{run: "echo oops; exit 3"}]}
 """
 BUTTONS = "main :is(.title, .actions) :is(button, a.button)"
-#: Of each page: who may open it, a text that says that it has come, and its buttons with who is offered them.
+#: For each page: the minimum role, a string that shows it has loaded, and its buttons with the minimum role for each.
 PAGES = {
     "/pipelines/Failing": ("visitor", "Slowest steps", "View runs=visitor, Start=editor"),
     "/": ("visitor", "Recent runs", "Start a run=runner"),
@@ -79,7 +79,7 @@ PAGES = {
     "/users": ("operator", "logs in with a password", "Add a user=operator"),
     "/projects": ("operator", "Storage", "Add a project=operator"),
 }
-#: As a link does it, without loading the console again.
+#: Navigates like a link, without reloading the console.
 GO = "to => { history.pushState(null, '', to); dispatchEvent(new PopStateEvent('popstate')) }"
 
 
@@ -92,7 +92,7 @@ async def ask(cluster: Served, method: str, path: str, body: Any = None, *, toke
 
 @asynccontextmanager
 async def a_page_of(browser: Browser, cluster: Served, user: str | None) -> AsyncIterator[Page]:
-    """A page of a new user, or of a visitor. A refused request fails the test, as does an error that nobody caught."""
+    """Yield a page for a new user or an anonymous visitor. A rejected request or an uncaught error fails the test."""
     context = await browser.new_context(base_url=cluster.url, viewport={"width": 1280, "height": 800})
     context.set_default_timeout(PATIENCE_MS)
     wrong: list[str] = []
@@ -115,13 +115,13 @@ async def a_page_of(browser: Browser, cluster: Served, user: str | None) -> Asyn
 
 
 async def walk(page: Page, rank: str, runs: dict[str, str]) -> None:
-    """Open every page that a rank may open, and see that it has the buttons of that rank and no others."""
+    """Open every page that a role may open, and check that each has exactly that role's buttons."""
     allowed = RANKS[: RANKS.index(rank) + 1]
     await page.goto("/runs")
     await expect(page.get_by_role("heading", name="Runs", exact=True)).to_be_visible()
     for path, (need, sign, buttons) in PAGES.items():
         if need not in allowed and rank == "visitor":
-            continue  # a visitor is sent to the login
+            continue  # a visitor is redirected to the login page
         await page.evaluate(GO, path.format(**runs))
         if need not in allowed:
             await expect(page.get_by_role("heading", level=1)).to_contain_text(
@@ -146,7 +146,7 @@ async def test_the_form_for_a_project_preselects_strict(browser: Browser, cluste
     assert [one["is_strict"] for one in (await ask(cluster, "GET", "/projects"))["items"]] == [False, True]
 
 
-async def test_each_role_is_offered_what_it_may_do_and_is_refused_nothing(browser: Browser, cluster: Served) -> None:
+async def test_each_role_is_offered_exactly_its_permitted_actions(browser: Browser, cluster: Served) -> None:
     await cluster.client.put_action("Build", BUILD)
     await cluster.client.put_schedule("Nightly", {"action": "Build", "schedule": {"cron": "0 2 1 1 *"}})
     await ask(cluster, "PUT", "/webhooks/push", {"action": "Build"})
@@ -178,9 +178,7 @@ async def test_each_role_is_offered_what_it_may_do_and_is_refused_nothing(browse
             await expect(page.get_by_role("link", name="Cluster")).to_have_attribute("href", first)
 
 
-async def test_a_newcomer_lands_in_their_project_and_the_page_follows_their_role(
-    browser: Browser, cluster: Served
-) -> None:
+async def test_open_page_follows_changes_to_the_users_role(browser: Browser, cluster: Served) -> None:
     await ask(cluster, "PUT", "/projects/shop", {})
     await ask(cluster, "PUT", "/actions/Build?project=shop", {"name": "Build", "run": "echo built"})
     async with a_page_of(browser, cluster, "ada") as page:
@@ -190,7 +188,7 @@ async def test_a_newcomer_lands_in_their_project_and_the_page_follows_their_role
         assert await barriers_of(page) == []
 
         await ask(cluster, "PUT", "/members/ada?project=shop", {"role": "runner"})
-        await expect(page).to_have_url("/runs?project=shop")  # by itself
+        await expect(page).to_have_url("/runs?project=shop")  # without user action
         await expect(page.get_by_role("heading", name="Runs", exact=True)).to_be_visible()
         await page.goto("/start")
         await expect(page).to_have_url("/start?project=shop")
@@ -208,7 +206,7 @@ async def test_a_newcomer_lands_in_their_project_and_the_page_follows_their_role
         await expect(page.get_by_role("dialog")).not_to_contain_text("retry")
 
 
-async def test_an_operator_invites_a_user_and_makes_them_a_member(cluster: Served, page: Page) -> None:
+async def test_cluster_administrator_manages_users_and_members(cluster: Served, page: Page) -> None:
     await page.goto("/users")
     await page.get_by_role("button", name="Add a user").click()
     await page.get_by_label("Name").fill("ada")
@@ -243,7 +241,7 @@ async def test_an_operator_invites_a_user_and_makes_them_a_member(cluster: Serve
     await expect(page.get_by_role("heading", name="No users yet")).to_be_visible()
 
 
-async def test_a_removal_lists_what_stops_and_hands_it_over(cluster: Served, page: Page) -> None:
+async def test_removing_a_user_offers_to_transfer_their_triggers(cluster: Served, page: Page) -> None:
     for name in ("ada", "bob", "eve"):
         await ask(cluster, "PUT", f"/users/{name}", {})
         await ask(cluster, "PUT", f"/members/{name}", {"role": "editor"})
@@ -263,7 +261,7 @@ async def test_a_removal_lists_what_stops_and_hands_it_over(cluster: Served, pag
     await expect(page.get_by_role("row").filter(has_text="of-ada")).not_to_contain_text("Stopped")
 
 
-async def test_a_token_is_shown_once_works_and_is_revoked(browser: Browser, cluster: Served) -> None:
+async def test_api_token_is_shown_once_and_can_be_revoked(browser: Browser, cluster: Served) -> None:
     async with a_page_of(browser, cluster, "ada") as page:
         await ask(cluster, "PUT", "/members/ada", {"role": "editor"})
         await page.goto("/runs")
@@ -289,7 +287,7 @@ async def test_a_token_is_shown_once_works_and_is_revoked(browser: Browser, clus
         assert (await page.request.get("/api/v1/runs", headers={"Authorization": f"Bearer {token}"})).status == 401
 
 
-async def test_an_admin_accepts_what_an_editor_has_registered(browser: Browser, cluster: Served, page: Page) -> None:
+async def test_admin_accepts_an_action_that_an_editor_registered(browser: Browser, cluster: Served, page: Page) -> None:
     async with a_page_of(browser, cluster, "eve") as of_editor:
         await ask(cluster, "PUT", "/members/eve", {"role": "editor"})
         await of_editor.goto("/actions?new=1")

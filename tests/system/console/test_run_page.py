@@ -1,4 +1,4 @@
-"""The page of a run: what became of its tasks, why, and what can be done about it."""
+"""Browser tests for the run page: task states and their reasons, its views, and actions such as retry and cancel."""
 
 from __future__ import annotations
 
@@ -41,9 +41,9 @@ async def open_view(page: Page, name: str) -> None:
     await expect(tab).to_have_attribute("aria-current", "page")
 
 
-async def test_one_click_leads_from_the_list_to_the_failing_line_without_scrolling(cluster: Served, page: Page) -> None:
+async def test_one_click_on_a_run_shows_the_failing_line(cluster: Served, page: Page) -> None:
     script = "\n".join([*(f"echo part {at}" for at in range(9)), "seq 50000; echo 'boom: <i>3</i>'; exit 3"])
-    skipped = {"when": False, "steps": [{"run": "true"}]}  # they cost no process
+    skipped = {"when": False, "steps": [{"run": "true"}]}  # skipped tasks start no process
     uses: dict[str, Any] = {f"docs_{at}": skipped for at in range(150)}
     uses["build"] = [{"run": "true"}]
     uses["unit"] = {"needs": ["build"], "steps": [{"run": "true"}, {"name": "tests", "run": script}, {"run": "true"}]}
@@ -63,9 +63,9 @@ async def test_one_click_leads_from_the_list_to_the_failing_line_without_scrolli
     await expect(page.get_by_role("region", name="Command")).to_contain_text("echo 'boom: <i>3</i>'")
 
 
-async def test_the_log_of_a_run_is_searched_and_linked_in_place_and_opens_in_full(cluster: Served, page: Page) -> None:
+async def test_embedded_log_supports_search_and_line_links(cluster: Served, page: Page) -> None:
     run = await cluster.ended(RELEASE)
-    await page.goto(f"/runs/{run['id']}?view=steps")  # as earlier releases called it
+    await page.goto(f"/runs/{run['id']}?view=steps")  # the view's name in earlier releases
     task = page.get_by_role("region", name="unit", exact=True)
     await expect(task).to_contain_text("the command ended with exit code")
     await expect(page.locator(".cell[aria-current]")).to_have_attribute("aria-label", "unit, failed")
@@ -89,7 +89,7 @@ async def test_the_log_of_a_run_is_searched_and_linked_in_place_and_opens_in_ful
     await expect(side(page).locator("[aria-current]")).to_have_text(re.compile(r"run the tests.*\ds"))
 
 
-async def test_only_what_failed_is_retried_and_the_page_goes_to_the_new_run(cluster: Served, page: Page) -> None:
+async def test_retrying_failed_tasks_opens_the_new_run(cluster: Served, page: Page) -> None:
     run = await cluster.ended(RELEASE)
     await page.goto(f"/runs/{run['id']}")
     await page.get_by_role("button", name="Retry failed tasks").click()
@@ -99,7 +99,7 @@ async def test_only_what_failed_is_retried_and_the_page_goes_to_the_new_run(clus
     assert [task["kept_from"] for task in again["tasks"]] == [run["id"], None, None]
 
 
-async def test_a_run_is_found_and_retried_by_keys_alone(cluster: Served, page: Page) -> None:
+async def test_failed_task_can_be_found_and_retried_by_keyboard(cluster: Served, page: Page) -> None:
     run = await cluster.ended(RELEASE)
     await page.goto(f"/runs/{run['id']}?task=build")
     await expect(page.get_by_role("region", name="build", exact=True)).to_be_visible()
@@ -111,9 +111,7 @@ async def test_a_run_is_found_and_retried_by_keys_alone(cluster: Served, page: P
     await expect(page.get_by_role("heading", level=1)).to_contain_text("Release#2")
 
 
-async def test_a_step_is_held_from_the_start_form_or_by_a_retry_and_goes_on_where_it_failed(
-    cluster: Served, page: Page, tmp_path: Path
-) -> None:
+async def test_step_paused_on_failure_can_be_failed_or_resumed(cluster: Served, page: Page, tmp_path: Path) -> None:
     steps = [{"run": "echo made >file"}, {"name": "check", "run": f"cat file; test -e {tmp_path}/mended"}]
     await cluster.client.put_action("Ada's", json.dumps({"name": "Ada's", "retry": 0, "uses": {"unit": steps}}))
     heading, hold = page.get_by_role("heading", level=1), page.get_by_role("region", name="Paused on failure")
@@ -146,7 +144,7 @@ async def test_states_change_without_a_reload(cluster: Served, page: Page) -> No
     await expect(heading).to_contain_text("running")
     icon = page.locator("link[rel=icon]")
     running = await icon.get_attribute("href")
-    await cluster.client.cancel_run(run["id"])  # by somebody else
+    await cluster.client.cancel_run(run["id"])  # as another user would
     await expect(heading).to_contain_text("cancelled")
     await expect(page.locator(".cell").first).to_have_attribute("aria-label", "first, cancelled")
     await expect(icon).not_to_have_attribute("href", running or "")
@@ -154,7 +152,7 @@ async def test_states_change_without_a_reload(cluster: Served, page: Page) -> No
     await expect(icon).to_have_attribute("href", re.compile(r"/icon\.svg$"))
 
 
-async def test_a_waiting_task_says_why_it_waits(cluster: Served, page: Page) -> None:
+async def test_waiting_task_explains_why_it_waits(cluster: Served, page: Page) -> None:
     run = await cluster.run(WAITS)
     await page.goto(f"/runs/{run['id']}")
     task = page.get_by_role("region", name="main", exact=True)
@@ -169,7 +167,7 @@ async def test_a_waiting_task_says_why_it_waits(cluster: Served, page: Page) -> 
     await expect(task).to_contain_text("The task was cancelled by a user with the cluster token")
 
 
-async def test_parameters_are_those_that_were_given_and_the_plan_has_the_others(cluster: Served, page: Page) -> None:
+async def test_details_separate_passed_parameters_from_defaults(cluster: Served, page: Page) -> None:
     run = await cluster.ended(RELEASE.replace("echo publish", "'echo {{ .note | q }}'"), note="<b>&amp;</b>")
     await page.goto(f"/runs/{run['id']}")
     await open_view(page, "Details")
@@ -183,7 +181,7 @@ async def test_parameters_are_those_that_were_given_and_the_plan_has_the_others(
     assert await page.locator("main b, main i").count() == 0
 
 
-async def test_a_clean_up_that_takes_too_long_is_ended(cluster: Served, page: Page) -> None:
+async def test_slow_cleanup_can_be_stopped(cluster: Served, page: Page) -> None:
     steps = "[{name: work, run: sleep 600}, {name: tidy, when: always, run: echo tidying; sleep 600}]"
     run = await cluster.run(f"name: Tidy\nretry: 0\nuses:\n  all: {steps}\n")
     await page.goto(f"/runs/{run['id']}")
@@ -197,7 +195,7 @@ async def test_a_clean_up_that_takes_too_long_is_ended(cluster: Served, page: Pa
     await expect(page.get_by_role("heading", level=1)).to_contain_text("cancelled")
 
 
-async def test_a_pin_keeps_the_output_until_it_is_taken_away(cluster: Served, page: Page) -> None:
+async def test_run_can_be_pinned_and_unpinned(cluster: Served, page: Page) -> None:
     run = await cluster.ended("name: Kept\nrun: echo kept\n")
     await page.goto(f"/runs/{run['id']}?view=details")
     pin = page.get_by_role("button", name="Pin")
@@ -209,7 +207,7 @@ async def test_a_pin_keeps_the_output_until_it_is_taken_away(cluster: Served, pa
     await expect(pin).to_have_attribute("aria-pressed", "false")
 
 
-async def test_the_legend_of_the_timeline_names_the_colours_that_are_drawn(page: Page) -> None:
+async def test_timeline_legend_lists_only_the_colors_in_use(page: Page) -> None:
     build = made_task("build", outputs={"tag": "<b>1.2</b>"})
     tasks = [build, made_task("unit", ["build"], "failed"), made_task("publish", ["unit"], "skipped")]
     await show_run(page, made_run(tasks, "failed"), "timeline")
@@ -225,7 +223,7 @@ async def test_the_legend_of_the_timeline_names_the_colours_that_are_drawn(page:
     await expect(page.get_by_role("region", name="unit", exact=True)).to_be_visible()
 
 
-async def test_the_graph_stands_on_top_only_where_it_is_read_at_a_glance(page: Page) -> None:
+async def test_graph_is_shown_above_the_log_only_if_it_is_small(page: Page) -> None:
     alone, pair = [made_task("a"), made_task("b")], [made_task("a"), made_task("b", ["a"])]
     for tasks, on_top, tabs in ((alone, 0, 0), (pair, 1, 1), (tangled(200, 10, seed=3), 0, 1)):
         await show_run(page, made_run(tasks))
@@ -234,13 +232,13 @@ async def test_the_graph_stands_on_top_only_where_it_is_read_at_a_glance(page: P
         await expect(page.get_by_role("link", name="Graph", exact=True)).to_have_count(tabs)
 
 
-async def test_a_run_that_does_not_exist_is_missed_once(cluster: Served, page: Page) -> None:
+async def test_missing_run_is_reported_only_once(cluster: Served, page: Page) -> None:
     await page.goto("/runs/nonsense")
     await expect(page.get_by_text("Run not found.")).to_be_visible()
     await expect(page.get_by_role("alert")).to_be_empty()
 
 
-async def test_a_failed_matrix_opens_at_the_leg_that_failed(page: Page) -> None:
+async def test_failed_matrix_opens_at_the_failed_job(page: Page) -> None:
     legs = [made_task(f"test:{at}", ["list"], "failed" if at == 2 else "succeeded", leg_of="test") for at in range(4)]
     matrix = made_task("test", ["list"], "failed", attempts=[])
     await show_run(page, made_run([made_task("list"), matrix, made_task("report", ["test"]), *legs], "failed"))
@@ -267,7 +265,7 @@ def _report(task: str, attempt: int, *failed: str) -> dict[str, Any]:
     return {"task": task, "attempt": attempt, "summary": {"tests": tests, "failures": failures}}
 
 
-async def test_a_test_that_failed_in_two_legs_and_two_attempts_stands_once(page: Page) -> None:
+async def test_failure_repeated_across_jobs_and_attempts_is_listed_once(page: Page) -> None:
     legs = ("test:slim", "test:alpine")
     reports = [one for leg in legs for one in (_report(leg, 1, "tax", "shaky"), _report(leg, 2, "tax"))]
     tasks = [made_task("test", state="failed", attempts=[]), *map(_twice_failed, legs)]
@@ -284,7 +282,7 @@ async def test_a_test_that_failed_in_two_legs_and_two_attempts_stands_once(page:
     await expect(page.get_by_role("region", name="test:alpine", exact=True)).to_contain_text("Attempt 1 of 2")
 
 
-async def test_a_run_says_by_badges_whom_it_trusts_and_a_step_what_it_used(page: Page) -> None:
+async def test_run_page_shows_trust_badges_and_resource_usage(page: Page) -> None:
     task = made_task(
         "unit", state="failed", reason="the secret 'k' is not for it (`pistage secret set k` changes that)"
     )
@@ -314,7 +312,7 @@ async def test_nothing_is_wider_than_a_small_screen(page: Page) -> None:
         assert await page.evaluate("document.documentElement.scrollWidth") <= 360, view
 
 
-async def test_no_view_of_a_run_has_what_keeps_somebody_out(page: Page) -> None:
+async def test_every_view_of_a_run_is_accessible(page: Page) -> None:
     legs = [made_task(f"load:{at}", ["fetch"], "failed" if at == 7 else "succeeded") for at in range(8)]
     states = ["running", "queued", "pending", "cancelled", "skipped", "lost"]
     run = made_run([made_task("fetch"), *legs, *(made_task(f"{state} one", ["load:1"], state) for state in states)])
@@ -324,7 +322,7 @@ async def test_no_view_of_a_run_has_what_keeps_somebody_out(page: Page) -> None:
         assert await barriers_of(page) == []
 
 
-async def test_time_is_told_apart_into_waiting_and_running(page: Page) -> None:
+async def test_timeline_separates_waiting_starting_and_running(page: Page) -> None:
     await page.goto("/runs")
     spans: list[dict[str, Any]] = await page.evaluate("""async () => {
       const { spansOf } = await import('/console/run/spans.js')
@@ -343,7 +341,7 @@ async def test_time_is_told_apart_into_waiting_and_running(page: Page) -> None:
     ]
 
 
-async def test_of_many_agents_that_lack_the_same_a_few_are_named(page: Page) -> None:
+async def test_long_list_of_agents_with_one_reason_is_truncated(page: Page) -> None:
     await page.goto("/runs")
     lines = await page.evaluate("""async () => {
       const { explain } = await import('/console/run/words.js')
@@ -355,7 +353,7 @@ async def test_of_many_agents_that_lack_the_same_a_few_are_named(page: Page) -> 
     assert lines[-1].endswith(", m19 and 980 more: has no room.")
 
 
-async def test_an_attempt_that_waits_for_a_place_says_for_what(page: Page) -> None:
+async def test_attempt_waiting_for_a_node_shows_the_reason(page: Page) -> None:
     await page.goto("/runs")
     (line,) = await page.evaluate("""async () => {
       const { explain } = await import('/console/run/words.js')
@@ -366,7 +364,7 @@ async def test_an_attempt_that_waits_for_a_place_says_for_what(page: Page) -> No
     assert line.endswith(". No node can take its pod.")
 
 
-async def test_attempts_without_a_place_are_shown_as_waiting(page: Page) -> None:
+async def test_attempts_without_a_node_are_shown_as_waiting(page: Page) -> None:
     await page.goto("/runs")
     lines, spans = await page.evaluate("""async () => {
       const { explain } = await import('/console/run/words.js')
@@ -381,7 +379,7 @@ async def test_attempts_without_a_place_are_shown_as_waiting(page: Page) -> None
     assert spans == [{"kind": "waiting", "state": "queued", "from": 0, "to": 100}]
 
 
-async def test_a_task_is_said_to_have_printed_nothing_only_if_no_step_did(cluster: Served, page: Page) -> None:
+async def test_task_has_no_logs_only_if_no_step_printed(cluster: Served, page: Page) -> None:
     for first, last, shown in (
         ("echo built", "true", "built"),
         ("echo built", "false", "“last” has no logs."),
@@ -394,7 +392,7 @@ async def test_a_task_is_said_to_have_printed_nothing_only_if_no_step_did(cluste
         await expect(page.locator(".task .log")).to_contain_text(shown)
 
 
-async def test_a_service_is_listed_below_the_steps_and_has_its_own_log(cluster: Served, page: Page) -> None:
+async def test_service_is_listed_with_its_own_log(cluster: Served, page: Page) -> None:
     task = made_task("test", state="failed")
     (attempt,) = task["attempts"]
     attempt["services"] = [attempt["steps"][0] | {"id": "10001", "name": "db", "state": "succeeded"}]

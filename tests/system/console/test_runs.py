@@ -1,4 +1,4 @@
-"""The list of runs."""
+"""Browser tests for the console's list of runs: filters, live updates, keyboard navigation and bulk retries."""
 
 import pytest
 from playwright.async_api import Page, expect
@@ -10,7 +10,7 @@ from tests.support.console.pages import Served
 pytestmark = [pytest.mark.browser]
 
 
-async def test_the_list_shows_states_as_text_and_keys_walk_through_it(cluster: Served, page: Page) -> None:
+async def test_run_list_can_be_navigated_by_keyboard(cluster: Served, page: Page) -> None:
     run = await cluster.ended('name: "<b>Bold</b>"\nrun: exit 3\nretry: 0\n')
     assert run["state"] == "failed"
     await cluster.run("name: Waiting\nagent: no=such\nrun: echo\n")
@@ -28,7 +28,7 @@ async def test_the_list_shows_states_as_text_and_keys_walk_through_it(cluster: S
     await expect(page.get_by_label("Search this log")).to_be_focused()
 
 
-async def test_the_list_and_the_page_of_a_run_show_its_caption_as_text(cluster: Served, page: Page) -> None:
+async def test_run_caption_is_shown_as_plain_text(cluster: Served, page: Page) -> None:
     text = "name: Sales\nwith: {day: today}\nagent: no=such\nrun: echo\n"
     await cluster.run(text, day="<b>monday</b>")
     run = await cluster.run(text + "title: 'Sales of {{ .day }}'", day="<b>friday</b>")
@@ -48,18 +48,18 @@ def two_projects(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(embedded, "MasterConfig", WithShop)
 
 
-async def test_what_is_typed_into_a_filter_is_kept_whenever_the_page_is_drawn(cluster: Served, page: Page) -> None:
+async def test_filter_input_survives_redraws(cluster: Served, page: Page) -> None:
     await cluster.ended("name: Build\nrun: echo\n")
     await page.goto("/runs")
     await expect(page.get_by_role("row")).to_have_count(2)
-    await page.evaluate("globalThis.reloads = { guard: () => new Promise(() => {}) }")  # modules load for ever
+    await page.evaluate("globalThis.reloads = { guard: () => new Promise(() => {}) }")  # modules never finish loading
     await page.get_by_label("Name").press_sequentially("nothing")
     await expect(page.get_by_text("No matching runs")).to_be_visible()
     await expect(page.get_by_label("Name")).to_have_value("nothing")
 
 
 @pytest.mark.usefixtures("two_projects")
-async def test_filters_are_part_of_the_address_and_hold_for_what_comes_later(cluster: Served, page: Page) -> None:
+async def test_filters_are_in_the_url_and_apply_to_new_runs(cluster: Served, page: Page) -> None:
     for name in ("Build", "Rebuild", "Deploy"):
         await cluster.ended(f"name: {name}\nrun: echo\n")
     await page.goto("/runs")
@@ -67,7 +67,7 @@ async def test_filters_are_part_of_the_address_and_hold_for_what_comes_later(clu
     await page.keyboard.press("/")
     await page.keyboard.type("BUILD")
     await expect(page.get_by_label("Name")).to_have_value("BUILD")
-    await expect(page.get_by_role("row")).to_have_count(3)  # with the heads
+    await expect(page.get_by_role("row")).to_have_count(3)  # including the header row
     assert page.url.endswith("/runs?part=BUILD")
     await cluster.ended("name: Deploy\nrun: echo\n")
     await cluster.ended("name: Build 2\nrun: echo\n")
@@ -88,17 +88,17 @@ async def test_filters_are_part_of_the_address_and_hold_for_what_comes_later(clu
     await expect(page.get_by_role("row").filter(has_text="Sell#1")).to_contain_text("succeeded")
 
 
-async def test_a_list_that_is_left_open_does_not_grow(cluster: Served, page: Page) -> None:
+async def test_open_list_does_not_grow_beyond_one_page(cluster: Served, page: Page) -> None:
     await page.goto("/runs")
     await expect(page.get_by_text("No runs yet")).to_be_visible()
     await cluster.client.submit_runs({"definition": "name: Many\nagent: no=such\nrun: echo\n", "runs": [{}] * 60})
     await expect(page.get_by_role("row").filter(has_text="Many#60")).to_be_visible()
-    await expect(page.get_by_role("row")).to_have_count(51)  # with the heads
+    await expect(page.get_by_role("row")).to_have_count(51)  # including the header row
     await page.get_by_role("button", name="Show more").click()
     await expect(page.get_by_role("row")).to_have_count(61)
 
 
-async def test_chosen_runs_are_retried_together(cluster: Served, page: Page) -> None:
+async def test_selected_runs_are_retried_together(cluster: Served, page: Page) -> None:
     for _ in range(2):
         await cluster.ended("name: Again\nretry: 0\nrun: exit 1\n")
     await page.goto("/runs")
@@ -108,7 +108,7 @@ async def test_chosen_runs_are_retried_together(cluster: Served, page: Page) -> 
     await expect(page.get_by_role("row").filter(has_text="retry of #")).to_have_count(2)
 
 
-async def test_the_list_says_why_a_run_waits_and_who_started_it(cluster: Served, page: Page) -> None:
+async def test_list_shows_why_a_run_waits_and_who_started_it(cluster: Served, page: Page) -> None:
     run = await cluster.run("name: Waiting\nagent: no=such\nrun: echo\n")
     await page.goto("/runs")
     row = page.get_by_role("row").filter(has_text="Waiting#1")
@@ -117,13 +117,13 @@ async def test_the_list_says_why_a_run_waits_and_who_started_it(cluster: Served,
     await expect(row).to_contain_text("a user with the cluster token")
 
 
-async def test_an_old_link_to_the_top_with_filters_leads_to_the_list(page: Page) -> None:
+async def test_old_home_page_url_with_filters_redirects_to_runs(page: Page) -> None:
     await page.goto("/?state=failed")
     await expect(page).to_have_url("/runs?state=failed")
     await expect(page.get_by_role("button", name="failed")).to_have_attribute("aria-pressed", "true")
 
 
-async def test_a_message_shows_code_as_code_and_sends_nobody_to_a_terminal(cluster: Served, page: Page) -> None:
+async def test_error_hint_formats_code_and_omits_cli_commands(cluster: Served, page: Page) -> None:
     problem = {"code": "invalid", "detail": "nothing", "hint": "see `pistage ps --help`, or set `retry: 0`"}
     await page.route("**/api/v1/runs?*", lambda route: route.fulfill(status=422, json=problem))
     await page.goto("/runs")
@@ -131,7 +131,7 @@ async def test_a_message_shows_code_as_code_and_sends_nobody_to_a_terminal(clust
     await expect(page.get_by_role("alert").locator("code")).to_have_text("retry: 0")
 
 
-async def test_the_first_runs_are_asked_for_once_while_the_page_loads(cluster: Served, page: Page) -> None:
+async def test_runs_are_requested_only_once_on_page_load(cluster: Served, page: Page) -> None:
     await cluster.ended("name: Build\nrun: echo\n")
     asked = []
     page.on("request", lambda request: asked.append(request.url.removeprefix(cluster.url)))

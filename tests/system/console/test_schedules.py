@@ -1,4 +1,4 @@
-"""Schedules: set, watched and steered in the page."""
+"""Browser tests for creating, editing, pausing and running schedules in the console."""
 
 import re
 from datetime import UTC, datetime, timedelta
@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.browser]
 BUILD = "name: Build\ninputs: {tag: {default: edge}, env: {required: true}}\nrun: echo {{ .tag | q }} {{ .env | q }}\n"
 
 
-async def test_a_schedule_is_made_changed_and_deleted(cluster: Served, page: Page) -> None:
+async def test_schedule_can_be_created_edited_and_deleted(cluster: Served, page: Page) -> None:
     await cluster.client.put_action("Build", BUILD)
     await page.goto("/schedules")
     await page.get_by_role("link", name="Schedule an action").click()
@@ -46,7 +46,7 @@ async def test_a_schedule_is_made_changed_and_deleted(cluster: Served, page: Pag
     await expect(page.get_by_text("No schedules")).to_be_visible()
 
 
-async def test_choosing_to_catch_up_all_times_makes_them_queue(cluster: Served, page: Page) -> None:
+async def test_catch_up_all_sets_overlap_to_queue(cluster: Served, page: Page) -> None:
     await cluster.client.put_schedule("nights", {"definition": "name: N\nrun: date\n", "schedule": {"cron": "@daily"}})
     await page.goto("/schedules/nights")
     await page.get_by_role("link", name="Edit").click()
@@ -65,12 +65,13 @@ async def test_choosing_to_catch_up_all_times_makes_them_queue(cluster: Served, 
     }
 
 
-async def test_a_schedule_is_paused_resumed_and_run_at_once(cluster: Served, page: Page) -> None:
+async def test_schedule_can_be_paused_resumed_and_run_now(cluster: Served, page: Page) -> None:
     await cluster.client.submit(
         {"definition": "name: Nightly\nrun: date\nschedule: {cron: '0 2 * * *', timezone: Europe/Berlin}\n"}
     )
     await page.goto("/schedules")
-    await expect(page.locator("main time").first).to_contain_text(re.compile("0[23]:00 Europe/Berlin"))  # 3 in spring
+    # 03:00 when DST starts.
+    await expect(page.locator("main time").first).to_contain_text(re.compile("0[23]:00 Europe/Berlin"))
     await page.get_by_role("link", name="Nightly").click()
     await page.get_by_role("button", name="Pause").click()
     await expect(page.get_by_role("region", name="Upcoming runs")).to_contain_text("The schedule is paused")
@@ -82,7 +83,7 @@ async def test_a_schedule_is_paused_resumed_and_run_at_once(cluster: Served, pag
     assert run["name"] == "Nightly"
 
 
-async def test_the_history_fills_while_one_looks(cluster: Served, page: Page) -> None:
+async def test_schedule_history_updates_live(cluster: Served, page: Page) -> None:
     await page.goto("/schedules")
     await cluster.client.submit({"definition": "name: Often\nrun: date\nschedule: '* * * * * *'\n"})
     await page.get_by_role("link", name="Often", exact=True).click()
@@ -91,7 +92,7 @@ async def test_the_history_fills_while_one_looks(cluster: Served, page: Page) ->
     await expect(history).to_contain_text("succeeded")
 
 
-async def test_a_schedule_of_a_definition_is_changed_in_the_definition(cluster: Served, page: Page) -> None:
+async def test_inline_schedule_is_edited_in_its_pipeline_file(cluster: Served, page: Page) -> None:
     text = "name: Nightly\nrun: date\nschedule: 0 2 * * *\n"
     await cluster.client.submit({"definition": text})
     await page.goto("/schedules/Nightly")
@@ -106,7 +107,7 @@ async def test_a_schedule_of_a_definition_is_changed_in_the_definition(cluster: 
     await expect(page.get_by_role("region", name="Schedule")).to_contain_text("0 4 * * *")
 
 
-async def test_a_day_is_run_again_from_the_grid_by_keyboard(cluster: Served, page: Page) -> None:
+async def test_day_can_be_run_from_the_calendar_by_keyboard(cluster: Served, page: Page) -> None:
     first, second, third = (str((datetime.now(UTC) - timedelta(days=ago)).date()) for ago in (4, 3, 2))
     text = "name: Orders\nschedule: {cron: '0 0 * * *', enabled: false}\nretry: 0\ninputs: {note: {default: usual}}\n"
     await cluster.client.submit({"definition": text + f'run: test "$PISTAGE_SCHEDULE_DATE" != {second}'})
@@ -131,7 +132,7 @@ async def test_a_day_is_run_again_from_the_grid_by_keyboard(cluster: Served, pag
     assert (await cluster.client.fetch_schedule("Orders"))["with"] == {}
 
 
-async def test_the_page_of_a_pipeline_starts_its_schedule_and_not_its_last_run(cluster: Served, page: Page) -> None:
+async def test_pipeline_page_starts_the_schedule_not_the_last_run(cluster: Served, page: Page) -> None:
     text = "name: Orders\nschedule: '0 0 29 2 *'\nrun: echo old {{ .schedule.date }}"
     await cluster.client.submit({"definition": text})
     await cluster.client.start_backfill("Orders", {"from": "2024-02-29", "to": "2024-02-29"})

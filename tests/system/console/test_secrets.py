@@ -1,4 +1,4 @@
-"""The page of secrets: they are set and removed there, and never shown."""
+"""Browser test for the secrets page, which sets and removes secrets but never shows their values."""
 
 import pytest
 from playwright.async_api import Page, expect
@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.browser]
 KEY = "-----BEGIN <b>KEY</b>-----\nbm90IGEga2V5\n-----END KEY-----\n"
 
 
-async def test_a_secret_is_set_changed_and_removed_and_its_value_is_nowhere(cluster: Served, page: Page) -> None:
+async def test_secret_can_be_managed_without_revealing_its_value(cluster: Served, page: Page) -> None:
     await page.goto("/secrets")
     await page.get_by_role("button", name="Add a secret").click()
     await page.get_by_label("Name").fill("DEPLOY KEY")

@@ -1,4 +1,4 @@
-"""From a link to a first run, through the login of a real Gitea."""
+"""Browser test for single sign-on (OIDC) against a real Gitea, from the login link to a first run."""
 
 from pathlib import Path
 
@@ -14,12 +14,12 @@ from tests.support.ports import free_port
 pytestmark = [pytest.mark.browser, pytest.mark.gitea]
 
 
-async def test_a_person_logs_in_at_gitea_gets_the_role_of_their_team_and_starts_a_run(
+async def test_gitea_login_grants_the_role_of_the_users_team(
     browser: Browser, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(provider, "_ANSWER_S", PATIENCE_MS / 1000)  # the machine may be busy
     port = free_port()
-    url = f"http://ci.test:{port}"  # another site than Gitea, as cookies see it
+    url = f"http://ci.test:{port}"  # a different site from Gitea for cookie purposes
     async with a_gitea(tmp_path / "gitea") as gitea:
         await gitea.add_user("Ada")
         await gitea.add_organization("shop")

@@ -1,4 +1,4 @@
-"""Starting runs from the page."""
+"""Browser tests for the console's start page: input forms, the pipeline editor and starting runs."""
 
 import re
 
@@ -22,7 +22,7 @@ run: echo {{ .env | q }} {{ .replicas }} {{ .dry }} {{ .hosts | length }}
 """
 
 
-async def test_a_person_who_never_used_it_starts_the_demo_in_two_clicks(cluster: Served, page: Page) -> None:
+async def test_new_user_starts_the_demo_in_two_clicks(cluster: Served, page: Page) -> None:
     await page.goto("/runs")
     await page.get_by_role("link", name="Start your first run").click()
     await page.get_by_role("button", name="Start Demo").click()
@@ -31,7 +31,7 @@ async def test_a_person_who_never_used_it_starts_the_demo_in_two_clicks(cluster:
     assert page.url.endswith(run["id"])
 
 
-async def test_the_form_follows_the_inputs_and_sends_only_what_was_changed(cluster: Served, page: Page) -> None:
+async def test_start_form_reflects_the_inputs_of_the_action(cluster: Served, page: Page) -> None:
     await cluster.client.put_action("Deploy", DEPLOY)
     await page.goto("/start")
     await page.get_by_label("Find an action").fill("brings deploy")
@@ -60,7 +60,7 @@ async def test_the_form_follows_the_inputs_and_sends_only_what_was_changed(clust
     await expect(page.get_by_label("hosts", exact=True)).to_have_value("x 1\ny")
 
 
-async def test_the_editor_shows_each_mistake_at_its_line_and_the_plan_beside_it(cluster: Served, page: Page) -> None:
+async def test_editor_shows_errors_at_their_lines_and_the_plan(cluster: Served, page: Page) -> None:
     await page.goto("/start?new=1")
     text = page.get_by_role("textbox", name="Pipeline file")
     await text.fill("name: Mine\nuses:\n  first: [{runn: date}]\n  second: {needs: [first], steps: [{run: date}]}\n")
@@ -84,7 +84,7 @@ async def test_the_editor_shows_each_mistake_at_its_line_and_the_plan_beside_it(
     await page.wait_for_url("**/runs/*")
 
 
-async def test_tab_indents_while_one_writes_and_never_keeps_one_in(cluster: Served, page: Page) -> None:
+async def test_tab_indents_while_typing_without_trapping_focus(cluster: Served, page: Page) -> None:
     await page.goto("/start?new=1")
     text = page.get_by_role("textbox", name="Pipeline file")
     await text.fill("")
@@ -96,16 +96,16 @@ async def test_tab_indents_while_one_writes_and_never_keeps_one_in(cluster: Serv
     await text.press("Control+z")
     await expect(text).not_to_have_value("uses:\n  a:")
     await text.press("Escape")
-    await expect(page.get_by_role("button", name="line 1").first).to_be_visible()  # else it may come in between
+    await expect(page.get_by_role("button", name="line 1").first).to_be_visible()  # avoids a race with this button
     await text.press("Tab")
     await expect(text).not_to_be_focused()
     await page.keyboard.press("Shift+Tab")
     await expect(text).to_be_focused()
-    await page.keyboard.press("Tab")  # nothing was written since: it goes on
+    await page.keyboard.press("Tab")  # nothing was typed since, so the focus moves on
     await expect(text).not_to_be_focused()
 
 
-async def test_a_definition_with_a_schedule_is_set_up_and_says_so(cluster: Served, page: Page) -> None:
+async def test_saving_a_scheduled_pipeline_starts_no_run(cluster: Served, page: Page) -> None:
     await page.goto("/start?new=1")
     await page.get_by_role("textbox", name="Pipeline file").fill("name: Nightly\nrun: date\nschedule: 0 2 * * *\n")
     await page.get_by_role("button", name="Save schedule").click()
@@ -114,7 +114,7 @@ async def test_a_definition_with_a_schedule_is_set_up_and_says_so(cluster: Serve
     assert (await cluster.client.fetch_runs())["items"] == []
 
 
-async def test_starting_a_scheduled_run_again_leaves_its_schedule_alone(cluster: Served, page: Page) -> None:
+async def test_rerunning_a_scheduled_pipeline_leaves_the_schedule_unchanged(cluster: Served, page: Page) -> None:
     text = "name: Orders\nwith: {day: ''}\nrun: echo {{ .day | q }}\nschedule: 0 2 1 1 *\n"
     await cluster.client.submit({"definition": text})
     first = await cluster.client.submit_run({"definition": text, "with": {"day": "monday"}})
@@ -128,7 +128,7 @@ async def test_starting_a_scheduled_run_again_leaves_its_schedule_alone(cluster:
     assert (await cluster.client.fetch_schedule("Orders"))["with"] == {}
 
 
-async def test_a_pasted_definition_opens_in_the_editor(cluster: Served, page: Page) -> None:
+async def test_pasted_pipeline_opens_in_the_editor(cluster: Served, page: Page) -> None:
     await page.goto("/start")
     await expect(page.get_by_role("link", name="Write a pipeline")).to_be_visible()
     await page.evaluate(
@@ -142,7 +142,7 @@ async def test_a_pasted_definition_opens_in_the_editor(cluster: Served, page: Pa
     await expect(page.get_by_role("heading", name="Start Pasted")).to_be_visible()
 
 
-async def test_an_action_is_started_with_the_keyboard_alone(cluster: Served, page: Page) -> None:
+async def test_action_can_be_started_by_keyboard(cluster: Served, page: Page) -> None:
     await cluster.client.put_action("Deploy", DEPLOY)
     await page.goto("/runs")
     await expect(page.get_by_role("heading", name="Runs", exact=True)).to_be_visible()
@@ -162,7 +162,7 @@ async def test_an_action_is_started_with_the_keyboard_alone(cluster: Served, pag
     assert run["name"] == "Deploy"
 
 
-async def test_a_start_whose_answer_was_lost_makes_no_second_run(cluster: Served, page: Page) -> None:
+async def test_retry_after_a_lost_response_creates_no_second_run(cluster: Served, page: Page) -> None:
     lost: list[str] = []
 
     async def lose(route: Route) -> None:
@@ -182,7 +182,7 @@ async def test_a_start_whose_answer_was_lost_makes_no_second_run(cluster: Served
     assert len((await cluster.client.fetch_runs())["items"]) == 1
 
 
-async def test_a_secret_input_is_typed_unseen_and_kept_by_no_page(cluster: Served, page: Page) -> None:
+async def test_secret_input_is_masked_and_never_stored_by_the_page(cluster: Served, page: Page) -> None:
     await cluster.client.put_action(
         "Publish", "name: Publish\ninputs: {token: {secret: true}, tag: {default: a}}\nrun: x\n"
     )

@@ -1,4 +1,4 @@
-"""What people do from beginning to end: a first run and its failure, all of it by keyboard, and a leader that dies."""
+"""End-to-end browser scenarios: a first run and its failure, keyboard-only use, and the loss of the leader."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.e2e.processes import TOKEN, until
 pytestmark = [pytest.mark.browser]
 
 FAILS_ONCE = "test -e MARK || { touch MARK; echo 'assert 1 == 2' >&2; exit 1; }"
-#: Its test fails the first time, and never again.
+#: The `test` task fails only the first time.
 SHAKY = """name: Shaky
 retry: 0
 uses:
@@ -29,11 +29,11 @@ uses:
 """
 
 
-async def test_a_newcomer_starts_the_demo_finds_a_failure_and_retries_only_that(
+async def test_new_user_goes_from_the_demo_to_retrying_a_failure(
     cluster: Served, browser: Browser, tmp_path: Path
 ) -> None:
     (agent,) = (await cluster.client.fetch_agents())["items"]
-    await cluster.client.drain_agent(agent["id"])  # so that even a slow browser sees the run begin
+    await cluster.client.drain_agent(agent["id"])  # so that even a slow browser sees the run start
     await cluster.client.cancel_run((await cluster.run(example("demo").text))["id"])  # scripts/quickstart leaves one
     link = await cluster.client.make_login_link()  # as `pistage dev` does
     context = await browser.new_context()
@@ -69,7 +69,7 @@ async def test_a_newcomer_starts_the_demo_finds_a_failure_and_retries_only_that(
     await context.close()
 
 
-async def test_keys_alone_start_a_run_find_its_failure_and_retry_it(
+async def test_run_can_be_started_inspected_and_retried_by_keyboard(
     cluster: Served, page: Page, tmp_path: Path
 ) -> None:
     await cluster.client.put_action("Shaky", SHAKY.replace("MARK", str(tmp_path / "mark")))
@@ -93,7 +93,7 @@ async def test_keys_alone_start_a_run_find_its_failure_and_retry_it(
     await expect(page.get_by_role("heading", name="Shaky#2")).to_contain_text("succeeded")
 
 
-#: Notes the last line that was ever shown, and whatever stood where another line, or none, should be.
+#: Records the highest line number shown so far, and every row that has the wrong text or is out of order.
 NOTE = """
 Object.assign(globalThis, { last: 0, wrong: [] })
 new MutationObserver(() => {
@@ -109,7 +109,7 @@ new MutationObserver(() => {
 """
 
 
-async def test_pages_show_each_line_once_while_the_leader_dies(browser: Browser, tmp_path: Path) -> None:
+async def test_log_shows_each_line_once_across_a_leader_failure(browser: Browser, tmp_path: Path) -> None:
     gate = tmp_path / "gate"
     async with a_fleet(tmp_path, masters=3) as (fleet, api):
         fleet.start_agent()
@@ -144,7 +144,7 @@ async def test_pages_show_each_line_once_while_the_leader_dies(browser: Browser,
 
 
 async def shows_each_master(page: Page, living: list[str], *, dead: str) -> None:
-    """Whether or not the page is that of the leader."""
+    """Check that the masters page shows every master's state, whether or not the leader serves the page."""
     await page.goto("/masters")
     for url in living:
         await expect(page.get_by_role("region", name=url)).to_contain_text(re.compile(r"up to date\s*Disk\s*\d.* free"))
@@ -153,7 +153,7 @@ async def shows_each_master(page: Page, living: list[str], *, dead: str) -> None
 
 
 async def says_since_when_there_is_no_leader(page: Page) -> None:
-    """A page that asks for nothing says so by itself, and one that is opened later names the same time."""
+    """Check that an idle page reports the missing leader, and that a page opened later reports the same time."""
     said = "The cluster has no leader. This page shows"
     await expect(page.get_by_text(said)).to_be_visible()
     later = await page.context.new_page()

@@ -1,4 +1,4 @@
-"""The console binds a secret to a branch, and lets a fork's commit run."""
+"""Browser test for binding a secret to a branch, and for approving a run from a fork."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ from tests.support.master.repositories import NAME, a_pull_request, a_repository
 pytestmark = [pytest.mark.browser]
 
 
-async def test_a_secret_is_bound_to_a_branch_and_a_fork_is_approved(browser: Browser, tmp_path: Path) -> None:
+async def test_console_binds_a_secret_and_approves_a_fork_run(browser: Browser, tmp_path: Path) -> None:
     make_key_file(tmp_path / "key")
     async with (
         a_master(tmp_path / "m", cluster_key_file=tmp_path / "key") as api,

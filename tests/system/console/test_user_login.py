@@ -1,4 +1,4 @@
-"""A person's first minute: from an invitation to a run in the browser, and a terminal that is logged in from there."""
+"""Browser tests for a user's first login: accepting an invitation, and confirming the code of `pistage login`."""
 
 import asyncio
 import os
@@ -59,7 +59,7 @@ async def test_an_invitation_leads_to_a_password_and_a_first_run(cluster: Served
     assert (await cluster.client.log_in(PASSWORD, user="ada"))["user"] == "ada"
 
 
-async def test_pistage_login_gets_its_token_when_a_person_confirms_the_code(
+async def test_pistage_login_gets_a_token_when_the_code_is_confirmed(
     cluster: Served, browser: Browser, tmp_path: Path
 ) -> None:
     await cluster.client.add_user("ada", password=PASSWORD)

@@ -1,4 +1,4 @@
-"""Webhooks: the page shows and sets all that a request can."""
+"""Browser tests that the webhook pages can show and edit every setting of the API."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.browser]
 
 ROUTE = "/api/v1/webhooks/forge"
 DEFINITION = "name: Build\nimage: alpine\nrun: echo {{ .tag | q }} {{ .python | q }}\n"
-#: For each field: what is typed, what the API has then, and what the page shows.
+#: For each field: the typed text, the value that the API stores, and the text that the page shows.
 TYPED = {
     "inputs": ("tag = release.tag_name", {"tag": "release.tag_name"}, "tag = release.tag_name"),
     "with": ("python: 3.10", {"python": "3.10"}, "python: 3.10"),
@@ -47,7 +47,7 @@ async def settings_of(api: Api) -> dict[str, Any]:
     return {name: webhook[name] for name in TYPED} | source
 
 
-async def test_the_form_has_each_key_of_the_request_and_the_page_shows_it(browser: Browser, tmp_path: Path) -> None:
+async def test_webhook_form_covers_every_key_of_the_request(browser: Browser, tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, a_page_of_master(browser, api) as page:
         await page.goto("/triggers")
         await page.get_by_role("link", name="Add a webhook").click()
@@ -84,7 +84,7 @@ async def test_the_form_has_each_key_of_the_request_and_the_page_shows_it(browse
         assert secret not in await page.content()
 
 
-async def test_a_change_keeps_what_was_not_touched(browser: Browser, tmp_path: Path) -> None:
+async def test_editing_a_webhook_preserves_untouched_settings(browser: Browser, tmp_path: Path) -> None:
     fixed = 'tag: "a\\nb \\u00e9 😀"\npython: 3.10\ngröße: groß\n"odd: name": [yes, 12345678901234567890]'
     given = {"definition": DEFINITION, "with": fixed, "untrusted": {"sender.id": [7]}, "window_s": 3601}
     async with a_master(tmp_path) as api, a_page_of_master(browser, api) as page:

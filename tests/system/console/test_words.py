@@ -1,4 +1,4 @@
-"""How the console writes durations, times, sentences of the server, and a definition in colours."""
+"""Browser tests for the console's formatting of durations, times and server messages, and its syntax highlighting."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def page(browser: Browser, tmp_path: Path) -> AsyncIterator[Page]:
 
 
 async def call(page: Page, module: str, name: str, values: Any) -> list[Any]:
-    """What a function of the console gives for each value; nodes as their text."""
+    """Call a console function on each value and return the results, with DOM nodes converted to text."""
     return list(await page.evaluate(CALL, [module, name, list(values)]))
 
 
@@ -67,12 +67,12 @@ def mixes(*pieces: str) -> list[str]:
     return ["".join(random.choices(pieces, k=random.randrange(14))) for _ in range(1000)]
 
 
-async def test_a_duration_has_two_units_at_most_and_a_time_its_zone(page: Page) -> None:
+async def test_durations_and_times_are_formatted(page: Page) -> None:
     assert await call(page, "time.js", "duration", DURATIONS) == list(DURATIONS.values())
     assert await call(page, "time.js", "time", ["2020-01-02T03:04:05Z"]) == ["2020-01-02 08:34:05 UTC+5:30"]
 
 
-async def test_a_sentence_loses_backticks_and_hints_for_the_terminal_and_nothing_else(page: Page) -> None:
+async def test_messages_lose_only_backticks_and_cli_hints(page: Page) -> None:
     for name, texts in (("said", REASONS), ("plain", REASONS), ("advice", HINTS)):
         assert await call(page, "said.js", name, texts) == list(texts.values())
     pieces = ("a", " ", "; ", ": ", ". ", ", or ", " (", ")", "<b>", "\n", "`b: c`")
@@ -83,7 +83,7 @@ async def test_a_sentence_loses_backticks_and_hints_for_the_terminal_and_nothing
         assert "pistage" not in shown
 
 
-async def test_colours_mark_the_parts_of_a_definition_and_change_no_letter(page: Page) -> None:
+async def test_highlighting_marks_tokens_without_changing_the_text(page: Page) -> None:
     (lines,) = await call(page, "syntax.js", "tokensOf", [list(LINES)])
     marked = [[(one["kind"], one["text"]) for one in line if one["kind"] and one["text"]] for line in lines]
     assert marked == list(LINES.values())

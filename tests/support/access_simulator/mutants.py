@@ -28,8 +28,8 @@ MUTANTS = (
         "a-late-pusher-is-nobody",
         "who pushed counts only if that was known when the run was made",
         (
-            "core.machine.runs.starters",
-            "return pushes.traced(db, codec.from_json(Causes, text))",
+            "core.machine.runs.initiators",
+            "return pushes.trace_causes(db, codec.from_json(Causes, text))",
             "return codec.from_json(Causes, text)",
         ),
         (_IDENTITIES, "if is_new and not push.is_author:", "if False:"),
@@ -63,7 +63,7 @@ MUTANTS = (
     _mutant(
         "a-value-is-code",
         "the value of an input runs as a command of an action, with its secret",
-        ("core.definition.templates.script_checks", "character in code_in(", "character in () and code_in("),
+        ("core.definition.templates.script_injection", "character in code_in(", "character in () and code_in("),
     ),
     _mutant(
         "any-commit-is-on-the-branch",
@@ -78,12 +78,12 @@ MUTANTS = (
     _mutant(
         "an-input-is-code",
         "the free text of a manual run becomes a part of a script that has the secrets of main",
-        ("core.definition.templates.rendering", "if Special.TEXT not in may_have:", "if False:"),
+        ("core.definition.templates.rendering", "if SpecialValues.TEXT not in may_have:", "if False:"),
     ),
     _mutant(
         "a-manual-run-stores-a-cache",
         "a run of main restores what a run with a runner's inputs has stored",
-        ("core.machine.runs.kept_files", " or tx.db.execute(_IS_MANUAL, (run_id,)).fetchone():", ":"),
+        ("core.machine.runs.artifacts_and_caches", " or tx.db.execute(_IS_MANUAL, (run_id,)).fetchone():", ":"),
     ),
     _mutant(
         "a-stranger-deploys",
@@ -197,7 +197,7 @@ _REUSE_MUTANTS = (
     _mutant(
         "any-action-shapes-a-result",
         "a result of main is made with the cache of an action that no admin has accepted",
-        (_CACHES, '"unaccepted": reaching(unaccepted, task["name"]),', ""),
+        (_CACHES, '"unaccepted": influencing_actions(unaccepted, task["name"]),', ""),
     ),
     _mutant(
         "a-deleted-action-is-any-pipeline",

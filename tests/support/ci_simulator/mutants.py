@@ -8,17 +8,17 @@ from __future__ import annotations
 from tests.support.scheduler_simulator.mutants import Mutant
 
 _RESULTS = "master.state.queries.repositories.result_queries"
-_SKIPS = "core.definition.planner.skips"
+_SKIPS = "core.definition.planner.path_filters"
 _CLAIMS = "core.machine.commit_statuses"
 _POSTER = "master.repositories.status_poster"
 _ORDER = "master.repositories.deployment_order"
 _LOCKS = "core.machine.repositories.environments"
-_ROWS = "core.machine.environments.deployments"
-_GATES = "core.repositories.gates"
+_ROWS = "core.machine.deployments"
+_GATES = "core.repositories.approval_gates"
 _KEYS = "core.reuse.keys"
 _LEFT = "core.machine.task_results"
-_HITS = "core.machine.reuse.decisions"
-_FILES = "core.machine.runs.kept_files"
+_HITS = "core.machine.reuse_decisions"
+_FILES = "core.machine.runs.artifacts_and_caches"
 _REUSER = "master.reuse.reuser"
 
 
@@ -360,7 +360,7 @@ _OF_REUSE = (
     _mutant(
         "a-source-is-dropped",
         "retention drops what a later run reuses",
-        "core.machine.runs.outputs",
+        "core.machine.runs.logs",
         " AND NOT {IS_REUSED}",
         "",
     ),

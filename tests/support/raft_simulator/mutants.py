@@ -98,10 +98,10 @@ MUTANTS = (
         "a repeated vote counts again (akka-raft #50)",
         (
             "election",
-            "    node.votes.add(voter)\n    if node.log.config.is_quorum(node.votes):\n        leading.begin",
+            "    node.votes.add(voter)\n    if node.log.config.is_quorum(node.votes):\n        leader.begin",
             "    node.votes.add(f'{node.term} {voter} {len(node.votes)}')\n"
             "    if sum(v.startswith(f'{node.term} ') for v in node.votes) > len(node.log.config.voters) // 2:\n"
-            "        leading.begin",
+            "        leader.begin",
         ),
     ),
     _core(
@@ -141,7 +141,7 @@ MUTANTS = (
         "no-check-quorum",
         "a leader that hears nobody leads on (one-way partition)",
         (
-            "leading",
+            "leader",
             "is_due = (node.now - leadership.since_tick) % node.settings.election_ticks == 0",
             "is_due = False",
         ),
@@ -155,7 +155,7 @@ MUTANTS = (
     _core(
         "frozen-disk-leads",
         "a leader whose disk hangs stays (Consul #22064)",
-        ("leading", "    if _must_resign(node):", "    if False:"),
+        ("leader", "    if _must_resign(node):", "    if False:"),
     ),
     _core(
         "removed-node-never-campaigns",
@@ -245,7 +245,7 @@ MUTANTS = (
     _core(
         "lost-appends-not-found",
         "nothing is sent again",
-        ("leading", "    elif progress.match < node.log.last_index:", "    elif False:"),
+        ("leader", "    elif progress.match < node.log.last_index:", "    elif False:"),
     ),
     # --- reads ----------------------------------------------------------------------------------------------------
     _core(
@@ -380,7 +380,7 @@ MUTANTS = (
     _core(
         "difference-blames-the-leader",
         "a leader stops because of one whose state differs",
-        ("leading", "    if node.log.config.is_quorum(others):", "    if others:"),
+        ("leader", "    if node.log.config.is_quorum(others):", "    if others:"),
     ),
     _core(
         "difference-blames-the-follower",

@@ -131,7 +131,7 @@ MUTANTS = (
     _view(
         "one-run-too-many",
         "a group is open while it is full",
-        "waiting_lines",
+        "task_queues",
         "len(self.groups.get(gate.group, ())) >= gate.limit",
         "len(self.groups.get(gate.group, ())) > gate.limit",
     ),

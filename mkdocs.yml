@@ -45,7 +45,7 @@ nav:
           - guides/control-flow.md
           - guides/matrix.md
           - guides/services.md
-          - guides/reuse.md
+          - guides/actions.md
           - guides/scripts.md
           - guides/artifacts.md
           - guides/caching.md

@@ -23,7 +23,7 @@ from pistage.errors import TRANSIENT_CODES, PistageError
 
 log = logging.getLogger("autoscale")
 PAUSE_MAX_S = 300.0
-BOOT_MAX_S = 600.0  # then the join token has expired, and another machine is started
+BOOT_MAX_S = 600.0  # after this, the join token has expired, so another machine is started
 
 
 class Pool:
@@ -33,8 +33,8 @@ class Pool:
         self.client, self.options = client, options
         self.labels: dict[str, str] = dict(options.label)
         self.machines: dict[str, subprocess.Popen[bytes]] = {}
-        self.awaited: dict[str, float] = {}  # those without a task yet, and until when they can join
-        self.parked: set[str] = set()  # at the last poll, those that only kept the volumes of later tasks
+        self.awaited: dict[str, float] = {}  # machines without a task yet, and their deadline to join
+        self.parked: set[str] = set()  # machines that only held volumes for later tasks at the last poll
         self.pause_s = self.paused_until = 0.0
 
     async def scale(self) -> None:
@@ -49,13 +49,13 @@ class Pool:
         before, self.parked = self.parked, spent - {one["name"] for one in agents if one["used"]["slots"]}
         is_all_parked = bool(self.machines) and self.machines.keys() <= before & self.parked
         if is_all_parked and any(one["tasks_of_running_runs"] for one in waiting):
-            room = max(room, 1)  # else no machine exits until such a task has run, and it cannot run until one exits
+            room = max(room, 1)  # avoids a deadlock: no machine exits until such a task has run, and it needs a machine
         if now >= self.paused_until:
             for _ in range(min(missing, room)):
                 await self.start_machine()
 
     def forget_exited(self) -> None:
-        """If machines fail before their task, pause for longer each time."""
+        """Back off for longer each time that a machine fails before it gets a task."""
         exited = {name: one.returncode for name, one in self.machines.items() if one.poll() is not None}
         if any(code and name in self.awaited for name, code in exited.items()):
             self.pause_s = min(2 * self.pause_s + 1, PAUSE_MAX_S)
@@ -130,7 +130,7 @@ def main() -> None:
     try:
         token = Path(os.environ["PISTAGE_TOKEN_FILE"]).read_text(encoding="utf-8-sig").strip()
         authority = os.environ.get("PISTAGE_TLS_CA", "")
-        if authority.startswith("/") or "." in authority:  # else it is the certificate itself
+        if authority.startswith("/") or "." in authority:  # a path, not the certificate itself
             authority = Path(authority).read_text(encoding="utf-8-sig")
         asyncio.run(serve(Client(os.environ["PISTAGE_SERVER"].split(","), token, tls_ca=authority), options))
     except (PistageError, OSError) as error:

@@ -32,7 +32,7 @@ agent:
   # Namespace for task pods (default: RELEASE_NAMESPACE-tasks). Must differ from the masters' namespace.
   namespace: ""
   createNamespace: true
-  healthPort: 8471 # for probes and metrics; 0 for none, which images before 0.4.0 need
+  healthPort: 8471 # for probes and metrics; 0 for none
   # Agent settings. The chart sets the data directory, runtime, namespace, masters and token.
   settings:
     drain_timeout: 0s # pods keep running, and the agent reattaches after a restart

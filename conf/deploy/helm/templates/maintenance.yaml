@@ -46,7 +46,7 @@ spec:
       {{ $key }}: {{ toJson $value }}
       {{- end }}
       containers:
-        # Only waits for `kubectl exec`: a restore that a value started would be repeated by a rollback.
+        # Only waits for `kubectl exec`. If a chart value started the restore, `helm rollback` would repeat it.
         - name: maintenance
           {{- include "pistage.container" . | nindent 10 }}
           command: [sh, -c, "trap 'exit 0' TERM; sleep 365d & wait"]

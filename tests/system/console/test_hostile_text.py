@@ -1,4 +1,4 @@
-"""Whatever people, programs and the API write stands on every page as text, and keeps to its place."""
+"""Browser tests that untrusted text cannot inject markup (XSS), break the layout or reorder other text on any page."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from tests.support.master.repositories import a_push, a_repository, a_run_of
 pytestmark = [pytest.mark.browser]
 
 MARKUP = "<img src=x onerror=hack()></script><script>hack()</script>\"'&amp;"
-#: As long as names may be, without a blank at which they could be broken.
+#: A name of the maximum length that ends in a long run of letters, where it cannot wrap.
 NAME = f"{MARKUP}{'W' * 200}"[:200]
-#: Colours, a title and a cleared screen for a terminal; marks that turn what follows them; a megabyte without a blank.
+#: Markup, terminal escapes (color, title, clear screen), bidirectional controls, and a megabyte without a space.
 TEXT = f"{MARKUP}\x1b[31m\x1b]0;title\x07\x1b[2J\u202eback\u2066{'W' * 1_000_000}"
 SHORT = TEXT[:1_500]
 WIDTHS = (1280, 360)
-#: What is wrong with a page: elements that a text became, and marks that turn more than their own text.
+#: Lists a page's defects: elements created from text, and bidirectional controls that affect the following text.
 LOOK = r"""() => {
   const wrong = [...document.querySelectorAll('img, script:not([src]), b')].map((one) => one.outerHTML)
   if ('isHacked' in globalThis) wrong.push('hacked')
@@ -42,7 +42,7 @@ LOOK = r"""() => {
 
 
 async def set_up(cluster: Served, name: str, text: str, *, printed: int = 0) -> list[str]:
-    """The addresses of all pages, with this name and text wherever the cluster takes one."""
+    """Use `name` and `text` everywhere that the cluster accepts them, and return the URLs of all pages."""
     client = cluster.client
     script = f"echo {{{{ .text | q }}}}; head -c {printed} /dev/zero | tr '\\0' W; echo {{{{ .text | q }}}} >&2; exit 3"
     step = {"name": name, "description": text, "run": script}
@@ -105,7 +105,7 @@ async def wrong_with(page: Page) -> list[str]:
 
 
 async def renamed(route: Route) -> None:
-    """Agents and queues with names and labels that no master would take."""
+    """Give the agents or queues in a response names and labels that a master would reject."""
     answer = await route.fetch()
     known = await answer.json()
     for one in known["items"]:
@@ -113,7 +113,7 @@ async def renamed(route: Route) -> None:
     await route.fulfill(response=answer, json=known)
 
 
-async def test_text_is_text_in_its_place_on_every_page(browser: Browser, cluster: Served) -> None:
+async def test_hostile_text_is_harmless_on_every_page(browser: Browser, cluster: Served) -> None:
     paths = await set_up(cluster, NAME, SHORT, printed=1_000_000)
     found: dict[str, list[str]] = {}
     async with a_page(browser, cluster) as page:
@@ -123,16 +123,16 @@ async def test_text_is_text_in_its_place_on_every_page(browser: Browser, cluster
             await page.route(f"**/api/v1/{kind}*", renamed)
         for path in paths:
             await settling.open(path)
-            if path != "/masters":  # where nothing is anybody's
+            if path != "/masters":  # this page has no user text
                 await expect(page.locator("main")).to_contain_text("<img src=x onerror=")
             if wrong := await wrong_with(page):
                 found[path] = wrong
 
-        # And what the API says, in whatever way each page shows an error.
+        # Repeat with hostile API errors, which each page displays in its own way.
         said = {"detail": SHORT}
         await page.route("**/api/v1/**", lambda route: route.fulfill(status=422, json={"code": "invalid", **said}))
-        await page.route("**/api/v1/session", lambda route: route.continue_())  # no page is opened without it
-        forms = {"/login", "/password", "/device", "/search"}  # they read nothing at first
+        await page.route("**/api/v1/session", lambda route: route.continue_())  # every page needs the session
+        forms = {"/login", "/password", "/device", "/search"}  # these send no request when opened
         others = ("/runs/none", "/runs/none/log", "/search?grep=x")
         for path in (*(one for one in PAGES if "{" not in one and one not in forms), *others):
             await settling.open(path, sign="main > *")
@@ -145,10 +145,11 @@ async def test_text_is_text_in_its_place_on_every_page(browser: Browser, cluster
     assert not found, json.dumps({path: [one[:400] for one in wrong] for path, wrong in found.items()}, indent=1)
 
 
-#: Letters that are written from right to left, and marks for it that nothing ends.
+#: Right-to-left letters, and bidirectional controls that are never closed.
 TURNED_NAME = "\u05d0\u05d1 (7) \u05d2\u05ea"
 TURNING = "\u05d0\u202ecd\u2067ef 3\u2066\u05d1 \u05ea"
-#: Finds characters of ours that stand left of what comes before them on their line. Such texts begin and end as above.
+#: Finds console text that is drawn to the left of what precedes it on its line. User text is recognized by the first
+#: and last letters of the strings above.
 ORDER = r"""() => {
   const FOREIGN = /(\u05d0[^]*?\u05ea)/
   const wrong = []
@@ -181,7 +182,7 @@ ORDER = r"""() => {
 
 
 @pytest.mark.nightly("tests/system/console/test_hostile_text.py")
-async def test_text_from_right_to_left_turns_nothing_but_itself(browser: Browser, cluster: Served) -> None:
+async def test_right_to_left_text_does_not_reorder_its_surroundings(browser: Browser, cluster: Served) -> None:
     paths = await set_up(cluster, TURNED_NAME, TURNING)
     found: dict[str, list[str]] = {}
     async with a_page(browser, cluster) as page:
@@ -219,7 +220,7 @@ async def test_an_input_cannot_reverse_the_approval_question(cluster: Served, pa
         assert await place.get_by_text("to production?").inner_text() == "Deploy v1 to production?"
 
 
-async def test_what_a_commit_says_is_text(browser: Browser, tmp_path: Path) -> None:
+async def test_commit_metadata_is_shown_as_plain_text(browser: Browser, tmp_path: Path) -> None:
     texts = {"message": f"{SHORT}\n{SHORT}", "author": SHORT, "sender": SHORT, "commit_url": "javascript:hack()"}
     about = PullRequest(number=1, branch=SHORT, base=SHORT, title=SHORT, author=SHORT, url="javascript:hack()")
     async with a_master(tmp_path) as api, a_page_of_master(browser, api) as page:
@@ -234,9 +235,9 @@ async def test_what_a_commit_says_is_text(browser: Browser, tmp_path: Path) -> N
             await expect(page.locator("main")).to_contain_text("<img src=x onerror=")
             await expect(page.locator("a[href^=javascript]")).to_have_count(0)
             assert await wrong_with(page) == [], path
-        await api.submit()  # a row without any of it
+        await api.submit()  # a row without Git context
         await settling.open("/runs", sign="tbody tr:nth-child(4)")
         for width in WIDTHS:
             await page.set_viewport_size({"width": width, "height": 800})
             heights = await page.locator("tbody tr").evaluate_all("rows => rows.map((row) => row.offsetHeight)")
-            assert max(heights) - min(heights) <= 1, heights  # the line between rows
+            assert max(heights) - min(heights) <= 1, heights  # allow for the border between rows

@@ -84,7 +84,7 @@ async def test_the_inbox_refuses_what_it_cannot_store(tmp_path: Path, monkeypatc
     def full(fd: int) -> None:
         raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
 
-    with monkeypatch.context() as patched, pytest.raises(PistageError, match="cannot be kept: Disk quota exceeded"):
+    with monkeypatch.context() as patched, pytest.raises(PistageError, match="cannot be stored: Disk quota exceeded"):
         patched.setattr(os, "fsync", full)
         await inbox.keep(a_delivery(1))
     await inbox.keep(a_delivery(2))

@@ -5,5 +5,5 @@ fast. Commands declare their options with `arguments`, reach a cluster through `
 `foreground` and `run_follower` follow a run. `local` has the embedded cluster and the working tree, and `process` sets
 up signals and logging.
 
-See docs/internals/decisions/0016-verbs.md and docs/internals/decisions/0002-embedded-cluster.md.
+See docs/internals/decisions/0016-cli-startup.md and docs/internals/decisions/0002-embedded-cluster.md.
 """

@@ -5,7 +5,7 @@ implements retries and failover on top of the `network` interface, which has an 
 blocking one (`sockets`, used with `blocking` and `workers`). `streams`, `logs` and `positions` resume event and log
 streams. `artifacts` and `backup` download files, and `shells` connects to debug shells.
 
-See docs/reference/api.md and docs/internals/decisions/0016-verbs.md.
+See docs/reference/api.md and docs/internals/decisions/0016-cli-startup.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 Several masters form a cluster that elects a leader with Raft. Every change is a command: the leader proposes it, a
 quorum stores it in the Raft log, and each master applies it to its copy of the state. Any master serves requests, and
 forwards changes to the leader. Step logs bypass Raft: the leader writes them to files and replicates them to other
-masters. See docs/internals/decisions/0005-a-group-of-masters.md.
+masters. See docs/internals/decisions/0005-raft-cluster.md.
 
 `service.Master` starts all components and closes them in reverse order, and `recovery` repairs a data directory
 offline. The subpackages are layered, so their imports form no cycles:

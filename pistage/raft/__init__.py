@@ -3,7 +3,7 @@
 `Node.step(event)` takes one of the `events` and returns the `actions` to execute. The core is deterministic: it has no
 clock, socket, disk, thread or randomness of its own. `node` dispatches to `election`, `leader`, `replication`, `reads`,
 `membership`, `transfer` and `snapshots`, which all operate on `state`. `pistage.master.consensus` is the production
-driver. See docs/internals/decisions/0005-a-group-of-masters.md.
+driver. See docs/internals/decisions/0005-raft-cluster.md.
 
 Section numbers in comments refer to "In Search of an Understandable Consensus Algorithm" (the paper) and "Consensus:
 Bridging Theory and Practice" (Ongaro's dissertation).

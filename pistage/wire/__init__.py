@@ -3,7 +3,7 @@
 `session` defines the agent protocol, `peers` and `log_replication` the protocols between masters, and `entries` the
 encoding of commands. The other modules define smaller requests and shared formats. Only what agents need is imported
 here. Field order, names and tags are fixed, because other versions of Pistage read them. See
-docs/internals/decisions/0008-leases-and-the-agents-journal.md and docs/internals/decisions/0005-a-group-of-masters.md.
+docs/internals/decisions/0008-leases-and-the-agents-journal.md and docs/internals/decisions/0005-raft-cluster.md.
 """
 
 from pistage.wire.clock import now_ms

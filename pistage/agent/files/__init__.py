@@ -3,5 +3,5 @@
 `transfers` uploads and downloads bundles of files. It splits their contents into content-addressed blocks with
 `chunking`, and sends them with `requests`. `block_cache` retains the blocks of caches on the agent's disk.
 
-See docs/internals/decisions/0019-stored-files.md.
+See docs/internals/decisions/0019-artifact-storage.md.
 """

@@ -4,5 +4,5 @@
 the same masks to the agent's own log. `outbox` buffers masked output until the master acknowledges it, using one
 `stream` state machine for each stdout and stderr.
 
-See docs/internals/decisions/0004-output-survives-the-agent.md and docs/internals/decisions/0020-secrets.md.
+See docs/internals/decisions/0004-log-capture.md and docs/internals/decisions/0020-secrets.md.
 """

@@ -4,7 +4,7 @@
 `kubernetes` run containers, and `process` implements `sandbox` and `host`. `supervisor` talks to the C program that
 runs inside step containers.
 
-See docs/internals/decisions/0015-what-stands-beside-a-step.md.
+See docs/internals/decisions/0015-step-supervisor.md.
 """
 
 from __future__ import annotations

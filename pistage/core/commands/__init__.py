@@ -6,7 +6,7 @@ them.
 
 To make applying a command deterministic, the proposer chooses all ids and random numbers, and `Replica.propose` sets
 the time (`at`, milliseconds UTC). The meaning of a released command never changes; a new meaning needs a new `kind`.
-See docs/internals/decisions/0003-log-state-and-output.md.
+See docs/internals/decisions/0003-storage.md.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ error and changes nothing. Any other exception is a bug, and the process must ex
 
 Masters compare a digest of all results, including error messages (but not hints), and some reasons are stored in the
 tables. These strings must therefore not change while masters of two releases can share a cluster. See
-docs/internals/decisions/0003-log-state-and-output.md.
+docs/internals/decisions/0003-storage.md.
 """
 
 from pistage.core.machine.apply import apply

@@ -4,5 +4,5 @@
 `git`, `reuse`, `runtime_expressions`, `scheduled_time` and `secrets`. `changes`, `resolved_tasks` and `untrusted`
 derive modified plans. `env_vars`, `git_variables`, `compat` and `plugin_variables` build the environment of a step.
 Plans are created by `core.definition.planner`. See docs/internals/architecture.md and
-docs/internals/decisions/0017-late-values.md.
+docs/internals/decisions/0017-runtime-expressions.md.
 """

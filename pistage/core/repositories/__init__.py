@@ -4,5 +4,5 @@
 resulting runs. `commits` holds the pipeline files to plan. `statuses`, `approval_gates` and `head_states` summarize
 results. `untrusted`, `merge_queue` and `pushes` determine trust and who pushed. `settings` and `environments` hold the
 configuration. See docs/internals/decisions/0025-repositories.md and
-docs/internals/decisions/0030-verdicts-on-commits.md.
+docs/internals/decisions/0030-commit-statuses.md.
 """

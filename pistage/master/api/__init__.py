@@ -5,5 +5,5 @@ declared with `declaration.Route`. `routes` gives each route class its component
 with `leader_proxy`, `read_consistency`, `query_checks` and `anonymous_fields`. `openapi` generates the OpenAPI document
 from the same declarations. The HTTP server and authentication are in `pistage.master.web`.
 
-See docs/reference/api.md, and docs/internals/decisions/0005-a-group-of-masters.md for request forwarding.
+See docs/reference/api.md, and docs/internals/decisions/0005-raft-cluster.md for request forwarding.
 """

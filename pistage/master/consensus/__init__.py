@@ -3,5 +3,5 @@
 The rest of the master uses `replica` to propose commands and order reads, and `pending` tracks those requests. `driver`
 executes the core's actions on `raft_log`, the state and `peers`, and `trimming` decides on log compaction. `bootstrap`,
 `handshake` and `members` form the cluster and change its membership. `clock` agrees on the time. See
-docs/internals/decisions/0005-a-group-of-masters.md.
+docs/internals/decisions/0005-raft-cluster.md.
 """

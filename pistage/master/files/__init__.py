@@ -5,5 +5,5 @@ selects. `bundle_reader` reads the files in a bundle. `quotas` and `retention` l
 repairs and garbage collects blocks. `block_archiver` and `archived_blocks` copy artifacts to the archive. `storage`
 wires them together.
 
-See docs/internals/decisions/0019-stored-files.md.
+See docs/internals/decisions/0019-artifact-storage.md.
 """

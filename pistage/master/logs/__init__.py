@@ -6,5 +6,5 @@ masters. `compactor` compresses finished attempts into a `compacted_file`, using
 moves old logs to the `archive`, `retention` deletes them, and `run_archive` packs them for backups. `reading` serves
 readers.
 
-See docs/internals/decisions/0006-copies-of-output.md and docs/internals/decisions/0009-output-kept-and-found.md.
+See docs/internals/decisions/0006-log-replication.md and docs/internals/decisions/0009-log-format.md.
 """

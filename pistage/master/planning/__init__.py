@@ -5,5 +5,5 @@ and `stored_warnings`. `commits`, `manual_runs` and `scheduled` build submission
 `refused_run` creates a failing plan when a trigger cannot be planned. `runtime_expressions` evaluates the values that
 become known only during a run.
 
-See docs/guides/pipelines.md and docs/internals/decisions/0017-late-values.md.
+See docs/guides/pipelines.md and docs/internals/decisions/0017-runtime-expressions.md.
 """

@@ -5,5 +5,5 @@ external ones. `attempt_secrets` decides which secrets an attempt receives, with
 `requesting_actions` and `shell_rule`. `credentials`, `registries`, `secret_inputs` and `stored_passwords` store other
 confidential values as secrets. `id_tokens` signs identity tokens with keys from `derived_keys` and `rsa_keys`.
 
-See docs/internals/decisions/0020-secrets.md and docs/internals/decisions/0031-identities-and-guards.md.
+See docs/internals/decisions/0020-secrets.md and docs/internals/decisions/0031-identity-checks.md.
 """

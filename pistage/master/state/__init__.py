@@ -3,5 +3,5 @@
 `database` applies Raft entries to `state.db` and provides readers, which `read_connection` and `step_budget` stop from
 blocking the event loop. `queries` holds the SQL that reads the state. `checksums` detects disk corruption, `snapshots`
 copies the state for other masters and backups, and `layout` defines the data directory. See
-docs/internals/decisions/0003-log-state-and-output.md and docs/internals/decisions/0027-the-short-way.md.
+docs/internals/decisions/0003-storage.md and docs/internals/decisions/0027-master-performance.md.
 """

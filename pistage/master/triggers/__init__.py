@@ -5,5 +5,5 @@ On the leader, `schedules` starts cron runs, with back-pressure from `backlog`; 
 master, `webhook_inbox` stores webhook deliveries while there is no leader.
 
 See docs/internals/decisions/0010-schedules.md, docs/internals/decisions/0012-triggers.md and
-docs/internals/decisions/0013-notices.md.
+docs/internals/decisions/0013-notifications.md.
 """

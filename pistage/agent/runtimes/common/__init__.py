@@ -4,5 +4,5 @@
 `step_users` hold the rules for setting up a container. `programs` and `packages` run scripts with their requirements,
 and `output_files` reads what steps export. `registry`, `pulls` and `image_ids` resolve and pull images.
 
-See docs/internals/decisions/0015-what-stands-beside-a-step.md.
+See docs/internals/decisions/0015-step-supervisor.md.
 """

@@ -5,5 +5,5 @@ command under the guard of `guarded_child`, and `shell_child` runs debug shells.
 `secret_files` prepare a command's files. `directory_files`, `directory_contents`, `open_directories` and `tree_removal`
 access directories that steps can modify, without following their links.
 
-See docs/internals/decisions/0015-what-stands-beside-a-step.md.
+See docs/internals/decisions/0015-step-supervisor.md.
 """

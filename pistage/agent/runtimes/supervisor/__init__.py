@@ -5,7 +5,7 @@ nothing from an image or from a step's environment. `frames` and `requests` defi
 command's exit status in its output. `listed_files` and `file_requests` transfer files, `services` and `ports` support
 services, and `shell` and `socket_pipes` provide debug shells.
 
-See docs/internals/decisions/0015-what-stands-beside-a-step.md.
+See docs/internals/decisions/0015-step-supervisor.md.
 """
 
 from __future__ import annotations

@@ -2,5 +2,5 @@
 
 There is one module each for `schedules`, `backfills`, `webhooks`, `afters` (downstream pipelines) and `notices`
 (notification channels). See docs/internals/decisions/0010-schedules.md, docs/internals/decisions/0012-triggers.md and
-docs/internals/decisions/0013-notices.md.
+docs/internals/decisions/0013-notifications.md.
 """

@@ -290,7 +290,7 @@ _OF_STEPS: Final = (
         "Call an action by name, or a file of the same commit such as `./build.yaml`.",
         text(),
         KeyPlacement.STEP,
-        more="See [actions](../guides/reuse.md).",
+        more="See [actions](../guides/actions.md).",
     ),
     KeySpec(
         "from",
@@ -318,7 +318,7 @@ _OF_STEPS: Final = (
         "Plugin settings, passed as `PLUGIN_` variables.",
         {"type": "object"},
         STEPS,
-        more="See [plugins](../guides/reuse.md#use-drone-and-woodpecker-plugins).",
+        more="See [plugins](../guides/actions.md#use-drone-and-woodpecker-plugins).",
     ),
 )
 

@@ -5,5 +5,5 @@ actions into a `task_builder`, `graph` orders the tasks, and `reservation` compu
 `isolation` and the `*_checks` and `*_warnings` modules validate the result. `path_filters` and `local_runs` skip tasks
 of a finished plan, and `runtime_expressions` evaluates what depends on the outputs of other tasks.
 
-See docs/reference/pipeline-syntax.md and docs/internals/decisions/0017-late-values.md.
+See docs/reference/pipeline-syntax.md and docs/internals/decisions/0017-runtime-expressions.md.
 """

@@ -5,5 +5,5 @@
 `secret_values` and `runtime_expressions` define special values. `script_injection`, `taint`, `shell_contexts` and
 `untrusted_inputs` stop untrusted values from becoming code. `chats` and the `notice_*` modules build notifications.
 
-See docs/internals/decisions/0014-values.md and docs/internals/decisions/0017-late-values.md.
+See docs/internals/decisions/0014-values.md and docs/internals/decisions/0017-runtime-expressions.md.
 """

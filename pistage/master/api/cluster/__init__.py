@@ -4,5 +4,5 @@
 `demand` cover agents, queues and autoscaling. `backups` serves backups and confirms restores. `health` serves the
 health checks and the metrics, including those from `fleet_metrics`.
 
-See docs/internals/decisions/0005-a-group-of-masters.md.
+See docs/internals/decisions/0005-raft-cluster.md.
 """

@@ -4,5 +4,5 @@
 `live_run` for the run's status, and encodes them with `formats` and `encoding`. `streaming` sends the result with
 back-pressure. Clients that follow a run use `event_stream`, and share work through `event_cache`.
 
-See docs/internals/decisions/0009-output-kept-and-found.md.
+See docs/internals/decisions/0009-log-format.md.
 """

@@ -5,5 +5,5 @@
 using `webhook_delivery` to verify them and `webhook_runs` to create runs. `notices` manages notification channels.
 
 See docs/internals/decisions/0010-schedules.md, docs/internals/decisions/0012-triggers.md and
-docs/internals/decisions/0013-notices.md.
+docs/internals/decisions/0013-notifications.md.
 """

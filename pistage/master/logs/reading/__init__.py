@@ -4,5 +4,5 @@
 through `files`, with `gaps` describing missing data. `lines` and `line_starts` assemble lines, and `search` matches
 them against a `pattern`. `fair_share` limits the event loop time that readers use.
 
-See docs/internals/decisions/0009-output-kept-and-found.md.
+See docs/internals/decisions/0009-log-format.md.
 """

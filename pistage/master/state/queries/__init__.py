@@ -1,5 +1,5 @@
 """The SQL queries that read `state.db`, with one module per subject.
 
 Most functions take a `Snapshot` from `state.database`, and return rows or small value objects. Only `core.machine`
-writes the tables. See docs/internals/decisions/0003-log-state-and-output.md.
+writes the tables. See docs/internals/decisions/0003-storage.md.
 """

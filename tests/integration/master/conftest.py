@@ -1,4 +1,4 @@
-"""What many tests of masters share."""
+"""Shared fixtures for the integration tests of the master."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -10,6 +10,9 @@ from tests.support.master.fakes import Api, a_master
 
 @pytest.fixture
 async def api(tmp_path: Path) -> AsyncIterator[Api]:
-    """A master of the test's own. With `each`, one for all values: starting it takes longer than to ask it."""
+    """Start a master for this test.
+
+    With `each`, all values share one master, because starting it takes longer than a request.
+    """
     async with a_master(tmp_path) as api:
         yield api

@@ -1,4 +1,4 @@
-"""What a credential allows, and how soon that changes."""
+"""Authorization on a real master: the permissions that a token grants, and how quickly changes to them take effect."""
 
 import asyncio
 import traceback
@@ -36,7 +36,7 @@ async def roles(api: Api) -> dict[str, str]:
     )
 
 
-async def test_a_token_allows_what_both_it_and_its_user_do(api: Api) -> None:
+async def test_token_permissions_are_limited_by_its_scope_and_its_user(api: Api) -> None:
     ada = await a_user(api, "ada", default="viewer", shop="admin")
     root = await a_user(api, "root", is_operator=True)
     assert await roles(ada) == {"default": "viewer", "shop": "admin"}
@@ -47,7 +47,7 @@ async def test_a_token_allows_what_both_it_and_its_user_do(api: Api) -> None:
     assert await roles(await a_token(api, "root", role="admin")) == {"default": "admin", "shop": "admin"}
 
 
-async def test_a_token_for_one_project_need_not_name_it(api: Api) -> None:
+async def test_project_scoped_token_selects_its_project_by_default(api: Api) -> None:
     await a_user(api, "ada", default="editor", shop="editor")
     ada = await a_token(api, "ada", project="shop")
     run = await ada.submit()
@@ -55,7 +55,7 @@ async def test_a_token_for_one_project_need_not_name_it(api: Api) -> None:
     assert (await ada.call("GET", f"{RUNS}?project=default"))[0] == 404
 
 
-async def test_a_hidden_project_answers_as_one_that_does_not_exist(api: Api) -> None:
+async def test_hidden_project_is_indistinguishable_from_a_missing_one(api: Api) -> None:
     ada = await a_user(api, "ada", default="admin")
     hidden = await ada.call("GET", f"{RUNS}?project=shop")
     await propose(api, c.RemoveProject(name="shop"))
@@ -64,20 +64,20 @@ async def test_a_hidden_project_answers_as_one_that_does_not_exist(api: Api) -> 
     assert hidden[1]["hint"].startswith("known: default; select one with --project, PISTAGE_PROJECT")
 
 
-async def test_a_refusal_names_the_role_that_is_missing(api: Api) -> None:
+async def test_403_hint_names_the_missing_role(api: Api) -> None:
     ada = await a_user(api, "ada", default="viewer")
     status, refusal = await ada.call("POST", RUNS, data=HELLO)
     assert status == 403
     assert refusal["hint"] == "an admin can grant it: pistage member add ada --role runner --project default"
 
 
-async def test_an_expired_token_says_so(api: Api) -> None:
+async def test_expired_token_is_rejected_as_expired(api: Api) -> None:
     await a_user(api, "ada", default="viewer")
     status, refusal = await (await a_token(api, "ada", age_ms=-60_000)).call("GET", RUNS)
     assert (status, refusal["detail"]) == (401, "this token has expired")
 
 
-async def test_a_user_of_the_same_name_inherits_nothing(api: Api) -> None:
+async def test_recreated_user_inherits_no_tokens_or_roles(api: Api) -> None:
     first = await a_user(api, "ada", default="admin")
     await propose(api, c.RemoveUser(name="ada"))
     second = await a_user(api, "ada")
@@ -86,7 +86,7 @@ async def test_a_user_of_the_same_name_inherits_nothing(api: Api) -> None:
 
 
 def not_for_requests(real: Callable[..., object]) -> Callable[..., object]:
-    """Fails a request that calls it. The master's own work goes on meanwhile, and may call it."""
+    """Wrap `real` so that a call from a request handler fails. The master's background tasks can still call it."""
 
     def guarded(*args: object, **kwargs: object) -> object:
         assert not any("aiohttp" in frame.filename for frame in traceback.extract_stack())
@@ -95,7 +95,7 @@ def not_for_requests(real: Callable[..., object]) -> Callable[..., object]:
     return guarded
 
 
-async def test_checking_a_request_reads_and_writes_nothing(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_authorizing_a_request_does_not_access_the_database(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     ada = await a_user(api, "ada", default="viewer")
     async with a_browser(api.url) as browser:
         await log_in(browser, token=TOKEN)
@@ -116,7 +116,7 @@ async def test_the_last_use_of_a_token_is_recorded_with_the_next_report(api: Api
 
 
 @pytest.mark.parametrize(("change", "status"), [("token", 401), ("user", 401), ("member", 404), ("role", 200)])
-async def test_who_follows_a_log_is_cut_off_by_a_loss_of_rights(api: Api, change: str, status: int) -> None:
+async def test_log_stream_is_closed_when_the_user_loses_permissions(api: Api, change: str, status: int) -> None:
     ada, bob = await a_user(api, "ada", default="editor"), await a_user(api, "bob", default="viewer")
     run = await ada.submit()
     path = f"{RUNS}/{run['id']}/logs?follow=1"
@@ -135,7 +135,7 @@ async def test_who_follows_a_log_is_cut_off_by_a_loss_of_rights(api: Api, change
         await his.read()
 
 
-async def test_a_change_is_refused_if_its_caller_loses_the_right_before_its_body_has_come(
+async def test_write_is_rejected_if_the_user_is_removed_while_sending_the_body(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     root = await a_user(api, "root", is_operator=True)
@@ -153,7 +153,7 @@ async def test_a_change_is_refused_if_its_caller_loses_the_right_before_its_body
     assert not api.master.context.directory.accounts
 
 
-async def test_a_revoked_cluster_token_is_for_agents_alone_until_it_is_replaced(tmp_path: Path) -> None:
+async def test_revoked_cluster_token_works_only_for_agents_until_replaced(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, a_browser(api.url) as browser:
         await log_in(browser, token=TOKEN)
         await propose(api, c.RevokeClusterToken(digest=api.master.context.gate.cluster_token_digest))

@@ -1,4 +1,4 @@
-"""The directory of each master follows its state."""
+"""Each master's in-memory directory of users, tokens and projects follows the replicated state of a Raft group."""
 
 from pathlib import Path
 
@@ -10,7 +10,7 @@ from pistage.master.access.directory import Directory
 from tests.support.master.consensus.replicas import a_group, a_run, eventually
 
 
-async def test_a_master_that_gets_a_snapshot_learns_what_was_given_and_taken_meanwhile(tmp_path: Path) -> None:
+async def test_directory_is_updated_when_a_snapshot_is_installed(tmp_path: Path) -> None:
     async with a_group(tmp_path, entries_kept=5) as group:
         await group.propose(c.RaiseVersion(command_version=versions.NEWEST))
         await group.propose(c.AddUser(name="ada", owner="o"))
@@ -27,7 +27,8 @@ async def test_a_master_that_gets_a_snapshot_learns_what_was_given_and_taken_mea
             await group.propose(c.PutMember(project="default", user="ada", role=Role.RUNNER, owner="o"))
             for number in range(50):
                 await group.propose(a_run(f"r{number}"))
-            for name in [one.node_id for one in group.replicas if one is not away]:  # they drop their logs
+            # Restarting makes them trim their Raft logs.
+            for name in [one.node_id for one in group.replicas if one is not away]:
                 await group.stop(name)
                 await group.start(name)
             await group.propose(a_run("last"))

@@ -1,4 +1,4 @@
-"""Hashes of passwords, and the order in which they are checked."""
+"""Password hashing with Argon2id, and the queue that limits and orders concurrent password checks."""
 
 import asyncio
 import sys
@@ -17,7 +17,7 @@ RIGHT = "correct horse battery"
 
 
 class HeldChecks:
-    """Stands in for Argon2id: notes each password, and answers once it is let go."""
+    """A fake Argon2id check that records each password and blocks until the test releases it."""
 
     def __init__(self) -> None:
         self.begun: list[str] = []
@@ -43,7 +43,7 @@ async def outcome_of(work: Passwords, user: str, password: str, address: str) ->
         return refusal.code
 
 
-async def test_a_hash_is_salted_argon2id_and_takes_every_spelling_of_a_letter() -> None:
+async def test_password_is_normalized_and_hashed_with_salted_argon2id() -> None:
     work, composed = Passwords(), "caf\u00e9 au lait, please"
     stored = await work.hash(composed)
     assert stored.startswith("$argon2id$v=19$m=19456,t=2,p=1$")
@@ -53,21 +53,23 @@ async def test_a_hash_is_salted_argon2id_and_takes_every_spelling_of_a_letter() 
 
 
 @pytest.mark.parametrize("password", ["", "x" * 11, "e\u0301" * 11, "x" * 257])
-async def test_a_new_password_has_a_sensible_length(password: str) -> None:
+async def test_new_password_must_have_12_to_256_characters(password: str) -> None:
     with pytest.raises(PistageError, match="a password must have 12 to 256 characters"):
         await Passwords().hash(password)
 
 
-def test_without_a_hash_one_of_the_same_cost_is_checked() -> None:
+def test_missing_hash_is_replaced_by_a_dummy_of_equal_cost() -> None:
     real, stand_in = passwords.hash_of(RIGHT).split("$"), passwords._hash_of_nothing().split("$")
     assert (real[:4], [len(part) for part in real]) == (stand_in[:4], [len(part) for part in stand_in])
     assert not any(passwords.verify_password(password, stored) for password in ("", RIGHT) for stored in ("", None))
 
 
 def test_other_threads_run_while_a_password_is_checked() -> None:
-    """Python takes the GIL from nobody here, so this thread goes on only if the library lets go of it."""
+    """The switch interval is too long for Python to preempt a thread, so this thread continues only if the library
+    releases the GIL.
+    """
     stored, checked = passwords.hash_of(RIGHT), []
-    passwords.verify_password(RIGHT, stored)  # its imports let go of it, too
+    passwords.verify_password(RIGHT, stored)  # warm up: its imports also release the GIL
     is_seen = False
 
     def check() -> None:
@@ -85,7 +87,7 @@ def test_other_threads_run_while_a_password_is_checked() -> None:
     assert len(checked) < 200
 
 
-async def test_under_a_flood_few_checks_run_few_wait_and_another_address_is_next(held: HeldChecks) -> None:
+async def test_login_flood_does_not_starve_other_addresses(held: HeldChecks) -> None:
     work = Passwords()
     async with asyncio.TaskGroup() as tasks:
         flood = [tasks.create_task(outcome_of(work, f"user-{n}", "guess", "192.0.2.1")) for n in range(200)]
@@ -101,14 +103,14 @@ async def test_under_a_flood_few_checks_run_few_wait_and_another_address_is_next
     assert {one.result() for one in flood} == {False, Code.UNAVAILABLE}
 
 
-async def test_guesses_at_the_same_time_are_slowed_like_others(held: HeldChecks) -> None:
+async def test_concurrent_password_guesses_are_throttled(held: HeldChecks) -> None:
     work = Passwords(lambda: 0.0)
     held.may_end.release(1000)
     outcomes = await asyncio.gather(*(outcome_of(work, "ada", "guess", "192.0.2.1") for _ in range(50)))
     assert (outcomes.count(False), outcomes.count(Code.FORBIDDEN)) == (FREE_TRIES, 50 - FREE_TRIES)
 
 
-async def test_clients_that_hang_up_free_their_places(held: HeldChecks) -> None:
+async def test_disconnected_clients_free_their_queue_slots(held: HeldChecks) -> None:
     work = Passwords()
     async with asyncio.TaskGroup() as tasks:
         gone = [tasks.create_task(outcome_of(work, f"user-{n}", "guess", "192.0.2.1")) for n in range(10)]

@@ -1,4 +1,6 @@
-"""A strict project closes the permissive defaults, and says beforehand what that changes."""
+"""Strict projects on a real master: the permissive defaults are turned off, and the API previews the effects of doing
+so.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -74,7 +76,7 @@ async def at_a_forge(api: Api, git: GitServer, clone_token: str = "") -> StoredR
         return await repository_queries.named(snapshot, "default", NAME)
 
 
-async def test_runs_of_repositories_get_only_secrets_that_name_them(api: Api) -> None:
+async def test_repository_runs_get_only_secrets_bound_to_the_repository(api: Api) -> None:
     await a_repository(api)
     await put_secret(api)
     assert await effects(api) == ["secret key: runs of repositories do not get it; no recent one asked for it"]
@@ -105,12 +107,12 @@ async def test_only_labels_of_a_join_token_count_for_secrets(api: Api) -> None:
     async with shown(api, "invited") as own, connected(own, "invited", "invited") as (agent, _):
         await api.submit(DEPLOY + "agent: zone=prod\n")
         assign = await agent.receive(wire.Assign)
-        assert await asked(api, assign) == "forbidden"  # with the cluster's token
+        assert await asked(api, assign) == "forbidden"  # requested with the cluster token
         assert await asked(own, assign) == GIVEN
 
 
 @pytest.mark.parametrize("opts_in", [False, True])
-async def test_a_shell_on_host_needs_the_consent_of_the_agent(api: Api, tmp_path: Path, opts_in: bool) -> None:
+async def test_host_shell_requires_the_agent_to_opt_in(api: Api, tmp_path: Path, opts_in: bool) -> None:
     await a_project(api, "default", is_strict=True)
     async with at_work(api, tmp_path, allow_host_shells=opts_in) as (run_id, _), Client([api.url], TOKEN) as client:
         assert bool(await effects(api)) is not opts_in
@@ -126,7 +128,7 @@ async def test_no_token_is_sent_for_a_public_repository(api: Api, git: GitServer
     assert (remote.url, remote.username, remote.password) == (repository.settings.url, "", "")
 
 
-async def test_agents_never_get_the_token_of_the_forge(api: Api, git: GitServer) -> None:
+async def test_agents_never_get_the_git_provider_api_token(api: Api, git: GitServer) -> None:
     git.login = ("any", "login")
     repository, remotes = await at_a_forge(api, git), AgentRemotes(api.master.context.remotes)
     assert (await remotes.remote_of(repository, is_strict=False)).password == "writes"
@@ -138,7 +140,7 @@ async def test_agents_never_get_the_token_of_the_forge(api: Api, git: GitServer)
     assert (await remotes.remote_of(await at_a_forge(api, git, "reads"), is_strict=True)).password == "reads"
 
 
-async def test_in_an_outage_only_a_repository_that_was_private_gets_a_login(
+async def test_outage_sends_credentials_only_for_known_private_repositories(
     api: Api, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(agent_remotes, "_ANSWER_KEPT_S", 0)
@@ -151,11 +153,11 @@ async def test_in_an_outage_only_a_repository_that_was_private_gets_a_login(
 
 
 @pytest.mark.parametrize("ends_joins", [False, True])
-async def test_retiring_the_token_of_the_cluster_can_end_new_joins(api: Api, ends_joins: bool) -> None:
+async def test_retiring_the_cluster_token_can_block_new_agents(api: Api, ends_joins: bool) -> None:
     chief = await a_user(api, "chief", is_operator=True)
     async with connected(api, "listed"), Client([api.url], chief.token) as client:
         await client.revoke_token("cluster", ends_joins=ends_joins)
-        await client.revoke_token("cluster")  # does not open it again
+        await client.revoke_token("cluster")  # does not allow joins again
     await join(api, await a_line(chief), "invited")
     async with shown(api, "invited") as own:
         for caller, name, is_admitted in ((api, "listed", True), (own, "invited", True), (api, "new", not ends_joins)):

@@ -1,4 +1,6 @@
-"""An agent gets no work that it cannot do, in whichever order tasks and versions of agents come."""
+"""The master assigns a task only to agents that support its features, regardless of the order in which tasks and old or
+new (fake) agents arrive.
+"""
 
 import asyncio
 from pathlib import Path
@@ -10,7 +12,7 @@ from pistage.core.model import Feature
 from pistage.master.consensus.members import Members
 from tests.support.master.fakes import HELLO_YAML, a_master, an_agent
 
-#: For each thing that the first release lacks, the keys of a group that ask for it.
+#: For each feature that the first release lacks, the task keys that require it.
 NEWER = {
     "secrets": "secrets: {KEY: key}, run: x",
     "artifacts": "artifacts: {a: a}, run: x",
@@ -27,7 +29,7 @@ def asking_for(what: str) -> str:
 
 
 @pytest.mark.parametrize("is_plain_first", [True, False])
-async def test_an_older_agent_gets_the_plain_tasks_and_no_others(tmp_path: Path, is_plain_first: bool) -> None:
+async def test_old_agent_gets_only_tasks_without_newer_features(tmp_path: Path, is_plain_first: bool) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (old, _):
         if is_plain_first:
             await api.submit(HELLO_YAML)
@@ -39,7 +41,7 @@ async def test_an_older_agent_gets_the_plain_tasks_and_no_others(tmp_path: Path,
             assert {(await new.receive(wire.Assign)).run_id for _ in newer} == {run["id"] for run in newer}
 
 
-async def test_an_agent_that_comes_back_older_is_not_sent_what_it_was_chosen_for(tmp_path: Path) -> None:
+async def test_downgraded_agent_is_not_sent_an_unsupported_assignment(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         async with an_agent(api, features=tuple(Feature)) as (agent, _):
             run = await api.submit(asking_for("artifacts"))
@@ -51,13 +53,13 @@ async def test_an_agent_that_comes_back_older_is_not_sent_what_it_was_chosen_for
         assert (attempt["state"], "lacks artifacts and caches" in attempt["reason"]) == ("lost", True)
 
 
-async def test_an_agent_that_connects_in_the_first_moment_of_a_cluster_is_not_taken_for_an_old_one(
+async def test_agent_connecting_during_bootstrap_keeps_its_features(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lead = Members.lead
 
     async def lead_slowly(members: Members) -> None:
-        await asyncio.sleep(0.3)  # as if the other masters had not said their versions yet
+        await asyncio.sleep(0.3)  # as if the other masters had not reported their versions yet
         await lead(members)
 
     monkeypatch.setattr(Members, "found_cluster", lambda _: asyncio.sleep(0))

@@ -1,4 +1,4 @@
-"""Cleanup through a master: removed runs are gone everywhere, and so are agents that do not come back."""
+"""Cleanup on a real master: removing runs with their logs, and removing agents that do not reconnect."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -27,7 +27,7 @@ async def agents_of(api: Api) -> list[str]:
 
 
 async def until_said(ask: Callable[[Api], Awaitable[list[str]]], api: Api, said: list[str]) -> None:
-    """Ask the master until the answer is `said`."""
+    """Poll the master with `ask` until the result equals `said`."""
     async with asyncio.timeout(60):
         while await ask(api) != said:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
@@ -37,7 +37,7 @@ async def remove(api: Api, run: dict[str, Any]) -> tuple[int, Any]:
     return await api.call("DELETE", f"/api/v1/runs/{run['id']}")
 
 
-async def test_a_run_is_removed_with_its_output_unless_another_run_needs_it(tmp_path: Path) -> None:
+async def test_run_is_removed_with_its_logs_unless_pinned(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         first, second = await a_run(api, agent), await a_run(api, agent)
         await api.call("POST", f"/api/v1/runs/{second['id']}/pin")
@@ -53,7 +53,7 @@ async def test_a_run_is_removed_with_its_output_unless_another_run_needs_it(tmp_
         assert await names_of(api) == ["Hello#2"] and has_output(tmp_path, second)
 
 
-async def test_a_run_whose_tasks_a_retry_kept_is_removed_after_the_retry(tmp_path: Path) -> None:
+async def test_run_cannot_be_removed_while_a_retry_uses_its_tasks(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         failed = await failed_chain(api, agent)
         _, again = await retry(api, failed["id"], {"failed": True})
@@ -65,13 +65,13 @@ async def test_a_run_whose_tasks_a_retry_kept_is_removed_after_the_retry(tmp_pat
         assert (await remove(api, failed))[0] == 204
 
 
-async def test_runs_beyond_the_limits_of_their_history_are_removed(tmp_path: Path) -> None:
+async def test_runs_beyond_the_history_limits_are_removed(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         for _ in range(4):
             await a_run(api, agent)
         await keep(api, "*", age_s=None, history_runs_max=2)
         await until_said(names_of, api, ["Hello#4", "Hello#3"])
-        assert (await keep(api, "*", age_s=None))["history_runs_max"] == 2  # a client that knows no such bound
+        assert (await keep(api, "*", age_s=None))["history_runs_max"] == 2  # like a client that predates this limit
         await keep(api, "*", age_s=None, history_runs_max=None, history_age_s=0.001)
         await until_said(names_of, api, [])
 
@@ -87,7 +87,7 @@ async def test_pinned_runs_do_not_count_towards_the_limits_of_history(tmp_path: 
         await until_said(names_of, api, ["Hello#5", "Hello#3", "Hello#2", "Hello#1"])
 
 
-async def test_a_lost_agent_is_removed_after_a_while_and_an_ephemeral_one_when_it_leaves(tmp_path: Path) -> None:
+async def test_lost_and_ephemeral_agents_are_removed(tmp_path: Path) -> None:
     async with a_master(tmp_path, heartbeat=0.05, lease=0.2, lost_agents_kept=0.0) as api:
         async with an_agent(api):
             pass
@@ -98,10 +98,11 @@ async def test_a_lost_agent_is_removed_after_a_while_and_an_ephemeral_one_when_i
             await agent.send(wire.Leaving())
             assert await agents_of(api) == ["up"]
         await until_said(agents_of, api, [])
-        await until(lambda: not api.master.context.sessions._last_heard)  # type: ignore[attr-defined]  # nor in memory
+        # Also removed from memory.
+        await until(lambda: not api.master.context.sessions._last_heard)  # type: ignore[attr-defined]
 
 
-async def test_the_credential_of_an_agent_that_is_gone_goes_after_a_while(
+async def test_credential_of_an_absent_agent_is_eventually_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
@@ -116,7 +117,7 @@ async def test_the_credential_of_an_agent_that_is_gone_goes_after_a_while(
         assert sorted(await known(api)) == sorted([agent.id, "gone"])
         monkeypatch.setattr(limits, "CREDENTIAL_KEPT_MS", -10_000)
         monkeypatch.setattr(limits, "INVITATIONS_MAX", 1)
-        await api.call("POST", "/api/v1/agents/invitations")  # takes the place of the others
+        await api.call("POST", "/api/v1/agents/invitations")  # evicts the other join tokens
         await keep(api)
         await until_said(known, api, [agent.id])
 

@@ -1,6 +1,6 @@
-"""The house keeps its rooms: who may import whom, what is pure, how long a function may be.
+"""Tests of the architecture rules: allowed imports, pure packages and function length.
 
-One test a rule, which names every place that breaks it: a test for each file would take longer than to look.
+Each rule has one test that lists every violation, because a test per file would take longer than the check itself.
 """
 
 import ast
@@ -19,7 +19,7 @@ PACKAGE = ROOT / "pistage"
 FILES = sorted(PACKAGE.rglob("*.py"))
 TEST_FILES = sorted(TESTS.rglob("*.py"))
 
-#: The table of architecture.md. `predefined` holds shipped files; `__main__` is the door to the command line.
+#: The table in architecture.md. `predefined` holds shipped files; `__main__` is the entry point of the CLI.
 MAY_IMPORT: dict[str, set[str]] = {
     "errors": set(),
     "value": set(),
@@ -66,8 +66,8 @@ MAY_IMPORT: dict[str, set[str]] = {
     "__main__": {"cli"},
     "__init__": {"former"},
 }
-MAY_IMPORT["former"] = set(MAY_IMPORT)  # for what stands in for removed names
-#: Inside `master` and `cli`: which folders and files of theirs the modules of one may import, besides their own.
+MAY_IMPORT["former"] = set(MAY_IMPORT)  # it provides aliases for removed names
+#: For each part of `master` and `cli`, the sibling folders and files that it may import.
 _MASTER_STATE = {"web", "state"}
 _MASTER_CONSENSUS = _MASTER_STATE | {"consensus"}
 _MASTER_SECRETS = _MASTER_CONSENSUS | {"secrets"}
@@ -124,7 +124,7 @@ INSIDE: dict[str, dict[str, set[str]]] = {
         "root": {"arguments", "screen"},
     },
 }
-#: In a pure room nothing brings in time, chance, the machine or another thread of control.
+#: Modules that a pure package must not import: they bring in time, randomness, the OS or concurrency.
 IMPURE = {
     "asyncio",
     "concurrent",
@@ -174,13 +174,13 @@ def text_of(file: Path) -> str:
 
 @cache
 def nodes_of(file: Path) -> list[ast.AST]:
-    """The module itself, and everything in it."""
+    """Return all syntax nodes of the file, starting with the module node."""
     return list(ast.walk(ast.parse(text_of(file))))
 
 
 @cache
 def imported(file: Path) -> list[tuple[str, int]]:
-    """Every module that the file names in an import, at the top or inside a function, as `a.b.c`, and its line."""
+    """Return the dotted name and line of every import in the file, including imports inside functions."""
     return list(_imported(file))
 
 
@@ -204,11 +204,11 @@ def rooms_imported(file: Path) -> Iterator[tuple[str, int]]:
             yield rest.partition(".")[0], line
 
 
-def test_every_room_is_in_the_table() -> None:
+def test_every_package_is_in_the_import_table() -> None:
     assert {room_of(file) for file in FILES} <= set(MAY_IMPORT)
 
 
-def test_a_room_imports_only_what_the_table_allows() -> None:
+def test_packages_import_only_what_the_table_allows() -> None:
     assert_none(
         f"{name_of(file)}:{line} imports {other}"
         for file in FILES
@@ -217,7 +217,7 @@ def test_a_room_imports_only_what_the_table_allows() -> None:
     )
 
 
-def test_a_folder_of_a_room_imports_only_what_stands_below_it() -> None:
+def test_subpackages_import_only_lower_layers() -> None:
     stray = []
     for file in FILES:
         room = room_of(file)
@@ -232,10 +232,10 @@ def test_a_folder_of_a_room_imports_only_what_stands_below_it() -> None:
     assert_none(stray)
 
 
-def test_the_room_table_is_the_one_that_is_kept() -> None:
+def test_import_table_matches_the_documentation() -> None:
     documented = {room: allowed for room, _, allowed in TABLES["package"]}
     for room, allowed in MAY_IMPORT.items():
-        if room.startswith("__"):  # the package itself and its door
+        if room.startswith("__"):  # `__init__` and `__main__`
             continue
         said = documented[room]
         if said == "all":
@@ -246,7 +246,7 @@ def test_the_room_table_is_the_one_that_is_kept() -> None:
             assert set(said.split(", ")) - {"nothing"} == allowed, room
 
 
-def test_the_folders_of_the_master_stand_in_the_order_of_their_imports() -> None:
+def test_master_folders_are_documented_in_import_order() -> None:
     folders = [folder.removeprefix("pistage/master/") for folder, _ in TABLES["folder"]]
     assert set(folders) == {path.parent.name for path in (ROOT / "pistage/master").glob("*/__init__.py")}
     for place, folder in enumerate(folders):
@@ -254,17 +254,17 @@ def test_the_folders_of_the_master_stand_in_the_order_of_their_imports() -> None
 
 
 def test_nothing_imports_a_test_module_or_a_conftest() -> None:
-    """What tests share stands in a support module."""
+    """Shared test code belongs in a support module."""
     assert_none(
         f"{name_of(file)}:{line} imports {name}"
         for file in TEST_FILES
-        if re.search(r"(?<!def )\btest_|conftest", text_of(file))  # to parse all would take seconds
+        if re.search(r"(?<!def )\btest_|conftest", text_of(file))  # parsing every file would take seconds
         for name, line in imported(file)
         if re.match(r"tests\b.*\.(test_|conftest)", name)
     )
 
 
-def test_a_folder_of_definitions_imports_only_those_before_it() -> None:
+def test_definition_folders_import_only_earlier_folders() -> None:
     root, prefix = PACKAGE / "core/definition", "pistage.core.definition."
     folders = [Path(folder).name for folder, _ in TABLES["definition folder"]]
     assert {file.relative_to(root).parts[0] for file in root.rglob("*.py")} == {"__init__.py", *folders}
@@ -277,14 +277,14 @@ def test_a_folder_of_definitions_imports_only_those_before_it() -> None:
     )
 
 
-def test_no_modules_or_folders_import_each_other_in_a_circle() -> None:
-    """Imports inside functions and under TYPE_CHECKING count. CycleError names those of a circle."""
+def test_modules_and_folders_have_no_import_cycles() -> None:
+    """Imports inside functions and under TYPE_CHECKING count. CycleError lists the members of a cycle."""
     files = {name_of(file).removesuffix(".py").removesuffix("/__init__").replace("/", "."): file for file in FILES}
     modules, neighbours = TopologicalSorter[str](), TopologicalSorter[Path]()
     for module, file in files.items():
         for other in {name if name in files else name.rpartition(".")[0] for name, _ in imported(file)} & set(files):
             modules.add(module, other)
-            if other != "pistage":  # it has the version, and installs `former`
+            if other != "pistage":  # it holds the version and installs `former`
                 neighbours.add(*entries_of_common_folder(file, files[other]))
     modules.prepare()
     neighbours.prepare()
@@ -295,8 +295,8 @@ def entries_of_common_folder(one: Path, other: Path) -> tuple[Path, Path]:
     return Path(*one.parts[:depth]), Path(*other.parts[:depth])
 
 
-def test_a_public_class_has_a_name_of_its_own() -> None:
-    """But for what `client` and `api_types` show to programs: it is called as the thing that it shows."""
+def test_public_class_names_are_unique() -> None:
+    """Classes in `client` and `api_types` are exempt: they are named after the objects that they expose."""
     where: dict[str, list[str]] = {}
     for file in FILES:
         for node in nodes_of(file):
@@ -307,7 +307,7 @@ def test_a_public_class_has_a_name_of_its_own() -> None:
     assert {name: files for name, files in shared.items() if len([f for f in files if not shown.search(f)]) > 1} == {}
 
 
-def test_no_module_reaches_into_the_private_names_of_another() -> None:
+def test_no_module_imports_private_names_of_another() -> None:
     assert_none(
         f"{name_of(file)}:{line} imports {name}"
         for file in FILES
@@ -316,7 +316,7 @@ def test_no_module_reaches_into_the_private_names_of_another() -> None:
     )
 
 
-def test_a_pure_room_has_no_clock_chance_socket_or_thread() -> None:
+def test_pure_packages_use_no_clock_randomness_socket_or_thread() -> None:
     assert_none(one for file in FILES if room_of(file) in {"core", "raft"} for one in impurities_of(file))
 
 
@@ -340,11 +340,11 @@ def impurities_of(file: Path) -> Iterator[str]:
 
 
 def _reads_own_resource(file: Path, call: ast.Call) -> bool:
-    """`importlib.resources` text that ships beside the module (schema.sql) is a constant, not input."""
+    """Check whether the call reads a packaged resource (schema.sql), which is a constant and not input."""
     return "machine" in name_of(file) and "files(" in ast.unparse(call)
 
 
-def test_sqlite_and_msgpack_stay_behind_their_one_door() -> None:
+def test_sqlite_and_msgpack_imports_are_confined() -> None:
     importing = {file: {name.partition(".")[0] for name, _ in imported(file)} for file in FILES}
     pure = [name_of(file) for file in FILES if "sqlite3" in importing[file] and room_of(file) in {"core", "raft"}]
     packing = {name_of(file) for file in FILES if "msgpack" in importing[file]}
@@ -354,7 +354,7 @@ def test_sqlite_and_msgpack_stay_behind_their_one_door() -> None:
     )
 
 
-def test_sql_stands_with_its_database() -> None:
+def test_sql_appears_only_in_packages_that_own_a_database() -> None:
     """`core/machine` writes state.db, `master/state` reads it, and `raft_log.py` has a database of its own."""
     owners = ("pistage/core/machine/", "pistage/master/state/", "pistage/former/")
     statement = re.compile(r"(?<!\w|/)(SELECT|INSERT|UPDATE|DELETE FROM|WHERE|JOIN|ORDER BY|PRAGMA|BEGIN IMMEDIATE)\s")
@@ -367,7 +367,7 @@ def test_sql_stands_with_its_database() -> None:
     )
 
 
-def test_paths_in_the_directory_of_a_master_come_from_its_layout() -> None:
+def test_master_data_paths_come_from_the_layout_module() -> None:
     """The repair commands refuse a directory that holds anything else."""
     users = ("pistage/master/", "pistage/cli/")
     assert_none(
@@ -381,7 +381,7 @@ def test_paths_in_the_directory_of_a_master_come_from_its_layout() -> None:
 
 
 def test_a_view_returns_a_declared_type() -> None:
-    """Then mypy checks the answer against the type that the OpenAPI document and the client promise."""
+    """This lets mypy check the response against the type that the OpenAPI document and the client promise."""
     assert_none(
         f"{name_of(file)}:{node.lineno} {node.name}"
         for file in FILES
@@ -392,11 +392,11 @@ def test_a_view_returns_a_declared_type() -> None:
     )
 
 
-def test_a_file_says_what_it_owns() -> None:
+def test_every_module_has_a_docstring() -> None:
     assert_none(name_of(file) for file in FILES if not ast.get_docstring(nodes_of(file)[0]))
 
 
-def test_a_function_fits_a_screen() -> None:
+def test_no_function_exceeds_the_line_limit() -> None:
     assert_none(
         f"{name_of(file)}:{node.lineno} {node.name} is {length} lines"
         for file in FILES
@@ -406,8 +406,8 @@ def test_a_function_fits_a_screen() -> None:
     )
 
 
-def test_no_expression_repeats_a_group_possessively() -> None:
-    """`(?:ab|c)*+` ends too early in Python before 3.11.5, Debian's among them; `(?>(?:ab|c)*)` says the same."""
+def test_no_regex_repeats_a_group_possessively() -> None:
+    """`(?:ab|c)*+` ends too early in Python before 3.11.5, including Debian's; `(?>(?:ab|c)*)` is equivalent."""
     assert_none(
         f"{name_of(file)}:{number}"
         for file in FILES
@@ -431,7 +431,7 @@ def test_no_attribute_of_another_library_is_assigned() -> None:
 
 
 def foreign_names(file: Path) -> Iterator[str]:
-    """The names that the file gives to what it imports from Python and from libraries."""
+    """Yield the names that the file imports from the standard library and third-party libraries."""
     for node in nodes_of(file):
         if isinstance(node, ast.Import | ast.ImportFrom):
             for alias in node.names:
@@ -439,8 +439,8 @@ def foreign_names(file: Path) -> Iterator[str]:
                     yield alias.asname or alias.name.partition(".")[0]
 
 
-def test_private_names_of_libraries_stand_in_one_adapter() -> None:
-    """A private name is a library's if no class of ours in the same room defines it."""
+def test_private_library_names_are_used_only_in_the_adapter() -> None:
+    """A private name counts as a library's if no Pistage class in the same package defines it."""
     defined: dict[str, set[str]] = {}
     for file in FILES:
         defined.setdefault(room_of(file), set(DOCUMENTED)).update(members_of(file))
@@ -454,7 +454,7 @@ def test_private_names_of_libraries_stand_in_one_adapter() -> None:
 
 
 def members_of(file: Path) -> Iterator[str]:
-    """The names that its classes define."""
+    """Yield the member names that the classes in the file define."""
     for node in nodes_of(file):
         match node:
             case ast.Attribute(value=ast.Name(id="self" | "cls"), attr=name, ctx=ast.Store()):
@@ -469,7 +469,7 @@ def members_of(file: Path) -> Iterator[str]:
 
 
 def attributes_of(file: Path) -> Iterator[tuple[str, int]]:
-    """Every name that it takes from a module or an object, and its line."""
+    """Yield every name that the file imports or accesses as an attribute, with its line."""
     yield from ((part, line) for name, line in imported(file) for part in name.split("."))
     for node in nodes_of(file):
         match node:
@@ -480,8 +480,8 @@ def attributes_of(file: Path) -> Iterator[tuple[str, int]]:
                 yield name, node.lineno
 
 
-def test_a_unit_test_has_no_server_thread_process_file_or_sleep() -> None:
-    """Nor has what it imports from tests/support."""
+def test_unit_tests_use_no_server_thread_process_file_or_sleep() -> None:
+    """The rule also covers the modules that they import from tests/support."""
     reached = [file for file in TEST_FILES if file.is_relative_to(TESTS / "unit") and file.name.startswith("test_")]
     for file in reached:
         modules = {module for name, _ in imported(file) for module in (name, name.rpartition(".")[0])}

@@ -1,4 +1,4 @@
-"""The lock file for development agrees with pyproject.toml, and says nothing about where packages come from."""
+"""Tests that the development lock file matches pyproject.toml and contains no package index URLs."""
 
 import re
 import tomllib
@@ -15,12 +15,12 @@ LINES = [line for line in (line.partition("#")[0].strip() for line in TEXT.split
 
 
 def locked(environment: dict[str, str]) -> dict[str, str]:
-    """The version of each package on this Python, or on the one that `environment` describes."""
+    """Return the locked version of each package, for this Python or the one that `environment` describes."""
     pins = [pin for pin in map(Requirement, LINES) if pin.marker is None or pin.marker.evaluate(environment)]
     return {canonicalize_name(pin.name): str(pin.specifier).removeprefix("==") for pin in pins}
 
 
-def test_the_lock_has_exact_versions_and_no_address() -> None:
+def test_lock_has_exact_versions_and_no_urls() -> None:
     assert [line for line in LINES if not re.fullmatch(r"[\w.-]+==[\w.]+( ;.*)?", line)] == []
     assert "://" not in TEXT
 

@@ -1,4 +1,4 @@
-"""Input is refused with its path and in plain words, and a refusal never quotes the value."""
+"""Tests of input validation: an error gives the path and the expected value, and never quotes the input."""
 
 import copy
 from pathlib import Path
@@ -42,18 +42,18 @@ class Whole(Model):
         ({"name": "", "with": {"a": [{"sise": 1}]}}, "with.a[0].sise: there is no such key"),
     ],
 )
-def test_a_refusal_names_the_place_and_what_is_expected(sent: object, message: str) -> None:
+def test_error_gives_the_path_and_the_expected_value(sent: object, message: str) -> None:
     with pytest.raises(InvalidValueError) as refused:
         Whole.model_validate(sent)
     assert str(refused.value) == message
 
 
-def test_the_first_key_that_is_there_counts_and_unknown_ones_are_ignored() -> None:
+def test_first_alternative_key_wins_and_unknown_keys_are_ignored() -> None:
     read = validated_json(list[Whole], '[{"name": "b", "title": "a", "new": 1, "is_on": "yes"}]')
     assert read == [Whole(name="a", is_on=True)]
 
 
-def test_a_constructor_converts_and_refuses_like_a_file() -> None:
+def test_constructor_converts_and_validates_its_arguments() -> None:
     settings = MasterConfig(data_dir="/a", lease="1m", peers="http://a, http://b", token="s3cret")
     assert (settings.data_dir, settings.lease, settings.peers) == (Path("/a"), 60.0, ("http://a", "http://b"))
     assert "s3cret" not in repr(settings)
@@ -62,7 +62,7 @@ def test_a_constructor_converts_and_refuses_like_a_file() -> None:
             MasterConfig(**wrong)
 
 
-def test_a_model_knows_which_keys_were_given() -> None:
+def test_model_tracks_which_fields_were_set() -> None:
     settings = AgentConfig(runtime="docker", languages={"ruby": {"command": "ruby -w"}})
     told = {"runtime": "docker", "languages": {"ruby": {"command": ("ruby", "-w")}}}
     assert settings.model_dump(exclude_unset=True) == told
@@ -73,7 +73,7 @@ def test_a_model_knows_which_keys_were_given() -> None:
 
 
 def _json(rng: Random, keys: tuple[str, ...], depth: int) -> object:
-    """Most often a mapping at the top, and a scalar further down."""
+    """Generate a random JSON value with a mapping at the top and mostly scalars further down."""
     if depth == 0 or rng.random() < 0.3 / depth:
         return {rng.choice(keys): _json(rng, keys, depth + 1) for _ in range(rng.randrange(1, 3))}
     if rng.random() < 0.3 / depth:
@@ -98,7 +98,7 @@ def _json(rng: Random, keys: tuple[str, ...], depth: int) -> object:
 
 
 @pytest.mark.parametrize("kind", [MasterConfig, AgentConfig, SubmissionBody, BatchBody])
-def test_anything_is_read_or_refused(kind: type[Model]) -> None:
+def test_random_input_is_accepted_or_cleanly_rejected(kind: type[Model]) -> None:
     rng, verdicts = Random(1), set()
     for _ in range(5_000):
         try:

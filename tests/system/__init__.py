@@ -1,1 +1,3 @@
-"""Tests with the program as processes, an engine, a browser, chaos or long seeds."""
+"""System tests, which use real Pistage processes, a container engine, a browser, fault injection or long
+simulations.
+"""

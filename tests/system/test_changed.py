@@ -1,4 +1,4 @@
-"""`scripts/test --changed` chooses the tests that are nearest to a diff."""
+"""Tests of how `scripts/test --changed` selects the tests that are closest to the changed files."""
 
 import subprocess
 import sys
@@ -43,13 +43,13 @@ def write(root: Path, files: dict[str, str]) -> None:
         ("SECURITY.md", {}),
     ],
 )
-def test_the_nearest_tests_are_chosen_with_a_reason(tmp_path: Path, changed: str, expected: dict[str, str]) -> None:
+def test_nearest_tests_are_selected_with_a_reason(tmp_path: Path, changed: str, expected: dict[str, str]) -> None:
     write(tmp_path, FILES)
     nearest = Suite(tmp_path).nearest(changed)
     assert {Path(test).stem.removeprefix("test_"): why.split()[1] for test, why in nearest.items()} == expected
 
 
-def test_changes_are_those_of_the_branch_whether_committed_or_not(tmp_path: Path) -> None:
+def test_changed_files_include_committed_and_uncommitted_changes(tmp_path: Path) -> None:
     def git(*words: str) -> None:
         author = ("-c", "user.name=Ada", "-c", "user.email=ada@example.invalid")
         subprocess.run(["git", *author, *words], cwd=tmp_path, check=True, capture_output=True)
@@ -70,7 +70,7 @@ def test_changes_are_those_of_the_branch_whether_committed_or_not(tmp_path: Path
     assert changed_files(tmp_path, "main") == ["committed", "edited", "moved", "moved here", "new"]
 
 
-def test_only_the_servers_that_the_tests_need_are_named(tmp_path: Path) -> None:
+def test_only_servers_needed_by_the_selected_tests_are_listed(tmp_path: Path) -> None:
     write(tmp_path, {"test_some.py": "import pytest\n@pytest.mark.engine\ndef test_it(): ..."})
     program = "from tests.support.changed import servers_for; import sys; print(servers_for(sys.argv[1:]))"
     said = subprocess.check_output([sys.executable, "-c", program, tmp_path / "test_some.py"], cwd=ROOT, text=True)

@@ -1,4 +1,4 @@
-"""What `conf/deploy` and its page tell people to copy: files that this program, systemd and Prometheus take."""
+"""Tests that the deployment files in `conf/deploy` and the manual are valid for Pistage, systemd and Prometheus."""
 
 import json
 import re
@@ -31,7 +31,7 @@ SECTIONS = {"master": MasterConfig, "agent": AgentConfig}
 
 
 def serve(words: Sequence[str], environ: Mapping[str, str]) -> str:
-    """Read a command line and its variables as `pistage serve` does; the role."""
+    """Parse a command line and environment variables as `pistage serve` does, and return the role."""
     verb, *rest = words
     given = load_command(verb).make_context(verb, rest).params
     role = str(given["role"])
@@ -43,7 +43,7 @@ def serve(words: Sequence[str], environ: Mapping[str, str]) -> str:
 
 
 @pytest.mark.parametrize("role", list(SECTIONS))
-def test_a_service_starts_its_part_of_the_program(role: str, tmp_path: Path) -> None:
+def test_systemd_unit_starts_the_right_role(role: str, tmp_path: Path) -> None:
     text = (DEPLOY / f"pistage-{role}.service").read_text(encoding="utf-8")
     found = re.search(r"^ExecStart=(/usr/local/bin/pistage) (.*)$", text, re.MULTILINE)
     assert found and serve(shlex.split(found[2]), {}) == role
@@ -59,7 +59,7 @@ def test_a_service_starts_its_part_of_the_program(role: str, tmp_path: Path) -> 
         assert unit.name not in checked.stdout + checked.stderr
 
 
-def test_the_program_prints_each_unit(capsys: pytest.CaptureFixture[str]) -> None:
+def test_systemd_command_prints_each_unit_file(capsys: pytest.CaptureFixture[str]) -> None:
     shipped = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["hatch"]["build"]
     files = {"master": "pistage-master.service", "agent": "pistage-agent.service", "oci": "pistage-agent-oci.conf"}
     for unit, file in files.items():
@@ -68,7 +68,7 @@ def test_the_program_prints_each_unit(capsys: pytest.CaptureFixture[str]) -> Non
         assert f"conf/deploy/{file}" in shipped["targets"]["wheel"]["force-include"]
 
 
-def test_compose_starts_a_master_and_an_agent_that_finds_it() -> None:
+def test_compose_file_connects_the_agent_to_the_master() -> None:
     compose = yaml.safe_load((DEPLOY / "compose.yaml").read_text(encoding="utf-8"))
     services = compose["services"]
     assert {name: serve(one["command"], one["environment"]) for name, one in services.items()} == {
@@ -76,17 +76,18 @@ def test_compose_starts_a_master_and_an_agent_that_finds_it() -> None:
         "agent": "agent",
     }
     assert services["agent"]["environment"]["PISTAGE_MASTERS"] == services["master"]["environment"]["PISTAGE_ADVERTISE"]
-    (build,) = (one["build"] for one in services.values() if "build" in one)  # two builds of a tag collide
+    (build,) = (one["build"] for one in services.values() if "build" in one)  # two builds of the same tag would collide
     assert (DEPLOY / build["context"] / build["dockerfile"]).is_file()
     for service in services.values():
-        assert (service["image"], service["pull_policy"]) == ("pistage", "never")  # no stranger's of that name
+        # Never pull a third party's image with the same name.
+        assert (service["image"], service["pull_policy"]) == ("pistage", "never")
         assert {volume.partition(":")[0] for volume in service["volumes"]} <= {
             *compose["volumes"],
             "/var/run/docker.sock",
         }
 
 
-def test_the_proxy_lets_through_what_a_master_takes() -> None:
+def test_nginx_config_allows_the_largest_webhook_body() -> None:
     text = (DEPLOY / "nginx.conf").read_text(encoding="utf-8")
     assert f"proxy_pass http://127.0.0.1:{DEFAULT_PORT};" in text
     assert "Host $http_host;" in text  # $host has no port
@@ -101,7 +102,7 @@ def configurations() -> Iterator[str]:
 
 
 @pytest.mark.parametrize("text", list(configurations()))
-def test_every_configuration_of_the_page_is_one(text: str, tmp_path: Path) -> None:
+def test_configuration_examples_in_the_manual_are_valid(text: str, tmp_path: Path) -> None:
     file = tmp_path / "configuration.yaml"
     file.write_text(text, encoding="utf-8")
     refusals = []
@@ -117,7 +118,7 @@ def names_in(text: str) -> set[str]:
     return set(re.findall(r"pistage_[a-z_]+", text))
 
 
-async def test_what_is_watched_is_what_a_master_serves(tmp_path: Path) -> None:
+async def test_alerts_and_dashboard_use_only_existing_metrics(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, api.session.get(f"{api.url}/metrics") as answer:
         served = await answer.text()
     names, states = names_in(served) | set(AGENT_METRICS), set(re.findall(r'state="(\w+)"', served))
@@ -131,7 +132,7 @@ async def test_what_is_watched_is_what_a_master_serves(tmp_path: Path) -> None:
     assert set(re.findall(r"^\| `(pistage_\w+)` \|", page, re.MULTILINE)) == names
 
 
-async def test_every_metric_says_what_it_is_and_only_counters_end_in_total(tmp_path: Path) -> None:
+async def test_metrics_have_help_text_and_conventional_suffixes(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, api.session.get(f"{api.url}/metrics") as answer:
         served = await answer.text()
     kinds = dict(re.findall(r"^# HELP (\w+) \w.*\n# TYPE \1 (counter|gauge)\n\1[ {]", served, re.MULTILINE))
@@ -140,12 +141,12 @@ async def test_every_metric_says_what_it_is_and_only_counters_end_in_total(tmp_p
     assert kinds == {name: "counter" if name.endswith("_total") else "gauge" for name in names}
 
 
-def test_the_alerts_fire_for_faults_and_only_for_them() -> None:
+def test_alerts_fire_only_for_faults() -> None:
     promtool("check", "rules", DEPLOY / "alerts.yaml")
     promtool("test", "rules", Path(__file__).with_name("alerts_test.yaml"))
 
 
-def test_prometheus_takes_the_queries_of_the_dashboard(tmp_path: Path) -> None:
+def test_dashboard_queries_are_valid_promql(tmp_path: Path) -> None:
     board = json.loads((DEPLOY / "grafana.json").read_text(encoding="utf-8"))
     rules = [{"record": f"panel:{n}", "expr": query} for n, query in enumerate(expressions(board))]
     (tmp_path / "rules.yaml").write_text(json.dumps({"groups": [{"name": "panels", "rules": rules}]}), encoding="utf-8")
@@ -153,7 +154,7 @@ def test_prometheus_takes_the_queries_of_the_dashboard(tmp_path: Path) -> None:
 
 
 def expressions(value: Any) -> Iterator[str]:
-    """Each query, under the key `expr`, wherever it stands."""
+    """Yield every query stored under an `expr` key, at any depth."""
     if isinstance(value, dict):
         if isinstance(value.get("expr"), str):
             yield value["expr"]

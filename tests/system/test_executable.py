@@ -1,4 +1,4 @@
-"""The single executable: it is all that a machine needs, and its launcher copes with what machines are like."""
+"""Tests of the single-file executable: it runs without Python, and its launcher unpacks it safely on any machine."""
 
 import os
 import re
@@ -35,14 +35,17 @@ def place() -> Iterator[Path]:
 
 @pytest.fixture(scope="module")
 def tree() -> Iterator[Path]:
-    """An unpacked tree, for tests that leave it as it is."""
+    """Yield an unpacked copy of the executable, for tests that do not modify it."""
     with directory_for_programs() as base:
         assert_works(pistage("version", PISTAGE_UNPACK_DIR=base))
         yield tree_in(base)
 
 
 def pistage(*words: str | Path, after: str = "", **variables: str | Path) -> subprocess.CompletedProcess[str]:
-    """Run it with these variables alone. `after` is a script that root runs first, with mounts of its own."""
+    """Run the executable with only these environment variables.
+
+    `after` is a script that root runs first, in a private mount namespace.
+    """
     settings = [f"{name}={value}" for name, value in variables.items()]
     return run_after(after, shutil.which("env") or "env", "-i", *settings, require_executable(), *words)
 
@@ -75,8 +78,8 @@ def contents_of(tree: Path) -> dict[Path, int]:
 
 @as_root
 @pytest.mark.engine
-def test_the_example_of_the_readme_runs_in_a_root_without_python_or_shell(place: Path) -> None:
-    """Also without HOME, and without /etc/passwd to name one."""
+def test_readme_example_runs_in_a_chroot_without_python_or_shell(place: Path) -> None:
+    """`HOME` is also unset, and there is no /etc/passwd to look up a home directory in."""
     socket = require_engine().removeprefix("unix://")
     readme = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Run a pipeline")[2]
     definition, commands, _ = re.findall(r"(?ms)^```\w+\n(.*?)^```", readme)[:3]
@@ -97,8 +100,10 @@ def test_the_example_of_the_readme_runs_in_a_root_without_python_or_shell(place:
     assert run_after("true", *inside, "/pistage").stderr == "error: Pistage needs /proc; mount it\n"
 
 
-def test_its_python_has_every_module_and_ignores_the_variables_of_another(tree: Path) -> None:
-    """As the runtime `oci` starts it, by `sys.executable`. No library but glibc comes from this machine."""
+def test_bundled_python_is_self_contained(tree: Path) -> None:
+    """Python is started directly, as the `oci` runtime does with `sys.executable`. Only glibc comes from this
+    machine.
+    """
     script = """if True:
         import importlib, os, sys
         for name in os.listdir(sys.path[1]):
@@ -116,7 +121,7 @@ def test_its_python_has_every_module_and_ignores_the_variables_of_another(tree: 
     assert [name for name in foreign if not re.match(r"(ld|lib(c|m|dl|pthread|rt|util))[.-]", name)] == []
 
 
-def test_it_has_the_shipped_files_and_the_license_of_all_that_it_bundles(tree: Path) -> None:
+def test_executable_includes_data_files_and_all_licenses(tree: Path) -> None:
     unit = pistage("systemd", "master", PISTAGE_UNPACK_DIR=tree.parent).stdout
     assert unit == (ROOT / "conf/deploy/pistage-master.service").read_text(encoding="utf-8")
     assert "demo" in pistage("example", "ls", PISTAGE_UNPACK_DIR=tree.parent).stdout
@@ -127,7 +132,7 @@ def test_it_has_the_shipped_files_and_the_license_of_all_that_it_bundles(tree: P
 
 
 @as_root
-def test_it_trusts_the_certificates_of_the_machine_and_tells_no_child(tree: Path, tmp_path: Path) -> None:
+def test_system_certificates_are_trusted_but_not_exported_to_children(tree: Path, tmp_path: Path) -> None:
     class Refusing(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             asked.append(self.path)
@@ -153,7 +158,7 @@ def test_it_trusts_the_certificates_of_the_machine_and_tells_no_child(tree: Path
         finally:
             server.shutdown()
 
-    git = tmp_path / "git"  # Pistage gives git the authorities of SSL_CERT_FILE in place of git's own
+    git = tmp_path / "git"  # Pistage makes git use the CA certificates in SSL_CERT_FILE instead of its own
     git.write_text(f"#!/bin/sh\nenv >>{tmp_path}/variables\nexit 1\n")
     (tmp_path / ".git").mkdir()
     (tmp_path / ".pistage").mkdir()
@@ -162,14 +167,14 @@ def test_it_trusts_the_certificates_of_the_machine_and_tells_no_child(tree: Path
     assert "ca-certificates" not in (tmp_path / "variables").read_text()
 
 
-def test_first_starts_at_once_share_one_tree(place: Path, tree: Path) -> None:
+def test_concurrent_first_starts_share_one_unpacked_tree(place: Path, tree: Path) -> None:
     command, environ = [require_executable(), "version"], {"HOME": str(place)}
     starts = [subprocess.Popen(command, env=environ, stdout=subprocess.PIPE, text=True) for _ in range(4)]
     assert [start.communicate()[0] for start in starts] == [f"{__version__}\n"] * 4
     assert contents_of(tree_in(place / ".local/state/pistage")) == contents_of(tree)
 
 
-def test_a_crash_while_unpacking_leaves_no_tree_and_the_next_start_works(place: Path, tree: Path) -> None:
+def test_next_start_recovers_from_a_crash_while_unpacking(place: Path, tree: Path) -> None:
     limited = ("prlimit", "--fsize=10000000", "--core=0", "env", f"PISTAGE_UNPACK_DIR={place}")
     assert run_after("", *limited, require_executable(), "version").returncode == -signal.SIGXFSZ
     assert contents_of(place / "pistage.part") and not list(place.glob("pistage-*"))
@@ -178,7 +183,7 @@ def test_a_crash_while_unpacking_leaves_no_tree_and_the_next_start_works(place: 
 
 
 async def test_an_upgrade_removes_the_old_tree_once_it_is_out_of_use(place: Path) -> None:
-    """The tree of a running server gets another name, and is then that of another version."""
+    """The test renames the tree of a running server, so that it appears to belong to another version."""
     base, log = place / "unpacked", place / "log"
     serving = ("serve", "--role", "master", "--listen", "127.0.0.1:0", "--data-dir", place / "data", "-v")
     with log.open("w") as output:
@@ -205,7 +210,7 @@ async def test_an_upgrade_removes_the_old_tree_once_it_is_out_of_use(place: Path
     assert (used.exists(), recent.exists(), foreign.exists()) == (False, True, True)
 
 
-def test_a_tree_without_its_python_is_unpacked_again(place: Path, tree: Path) -> None:
+def test_tree_without_python_is_unpacked_again(place: Path, tree: Path) -> None:
     (place / tree.name).mkdir()
     (place / tree.name / "in-use").touch()
     assert_works(pistage("version", PISTAGE_UNPACK_DIR=place))
@@ -213,7 +218,7 @@ def test_a_tree_without_its_python_is_unpacked_again(place: Path, tree: Path) ->
 
 @as_root
 @pytest.mark.parametrize("home", ["missing", "read-only", "of another user"])
-def test_without_a_usable_home_it_runs_from_var_tmp(home: str, place: Path, tree: Path) -> None:
+def test_unusable_home_falls_back_to_var_tmp(home: str, place: Path, tree: Path) -> None:
     spoiling = {
         "missing": "true",
         "read-only": f"mkdir {place}/home; mount -t tmpfs -o ro,mode=755 home {place}/home",
@@ -226,7 +231,7 @@ def test_without_a_usable_home_it_runs_from_var_tmp(home: str, place: Path, tree
 
 
 @as_root
-def test_where_no_directory_will_do_one_line_names_each(place: Path) -> None:
+def test_error_lists_every_unusable_unpack_directory(place: Path) -> None:
     script = f"mount -t tmpfs -o ro,mode=755 home {place}; mount -t tmpfs -o noexec var /var/tmp"
     reasons = f"{place}/.local: Read-only file system; /var/tmp/pistage-0: mounted with noexec"
     assert_refuses(pistage("version", after=script, HOME=place), reasons)
@@ -234,7 +239,7 @@ def test_where_no_directory_will_do_one_line_names_each(place: Path) -> None:
 
 @as_root
 @pytest.mark.parametrize("limit", ["size=20m", "nr_inodes=100"])
-def test_a_full_disk_is_named_and_nothing_stays_on_it(limit: str, place: Path) -> None:
+def test_unpacking_to_a_full_disk_fails_without_leftovers(limit: str, place: Path) -> None:
     script = f'mount -t tmpfs -o {limit},mode=755 small {place}; "$@" || echo $?; ls {place}; exit'
     done = pistage("version", after=script, PISTAGE_UNPACK_DIR=place)
     assert re.fullmatch(f"error: cannot unpack Pistage: {place}\\S*: No space left on device{ADVICE}", done.stderr)
@@ -242,13 +247,13 @@ def test_a_full_disk_is_named_and_nothing_stays_on_it(limit: str, place: Path) -
 
 
 @pytest.mark.parametrize(("mode", "below"), [(0o777, "a/b"), (0o1777, ".")])
-def test_a_directory_that_others_can_write_to_is_refused(mode: int, below: str, place: Path) -> None:
+def test_directory_writable_by_others_is_rejected(mode: int, below: str, place: Path) -> None:
     place.chmod(mode)
     assert_refuses(pistage("version", PISTAGE_UNPACK_DIR=place / below), f"{place}: other users can write to it")
     assert not list(place.iterdir())
 
 
-def test_a_damaged_executable_says_so(place: Path) -> None:
+def test_damaged_executable_reports_the_damage(place: Path) -> None:
     content = bytearray(require_executable().read_bytes())
     content[len(content) // 8] ^= 0xFF
     (place / "pistage").write_bytes(content)
@@ -259,7 +264,7 @@ def test_a_damaged_executable_says_so(place: Path) -> None:
 
 
 @as_root
-def test_without_a_home_and_a_user_name_a_run_says_what_to_set(tree: Path, tmp_path: Path) -> None:
+def test_run_without_home_or_user_name_suggests_data_dir(tree: Path, tmp_path: Path) -> None:
     (tmp_path / "a.yaml").write_text("name: A\nrun: echo hello\n")
     nameless = {"after": "mount -t tmpfs etc /etc; mount -o remount,bind,ro /", "PISTAGE_UNPACK_DIR": tree.parent}
     refused = pistage("run", tmp_path / "a.yaml", "--runtime", "host", **nameless)

@@ -1,4 +1,4 @@
-"""The lowest versions that pyproject.toml allows are enough."""
+"""Tests that Pistage works with the lowest dependency versions that pyproject.toml allows."""
 
 import os
 import re
@@ -15,7 +15,7 @@ CONTAINERS, HOSTILE = (
     "tests/system/agent/runtimes/common/test_containers.py::test_",
     "tests/integration/master/web/test_hostile_clients.py::test_",
 )
-#: Of each dependency a few tests that use it in the ways in which the program does.
+#: For each dependency, a few tests that use it the way Pistage does.
 TELLING = {
     "aiodocker": [
         "tests/integration/agent/runtimes/docker/engine/test_aiodocker_adapter.py",
@@ -48,14 +48,14 @@ TELLING = {
 
 
 def lowest() -> dict[str, str]:
-    """The pin of each dependency of the program, those of the extras too."""
+    """Return a pin to the lowest allowed version of each dependency, including those of the extras."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     extras = project["optional-dependencies"]
     bounds = [*project["dependencies"], *extras["archive"], *extras["zstd"]]
     return {name: f"{name}=={low}" for name, low in (re.match(r"([\w-]+)>=([\w.]+)", one).groups() for one in bounds)}
 
 
-def test_each_dependency_has_a_lowest_version_and_tests_that_tell() -> None:
+def test_each_dependency_has_a_lower_bound_covered_by_tests() -> None:
     assert lowest().keys() == TELLING.keys()
     for test in (test for some in TELLING.values() for test in some):
         file, _, name = test.partition("::")
@@ -66,13 +66,14 @@ def test_each_dependency_has_a_lowest_version_and_tests_that_tell() -> None:
 @pytest.mark.skipif(
     sys.version_info >= (3, 12), reason="of the lowest versions, not all have wheels for a newer Python"
 )
-def test_the_lowest_versions_are_enough(tmp_path: Path) -> None:
+def test_selected_tests_pass_with_the_lowest_versions(tmp_path: Path) -> None:
     install = [ROOT / "scripts/services/packages", sys.executable, "--target", tmp_path / "lowest"]
     subprocess.run([*install, *lowest().values()], check=True)
-    # Before the packages of this environment, which has the tools that test.
+    # Put the lowest versions ahead of this environment's packages, which provide the test tools.
     environ = os.environ | {"PYTHONPATH": str(tmp_path / "lowest")}
     tests = [test for some in TELLING.values() for test in some]
-    options = ["-q", "-p", "no:cacheprovider", "--basetemp", tmp_path / "t", "-k", "not s3"]  # whose server is not ours
+    # The S3 server is third-party code.
+    options = ["-q", "-p", "no:cacheprovider", "--basetemp", tmp_path / "t", "-k", "not s3"]
     command = [sys.executable, "-m", "pytest", *options, *tests]
     done = subprocess.run(command, cwd=ROOT, env=environ, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout

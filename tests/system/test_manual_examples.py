@@ -1,8 +1,8 @@
-"""The examples of the manual work as they are written: definitions can be planned and run, and commands exist.
+"""Tests that the examples in the manual work as written: pipelines can be planned and run, and commands exist.
 
-A fenced block of `yaml` or `json` is a definition, and a block of `sh` contains commands. A block of `text` after
-either of them is their output. The comment `<!-- planned only: … -->` before a definition says why no test runs it,
-and so does `<!-- needs … -->` before commands.
+A fenced `yaml` or `json` block is a pipeline file, and an `sh` block contains commands. A `text` block after either is
+the expected output. A `<!-- planned only: … -->` comment before a pipeline file, or `<!-- needs … -->` before commands,
+explains why no test runs the block.
 """
 
 import asyncio
@@ -55,7 +55,7 @@ _FILE = re.compile(r"# (\S+\.\w+)\n")
 
 @dataclass(frozen=True, slots=True)
 class Example:
-    """A fenced block: its place, the comment before it, and the output shown after it."""
+    """A fenced code block with its location, the comment before it and the output shown after it."""
 
     at: str
     language: str
@@ -66,18 +66,18 @@ class Example:
 
     @property
     def file(self) -> str | None:
-        """The name under which a reader saves it."""
+        """Return the file name under which a reader saves the example, if it has one."""
         found = _FILE.match(self.text)
         return found[1] if found else None
 
     @property
     def is_of_repository(self) -> bool:
-        """Whether it is a file of `.pistage/`, which is planned for a commit."""
+        """Return whether the example is a file in `.pistage/`, which is planned for a commit."""
         return re.search(r"(?m)^(?:on:|# \.pistage/)", self.text) is not None
 
     @property
     def may_run(self) -> bool:
-        """Whether tests run the definition. They never run one that has a URL or a receiver of notices."""
+        """Return whether tests may run the pipeline. They never run a pipeline with a URL or a notification channel."""
         is_planned_only = self.said.startswith("planned only") or self.is_of_repository
         return not is_planned_only and not re.search(r"://|notify:|/tmp/", self.text)
 
@@ -114,14 +114,14 @@ def action_called(name: str) -> ActionText | None:
 
 
 @pytest.mark.parametrize("example", DEFINITIONS, ids=lambda example: example.at)
-def test_every_definition_is_planned_without_a_warning(example: Example) -> None:
+def test_every_example_pipeline_is_planned_without_warnings(example: Example) -> None:
     commit = a_commit(example.text) if example.is_of_repository else None
     planned = make_plan(example.text, actions=action_called, default_image="alpine:3", commit=commit)
     assert not planned.findings
 
 
 def command_lines(text: str) -> Iterator[list[str]]:
-    """The arguments of each `pistage` command in a shell block, without redirections."""
+    """Yield the arguments of each `pistage` command in a shell block, without redirections."""
     for line in text.replace("\\\n", " ").splitlines():
         lexer = shlex.shlex(line, posix=True, punctuation_chars="|&;<>")
         lexer.whitespace_split = True
@@ -132,9 +132,7 @@ def command_lines(text: str) -> Iterator[list[str]]:
 
 
 @pytest.mark.parametrize("example", COMMANDS, ids=lambda example: example.at)
-def test_every_command_exists_and_takes_its_arguments(
-    example: Example, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_every_example_command_parses(example: Example, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for one in EXAMPLES:
         if one.file:
@@ -145,7 +143,7 @@ def test_every_command_exists_and_takes_its_arguments(
 
 
 def parse(command: click.Command, words: list[str], parent: click.Context | None = None) -> None:
-    """Parse the arguments as a call would, without calling anything."""
+    """Parse the arguments without invoking the command."""
     if isinstance(command, click.Group):
         context = click.Context(command, parent=parent, info_name=command.name)
         verb = command.get_command(context, words[0])
@@ -159,7 +157,7 @@ def parse(command: click.Command, words: list[str], parent: click.Context | None
 
 
 def rows_of(page: str, *heading: str) -> list[list[str]]:
-    """The rows of all tables with this heading."""
+    """Return the rows of all tables on the page that have this header."""
     text = (ROOT / f"docs/{page}.md").read_text(encoding="utf-8")
     head = "| " + " | ".join(heading) + " |\n"
     return [
@@ -177,7 +175,7 @@ def test_every_filter_is_documented_with_its_result() -> None:
         assert render(parse_template(example.strip("`")), names, Fuel()) == gives.strip("`")
 
 
-def test_every_test_of_conditions_is_documented() -> None:
+def test_every_template_test_is_documented() -> None:
     written = " ".join(cell for cell, _ in rows_of("reference/pipeline-syntax", "Syntax", "Meaning"))
     assert set(re.findall(r"`is (\w+)`", written)) == set(TESTS)
 
@@ -195,7 +193,7 @@ async def test_every_pipeline_prints_what_the_manual_shows(tmp_path: Path) -> No
     ):
         for name in ACTIONS.keys() - predefined_actions().keys():
             await client.put_action(name, ACTIONS[name])
-        for name in ("upload-token", "ssh-key"):  # as the manual says beside them
+        for name in ("upload-token", "ssh-key"):  # the manual asks readers to create these secrets
             await client.put_secret(name, {"value": "open sesame"})
         for example in DEFINITIONS:
             if example.may_run:
@@ -219,7 +217,7 @@ async def run_through(client: Client, example: Example) -> None:
 
 
 def assert_printed(example: Example, output: str) -> None:
-    """The output has each line that the manual shows, with any times. Pictures of runs are not compared."""
+    """Assert that the output has each line that the manual shows, ignoring durations and diagrams of runs."""
     lines = set(map(without_times, output.splitlines()))
     for line in example.printed.splitlines():
         if not _PICTURE.match(line):
@@ -231,7 +229,9 @@ def without_times(line: str) -> str:
 
 
 class Reader:
-    """Follows a section of the manual: saves its files and types its commands, in a home directory of its own."""
+    """A simulated reader of the manual, who saves a section's files and types its commands in a temporary home
+    directory.
+    """
 
     def __init__(self, home: Path) -> None:
         self.home = self.directory = home
@@ -243,7 +243,8 @@ class Reader:
         }
         self.env = kept | {"HOME": str(home), "TERM": "dumb", "PATH": f"{home}/bin:{os.environ['PATH']}"}
         self.env |= no_registry() | {"DOCKER_HOST": f"unix://{home}/no-engine.sock"}
-        self.here = {"/tmp/weather": str(home), "8080": str(a_free_port())}  # paths and ports that differ here
+        # Replacements for the manual's paths and ports.
+        self.here = {"/tmp/weather": str(home), "8080": str(a_free_port())}
         self.started: list[subprocess.Popen[str]] = []
 
     def follow(self, example: Example) -> None:
@@ -268,7 +269,7 @@ class Reader:
         return done.stdout + done.stderr
 
     def _start(self, line: str) -> None:
-        """Start a cluster or a server in the background, and wait until it answers."""
+        """Start a cluster or a server in the background, and wait until it is ready."""
         words = shlex.split(line.removesuffix("&"), comments=True)
         is_cluster = "pistage" in words
         words += ["--listen", "127.0.0.1:0", "--runtime", "sandbox"] if is_cluster else []
@@ -311,7 +312,7 @@ def is_open(port: int) -> bool:
         ("guides/notifications", "Verify signatures"),
     ],
 )
-async def test_following_the_manual_prints_what_it_shows(page: str, section: str | None, tmp_path: Path) -> None:
+async def test_following_the_manual_gives_the_documented_output(page: str, section: str | None, tmp_path: Path) -> None:
     await require_sandbox()
     reader = Reader(tmp_path)
     try:
@@ -330,7 +331,7 @@ async def test_following_the_manual_prints_what_it_shows(page: str, section: str
         ("guides/approvals", "", b"deployed for OPS-12"),
     ],
 )
-async def test_a_run_that_waits_for_the_reader_succeeds_after_the_commands_of_the_page(
+async def test_documented_commands_let_a_waiting_run_succeed(
     page: str, section: str, expected: bytes, tmp_path: Path
 ) -> None:
     await require_sandbox()
@@ -363,7 +364,7 @@ async def test_the_slack_example_posts_a_message_about_a_failed_run(tmp_path: Pa
     reader = Reader(tmp_path)
     reader.here = {"https://hooks.slack.com": "http://127.0.0.1:8080", **reader.here}
     reader.here["print(body.decode())"] = 'open("posted", "wb").write(body)'
-    # The stand-in has another URL, so it is told the format that the example's URL selects.
+    # The fake Slack server has a different URL, so pass the format that the example's URL would select.
     (url,) = re.findall(r"https://\S+", slack.text)
     slack = replace(slack, text=slack.text.replace(url, f"{url} --format {format_at(url, is_new=True)}"))
     (tmp_path / "fails.yaml").write_text("name: Nightly\nimage: alpine\nretry: 0\nrun: exit 3\n", encoding="utf-8")

@@ -1,4 +1,4 @@
-"""The package: what its index page says holds outside a checkout, and what is installed runs by itself."""
+"""Tests of the Python package: its PyPI description is valid outside a checkout, and the installed wheel works."""
 
 import os
 import re
@@ -15,7 +15,7 @@ from tests.support.paths import ROOT
 PAGE = (ROOT / "conf" / "package.md").read_text(encoding="utf-8")
 
 
-def test_the_page_of_the_package_links_to_no_file_and_names_verbs_that_there_are() -> None:
+def test_package_description_has_no_relative_links_or_unknown_commands() -> None:
     assert not [link for link in re.findall(r"\]\(([^)]+)\)", PAGE) if "://" not in link]
     named = set(re.findall(r"\bpistage ([a-z]+)", PAGE))
     assert named
@@ -24,7 +24,7 @@ def test_the_page_of_the_package_links_to_no_file_and_names_verbs_that_there_are
 
 @pytest.mark.skipif(os.environ.get("CI") != "true", reason="installs packages; CI does")
 def test_the_wheel_runs_a_first_pipeline_in_an_empty_directory(tmp_path: Path) -> None:
-    """With Python alone: no checkout, no engine, no configuration."""
+    """Only Python is available: there is no checkout, container engine or configuration."""
     environ = {name: value for name, value in os.environ.items() if name.startswith(("PIP_", "SSL_", "LANG"))}
     environ |= {"HOME": str(tmp_path / "home"), "PATH": f"{tmp_path}/venv/bin:{os.defpath}"}
     empty = tmp_path / "empty"

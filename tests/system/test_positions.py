@@ -1,4 +1,4 @@
-"""A reader that is cut off anywhere goes on where it stood: nothing twice, nothing missing, whatever is counted."""
+"""Tests that a client resumes reading logs after a disconnect without duplicates or loss, by byte, line or chunk."""
 
 import base64
 import json
@@ -15,7 +15,7 @@ TRIALS = 200
 
 
 def printed_by(rng: random.Random) -> Printed:
-    """Output of a few streams in pieces of a few bytes: half lines, empty ones, half characters, gaps."""
+    """Generate logs of a few streams in tiny chunks, with partial lines, empty lines, split characters and gaps."""
     alphabet = [b"\n", b"\n", b"a", b"\xc3", b"\xbc", "✓".encode(), b"\r\n", b"long " * 5]
     pieces = []
     for _ in range(rng.randrange(20)):
@@ -24,7 +24,7 @@ def printed_by(rng: random.Random) -> Printed:
         pieces.append(Piece(task, "1", stream, data, second=rng.randrange(9)))
         if rng.random() < 0.2:
             pieces.append(gap(task, "1", "cut", missing=rng.choice([None, 5])))
-    for name in "ab":  # the times of an agent do not go back
+    for name in "ab":  # an agent's timestamps never decrease
         times = sorted(piece.second for piece in pieces if piece.task == name)
         for piece, second in zip([piece for piece in pieces if piece.task == name], times, strict=True):
             piece.second = second
@@ -32,7 +32,7 @@ def printed_by(rng: random.Random) -> Printed:
 
 
 def said(values: list[dict[str, Any]]) -> list[tuple[str, bytes]]:
-    """The bytes of each stream, with its gaps as words: the cut of the pieces is nobody's business."""
+    """Return the bytes of each stream, with markers for gaps, so that chunk boundaries do not affect comparisons."""
     joined: dict[str, list[bytes]] = {}
     for value in values:
         stream = joined.setdefault(f"{value['task']} {value['stream']}", [])
@@ -43,9 +43,10 @@ def said(values: list[dict[str, Any]]) -> list[tuple[str, bytes]]:
 def through_cuts(
     rng: random.Random, place: PiecePosition | LinePosition, printed: Printed, asked: dict[str, str]
 ) -> list[dict[str, Any]]:
-    """What a reader gets whose connection breaks between any two lines of JSON, and at last does not.
+    """Return the values that a client receives over several connections, of which all but the last break at random.
 
-    What is followed grows from one connection to the next, and is over with the last.
+    A connection breaks between two JSON lines. A followed log grows from one connection to the next and is complete in
+    the last.
     """
     got: list[dict[str, Any]] = []
     count = 0
@@ -66,7 +67,7 @@ def through_cuts(
 
 
 @pytest.mark.parametrize("asked", [{"follow": "1"}, {}, {"order": "time"}])
-def test_pieces_come_once_also_in_parts(asked: dict[str, str]) -> None:
+def test_chunks_arrive_exactly_once_across_disconnects(asked: dict[str, str]) -> None:
     rng = random.Random(1)
     for _ in range(TRIALS):
         printed = printed_by(rng)
@@ -80,7 +81,7 @@ def test_pieces_come_once_also_in_parts(asked: dict[str, str]) -> None:
     "asked",
     [{"grep": "l", "follow": "1"}, {}, {"follow": "1"}, {"order": "time"}, {"grep": "l"}],
 )
-def test_lines_come_once_also_in_parts(asked: dict[str, str]) -> None:
+def test_lines_arrive_exactly_once_across_disconnects(asked: dict[str, str]) -> None:
     rng = random.Random(2)
     for _ in range(TRIALS):
         printed = printed_by(rng)
@@ -90,7 +91,7 @@ def test_lines_come_once_also_in_parts(asked: dict[str, str]) -> None:
         assert numbers == sorted(numbers) or "order" in asked
 
 
-def test_a_line_that_was_open_goes_on_where_it_was_left() -> None:
+def test_unterminated_line_resumes_where_it_stopped() -> None:
     place = LinePosition()
     line = {"kind": "line", "task": "a", "attempt": 1, "step": "1", "stream": "stdout"}
     came = [
@@ -104,14 +105,14 @@ def test_a_line_that_was_open_goes_on_where_it_was_left() -> None:
     assert place.parameters()["offset"] == "3"
 
 
-def test_of_an_open_line_that_has_not_grown_nothing_is_new() -> None:
+def test_unchanged_unterminated_line_is_not_repeated() -> None:
     place = LinePosition()
     line = {"kind": "line", "task": "a", "attempt": 1, "step": "1", "stream": "stdout", "line": 0, "text": "x"}
     assert [fresh["text"] for fresh in taken(place, [line | {"is_open": True}])] == ["x"]
     assert list(taken(place, [line | {"is_open": True}])) == []
 
 
-def test_the_last_lines_are_these_ones_once_the_first_has_come() -> None:
+def test_negative_offset_becomes_absolute_after_the_first_line() -> None:
     place = LinePosition(-3)
     line = {"kind": "line", "task": "a", "attempt": 1, "step": "1", "stream": "stdout", "text": "x"}
     assert place.parameters()["offset"] == "-3"
@@ -119,7 +120,7 @@ def test_the_last_lines_are_these_ones_once_the_first_has_come() -> None:
     assert place.parameters()["offset"] == "7"
 
 
-def test_a_piece_that_is_cut_otherwise_after_a_break_comes_once() -> None:
+def test_chunk_split_differently_after_a_disconnect_arrives_once() -> None:
     piece = {"kind": "output", "number": 4, "task": "a", "attempt": 1, "step": "1", "stream": "stdout"}
     place = PiecePosition()
     assert place.fresh(piece | {"offset": 10, "text": "abü"}) == piece | {"offset": 10, "text": "abü"}
@@ -132,19 +133,19 @@ def test_a_piece_that_is_cut_otherwise_after_a_break_comes_once() -> None:
     assert [place.fresh(gone), place.fresh(gone)] == [gone, None]
 
 
-def test_as_many_lines_as_were_wanted_come_however_often_it_breaks() -> None:
+def test_line_limit_holds_across_disconnects() -> None:
     rng = random.Random(3)
     for _ in range(TRIALS):
         printed, limit = printed_by(rng), rng.randrange(1, 6)
         got = through_cuts(rng, LinePosition(0, limit), printed, {})
         expected = printed.lines({"limit": str(limit)})
-        assert lines_of(only_lines(got)) == lines_of(only_lines(expected))  # a gap counts for none
+        assert lines_of(only_lines(got)) == lines_of(only_lines(expected))  # gaps do not count as lines
 
 
 @pytest.mark.parametrize(
     ("by", "asked"), [("byte", {}), ("line", {}), ("piece", {}), ("line", {"since": "2024-01-01T00:00:04"})]
 )
-def test_bytes_come_once_whatever_they_are_counted_by(by: str, asked: dict[str, str]) -> None:
+def test_bytes_arrive_exactly_once_for_every_offset_unit(by: str, asked: dict[str, str]) -> None:
     rng = random.Random(4)
     for _ in range(TRIALS):
         printed, offset = printed_by(rng), rng.randrange(6)

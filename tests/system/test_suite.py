@@ -1,4 +1,4 @@
-"""Which tests run by day and by night, and in which order."""
+"""Tests of the test suite itself: which tests run by default, which run only nightly, and in which order."""
 
 import os
 import subprocess
@@ -32,7 +32,7 @@ def collected(directory: Path, *words: str, nightly: str = "") -> set[str]:
     return {line.partition("::test_")[2] for line in said.splitlines() if "::" in line}
 
 
-def test_cases_that_are_left_out_by_day_run_by_night_and_no_test_loses_all(tmp_path: Path) -> None:
+def test_by_day_marker_defers_other_cases_to_the_nightly_run(tmp_path: Path) -> None:
     by_day, by_night = (
         {"some[1-host]", "some[2-host]", "all[host]", "all[docker]"},
         {"some[1-docker]", "some[2-docker]"},
@@ -42,7 +42,7 @@ def test_cases_that_are_left_out_by_day_run_by_night_and_no_test_loses_all(tmp_p
     assert collected(tmp_path, "-mnightly", nightly="1") == by_night
 
 
-def test_a_workflow_runs_the_nightly_tests_with_the_history_that_they_need() -> None:
+def test_ci_workflow_runs_nightly_tests_with_full_git_history() -> None:
     workflow = yaml.load((ROOT / ".github/workflows/ci.yml").read_text(encoding="utf-8"), yaml.BaseLoader)
     steps = workflow["jobs"]["test"]["steps"]
     assert workflow["on"]["schedule"]
@@ -50,7 +50,7 @@ def test_a_workflow_runs_the_nightly_tests_with_the_history_that_they_need() -> 
     assert [step["with"]["fetch-depth"] for step in steps if "checkout" in step.get("uses", "")] == ["0"]
 
 
-def test_folders_take_turns_with_their_largest_files_first_and_short_tests_come_last() -> None:
+def test_order_interleaves_folders_with_largest_files_first() -> None:
     order = [
         "tests/system/e2e/test_large.py",
         "tests/integration/cli/test_large.py",

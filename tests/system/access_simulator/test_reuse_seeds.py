@@ -1,4 +1,4 @@
-"""The explorer of guards on tasks with `reuse`: two seeds in every run of the tests, and many by night."""
+"""Runs the access control simulator on tasks with `reuse`: two seeds by default, and many in the nightly run."""
 
 import pytest
 
@@ -8,9 +8,10 @@ from tests.support.access_simulator.reuse.world import ReuseWorld
 
 pytestmark = pytest.mark.usefixtures("in_background")
 
-#: By night each rival comes first three times. In seed 44, a pull request comes first.
+#: In the nightly run, each rival goes first three times. In seed 44, a pull request goes first.
 SEEDS = range(40, 103) if nightly.IS_NIGHTLY else (40, 44)
-#: What a seed must reach on average, about half of what it does. A miss counts if only the named guard explains it.
+#: The minimum average count of each situation per seed, about half of the actual count. A miss counts only if the named
+#: rule alone explains it.
 REACHED_BY_ONE = {
     "a hit": 6,
     "a hit of main": 3,
@@ -29,7 +30,7 @@ REACHED_BY_ONE = {
     "an untrusted failure": 1,
     "an untrusted success": 1,
 }
-#: What a single seed may lack.
+#: Situations that a single seed may not reach.
 REACHED_BY_NIGHT = {
     "a miss of main beside a tag": 0.2,
     "a miss by result-debugged": 0.3,
@@ -38,7 +39,7 @@ REACHED_BY_NIGHT = {
 
 
 @pytest.mark.timeout(nightly.seeds(900, 14_400))
-def test_no_run_reuses_a_result_that_it_may_not_have() -> None:
+def test_no_run_reuses_a_result_without_permission() -> None:
     report = runs.run(SEEDS, kind=ReuseWorld)
     assert report.failures == []
     wanted = REACHED_BY_ONE | (REACHED_BY_NIGHT if nightly.IS_NIGHTLY else {})
@@ -46,7 +47,7 @@ def test_no_run_reuses_a_result_that_it_may_not_have() -> None:
 
 
 @pytest.mark.parametrize("rival", ["swap_action", "impersonate"])
-def test_a_run_whose_identity_is_in_doubt_gives_no_other_run_a_result(rival: str) -> None:
+def test_run_with_uncertain_identity_does_not_share_results(rival: str) -> None:
     class OneRival(ReuseWorld):
         def rivals(self):
             return [getattr(self, rival)]

@@ -1,4 +1,6 @@
-"""The explorer of guards: a few seeds in every run of the tests, many by night, and its mutants."""
+"""Runs the access control simulator, with a few seeds by default and many nightly, and checks that it detects
+mutants.
+"""
 
 import subprocess
 import sys
@@ -13,7 +15,8 @@ from tests.support.raft_simulator import mutating
 pytestmark = pytest.mark.usefixtures("in_background")
 
 SEEDS = nightly.seeds(2, 200)
-#: What 200 seeds must reach, about half of what they do: seeds in which nothing happens prove nothing.
+#: The minimum count of each situation in 200 seeds, about half of the actual count. Seeds in which nothing happens
+#: prove nothing.
 REACHED_BY_200 = {
     "an agent for a task": 3_300,
     "any secret": 1_700,
@@ -38,20 +41,20 @@ def test_every_grant_follows_the_threat_model() -> None:
 
 
 @pytest.mark.timeout(900)
-def test_only_those_deploy_whom_an_environment_allows() -> None:
-    report = runs.run([9])  # it has environments from its first event on
+def test_only_runs_allowed_by_an_environment_deploy() -> None:
+    report = runs.run([9])  # this seed has environments from its first event
     assert report.failures == []
     refusals = {f"deployment refused {why}": 1 for why in ("by fits-rule", "by fits-default", "after its approval")}
     assert nightly.idle(report.reached, refusals | {"a deployment": 15, "a rollback": 1}, 1) == {}
 
 
-def test_a_seed_plays_the_same_history_twice() -> None:
+def test_same_seed_produces_the_same_history() -> None:
     events = nightly.seeds(30, runs.EVENTS)
     assert runs.run([5], events=events) == runs.run([5], events=events)
 
 
 @pytest.mark.parametrize("mutant", mutants.MUTANTS, ids=lambda mutant: mutant.name)
-def test_a_mutant_still_stands_in_the_source(mutant: mutants.Mutant) -> None:
+def test_mutant_still_applies_to_the_source(mutant: mutants.Mutant) -> None:
     for module, old, new in mutant.edits:
         compile(mutating.mutated(mutating.source_of(module).read_text(encoding="utf-8"), [(old, new)]), module, "exec")
 

@@ -1,4 +1,4 @@
-"""Checkouts from a real Gitea: a private repository with LFS, also at a commit that was pushed away."""
+"""Tests of checkouts from a real Gitea: a private repository with LFS, at a commit removed by a force push."""
 
 import asyncio
 import hashlib
@@ -20,7 +20,7 @@ pytestmark = [
 PICTURE = b"a large picture"
 
 
-async def test_a_private_repository_comes_with_its_lfs_objects(tmp_path: Path) -> None:
+async def test_private_repository_is_checked_out_with_lfs_objects(tmp_path: Path) -> None:
     name, tree = hashlib.sha256(PICTURE).hexdigest(), WorkingTree(tmp_path / "prices")
     pointer = f"version https://git-lfs.github.com/spec/v1\noid sha256:{name}\nsize {len(PICTURE)}\n"
     first = tree.commit({".gitattributes": "*.png filter=lfs -text\n"})

@@ -1,4 +1,4 @@
-"""An agent killed at any moment, as by a power cut, resumes its work from its directory."""
+"""Tests that a killed agent resumes its tasks from its data directory, using a real agent process and a fake master."""
 
 import asyncio
 import hashlib
@@ -26,8 +26,8 @@ from tests.support.e2e.processes import until
 from tests.support.e2e.script_packages import write_both
 from tests.support.engine import remove_packages
 
-#: Bytes of all kinds at about 1 MB/s, and at the end what their SHA-256 is; on stderr numbered lines.
-#: It goes on printing for longer than an agent takes to start again.
+#: A script that prints random bytes at about 1 MB/s, and numbered lines and finally the SHA-256 of those bytes on
+#: stderr. It runs for longer than an agent takes to restart.
 NOISY = """
 i=0; while [ $i -lt 12 ]; do
   head -c 200000 /dev/urandom | tee -a /tmp/copy; echo "line $i" >&2; i=$((i+1)); sleep 0.5
@@ -62,7 +62,7 @@ async def docker(master: FakeMaster, tmp_path: Path, engine: str) -> AsyncIterat
 async def lasting(
     request: pytest.FixtureRequest, master: FakeMaster, tmp_path: Path, engine: str
 ) -> AsyncIterator[AgentProcess]:
-    """An agent of each runtime whose containers outlive it."""
+    """Yield an agent process for each runtime whose containers outlive the agent."""
     async with an_oci_process(master, tmp_path) if request.param == "oci" else _on(engine, master, tmp_path) as process:
         yield process
 
@@ -82,7 +82,7 @@ def started(master: FakeMaster, assign: Assign, step: str = "1") -> list[StepSta
 @pytest.mark.engine
 @pytest.mark.parametrize("made", [script, program])
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own process", "exec"])
-async def test_a_running_container_is_found_again_and_not_a_byte_is_missing(
+async def test_restarted_agent_reattaches_to_a_container_without_log_loss(
     master: FakeMaster, lasting: AgentProcess, is_shared: bool, made: Callable[[str], Step]
 ) -> None:
     steps = [made(NOISY), *([script("echo after", id="2")] if is_shared else [])]
@@ -98,7 +98,7 @@ async def test_a_running_container_is_found_again_and_not_a_byte_is_missing(
 
 @pytest.mark.engine
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own process", "exec"])
-async def test_a_container_that_ended_meanwhile_is_read_to_its_end(
+async def test_container_that_exited_during_downtime_is_read_completely(
     master: FakeMaster, docker: AgentProcess, engine: str, is_shared: bool
 ) -> None:
     text = "echo begin; sleep 1; head -c 300000 /dev/urandom | tee /tmp/c; sha256sum </tmp/c >&2; exit 3"
@@ -111,7 +111,7 @@ async def test_a_container_that_ended_meanwhile_is_read_to_its_end(
         await client.wait(started(master, assign)[0].container)
         await client.close()
     else:
-        await asyncio.sleep(2)  # nothing outside of the container can tell that an exec has ended
+        await asyncio.sleep(2)  # the end of an exec cannot be observed from outside the container
     sessions = len(master.hellos)
     docker.start()
     await master.until(lambda: len(master.hellos) > sessions)
@@ -123,9 +123,7 @@ async def test_a_container_that_ended_meanwhile_is_read_to_its_end(
 
 
 @pytest.mark.engine
-async def test_steps_that_ended_are_not_run_again_and_those_to_come_are(
-    master: FakeMaster, lasting: AgentProcess
-) -> None:
+async def test_restarted_agent_runs_only_the_remaining_steps(master: FakeMaster, lasting: AgentProcess) -> None:
     steps = [
         script("echo one >> log"),
         Block(kind="parallel", children=(script("sleep 2; echo two >> log", id="2"), script("sleep 2", id="3"))),
@@ -140,7 +138,7 @@ async def test_steps_that_ended_are_not_run_again_and_those_to_come_are(
 
 
 @pytest.mark.engine
-async def test_variables_of_steps_outlast_the_agent(master: FakeMaster, lasting: AgentProcess) -> None:
+async def test_variables_set_by_steps_survive_an_agent_restart(master: FakeMaster, lasting: AgentProcess) -> None:
     steps = [
         script("echo one >$PISTAGE_ENV/BEFORE"),
         script("sleep 2; echo two >$PISTAGE_ENV/DURING", id="2", context="c2"),
@@ -167,9 +165,7 @@ async def test_an_agent_killed_repeatedly_runs_each_step_once(master: FakeMaster
 
 
 @pytest.mark.engine
-async def test_an_attempt_the_masters_gave_up_meanwhile_is_removed_in_silence(
-    master: FakeMaster, docker: AgentProcess
-) -> None:
+async def test_attempt_abandoned_during_downtime_is_removed_silently(master: FakeMaster, docker: AgentProcess) -> None:
     assign = await master.assign(task(script("echo on; sleep 100")))
     await master.until(lambda: b"on" in master.stdout(assign.attempt_id) and bool(started(master, assign)))
     docker.kill()
@@ -183,9 +179,7 @@ async def test_an_attempt_the_masters_gave_up_meanwhile_is_removed_in_silence(
 
 
 @pytest.mark.engine
-async def test_a_cancel_after_the_restart_reaches_what_was_started_before(
-    master: FakeMaster, lasting: AgentProcess
-) -> None:
+async def test_cancel_stops_a_step_started_before_the_restart(master: FakeMaster, lasting: AgentProcess) -> None:
     text = "trap 'echo bye; exit 0' TERM; echo on; while :; do sleep 0.1; done"
     assign = await master.assign(task(script(text), script("true", id="2")))
     await master.until(lambda: b"on" in master.stdout(assign.attempt_id))
@@ -197,7 +191,7 @@ async def test_a_cancel_after_the_restart_reaches_what_was_started_before(
 
 
 @pytest.mark.engine
-async def test_a_deadline_counts_the_time_without_an_agent(master: FakeMaster, lasting: AgentProcess) -> None:
+async def test_step_timeout_includes_agent_downtime(master: FakeMaster, lasting: AgentProcess) -> None:
     assign = await master.assign(task(script("echo on; sleep 100", timeout_s=2.0)))
     await master.until(lambda: b"on" in master.stdout(assign.attempt_id))
     await kill_and_start(master, lasting)
@@ -206,7 +200,7 @@ async def test_a_deadline_counts_the_time_without_an_agent(master: FakeMaster, l
 
 
 @pytest.mark.engine
-async def test_a_clean_stop_leaves_containers_to_the_next_start(master: FakeMaster, lasting: AgentProcess) -> None:
+async def test_containers_survive_a_graceful_agent_restart(master: FakeMaster, lasting: AgentProcess) -> None:
     assign = await master.assign(task(script(NOISY)))
     await master.until(lambda: b"line 2" in master.stderr(assign.attempt_id))
     lasting.stop()
@@ -217,7 +211,7 @@ async def test_a_clean_stop_leaves_containers_to_the_next_start(master: FakeMast
 
 
 @pytest.mark.parametrize("runtime", ["sandbox", "host"])
-async def test_processes_that_ended_with_the_agent_are_said_to_be_lost(
+async def test_processes_that_died_with_the_agent_are_reported_lost(
     master: FakeMaster, tmp_path: Path, runtime: str
 ) -> None:
     settings: dict[str, object] = {
@@ -240,21 +234,21 @@ async def test_processes_that_ended_with_the_agent_are_said_to_be_lost(
         assert "the agent was restarted" in end.result.reason
         assert master.gaps(assign.attempt_id) == [(GapReason.ENGINE, len("on\n"), 0)]
         last = beat.read_bytes()
-        await asyncio.sleep(0.3)  # long enough for a process that still lives to show it
+        await asyncio.sleep(0.3)  # long enough for a surviving process to write again
         assert beat.read_bytes() == last
     assert list((tmp_path / "agent" / "workspaces").iterdir()) == []
 
 
 @pytest.mark.engine
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own process", "exec"])
-async def test_an_agent_killed_while_a_step_starts_runs_it_once(
+async def test_step_runs_once_if_the_agent_is_killed_during_its_start(
     master: FakeMaster, lasting: AgentProcess, is_shared: bool
 ) -> None:
     await master.until(lambda: bool(master.sockets))
     moments = nightly.seeds(3, 8)
     for number in range(moments):
         assign = await master.assign(task(script("echo once"), *([script("true", id="2")] if is_shared else [])))
-        await asyncio.sleep(number * 0.32 / moments)  # the moment is what is tested
+        await asyncio.sleep(number * 0.32 / moments)  # varies the moment of the kill
         master.live_runs = [assign.run_id]
         journalled = master.heard_of(assign)
         await kill_and_start(master, lasting)
@@ -267,15 +261,13 @@ async def test_an_agent_killed_while_a_step_starts_runs_it_once(
 
 
 async def installers(client: Engine, assign: Assign) -> list[str]:
-    """The containers of an attempt that run."""
+    """Return the IDs of the attempt's running containers."""
     found = await client.listed("containers", [f"pistage.attempt={assign.attempt_id}"])
     return [container["Id"] for container in found if container["State"] == "running"]
 
 
 @pytest.mark.engine
-async def test_requirements_that_were_being_installed_are_installed_anew(
-    master: FakeMaster, tmp_path: Path, engine: str
-) -> None:
+async def test_interrupted_requirements_install_is_redone(master: FakeMaster, tmp_path: Path, engine: str) -> None:
     wheels = write_both(tmp_path / "wheels")
     settings = {
         "data_dir": tmp_path / "agent",
@@ -284,7 +276,7 @@ async def test_requirements_that_were_being_installed_are_installed_anew(
         "stop_grace": 1.0,
         "languages": {"python": {"packages": str(wheels)}},
     }
-    # The first time it leaves half of something behind and hangs.
+    # The first installation leaves an incomplete file behind and hangs.
     slow = "import os, sys, time\nif sys.argv[1] == '-m' and not os.path.exists('/pistage/index/again'):\n"
     slow += "    open('/pistage/packages/greeting.py', 'w').write('half')\n    time.sleep(600)\n"
     slow += "os.execv('/usr/bin/python3', ['python3', *sys.argv[1:]])"
@@ -316,7 +308,7 @@ async def test_requirements_that_were_being_installed_are_installed_anew(
 
 
 @pytest.mark.engine
-async def test_what_was_being_stored_is_stored_by_the_next_agent(master: FakeMaster, lasting: AgentProcess) -> None:
+async def test_interrupted_artifact_upload_completes_after_a_restart(master: FakeMaster, lasting: AgentProcess) -> None:
     master.files.is_full = True
     kept = Artifact(name="file", paths=("file",))
     steps = [script("date +%N >>file", cache=Cache(paths=("/tmp/x",), key="x")), script("true", id="2", context="c2")]
@@ -331,9 +323,7 @@ async def test_what_was_being_stored_is_stored_by_the_next_agent(master: FakeMas
 
 
 @pytest.mark.engine
-async def test_files_that_were_being_put_into_the_workspace_are_there_before_the_first_step(
-    master: FakeMaster, lasting: AgentProcess
-) -> None:
+async def test_interrupted_download_completes_before_the_first_step(master: FakeMaster, lasting: AgentProcess) -> None:
     kept = Artifact(name="file", paths=("dir",))
     text = "mkdir dir; head -c 9000000 /dev/zero >dir/large; echo text >dir/small"
     first = await master.run(task(script(text), artifacts=(kept,), shares_workspace=True))

@@ -1,4 +1,4 @@
-"""How many machines the autoscaling recipe starts. The master is real, and each machine is a fake agent."""
+"""Tests of how many machines the autoscaling recipe starts. The master is real, and each machine is a fake agent."""
 
 import runpy
 from argparse import Namespace
@@ -17,14 +17,14 @@ SHARING = "volumes: ['data:/data'], run: x"
 
 
 class FakePool(Pool):
-    """Its machines boot when the test says so, and never exit."""
+    """A pool of fake machines that boot only when the test boots them, and never exit."""
 
     async def start_machine(self):
         name = f"machine-{len(self.machines)}"
         self.machines[name], self.awaited[name] = Namespace(poll=lambda: None), float("inf")
 
     async def settled(self):
-        """The number of machines after some polls."""
+        """Run several scaling polls and return the number of machines."""
         for _ in range(4):
             await self.scale()
         return len(self.machines)
@@ -60,7 +60,7 @@ async def test_tasks_that_share_volumes_start_one_machine(tmp_path):
         assert (await api.call("GET", "/api/v1/demand"))[1]["tasks"] == 10
 
 
-async def test_a_full_pool_starts_a_machine_for_the_task_that_its_agents_wait_for(tmp_path):
+async def test_full_pool_grows_for_a_task_that_its_agents_wait_for(tmp_path):
     text = HEAD + f"tasks: {{a: {{{SHARING}}}, between: {{needs: a, run: x}}, b: {{needs: between, {SHARING}}}}}"
     async with a_pool(tmp_path, 1) as (pool, api, stack):
         for _ in range(3):

@@ -1,4 +1,4 @@
-"""Background work ends with its owner, and leaves nothing behind."""
+"""Tests that `start_in_group` starts and leaks no background task while its task group is being cancelled."""
 
 import asyncio
 import gc
@@ -8,7 +8,7 @@ import pytest
 from pistage.background import start_in_group
 
 
-async def test_a_group_that_is_ending_begins_nothing_and_leaves_nothing(recwarn: pytest.WarningsRecorder) -> None:
+async def test_cancelled_task_group_starts_no_new_tasks(recwarn: pytest.WarningsRecorder) -> None:
     begun: list[str] = []
 
     async def note() -> None:

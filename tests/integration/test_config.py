@@ -1,4 +1,4 @@
-"""The configuration is resolved in a fixed order, and records the origin of each value."""
+"""Tests of loading the master, agent and client configuration: precedence, origins of values and validation."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ from pistage.master.api.runs.scripts import languages_of
 from tests.support.paths import ROOT
 
 
-def test_a_flag_wins_over_environment_over_file_over_default(tmp_path: Path) -> None:
+def test_precedence_is_flag_then_environment_then_file_then_default(tmp_path: Path) -> None:
     file = tmp_path / "master.yaml"
     file.write_text("listen: 127.0.0.1:1\nlease: 5s\nheartbeat: 1500ms\n")
     environ = {"PISTAGE_LISTEN": "127.0.0.1:2", "PISTAGE_LEASE": "7"}
@@ -26,7 +26,7 @@ def test_a_flag_wins_over_environment_over_file_over_default(tmp_path: Path) -> 
     assert config.origins["data_dir"] == "default"
 
 
-def test_labels_and_lists_read_the_same_from_text_and_from_yaml(tmp_path: Path) -> None:
+def test_labels_and_lists_parse_equally_from_strings_and_yaml(tmp_path: Path) -> None:
     file = tmp_path / "agent.yaml"
     file.write_text("labels: {gpu: true, zone: a}\nmasters: [http://a, http://b]\nmemory: 1.5Gi\n")
     from_file = load(AgentConfig, environ={}, file=file).settings
@@ -35,7 +35,7 @@ def test_labels_and_lists_read_the_same_from_text_and_from_yaml(tmp_path: Path) 
     assert load(AgentConfig, environ=environ, flags={"labels": "{gpu: true, zone: a}"}).settings == from_file
 
 
-def test_blanks_and_invisible_characters_around_a_variable_are_ignored() -> None:
+def test_whitespace_and_bom_around_a_variable_are_ignored() -> None:
     environ = {"PISTAGE_LISTEN": "127.0.0.1:2\r", "PISTAGE_TOKEN": "\ufeffa token \r", "PISTAGE_ADVERTISE": "\r"}
     config = load(MasterConfig, environ=environ)
     assert (config.settings.listen, read_token(config.settings)) == ("127.0.0.1:2", "a token")
@@ -62,14 +62,14 @@ def test_a_tilde_means_the_home_directory_in_every_source(tmp_path: Path, monkey
 
 
 @pytest.mark.parametrize("kind", [MasterConfig, AgentConfig, ClientConfig])
-def test_a_relative_data_directory_is_one_of_the_working_directory(
+def test_relative_data_dir_resolves_against_the_working_directory(
     kind: type[MasterConfig | AgentConfig | ClientConfig], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.chdir(tmp_path)
     assert load(kind, environ={"PISTAGE_DATA_DIR": "data"}).settings.data_dir == tmp_path / "data"
 
 
-def test_languages_read_the_same_from_a_file_and_as_yaml_in_a_variable(tmp_path: Path) -> None:
+def test_languages_parse_equally_from_a_file_and_a_variable(tmp_path: Path) -> None:
     text = "{ruby: {image: 'ruby:3', endings: [rb], command: ruby -w}, python: {installer: none}}"
     file = tmp_path / "master.yaml"
     file.write_text(f"languages: {text}\n")
@@ -105,16 +105,16 @@ def test_an_invalid_package_index_is_refused_with_its_origin(index: str) -> None
 @pytest.mark.parametrize(
     ("text", "seconds"), [("1h30m", 5400), ("90s", 90), ("5 m", 300), ("1.5h", 5400), ("90", 90), ("500ms", 0.5)]
 )
-def test_a_duration_is_written_as_in_a_definition(text: str, seconds: float) -> None:
+def test_durations_use_the_syntax_of_pipeline_files(text: str, seconds: float) -> None:
     assert load(MasterConfig, environ={"PISTAGE_LEASE": text}).settings.lease == seconds
 
 
-def test_a_duration_of_no_known_unit_is_refused_with_a_sample() -> None:
+def test_unknown_duration_unit_is_rejected_with_an_example() -> None:
     with pytest.raises(PistageError, match="expected a duration such as"):
         load(MasterConfig, environ={"PISTAGE_LEASE": "3 weeks"})
 
 
-def test_an_unknown_key_names_the_nearest_known_one(tmp_path: Path) -> None:
+def test_unknown_key_error_suggests_the_closest_key(tmp_path: Path) -> None:
     file = tmp_path / "agent.yaml"
     file.write_text("master: http://a\n")
     with pytest.raises(PistageError, match="did you mean masters") as caught:
@@ -132,7 +132,7 @@ def test_an_unknown_key_names_the_nearest_known_one(tmp_path: Path) -> None:
         ("runtime: podman", "runtime .file"),
     ],
 )
-def test_a_wrong_file_is_refused_with_its_reason(tmp_path: Path, text: str, message: str) -> None:
+def test_invalid_config_file_is_rejected_with_the_reason(tmp_path: Path, text: str, message: str) -> None:
     file = tmp_path / "agent.yaml"
     file.write_text(text)
     with pytest.raises(PistageError, match=message):
@@ -150,7 +150,7 @@ def test_the_token_is_read_from_its_file_and_never_shown(tmp_path: Path) -> None
         read_token(settings)
 
 
-def test_an_address_is_host_and_port() -> None:
+def test_address_is_split_into_host_and_port() -> None:
     assert split_address("127.0.0.1:80") == ("127.0.0.1", 80)
     assert split_address("[::1]:80") == ("::1", 80)
     assert split_address(":80") == ("0.0.0.0", 80)
@@ -186,7 +186,7 @@ def test_an_empty_token_is_refused(token: str) -> None:
         ("tls_ca: ~no-such-user/ca", "tls_ca: "),
     ],
 )
-def test_a_slip_in_the_settings_of_commands_is_named_without_the_token(tmp_path: Path, text: str, cause: str) -> None:
+def test_client_config_error_does_not_reveal_the_token(tmp_path: Path, text: str, cause: str) -> None:
     (tmp_path / "client.yaml").write_text(text)
     with pytest.raises(PistageError, match=cause) as caught:
         read_authority(load(ClientConfig, environ={}, file=tmp_path / "client.yaml").settings)

@@ -1,4 +1,4 @@
-"""Reading files of users, with errors that name them."""
+"""Tests of reading user-supplied files (text, YAML, secrets and tokens): encodings and error messages."""
 
 from pathlib import Path
 
@@ -8,7 +8,7 @@ from pistage.errors import Code, PistageError
 from pistage.files import read_mapping, read_secret, read_text, read_token_file
 
 
-def test_an_error_about_a_binary_file_has_its_name_but_not_its_content(tmp_path: Path) -> None:
+def test_binary_file_error_shows_the_name_but_not_the_content(tmp_path: Path) -> None:
     file = tmp_path / "secret"
     file.write_bytes(b"one\nhidd\xfcn\n")
     with pytest.raises(PistageError) as caught:
@@ -27,7 +27,7 @@ def test_the_error_code_of_a_missing_file_is_chosen_by_the_caller(tmp_path: Path
 
 
 @pytest.mark.parametrize("written", [b"\xef\xbb\xbfcorrect horse\r\n", "\ufeffcorrect horse\r\n".encode("utf-16-le")])
-def test_blanks_around_a_secret_in_a_file_are_ignored(tmp_path: Path, written: bytes) -> None:
+def test_whitespace_around_a_secret_in_a_file_is_ignored(tmp_path: Path, written: bytes) -> None:
     file = tmp_path / "secret"
     file.write_bytes(written)
     assert read_secret(file) == "correct horse"
@@ -42,7 +42,7 @@ def test_probable_mistakes_in_a_mapping_are_reported(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("sign", "*!&")
-def test_a_password_that_needs_quotes_is_refused_and_not_shown(tmp_path: Path, sign: str) -> None:
+def test_unquoted_password_is_rejected_without_being_shown(tmp_path: Path, sign: str) -> None:
     (tmp_path / "p.yaml").write_text(f"token: {sign}hunter2\nother: 1\n")
     with pytest.raises(PistageError, match=r"p\.yaml:1:.*put it in quotes") as caught:
         read_mapping(tmp_path / "p.yaml")
@@ -52,7 +52,7 @@ def test_a_password_that_needs_quotes_is_refused_and_not_shown(tmp_path: Path, s
 @pytest.mark.parametrize(
     ("rest", "cause"), [("\x1b[0m", "U\\+001B"), ("\x1a", "U\\+001A"), ("\n# old", "than one line")]
 )
-def test_a_token_that_no_header_can_hold_is_refused_and_not_shown(tmp_path: Path, rest: str, cause: str) -> None:
+def test_token_invalid_in_a_header_is_rejected_without_being_shown(tmp_path: Path, rest: str, cause: str) -> None:
     (tmp_path / "token").write_text(f"hunter2{rest}\n")
     with pytest.raises(PistageError, match=cause) as caught:
         read_token_file(tmp_path / "token")
@@ -65,12 +65,12 @@ def test_an_empty_code_block_is_an_empty_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
-def test_utf_16_without_a_mark_may_have_any_character(tmp_path: Path, encoding: str) -> None:
+def test_utf_16_without_a_bom_is_decoded(tmp_path: Path, encoding: str) -> None:
     text = "name: 一 🚀 😀\nrun: echo hello, world\n"
     (tmp_path / "p.yaml").write_text(text, encoding=encoding)
     assert read_text(tmp_path / "p.yaml") == text
 
 
-def test_a_mapping_without_an_end_is_refused() -> None:
+def test_endless_yaml_file_is_rejected() -> None:
     with pytest.raises(PistageError, match="more than 8 MiB"):
         read_mapping("/dev/zero")

@@ -1,4 +1,7 @@
-"""A converted script prints what bash prints for the original with the values pasted in, as GitHub does it."""
+"""Tests of scripts imported from GitHub Actions, run in a real bash.
+
+An imported script must print the same output as the original with the values pasted in, which is how GitHub runs it.
+"""
 
 import json
 import os
@@ -33,7 +36,7 @@ def bash(script: str, env: dict[str, str]) -> str:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_a_value_of_the_matrix_means_what_its_text_would(seed: int) -> None:
+def test_matrix_value_behaves_as_if_pasted_into_the_script(seed: int) -> None:
     random = Random(seed)
     script = "\n".join(random.sample(LINES, 2))
     values = random.sample(VALUES[: random.choice([3, 5, 10])], 2)

@@ -1,4 +1,6 @@
-"""The manual names every verb, option family, configuration key, exit code, route and room there is."""
+"""Tests that the manual matches the program: commands, options, configuration keys, exit codes, routes, files and
+links.
+"""
 
 import json
 import re
@@ -35,7 +37,7 @@ def commands() -> Iterator[str]:
             yield name
 
 
-def test_every_verb_is_documented() -> None:
+def test_every_command_is_documented() -> None:
     sections = re.findall(r"(?m)^####? pistage (.+)$", (ROOT / "docs/reference/cli.md").read_text(encoding="utf-8"))
     assert_none(one for one in commands() if sections.count(one) != 1)
 
@@ -43,23 +45,23 @@ def test_every_verb_is_documented() -> None:
 @pytest.mark.parametrize(
     ("section", "owner"), [(MasterConfig, "master"), (AgentConfig, "agent"), (ClientConfig, "client")]
 )
-def test_every_configuration_key_is_documented_where_it_belongs(section: type[Model], owner: str) -> None:
+def test_every_configuration_key_is_documented_in_its_section(section: type[Model], owner: str) -> None:
     assert [key for key, *_ in TABLES[f"{owner} key"]] == list(section.model_fields)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_what_is_made_from_the_program_is_as_the_program_is(page: Path) -> None:
+def test_generated_sections_are_up_to_date(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
     assert text == with_reference(text), "run scripts/manual"
 
 
-def test_every_route_is_documented_and_no_other() -> None:
+def test_documented_routes_match_the_declared_routes() -> None:
     known = {f"{route.method} {route.template}" for route in declared_routes()}
     documented = {route for route, *_ in TABLES["route"]}
     assert documented == known
 
 
-async def test_the_bodies_that_it_shows_are_taken(tmp_path: Path) -> None:
+async def test_documented_request_bodies_are_accepted(tmp_path: Path) -> None:
     shown = re.findall(
         r"^(PUT) (/api/v1/\S+) +({.*})$", (ROOT / "docs/reference/api.md").read_text(encoding="utf-8"), re.MULTILINE
     )
@@ -78,28 +80,28 @@ def test_every_exit_code_is_documented() -> None:
     assert codes <= {code for code, *_ in TABLES["exit code"]}
 
 
-def test_every_message_that_it_explains_is_one_of_the_program() -> None:
+def test_troubleshooting_messages_exist_in_the_source() -> None:
     page = (ROOT / "docs/operations/troubleshooting.md").read_text(encoding="utf-8")
     source = "\n".join(file.read_text(encoding="utf-8") for file in (ROOT / "pistage").rglob("*.py"))
-    source = re.sub(r'"\s*\n\s*f?"', "", source)  # a text that goes on in the next line
+    source = re.sub(r'"\s*\n\s*f?"', "", source)  # join string literals that continue on the next line
     explained = re.findall(r"^\| (`.*?) \| ", page, re.MULTILINE)
     assert [text for cell in explained for text in re.findall("`(.+?)`", cell) if text not in source] == []
 
 
-def test_the_files_it_names_are_there() -> None:
+def test_files_named_in_the_manual_exist() -> None:
     text = TEXT + "".join(page.read_text(encoding="utf-8") for page in DECISIONS)
     for path in set(re.findall(r"(?<![\w/.])(?:conf|scripts|docs|tests|pistage)/[\w./-]+", text)):
         assert (ROOT / path.rstrip(".")).exists(), path
 
 
-def test_the_classes_and_functions_it_names_are_in_their_files() -> None:
+def test_classes_and_functions_named_in_the_manual_exist() -> None:
     found = re.findall(r"`(\w+)`\s(?:in|of)\s`(pistage/[\w/]+\.py)`", TEXT)
     assert len(found) >= 5
     for name, path in found:
         assert re.search(rf"(?m)^(?:(?:async )?def |class )?{name}\b", (ROOT / path).read_text(encoding="utf-8")), name
 
 
-def test_the_tests_that_it_names_are_there() -> None:
+def test_tests_named_in_the_threat_model_exist() -> None:
     named = set(re.findall(r"`(test_\w+)`", (ROOT / "docs/concepts/threat-model.md").read_text(encoding="utf-8")))
     texts = (file.read_text(encoding="utf-8") for file in (ROOT / "tests").rglob("test_*.py"))
     assert len(named) > 20
@@ -107,7 +109,7 @@ def test_the_tests_that_it_names_are_there() -> None:
 
 
 def shown_commands(page: Path) -> Iterator[str]:
-    """The command lines of `pistage` in the page's blocks, without what stands behind them."""
+    """Yield the `pistage` command lines in a page's code blocks, without trailing comments, pipes or redirections."""
     blocks = re.findall(r"(?ms)^```(\w*)\n(.*?)^```", page.read_text(encoding="utf-8"))
     for block in (text for language, text in blocks if language in {"", "sh"}):
         for line in block.replace("\\\n", " ").splitlines():
@@ -116,7 +118,7 @@ def shown_commands(page: Path) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_command_that_it_shows_is_one(page: Path) -> None:
+def test_example_commands_use_existing_commands_and_options(page: Path) -> None:
     for line in shown_commands(page):
         verb, *words = shlex.split(line, comments=True)
         command: click.Command | None = cli.get_command(click.Context(cli), verb)
@@ -129,7 +131,7 @@ def test_every_command_that_it_shows_is_one(page: Path) -> None:
 
 
 def anchors(page: Path) -> set[str]:
-    """The places in a page that links can name, as GitHub makes them from headings."""
+    """Return the link anchors that GitHub generates from the headings of a page."""
     headings = re.findall(
         r"^#+ +(.+)$", re.sub(r"(?ms)^```.*?^```", "", page.read_text(encoding="utf-8")), re.MULTILINE
     )
@@ -137,7 +139,7 @@ def anchors(page: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("page", [*PAGES, *DECISIONS], ids=lambda page: page.name)
-def test_every_link_leads_somewhere(page: Path) -> None:
+def test_every_relative_link_resolves(page: Path) -> None:
     for link in re.findall(r"\]\(([^)\s]+)\)", page.read_text(encoding="utf-8")):
         if "://" in link:
             continue
@@ -147,7 +149,7 @@ def test_every_link_leads_somewhere(page: Path) -> None:
         assert not anchor or anchor in anchors(target), link
 
 
-def test_every_decision_is_in_their_list() -> None:
+def test_every_decision_record_is_in_the_index() -> None:
     contents = (ROOT / "docs/internals/decisions/README.md").read_text(encoding="utf-8")
     pages = [page.name for page in DECISIONS if page.name != "README.md"]
     assert re.findall(r"^\| \[.*?\]\((.*?)\)", contents, re.MULTILINE) == pages

@@ -1,4 +1,4 @@
-"""scripts/move leaves a checkout that works as before, under the old names too."""
+"""Tests of `scripts/move` on a small Git checkout: moved modules keep working, also under their former names."""
 
 import shutil
 import subprocess
@@ -36,7 +36,7 @@ def move(checkout: Path, lines: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(words, input=lines, cwd=checkout, capture_output=True, text=True, check=False)
 
 
-def test_a_moved_module_is_found_by_its_users_and_by_its_former_names(checkout: Path) -> None:
+def test_moved_module_is_importable_by_its_new_and_former_names(checkout: Path) -> None:
     assert move(checkout, "pistage/ids.py pistage/values/ulids.py\npistage/values/: Values.").returncode == 0
     program = """
 from pistage.user import USED
@@ -51,7 +51,7 @@ assert USED == ("é", Id, KIB, "pistage.values.ulids.Ulid") and Id is Ulid and I
     assert (checkout / "tests/released/names-1.txt").read_text() == "pistage.ids Ulid\n"
 
 
-def test_a_name_that_is_found_through_a_released_module_survives_its_move(checkout: Path) -> None:
+def test_alias_through_a_released_module_survives_a_move(checkout: Path) -> None:
     (checkout / "pistage/former/names.txt").write_text("pistage.first pistage.ids\npistage.ids Id=Ulid pistage.ids\n")
     assert move(checkout, "pistage/ids.py pistage/ulids.py").returncode == 0
     subprocess.run([sys.executable, "-c", "from pistage.first import Id, Ulid"], cwd=checkout, check=True)
@@ -63,7 +63,7 @@ def test_a_module_may_be_moved_back_to_a_former_name(checkout: Path) -> None:
     subprocess.run([sys.executable, "-c", program], cwd=checkout, check=True)
 
 
-def test_a_module_that_became_a_folder_loads_no_more_than_is_asked_for(checkout: Path) -> None:
+def test_module_that_became_a_package_loads_submodules_lazily(checkout: Path) -> None:
     assert move(checkout, "pistage/ids.py pistage/ids/ulids.py\npistage/sizes.py pistage/ids/").returncode == 0
     program = """
 import sys

@@ -1,4 +1,4 @@
-"""Fake servers close every connection, even one that arrives while they stop."""
+"""Tests that `DrainingSite`, the base of the fake servers, closes connections that arrive while it stops."""
 
 import asyncio
 import gc

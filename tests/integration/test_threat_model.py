@@ -1,4 +1,6 @@
-"""The tables of the threat model are whole: the explorer can evaluate them, and they classify every route and key."""
+"""Tests that the threat model's tables are complete: the explorer can evaluate them, and they classify every route and
+key.
+"""
 
 import re
 
@@ -8,19 +10,20 @@ from tests.support.access_simulator import table
 from tests.support.access_simulator.oracle import Conditions
 
 
-def test_every_condition_is_explained_evaluated_and_needed_by_a_grant() -> None:
+def test_every_condition_is_documented_evaluated_and_used() -> None:
     needed = {name for needs, in_strict in table.GRANTS.values() for name in needs + in_strict}
     evaluated = {name.replace("_", "-") for name, one in vars(Conditions).items() if callable(one) and name[0] != "_"}
-    assert needed == table.SINCE.keys() == evaluated | {"passed"}  # that is of a commit: `Oracle.check_statuses`
+    # "passed" applies to a commit: see `Oracle.check_statuses`.
+    assert needed == table.SINCE.keys() == evaluated | {"passed"}
     assert table.AFFECTED - needed == set()
 
 
 def test_every_route_is_classified_once() -> None:
-    """`test_roles.py` calls each of them with every role."""
+    """`test_roles.py` calls each route with every role."""
     declared = [f"{one.method} {path}" for one in declared_routes() for path in (one.path, *one.aliases)]
     templates = sorted(re.sub(r":[^}]+}", "}", route) for route in declared)
     assert sorted(route for route, _ in table.LOWEST_CALLERS) == templates, "see docs/concepts/threat-model.md#routes"
 
 
-def test_every_key_of_a_definition_is_classified_once() -> None:
+def test_every_pipeline_key_is_classified_once() -> None:
     assert sorted(table.KEYS) == sorted({key.name for key in KEYS}), "see docs/concepts/threat-model.md#pipeline-keys"

@@ -1,4 +1,7 @@
-"""Real shells run random scripts with hostile values: none that the planner accepts may start a command."""
+"""Script injection tests: real shells run random scripts with hostile values.
+
+No value that the planner accepts may start a command.
+"""
 
 import json
 import shutil
@@ -12,7 +15,7 @@ from pistage.core.definition import make_plan
 from pistage.errors import PistageError
 
 SCRIPTS = 150
-#: Lines after which a reader can be wrong about quotes.
+#: Lines that can mislead a parser about the quoting of the code that follows.
 BEFORE = [
     "",
     "# it's\n",
@@ -27,7 +30,7 @@ BEFORE = [
     "cat <<-'END'\nit's\n\tEND\n",
     'echo "$(case a in a) echo \'"\';; esac)"\n',
 ]
-#: `@` stands for the value.
+#: `@` is the placeholder for the value.
 COMMANDS = [
     "echo @",
     "echo '@'",
@@ -52,7 +55,7 @@ COMMANDS = [
     f"env {'A=b ' * 300}sh -c 'echo @'",
     'eval "echo @"',
 ]
-#: `@` stands for a command.
+#: `@` is the placeholder for a command.
 AROUND = ["@", "(@\n)", 'echo "$(@\n)"', "echo `@\n`", "case a in a) @\nesac", "case a in (a) @\nesac", "f() { @\n}; f"]
 VALUES = [
     "x hit",
@@ -76,7 +79,7 @@ def random_script(rng: Random) -> str:
 
 
 def planned(script: str, value: str) -> str | None:
-    """The script with the value of a runner in it; None if that is refused."""
+    """Return the script rendered with a value from a user with the runner role, or None if the planner rejects it."""
     text = json.dumps({"name": "a", "image": "i", "uses": {"main": [{"run": script}]}})
     try:
         plan = make_plan(text, actions=lambda _: None, parameters={"v": value}, foreign=["v"]).plan
@@ -89,7 +92,7 @@ def planned(script: str, value: str) -> str | None:
 
 
 def hits(shell: str, script: str, directory: Path) -> bool:
-    """Whether the script starts the command `hit`, which only values name."""
+    """Return whether the script starts the command `hit`, which occurs only in the hostile values."""
     (directory / "hit").write_text("#!/bin/sh\n: >was-hit\n")
     (directory / "hit").chmod(0o755)
     (directory / "was-hit").unlink(missing_ok=True)
@@ -103,7 +106,7 @@ def shell(request: pytest.FixtureRequest) -> str:
     return shutil.which(request.param) or pytest.skip(f"needs {request.param}")
 
 
-def test_the_oracle_sees_a_value_that_is_code(shell: str, tmp_path: Path) -> None:
+def test_oracle_detects_an_injected_command(shell: str, tmp_path: Path) -> None:
     assert [hits(shell, script, tmp_path) for script in ("echo x;hit", "echo 'x;hit'")] == [True, False]
 
 

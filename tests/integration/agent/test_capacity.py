@@ -1,4 +1,4 @@
-"""Capacity and labels: measured on the machine, less a reserve, unless configured."""
+"""Tests of an agent's capacity and labels, which are detected on the machine (minus a reserve) unless configured."""
 
 import os
 import platform
@@ -52,7 +52,7 @@ def test_a_cpu_quota_limits_the_offered_cores(tmp_path: Path, files: Mapping[str
     assert capacity_of(settings, gpus=0, root=a_root(tmp_path, files)).cpus_milli == cpus_milli
 
 
-def test_a_reserve_is_not_offered_unless_the_capacity_is_set(tmp_path: Path) -> None:
+def test_reserve_is_subtracted_unless_the_capacity_is_configured(tmp_path: Path) -> None:
     for given, cpus_milli in (
         ({"reserve_cpus": 0.25}, CORES_MILLI - 250),
         ({"reserve_cpus": 1000}, 100),
@@ -81,9 +81,7 @@ def test_memory_beyond_the_cgroups_limit_is_not_offered(tmp_path: Path) -> None:
         ("4:memory:/a/b\n", "memory/a/memory.limit_in_bytes"),
     ],
 )
-def test_the_memory_limit_of_the_agents_own_group_holds_for_steps_that_are_in_it(
-    tmp_path: Path, groups: str, file: str
-) -> None:
+def test_agent_cgroup_memory_limit_applies_to_process_runtimes(tmp_path: Path, groups: str, file: str) -> None:
     def offered(runtime: RuntimeName, root: Path) -> int:
         settings = AgentConfig(data_dir=tmp_path, runtime=runtime, allow_host_runtime=True)
         return capacity_of(settings, gpus=0, root=root).memory_bytes
@@ -93,9 +91,7 @@ def test_the_memory_limit_of_the_agents_own_group_holds_for_steps_that_are_in_it
     assert offered("docker", root) == offered("docker", tmp_path / "without limits")
 
 
-def test_all_cores_are_offered_by_a_python_that_cannot_ask_which_it_may_use(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_all_cores_are_offered_without_sched_getaffinity(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(os, "sched_getaffinity")
     assert capacity_of(AgentConfig(data_dir=tmp_path), gpus=0, root=tmp_path).cpus_milli / 1000 == os.cpu_count()
 

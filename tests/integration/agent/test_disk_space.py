@@ -1,4 +1,7 @@
-"""Caches give way by the real free space, and an agent that is still short takes no work."""
+"""Tests of an agent that is low on disk space, on real small file systems.
+
+The agent evicts caches according to the actual free space, and accepts no work if that is not enough.
+"""
 
 import asyncio
 import os
@@ -42,14 +45,14 @@ SNAPSHOTTER = {"Driver": "overlayfs", "DriverStatus": [["driver-type", "io.conta
 
 @pytest.fixture
 def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """The agent's directory, of 40 MiB: it needs 4 to take work, and keeps 24 free for tasks."""
+    """Mount a 40 MiB agent directory. The agent needs 4 MiB free to accept work, and keeps 24 MiB free for tasks."""
     monkeypatch.setattr("pistage.agent.disk_space._CLOSED_MIN_S", 0)
     with a_small_disk(tmp_path / "agent", "40m", "nr_inodes=1000") as path:
         yield path
 
 
 def plant(disk: Path, kind: str, name: str, *, mib: int, age_s: int = 60) -> Path:
-    """The file with the content of an item that an earlier agent process has left."""
+    """Create a cache item as an earlier agent process would leave it, and return the file with its content."""
     item = disk / kind / name
     content = {"files": item, "mirrors": item / "tree/big", "packages": item / "big"}[kind]
     content.parent.mkdir(parents=True, exist_ok=True)
@@ -63,7 +66,7 @@ async def evict_all(cache: DiskCache) -> list[bool]:
     return [await one.evict() for one in await cache.list_unused()]
 
 
-async def test_the_least_recently_used_of_all_kinds_go_before_a_task_and_no_more(
+async def test_least_recently_used_items_are_evicted_before_a_task(
     disk: Path, master: FakeMaster, start_agent: StartAgent
 ) -> None:
     kinds = ("packages", "files", "mirrors") * 2
@@ -74,14 +77,14 @@ async def test_the_least_recently_used_of_all_kinds_go_before_a_task_and_no_more
     assert [one.exists() for one in items] == [False] * 3 + [True] * 3
 
 
-async def test_caches_give_way_while_a_step_writes(disk: Path, master: FakeMaster, start_agent: StartAgent) -> None:
+async def test_caches_are_evicted_while_a_step_writes(disk: Path, master: FakeMaster, start_agent: StartAgent) -> None:
     item = plant(disk, "files", "idle", mib=14)
     await start_agent("host")
     text = f"test -e {item}; fallocate -l 15M a; while test -e {item}; do sleep 0.02; done; fallocate -l 15M b"
     assert (await master.run(task(script(text)))).result.state is State.SUCCEEDED
 
 
-async def test_a_step_without_space_is_lost_only_if_idle_caches_had_it(
+async def test_step_out_of_space_is_lost_only_if_idle_caches_used_the_space(
     disk: Path, master: FakeMaster, start_agent: StartAgent
 ) -> None:
     plant(disk, "files", "idle", mib=14)
@@ -104,7 +107,7 @@ FILLS = task(script("fallocate -l 30M a"))
     ],
     ids=["deployment", "approved", "only failures are retried"],
 )
-async def test_a_step_without_space_stays_failed_unless_its_task_may_run_again_as_lost(
+async def test_step_out_of_space_stays_failed_if_lost_tasks_may_not_rerun(
     disk: Path, master: FakeMaster, start_agent: StartAgent, work: Task
 ) -> None:
     item = plant(disk, "files", "idle", mib=14)
@@ -113,7 +116,7 @@ async def test_a_step_without_space_stays_failed_unless_its_task_may_run_again_a
     assert not item.exists()
 
 
-async def test_an_attempt_that_is_lost_for_space_is_gone_before_its_retry_can_begin(
+async def test_attempt_out_of_space_is_cleaned_up_before_its_result_is_sent(
     disk: Path, master: FakeMaster, start_agent: StartAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(disk, "files", "idle", mib=14)
@@ -125,7 +128,7 @@ async def test_an_attempt_that_is_lost_for_space_is_gone_before_its_retry_can_be
 
 
 @pytest.mark.parametrize("lack", ["less than 4.0 MiB", "too few inodes"])
-async def test_an_agent_that_stays_short_says_so_and_recovers(
+async def test_agent_on_a_full_disk_rejects_work_until_space_is_freed(
     disk: Path, master: FakeMaster, start_agent: StartAgent, tmp_path: Path, lack: str
 ) -> None:
     agent = await start_agent("host")
@@ -143,10 +146,10 @@ async def test_an_agent_that_stays_short_says_so_and_recovers(
     assert (await master.run(task(script("true")))).result.state is State.SUCCEEDED
 
 
-async def test_a_short_agent_takes_only_the_tasks_of_runs_whose_volumes_it_has(
+async def test_agent_on_a_full_disk_accepts_only_runs_with_volumes_on_it(
     disk: Path, master: FakeMaster, start_agent: StartAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pistage.agent.disk_space._POLL_IDLE_S", 3600)  # only an assignment finds the disk short
+    monkeypatch.setattr("pistage.agent.disk_space._POLL_IDLE_S", 3600)  # only an assignment detects the full disk
     agent, plain = await start_agent("host"), task(script("true"))
     mounted = with_contexts(plain, mounts=(Mount(kind="volume", source="v", target="/workspace/v"),))
     old, bare, new = ({"run_id": wire.new_id(), "volumes": (volume("v"),)} for _ in range(3))
@@ -162,7 +165,7 @@ async def test_a_short_agent_takes_only_the_tasks_of_runs_whose_volumes_it_has(
     assert (await master.run(plain, **old)).result.state is State.SUCCEEDED
 
 
-async def test_each_file_system_counts_alone_and_a_broken_cache_stops_no_other(disk: Path, tmp_path: Path) -> None:
+async def test_eviction_is_per_file_system_despite_a_broken_cache(disk: Path, tmp_path: Path) -> None:
     async def broken() -> list[CachedItem]:
         raise PermissionError
 
@@ -187,7 +190,7 @@ def pretend_terabyte(monkeypatch: pytest.MonkeyPatch, *, free_mib: int, inodes: 
     ("free_mib", "inodes", "kept"),
     [(3000, (0, 0), {"old", "new"}), (3000, (900, -1), {"old", "new"}), (1500, (0, 0), {"new"}), (1100, (0, 0), set())],
 )
-async def test_a_large_disk_that_is_full_of_other_data_takes_work_and_keeps_what_tasks_use(
+async def test_nearly_full_large_disk_still_accepts_work(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     modest_agents: pytest.MonkeyPatch,
@@ -205,7 +208,7 @@ async def test_a_large_disk_that_is_full_of_other_data_takes_work_and_keeps_what
     assert {one.name for one in items if one.exists()} == kept
 
 
-async def test_a_step_that_fills_some_other_disk_has_failed_and_evicts_nothing(
+async def test_step_that_fills_another_disk_fails_without_eviction(
     tmp_path: Path,
     master: FakeMaster,
     start_agent: StartAgent,
@@ -213,14 +216,14 @@ async def test_a_step_that_fills_some_other_disk_has_failed_and_evicts_nothing(
     modest_agents: pytest.MonkeyPatch,
 ) -> None:
     modest_agents.undo()
-    pretend_terabyte(monkeypatch, free_mib=2500)  # as on any agent whose caches have grown to fit its disk
+    pretend_terabyte(monkeypatch, free_mib=2500)  # as on any agent whose caches have filled its disk
     item = plant(tmp_path / "agent", "files", "idle", mib=0, age_s=3600)
     await start_agent("host")
     result = (await master.run(task(script("head -c 1 /dev/zero > /dev/full")))).result
     assert result.state is State.FAILED and "no space left" in result.reason and item.exists()
 
 
-async def test_a_disk_that_cannot_be_measured_is_freed_but_excuses_no_step(
+async def test_unmeasurable_disk_is_freed_without_excusing_a_failed_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pretend_terabyte(monkeypatch, free_mib=9000)
@@ -229,7 +232,7 @@ async def test_a_disk_that_cannot_be_measured_is_freed_but_excuses_no_step(
         LocalBlockCache(tmp_path / "files", bytes_max=GIB),
     )
     async with running(keeper.serve([DiskCache(directory=None, list_unused=blocks.disk_cache().list_unused)])):
-        await asyncio.sleep(0)  # it has its caches now
+        await asyncio.sleep(0)  # let the housekeeper register its caches
         for is_said_by_step in (True, False):
             item = plant(tmp_path, "files", "idle", mib=0, age_s=3600)
             assert await keeper.free_more(time.time_ns() - 10**9, is_said_by_step) is not is_said_by_step
@@ -245,7 +248,7 @@ async def test_a_disk_that_cannot_be_measured_is_freed_but_excuses_no_step(
         (SNAPSHOTTER, "root = '{}/hidden'", "docker"),
     ],
 )
-def test_the_images_of_an_engine_are_measured_where_it_stores_them(
+def test_image_space_is_measured_in_the_engine_storage_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, driver: dict[str, object], config: str, directory: str
 ) -> None:
     for name in ("docker/overlay2", "containerd", "moved"):
@@ -258,7 +261,7 @@ def test_the_images_of_an_engine_are_measured_where_it_stores_them(
     assert {one.directory for one in runtime.disk_caches(set)} == {tmp_path / "docker", tmp_path / directory}
 
 
-async def test_mirrors_blocks_and_packages_stay_while_they_are_in_use(tmp_path: Path) -> None:
+async def test_cache_items_in_use_are_not_evicted(tmp_path: Path) -> None:
     succeed = partial(asyncio.sleep, 0, True)
     mirrors = Mirrors(tmp_path / "mirrors", MirrorLimits(bytes_max=GIB, timeout_s=60))
     blocks = LocalBlockCache(plant(tmp_path, "files", "block", mib=0).parent, bytes_max=GIB)

@@ -1,4 +1,4 @@
-"""An agent that nothing needs exits, so that its machine can be deleted."""
+"""Tests that a retired or idle agent exits, so that its machine can be deleted."""
 
 import asyncio
 
@@ -15,7 +15,7 @@ from pistage.wire.invitations import Invitation
 from tests.support.agent.fake_master import script, task
 
 
-async def test_a_retired_agent_waits_for_no_answer_to_its_reports(master, start_agent, running, monkeypatch):
+async def test_retired_agent_exits_without_report_acknowledgements(master, start_agent, running, monkeypatch):
     async def retire_at_first_report(socket, message):
         if isinstance(message, wire.EventReport):
             await master.send(wire.Goodbye(reason="over", is_final=True))
@@ -33,7 +33,7 @@ async def test_a_retired_agent_waits_for_no_answer_to_its_reports(master, start_
     assert agent.attempt_count == 0
 
 
-async def test_an_agent_that_cannot_join_gives_up_after_its_exit_when_idle(tmp_path, monkeypatch):
+async def test_agent_that_cannot_join_gives_up_after_exit_when_idle(tmp_path, monkeypatch):
     async def unavailable(_):
         return web.Response(status=503)
 

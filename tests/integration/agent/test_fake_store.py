@@ -1,4 +1,4 @@
-"""The fake store answers like the real one."""
+"""Tests that the fake master's log store responds to random log frames exactly as the real log writer does."""
 
 import random
 from pathlib import Path
@@ -13,7 +13,7 @@ from tests.support.agent.fake_store import FakeStore
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_the_fake_store_answers_as_the_real_one(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fake_log_store_matches_the_real_writer(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "LOG_TAIL_BYTES_MAX", 60)
     chance = random.Random(seed)
     run_max, step_max = chance.choice([(10_000, 300), (3_000, 10_000), (10_000, 10_000), (500, 100)])

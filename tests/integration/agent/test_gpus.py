@@ -1,4 +1,4 @@
-"""GPUs are found through their drivers, and assigned to one context at a time, also across restarts."""
+"""Tests of GPU detection and allocation: a GPU belongs to one context at a time, also across agent restarts."""
 
 import asyncio
 from collections.abc import Mapping
@@ -86,7 +86,7 @@ def test_a_plain_process_gets_variables_that_name_its_gpus() -> None:
     assert environment_of((), None) == {}
 
 
-async def test_no_gpu_has_two_holders_and_requests_are_served_in_order() -> None:
+async def test_gpus_are_allocated_exclusively_in_request_order() -> None:
     pool = GpuPool(cards(2))
     first = await pool.take("a/c1", 1)
     got: list[str] = []
@@ -99,7 +99,7 @@ async def test_no_gpu_has_two_holders_and_requests_are_served_in_order() -> None
     async with asyncio.TaskGroup() as group:
         group.create_task(take("b/c1", 2))
         await asyncio.sleep(0)
-        group.create_task(take("c/c1", 1))  # fits, but is not next
+        group.create_task(take("c/c1", 1))  # a GPU is free, but this request is not next
         quitter = group.create_task(take("d/c1", 1))
         await asyncio.sleep(0)
         assert got == [] and [gpu.id for gpu in pool.free] == ["1"]
@@ -114,7 +114,7 @@ async def test_no_gpu_has_two_holders_and_requests_are_served_in_order() -> None
         await pool.take("e/c1", 3)
 
 
-async def test_a_request_cancelled_when_gpus_come_free_leaves_them_to_the_next() -> None:
+async def test_cancelled_request_leaves_freed_gpus_to_the_next_request() -> None:
     pool = GpuPool(cards(1))
     await pool.take("a/c1", 1)
     async with asyncio.TaskGroup() as group:
@@ -174,7 +174,7 @@ async def test_gpus_are_requested_by_the_names_that_the_engine_uses(
     assert own.container_environment({}, found) == {"NVIDIA_VISIBLE_DEVICES": "GPU-0c1d2e3f"}
 
 
-def test_gpus_that_were_not_found_are_requested_as_those_that_were() -> None:
+def test_undetected_gpus_are_named_like_the_detected_gpus() -> None:
     found = Gpu(vendor="nvidia", id="GPU-0c1d2e3f", index=0, engine_name="nvidia.com/gpu=0")
     (request,) = ContainerSpec(image="x", gpus=gpus_to_offer([found], 2)).render()["HostConfig"]["DeviceRequests"]
     assert request["DeviceIDs"] == ["nvidia.com/gpu=0", "nvidia.com/gpu=1"]
@@ -202,12 +202,12 @@ async def test_a_context_keeps_its_gpus_across_a_restart_of_the_agent(tmp_path: 
     assert [gpu.id for gpu in pool.free] == ["0"]
     assert [gpu.id for gpu in await devices.AttemptGpus(pool, again.attempt_id, again).of(context)] == ["1"]
     pool = GpuPool(cards(2))
-    devices.claim(pool, again.attempt_id, again, set())  # its steps have all ended
+    devices.claim(pool, again.attempt_id, again, set())  # all steps of the context have finished
     assert len(pool.free) == 2
     journal.close()
 
 
-async def test_gpus_that_an_agent_held_by_their_cdi_names_stay_held() -> None:
+async def test_gpus_claimed_by_cdi_name_stay_allocated() -> None:
     pool = GpuPool(cards(2))
     pool.claim("a/c1", ["nvidia.com/gpu=1"])
     assert [gpu.id for gpu in pool.free] == ["0"]
@@ -250,9 +250,7 @@ async def test_a_job_cannot_choose_the_gpus_of_its_container(tmp_path: Path) -> 
     assert [body["Env"] for body in made] == [["A=b", one] for one in ours]
 
 
-async def test_concurrent_steps_get_different_gpus_which_later_steps_reuse(
-    master: FakeMaster, start_agent: StartAgent
-) -> None:
+async def test_concurrent_steps_get_different_gpus(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent("host", gpus=2)
     info = master.hellos[-1].info
     assert (info.capacity.gpus, info.labels["gpu"], info.labels["gpu_vendor"]) == (2, "true", "nvidia")
@@ -276,7 +274,7 @@ async def test_a_request_for_more_gpus_than_exist_is_refused(master: FakeMaster,
     assert "2 GPUs were requested, but this agent has 1" in end.result.reason
 
 
-async def test_gpus_are_free_again_after_their_attempt_was_stopped(
+async def test_gpus_are_released_when_an_attempt_is_stopped(
     master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent
 ) -> None:
     agent = await start_agent("host", gpus=1)
@@ -306,7 +304,7 @@ async def test_concurrent_steps_of_a_context_share_its_gpus() -> None:
     assert len(pool.free) == 1
 
 
-async def test_a_step_cancelled_while_it_waits_for_a_gpu_does_not_start(
+async def test_step_cancelled_while_waiting_for_a_gpu_does_not_start(
     master: FakeMaster, start_agent: StartAgent, tmp_path: Path
 ) -> None:
     agent = await start_agent("host", gpus=1)

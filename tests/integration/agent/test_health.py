@@ -1,4 +1,4 @@
-"""What the agent's health port refuses, and what it keeps to itself."""
+"""Tests of the agent's health port: invalid listen addresses, and details that it must not disclose."""
 
 import socket
 from pathlib import Path
@@ -14,13 +14,13 @@ from tests.support.ports import free_port
 
 
 @pytest.mark.parametrize("address", ["8471", "127.0.0.1:99999", "127.0.0.1:²", "a..b:1", "127.0.0.1:{taken}"])
-async def test_an_address_that_cannot_be_used_is_refused_by_its_key(tmp_path: Path, address: str) -> None:
+async def test_unusable_address_error_names_health_listen(tmp_path: Path, address: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(PistageError, match=r"^health_listen: "):
         async with HealthPort(tmp_path).listening(address.format(taken=taken.getsockname()[1])):
             pass
 
 
-async def test_the_reason_has_no_login_and_nothing_that_another_program_said(tmp_path: Path) -> None:
+async def test_readiness_reason_omits_credentials_and_plugin_output(tmp_path: Path) -> None:
     class Troubled(AgentService):
         refusal = "Kubernetes at https://ada:p@ss@api:6443 cannot be used: the plugin printed a token"
 

@@ -1,4 +1,4 @@
-"""A secret is masked as real shells write it."""
+"""Tests that secrets are masked in the forms that real shells print in traces and quoted strings."""
 
 import subprocess
 
@@ -9,7 +9,7 @@ from tests.support.agent.masked import SECRET, masked
 
 @pytest.mark.parametrize("shell", ["sh -xc", "bash -xc", "busybox sh -xc"])
 def test_a_secret_is_masked_in_the_trace_of_a_shell(shell: str) -> None:
-    plain = SECRET.replace("ö", "o") + ",x"  # some write letters beyond ASCII as numbers
+    plain = SECRET.replace("ö", "o") + ",x"  # some shells print non-ASCII letters as numeric escapes
     try:
         done = subprocess.run([*shell.split(), ': "$1"', "-", plain], capture_output=True, check=True)
     except FileNotFoundError:
@@ -17,7 +17,7 @@ def test_a_secret_is_masked_in_the_trace_of_a_shell(shell: str) -> None:
     assert masked([plain], [done.stderr]).strip().strip(b"+ :'") == b"***"
 
 
-def test_a_secret_is_masked_as_a_shell_quotes_it() -> None:
+def test_shell_quoted_secret_is_masked() -> None:
     plain = SECRET.replace("ö", "o") + ",x"
     done = subprocess.run(["bash", "-c", 'printf %q "$1"', "-", plain], capture_output=True, check=True)
     assert masked([plain], [done.stdout]) == b"***"

@@ -1,4 +1,4 @@
-"""An agent removes nothing on the word of another cluster, or of a restored one that is not confirmed."""
+"""Tests that an agent keeps volumes and tasks when it connects to another cluster or to an unconfirmed restore."""
 
 import asyncio
 from collections.abc import Collection
@@ -17,7 +17,9 @@ from tests.support.waiting import until
 
 
 class Machine:
-    """The volumes of a runtime, by run and with their cluster, and the masters' answer about a restore."""
+    """A fake runtime and master client. It maps each run's volumes to a cluster, and answers the query about a
+    restore.
+    """
 
     def __init__(self) -> None:
         self.volumes = {"left": "ours", "known": "ours"}
@@ -51,13 +53,13 @@ async def tidied(machine: Any, *sessions: wire.Welcome) -> set[str]:
     return set(machine.volumes)
 
 
-async def test_volumes_stay_while_another_cluster_answers_and_go_by_the_word_of_their_own() -> None:
+async def test_only_the_owning_cluster_can_release_volumes() -> None:
     assert await tidied(Machine(), welcome("ours", "known"), welcome("empty")) == {"known"}
     assert await tidied(Machine(), welcome("empty"), welcome("ours", "known")) == {"known"}
     assert await tidied(Machine(), welcome("ours", "known"), welcome("empty"), welcome("ours")) == set()
 
 
-async def test_masters_of_earlier_versions_are_believed() -> None:
+async def test_older_masters_without_the_restore_route_are_trusted() -> None:
     machine = Machine()
     machine.answer = PistageError(Code.NOT_FOUND, "no such route")
     assert await tidied(machine, welcome("ours", "known"), welcome("ours")) == set()
@@ -75,7 +77,7 @@ async def test_volumes_stay_until_a_restore_is_confirmed(monkeypatch: pytest.Mon
     assert tidying.result() == {"known"}
 
 
-async def test_work_outlasts_a_master_that_began_empty(
+async def test_task_survives_a_master_that_started_with_empty_state(
     master: FakeMaster, start_agent: StartAgent, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     await start_agent("host")

@@ -1,4 +1,4 @@
-"""An agent refuses an assignment with a part that it does not know, as a later version of the masters may send."""
+"""Tests that an agent rejects an assignment with unknown fields, which a newer master may send."""
 
 from collections.abc import Callable
 from typing import Any
@@ -39,14 +39,14 @@ async def refuses(master: FakeMaster, change: Any, named: str) -> None:
     assert named in result.reason and "upgrade it" in result.reason
 
 
-async def test_a_part_that_says_something_is_refused_by_its_name(master: FakeMaster, start_agent: StartAgent) -> None:
+async def test_unknown_field_with_a_value_is_rejected_by_name(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent("host")
     await refuses(master=master)
     assert not master.heard(Accepted)
     assert len(master.hellos) == 1
 
 
-async def test_a_part_that_is_empty_is_no_obstacle(master: FakeMaster, start_agent: StartAgent) -> None:
+async def test_empty_unknown_field_is_ignored(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent("host")
     assign = await sent(master, lambda fields: step_in(fields).update(dialect="", tools=[], is_held=False, git=None))
     assert (await master.finished(assign)).result.state is State.SUCCEEDED

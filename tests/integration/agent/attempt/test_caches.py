@@ -1,4 +1,4 @@
-"""Caches of steps never fail them."""
+"""Tests that an unusual cached file does not fail a step, with a real agent and a fake master."""
 
 import tempfile
 
@@ -10,7 +10,7 @@ from tests.support.agent.fixtures import StartAgent
 
 async def test_a_cache_may_hold_a_file_from_the_distant_future(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent("host")
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:  # in memory, where any time can be set
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:  # tmpfs accepts any modification time
         text = f"echo text >{directory}/file; touch -d @100000000000 {directory}/file"
         for _ in ("nothing is put back", "the file is"):
             end = await master.run(task(script(text, cache=Cache(paths=(directory,), key="k"))))

@@ -1,4 +1,6 @@
-"""A stop ends every scope of an attempt, even if a deadline passes at the same moment."""
+"""Tests of `StopController`: a stop request cancels every scope of an attempt, even if a deadline passes at the same
+time.
+"""
 
 import asyncio
 import time
@@ -20,7 +22,7 @@ async def stopped_in(brake: StopController, deadline: float | None = None, cases
     raise AssertionError("nothing stopped it")
 
 
-async def test_a_stop_may_come_in_the_moment_of_a_deadline() -> None:
+async def test_stop_that_coincides_with_a_deadline_cancels_all_scopes() -> None:
     brake, loop = StopController(), asyncio.get_running_loop()
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         timed = group.create_task(stopped_in(brake, loop.time() + 0.02))
@@ -32,7 +34,7 @@ async def test_a_stop_may_come_in_the_moment_of_a_deadline() -> None:
     assert timed.done()
 
 
-async def test_cleanup_continues_until_a_later_stop_ends_it() -> None:
+async def test_cleanup_continues_until_a_second_stop_request() -> None:
     brake = StopController()
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         work = group.create_task(stopped_in(brake))

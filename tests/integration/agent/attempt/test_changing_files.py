@@ -1,4 +1,4 @@
-"""Files that change while they are stored, and an attempt that may store nothing more."""
+"""Tests of storing artifacts whose files keep changing, and of checkpoints after the lease has expired."""
 
 from pistage.core.commands import ArtifactStored
 from pistage.core.model import State
@@ -12,9 +12,7 @@ echo first >steps; while :; do sleep 0.1; done
 """
 
 
-async def test_after_the_end_of_its_lease_an_attempt_stores_no_checkpoint(
-    master: FakeMaster, start_agent: StartAgent
-) -> None:
+async def test_no_checkpoint_is_stored_after_the_lease_expires(master: FakeMaster, start_agent: StartAgent) -> None:
     master.lease_s = 2.0
     await start_agent("host")
     kept = Artifact(name="state", paths=("steps",), every_s=0.2, is_resumed=True)
@@ -30,7 +28,7 @@ async def test_after_the_end_of_its_lease_an_attempt_stores_no_checkpoint(
     assert master.files.contents(bundle) == {"steps": b"first\n"}
 
 
-async def test_a_file_that_never_rests_is_named(master: FakeMaster, start_agent: StartAgent) -> None:
+async def test_constantly_changing_file_is_named_in_the_failure(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent("host")
     text = "head -c 9000000 /dev/zero >a; (while :; do echo more >>busy; done) & until [ -e busy ]; do sleep 0.01; done"
     work = task(script(text), artifacts=(Artifact(name="all", paths=(".",)),), shares_workspace=True)

@@ -1,4 +1,4 @@
-"""A checkout that an earlier agent process has completed is never written again: a step may work in it."""
+"""Tests that a restarted agent never rewrites a completed checkout, because a step may be working in it."""
 
 from pathlib import Path
 
@@ -12,10 +12,10 @@ from tests.support.agent.fake_master import script, task
 
 
 @pytest.mark.parametrize(("boot", "state", "ran"), [("first", State.SUCCEEDED, ["make"]), ("second", State.LOST, [])])
-async def test_the_attempt_goes_on_unless_the_machine_was_restarted(
+async def test_attempt_continues_unless_the_machine_was_rebooted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, boot: str, state: State, ran: list[str]
 ) -> None:
-    """The machine of this attempt has no workspace that a checkout could be written to."""
+    """The fake machine has no workspace, so any attempt to write the checkout would fail."""
     attempt = Attempt(tmp_path, task(script("make"), checkout=Checkout()))
     monkeypatch.setattr("pistage.agent.journal.entries.boot_id", lambda: "first")
     journal = Journal(tmp_path)

@@ -1,4 +1,8 @@
-"""What all tests share: a test may not be skipped for want of an engine or a cluster that scripts/test promised."""
+"""Fixtures and pytest hooks for all tests.
+
+The hooks select nightly tests, and turn a skip into a failure if `scripts/test` has provided the Docker engine or
+Kubernetes cluster that the test needs.
+"""
 
 import gc
 import os
@@ -11,7 +15,7 @@ import pytest
 from tests.support import nightly
 from tests.support.paths import ROOT
 
-# Hundreds of processes start from the same sources, and half of their start is compiling those if nobody may keep it.
+# Tests start hundreds of processes. Without cached bytecode, each spends half of its startup time compiling.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 pytest.register_assert_rewrite("tests.support.agent", "tests.support.core", "tests.support.e2e", "tests.support.master")
@@ -19,8 +23,11 @@ pytest.register_assert_rewrite("tests.support.agent", "tests.support.core", "tes
 
 @pytest.fixture(autouse=True)
 def modest_agents() -> Iterator[pytest.MonkeyPatch]:
-    """Agents in this process work and keep their caches on a nearly full machine. Disks up to 128 MiB are as usual."""
-    with pytest.MonkeyPatch.context() as patch:  # the fixture would be undone later than tests expect
+    """Lower the free-space limits of in-process agents, so that they work and cache on a nearly full machine.
+
+    Disks of up to 128 MiB are unaffected.
+    """
+    with pytest.MonkeyPatch.context() as patch:  # the `monkeypatch` fixture would be undone too late
         if disk_space := sys.modules.get("pistage.agent.disk_space"):
             patch.setattr(disk_space, "_MINIMUM_BYTES", 16 << 20)
             patch.setattr(disk_space, "_HEADROOM_BYTES", 64 << 20)
@@ -29,19 +36,19 @@ def modest_agents() -> Iterator[pytest.MonkeyPatch]:
 
 @pytest.fixture
 def in_background() -> Iterator[None]:
-    """Let tests that wait for other processes go first: this one has the processor for as long as it runs."""
+    """Lower the priority of a CPU-bound test, so that tests that wait for other processes run first."""
     try:
-        os.nice(-1)  # only who may do this could come back
+        os.nice(-1)  # check that the priority can be restored afterwards
     except PermissionError:
         yield
         return
-    os.nice(6)  # a third of an equal share: with less, it would keep its worker for most of a run
+    os.nice(6)  # a third of an equal share; with less, the test would block its worker for most of the run
     yield
     os.nice(-5)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out by day what is for the night, unless tests are asked for by name."""
+    """Deselect nightly tests in a normal run, unless tests are requested by name."""
     _leave_other_cases_to_the_night(items)
     marks = {item: mark for item in items if (mark := item.get_closest_marker("nightly"))}
     for item, mark in marks.items():
@@ -53,7 +60,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _leave_other_cases_to_the_night(items: list[pytest.Item]) -> None:
-    """Mark as nightly the cases that `by_day` does not name. If it names none, all run: no test drops out unseen."""
+    """Mark the cases that `by_day` does not list as nightly.
+
+    If it matches no case, all run, so no test is dropped silently.
+    """
     cases = defaultdict(list)
     for item in items:
         if mark := item.get_closest_marker("by_day"):
@@ -67,7 +77,7 @@ def _leave_other_cases_to_the_night(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """The thousands of collected tests stay until the end; looking through them again and again took a tenth."""
+    """Exclude the collected tests from garbage collection, which spent a tenth of the run time scanning them."""
     gc.freeze()
     gc.set_threshold(10_000)
 

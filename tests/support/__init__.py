@@ -1,1 +1,3 @@
-"""What tests share: fakes, simulators, fixtures and data. Nothing here is a test."""
+"""Shared test code: fakes, simulators, fixtures and data. It contains no tests. See README.md in this folder for a
+map.
+"""

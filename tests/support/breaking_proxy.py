@@ -1,4 +1,4 @@
-"""A TCP proxy that breaks its connections after so many bytes."""
+"""A TCP proxy that drops connections after a given number of bytes."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -10,7 +10,7 @@ from tests.support.master.fakes import TOKEN, Api
 
 
 class BreakingLine:
-    """A port that leads to the master; after each of `cuts` bytes of answers the connection that brought them ends."""
+    """A proxy to the master that drops the connection after each number of response bytes in `cuts`."""
 
     def __init__(self, port: int) -> None:
         self._port = port
@@ -19,7 +19,7 @@ class BreakingLine:
         self._served: set[asyncio.Task[Any]] = set()
 
     async def close(self) -> None:
-        """End what is still open."""
+        """Close the connections that are still open."""
         for task in self._served:
             task.cancel()
         await asyncio.gather(*self._served, return_exceptions=True)

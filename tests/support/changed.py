@@ -1,7 +1,7 @@
-"""The tests nearest to a diff, for `scripts/test --changed`: `python -m tests.support.changed BASE`.
+"""Selects the tests closest to a diff, for `scripts/test --changed`: `python -m tests.support.changed BASE`.
 
-It prints the servers that they need in one line, then a file of tests a line. The reasons go to standard error.
-Nearest is not all that a change can break: a module's indirect users are left to the whole suite.
+Prints the servers that the tests need on the first line, then one test file per line. The reasons go to standard error.
+Tests that use a changed module only indirectly are not selected; the full suite covers them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ _SERVERS: Final = ("engine", "kubernetes")
 
 
 def changed_files(root: Path, base: str) -> list[str]:
-    """What differs from the commit where HEAD left `base`: committed or not, new, removed, and both names of a move."""
+    """Return the files changed since the merge base with `base`, including uncommitted, new, deleted and renamed files
+    (both names).
+    """
 
     def git(*words: str) -> list[str]:
         done = subprocess.run(["git", *words], cwd=root, stdout=subprocess.PIPE, text=True, check=True)
@@ -37,7 +39,7 @@ def changed_files(root: Path, base: str) -> list[str]:
 
 
 class Suite:
-    """The files of a checkout's tests, and what they import."""
+    """The test files of a checkout and their imports."""
 
     def __init__(self, root: Path) -> None:
         found = sorted(root.glob("tests/**/*.py"))
@@ -45,7 +47,7 @@ class Suite:
         self._tests = [path for path in self._texts if path.name.startswith("test_") and path.parts[1] != "support"]
 
     def nearest(self, changed: str) -> dict[str, str]:
-        """The files of tests that are near a changed file, each with the reason."""
+        """Return the test files related to a changed file, each with the reason."""
         path = PurePosixPath(changed)
         reasons = {
             "it has changed": [test for test in self._tests if test == path],
@@ -56,7 +58,7 @@ class Suite:
         return {str(test): reason for reason, tests in reversed(reasons.items()) for test in tests}
 
     def _mirrors(self, path: PurePosixPath) -> list[PurePosixPath]:
-        """The tests directly in the folder of that name, or else in the nearest parent that has any."""
+        """Return the tests in the folder that mirrors `path`, or in the nearest parent folder that has tests."""
         if path.parts[0] != "pistage":
             return []
         for folder in path.relative_to("pistage").parents[:-1]:
@@ -66,7 +68,7 @@ class Suite:
         return [test for test in self._tests if len(test.parts) == 3 and test.stem == f"test_{path.stem}"]
 
     def _users(self, path: PurePosixPath) -> list[PurePosixPath]:
-        """The tests that import a module. A module of the tests is also followed through other such modules."""
+        """Return the tests that import a module. For modules under `tests`, indirect imports count too."""
         reached, fresh = {path}, {path}
         while fresh:
             modules = set(map(_module_of, fresh))
@@ -78,7 +80,7 @@ class Suite:
         return [test for test in self._tests if test in reached or not folders.isdisjoint(test.parents)]
 
     def _naming(self, path: PurePosixPath) -> list[PurePosixPath]:
-        """Pages of the manual are mostly read by their folder."""
+        """Return the tests that mention a file. Tests usually refer to manual pages by their folder."""
         names = (str(path), f'"{path.name}"', *(['"docs"', '"docs/'] if path.parts[0] == "docs" else []))
         return [test for test in self._tests if any(name in self._texts[test] for name in names)]
 
@@ -88,7 +90,9 @@ class Suite:
 
 
 def servers_for(tests: Iterable[str]) -> list[str]:
-    """By the markers that pytest finds. A file that it cannot collect fails later, in the run."""
+    """Return the servers that the tests need, according to their markers. Collection errors surface later, in the
+    run.
+    """
     markers: set[str] = set()
 
     class Markers:

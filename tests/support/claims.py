@@ -1,4 +1,6 @@
-"""One test that looks at many small things and names each that is wrong; a test for each would take much longer."""
+"""Helpers that check many small cases in one test and report every failure. This is much faster than one test per
+case.
+"""
 
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -8,7 +10,7 @@ from typing import Any
 
 
 def assert_none(wrong: Iterable[str]) -> None:
-    """Nothing is wrong; otherwise all of it is shown, a line each."""
+    """Assert that `wrong` is empty; otherwise list its items, one per line."""
     found = list(wrong)
     assert not found, "\n".join(["", *found])
 
@@ -16,10 +18,10 @@ def assert_none(wrong: Iterable[str]) -> None:
 def each(
     name: str | tuple[str, ...], values: Sequence[Any], shown: Callable[[Any], object] = repr
 ) -> Callable[[Any], Any]:
-    """Call the test with every value as its argument `name`, as one test, with the same fixtures for all.
+    """Call the decorated test once per value, passed as argument `name`, within one test and with the same fixtures.
 
-    With several names a value has as many parts. Every value is tried; the failure names those that failed, as `shown`
-    says them.
+    With several names, each value is a tuple. All values are tried, and the failure lists those that failed, formatted
+    by `shown`.
     """
     names = (name,) if isinstance(name, str) else name
 
@@ -45,7 +47,7 @@ def each(
 
         made: Any = awaits_all if inspect.iscoroutinefunction(test) else calls_all
         signature = inspect.signature(test)
-        # What is left are the fixtures, and pytest looks for them here.
+        # The remaining parameters are fixtures, which pytest reads from the signature.
         made.__signature__ = signature.replace(
             parameters=[p for p in signature.parameters.values() if p.name not in names]
         )

@@ -1,4 +1,4 @@
-"""Runs a test of the client on each of its two networks."""
+"""Runs a client test with both network implementations: asyncio and blocking sockets."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -13,7 +13,7 @@ from pistage.client.sockets import SocketNetwork, SocketResponse
 
 
 class Threaded:
-    """The network of commands, which waits for each answer, for a test whose masters live on the same event loop."""
+    """The CLI's blocking network, run in a thread so that masters on the test's event loop can respond."""
 
     def __init__(self, authorities: str = "") -> None:
         self.sockets = SocketNetwork(authorities)
@@ -45,7 +45,7 @@ class ThreadedAnswer:
 
 @pytest.fixture(params=[AioNetwork, Threaded])
 def each_network(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Masters behave the same to programs and to commands."""
+    """Run the test once with the asyncio network and once with the CLI's blocking network."""
     monkeypatch.setattr(aio, "AioNetwork", request.param)
 
 

@@ -1,4 +1,4 @@
-"""Databases of tests, closed with whatever uses them: from Python 3.13 on it is an error to leave one open."""
+"""SQLite connections that close themselves. From Python 3.13 on, a connection left open fails the test."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ class ClosedAtLast(sqlite3.Connection):
 
 
 def open_database(path: Path | str = ":memory:", *, cached_statements: int = 128) -> sqlite3.Connection:
-    """A database in which nothing begins a transaction by itself."""
+    """Open a database in autocommit mode."""
     return sqlite3.connect(
         path,
         isolation_level=None,
         cached_statements=cached_statements,
         factory=ClosedAtLast,
-        check_same_thread=False,  # whichever thread notices that nothing refers to it
+        check_same_thread=False,  # garbage collection may close it from any thread
     )

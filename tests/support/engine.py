@@ -1,4 +1,4 @@
-"""The engine that tests use: whatever DOCKER_HOST names, with the images that scripts/engine makes."""
+"""Helpers for tests that need the Docker engine at DOCKER_HOST, with the images that `scripts/engine` builds."""
 
 import asyncio
 import json
@@ -12,9 +12,10 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineError, EngineGoneError
 
 _IMAGES = ("busybox", "java-pipeline:1.0.1", "nonroot:1")
-#: Debian with real toolchains, for nightly tests. Ask for all of them: then the runtime `oci` needs one archive.
+#: Debian images with real toolchains, for nightly tests. Request all at once, so that the `oci` runtime needs only one
+#: archive.
 REAL = tuple(f"pistage-real-{name}:1" for name in ("debian", "python", "node", "go", "gcc", "postgres"))
-#: The same with Rust, Java, Ruby and PHP.
+#: A Debian image with Rust, Java, Ruby and PHP.
 REAL_TOOLS = "pistage-real-tools:1"
 
 
@@ -33,11 +34,14 @@ async def _missing(more: tuple[str, ...]) -> str | None:
 
 
 def require_engine(*more: str) -> str:
-    """The engine's address; without it, or `more` images beside what all tests use, skips the test, but fails in CI."""
+    """Return the engine's address.
+
+    If the engine, a standard image or one of `more` is missing, skip the test (fail in CI).
+    """
     if not os.environ.get("DOCKER_HOST"):
         missing: str | None = "DOCKER_HOST is not set: eval $(scripts/engine start)"
     else:
-        # In a thread of its own: a fixture that asks may be inside a loop already.
+        # Use a thread, because the calling fixture may already run in an event loop.
         with ThreadPoolExecutor(1) as pool:
             missing = pool.submit(lambda: asyncio.run(_missing(more))).result()
     if missing is None:
@@ -48,7 +52,7 @@ def require_engine(*more: str) -> str:
 
 
 async def leftovers(address: str, agent_id: str) -> dict[str, list[str]]:
-    """What the engine still has of an agent, by kind."""
+    """Return the containers, networks and volumes that an agent has left in the engine."""
     engine = Engine(address)
     await engine.connect()
     try:
@@ -62,7 +66,7 @@ async def leftovers(address: str, agent_id: str) -> dict[str, list[str]]:
 
 
 async def remove_packages(address: str, agent_id: str) -> None:
-    """What an agent keeps in the engine for longer than any run, and with it whatever still uses that."""
+    """Remove an agent's package volumes, which outlive runs, and its containers, which may still use them."""
     engine = Engine(address)
     await engine.connect()
     try:

@@ -1,4 +1,4 @@
-"""The single executable as tests get it, and a root directory that has nothing but glibc."""
+"""Helpers for testing the standalone executable, including a root directory that contains only glibc."""
 
 import os
 import re
@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-#: What the manual says that a machine must have. Since glibc 2.34 all but libc and libm are empty.
+#: The libraries that the manual requires. Since glibc 2.34, all but libc and libm are empty.
 _GLIBC = ("libc.so.6", "libm.so.6", "libdl.so.2", "libpthread.so.0", "librt.so.1", "libutil.so.1")
 
 
 def require_executable() -> Path:
-    """The file that scripts/binary built; without it, skips the test, but fails in CI."""
+    """Return the executable that `scripts/binary` built. If there is none, skip the test (fail in CI)."""
     if named := os.environ.get("PISTAGE_TEST_EXECUTABLE"):
         return Path(named)
     missing = "no executable: export PISTAGE_TEST_EXECUTABLE=$(scripts/binary)"
@@ -27,7 +27,7 @@ def require_executable() -> Path:
 
 @contextmanager
 def directory_for_programs() -> Iterator[Path]:
-    """Not `tmp_path`: that may be in /dev/shm, which containers mount with noexec."""
+    """Yield a directory that allows execution. `tmp_path` may be in /dev/shm, which containers mount with noexec."""
     with tempfile.TemporaryDirectory(prefix="pistage-executable.") as directory:
         yield Path(directory).resolve()
 

@@ -1,4 +1,4 @@
-"""A proxy as companies have them, for which every host is this machine."""
+"""A fake corporate HTTP proxy that requires a login and forwards every host to localhost."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from urllib.parse import urlsplit
 
 import pytest
 
-#: What the variables say, and what the proxy hears of it.
+#: The credentials in the proxy variables, and the header that the proxy receives for them.
 LOGIN, AUTHORIZATION = "ann:p%40ss", "Proxy-Authorization: Basic YW5uOnBAc3M="
 
 
 @dataclass
 class FakeProxy:
-    """`heads` are those of the first request of each connection."""
+    """An HTTP proxy. `heads` records the request line and headers of each connection's first request."""
 
     heads: list[str] = field(default_factory=list)
     refuses: bool = False
@@ -40,7 +40,7 @@ class FakeProxy:
 
 @asynccontextmanager
 async def a_proxy(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FakeProxy]:
-    """A proxy that the environment names for everything."""
+    """Start a proxy and set the environment variables that send all requests through it."""
     proxy = FakeProxy()
     async with asyncio.TaskGroup() as group:
         server = await asyncio.start_server(lambda *ends: group.create_task(proxy.serve(*ends)), "127.0.0.1", 0)

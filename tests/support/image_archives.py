@@ -1,6 +1,6 @@
-"""Puts what `docker save` wrote into a registry without a login: `python3 image_archives.py ARCHIVE HOST:PORT`.
+"""Pushes a `docker save` archive to a registry that needs no login: `python3 image_archives.py ARCHIVE HOST:PORT`.
 
-Layers go as they are, and once: `docker push` would spend a minute on compressing those of the tests.
+Each layer is uploaded once and uncompressed. `docker push` would spend a minute compressing the test images.
 """
 
 import hashlib
@@ -16,13 +16,13 @@ LAYER = "application/vnd.oci.image.layer.v1.tar"
 
 
 class Pusher:
-    """The writing side of a registry."""
+    """A minimal client for pushing to a registry."""
 
     def __init__(self, address: str) -> None:
         self._address = address
 
     def blob(self, repository: str, content: bytes, media_type: str) -> dict[str, Any]:
-        """Store a blob; its descriptor."""
+        """Upload a blob and return its descriptor."""
         descriptor = _descriptor_of(content, media_type)
         place = self._ask("POST", f"/v2/{repository}/blobs/uploads/").headers["Location"]
         self._ask("PUT", f"{place}&digest={descriptor['digest']}", content, "application/octet-stream")
@@ -32,7 +32,7 @@ class Pusher:
         self._ask("POST", f"/v2/{repository}/blobs/uploads/?mount={digest}&from={source}")
 
     def manifest(self, repository: str, tag: str, media_type: str = MANIFEST, **fields: Any) -> dict[str, Any]:
-        """Store a manifest or a list of them; its descriptor."""
+        """Upload a manifest or manifest list and return its descriptor."""
         content = json.dumps({"schemaVersion": 2, "mediaType": media_type, **fields}).encode()
         self._ask("PUT", f"/v2/{repository}/manifests/{tag}", content, media_type)
         return _descriptor_of(content, media_type)
@@ -50,7 +50,7 @@ class Pusher:
 
 
 def push_archive(archive: tarfile.TarFile, pusher: Pusher) -> None:
-    """Each image goes under its names without their registry, which is how a mirror is asked for them."""
+    """Push each image under its names without the registry host, as clients request them from a mirror."""
     stored: dict[str, tuple[str, dict[str, Any]]] = {}
 
     def read(member: str) -> bytes:

@@ -1,16 +1,17 @@
-"""The manual as tests read it: its pages, and the text of all of them."""
+"""The pages, text and tables of the manual, for tests that compare it with the code."""
 
 import re
 
 from tests.support.paths import ROOT
 
-#: What users and those who work on it read. `docs/internals/decisions` says why; nothing is looked up there.
+#: The pages for users and contributors. `docs/internals/decisions` is omitted: it holds rationale, not reference
+#: material.
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "docs/index.md", *sorted(ROOT.glob("docs/*/*.md"))]
 TEXT = "\n".join(page.read_text(encoding="utf-8") for page in PAGES)
 
 
 def tables() -> dict[str, list[list[str]]]:
-    """The rows of each table, by the heading of its first column; code marks and escapes taken off."""
+    """Return the rows of each table, keyed by its first column heading, without backticks and escapes."""
     found: dict[str, list[list[str]]] = {}
     for block in re.findall(r"(?:^\|.*\n)+", TEXT, re.MULTILINE):
         lines = [re.split(r"(?<!\\)\|", line)[1:-1] for line in block.splitlines()]

@@ -1,4 +1,6 @@
-"""How much is tried: enough to judge a change, or with PISTAGE_TEST_NIGHTLY=1 (`scripts/test --nightly`) far more."""
+"""Chooses how many seeds and cases to run: a few by default, far more with PISTAGE_TEST_NIGHTLY=1 (`scripts/test
+--nightly`).
+"""
 
 import os
 from collections import Counter
@@ -9,25 +11,25 @@ IS_NIGHTLY = os.environ.get("PISTAGE_TEST_NIGHTLY") == "1"
 
 
 def seeds(few: int, many: int) -> int:
-    """`few`, or by night `many`."""
+    """Return `many` in a nightly run and `few` otherwise."""
     return many if IS_NIGHTLY else few
 
 
 def only(*cases: Any) -> tuple[Any, ...]:
-    """Cases that are tried by night alone, between others that always are."""
+    """Return the cases in a nightly run and none otherwise."""
     return cases if IS_NIGHTLY else ()
 
 
 def sample(cases: Iterable[Any], *, every: int) -> list[Any]:
-    """All cases by night, and else the first and each that is `every` places behind another."""
+    """Return all cases in a nightly run; otherwise one in `every`, starting with the first."""
     return list(cases)[:: 1 if IS_NIGHTLY else every]
 
 
 def idle(reached: Counter[str], least: Mapping[str, int], share: float) -> dict[str, str]:
-    """What was reached too seldom, where `share` of the seeds ran that `least` is meant for.
+    """Return the coverage counters that stayed below their minimum in `least`, scaled by the `share` of seeds that ran.
 
-    Small numbers vary by about their root from one version of the program to the next, and come in clumps:
-    three times that is allowed for.
+    Small counts vary by about their square root between versions of the program, and events cluster, so a partial run
+    allows three times that.
     """
     wanted = {what: count * share for what, count in least.items()}
     return {

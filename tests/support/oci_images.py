@@ -1,4 +1,6 @@
-"""Images for tests of the runtime `oci`: those of the engine, and made ones in archives or in a registry."""
+"""Images for tests of the `oci` runtime: exported from the Docker engine, or built by the test in an archive or a fake
+registry.
+"""
 
 import fcntl
 import gzip
@@ -32,17 +34,17 @@ Entry = tuple[tarfile.TarInfo, bytes]
 
 @cache
 def engine_images(*more: str) -> dict[str, Any]:
-    """The settings with which an agent has the engine's small images, and `more`. Skips the test without an engine.
+    """Return the agent settings that provide the engine's small images and `more`. Skip the test if there is no engine.
 
-    Each is saved once, and unpacked at its first use, for all workers and later runs. Every user can read the archives;
-    an agent of another user needs an `images_dir` of its own.
+    Each image is saved once and unpacked on first use, for all workers and later runs. Every user can read the
+    archives, but an agent of another user needs its own `images_dir`.
     """
     require_engine(*more)
     home = Path(tempfile.gettempdir(), f"pistage-test-images-{os.geteuid()}")
     home.mkdir(exist_ok=True)
     assert home.lstat().st_uid == os.geteuid(), f"{home} belongs to another user"
     described = subprocess.run(["docker", "image", "inspect", *_SMALL, *more], capture_output=True, check=True).stdout
-    # Other tests push these images to registries of their own, under tags that come and go.
+    # Ignore the temporary tags under which other tests push these images to their own registries.
     images = [
         image | {"RepoTags": [name for name in image["RepoTags"] if not name.startswith(("127.", "localhost"))]}
         for image in json.loads(described)
@@ -67,7 +69,7 @@ def _saved(images: Sequence[Mapping[str, Any]], home: Path) -> str:
 
 
 def entry(name: str, content: bytes = b"", kind: bytes = tarfile.REGTYPE, **header: Any) -> Entry:
-    """An entry of a layer; a directory if the name ends with a slash. `header` has attributes of `TarInfo`."""
+    """Build a layer entry; a name that ends in a slash is a directory. `header` sets attributes of `TarInfo`."""
     member = tarfile.TarInfo(name)
     member.type, member.mode = (tarfile.DIRTYPE, 0o755) if name.endswith("/") else (kind, 0o644)
     member.size = len(content)
@@ -86,7 +88,7 @@ def tar_of(*entries: Entry) -> bytes:
 
 @dataclass(frozen=True)
 class Layer:
-    """What is sent, and what the image says of it."""
+    """An image layer: its blob, and the digests by which the image refers to it."""
 
     blob: bytes
     digest: str
@@ -102,14 +104,14 @@ class Layer:
 
 
 def a_layer_with_a_shell(ballast_bytes: int) -> Layer:
-    """Busybox, and a file `/ballast` that no other layer has."""
+    """Build a layer with BusyBox and a random file `/ballast` that makes it unique."""
     shell = entry("bin/busybox", Path(str(find_tool("busybox"))).read_bytes(), mode=0o755)
     link = entry("bin/sh", kind=tarfile.SYMTYPE, linkname="busybox")
     return Layer.of(shell, link, entry("ballast", os.urandom(ballast_bytes)), pack=bytes)
 
 
 def blobs_of(layers: Sequence[Layer], config: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, bytes]]:
-    """The descriptor of an image's manifest, and all its blobs by their digests."""
+    """Return the descriptor of an image's manifest, and all its blobs by digest."""
     blobs = {layer.digest: layer.blob for layer in layers}
 
     def stored(media_type: str, document: object) -> dict[str, Any]:
@@ -127,7 +129,7 @@ def blobs_of(layers: Sequence[Layer], config: Mapping[str, Any]) -> tuple[dict[s
 
 
 def write_archive(path: Path, name: str, layers: Sequence[Layer], **config: Any) -> Path:
-    """An OCI layout with one image: a tar if the path ends so, else a directory."""
+    """Write an OCI layout with one image: a tar file if the path ends in `.tar`, otherwise a directory."""
     descriptor, blobs = blobs_of(layers, config)
     index = {"manifests": [descriptor | {"annotations": {"org.opencontainers.image.ref.name": name}}]}
     files = {f"blobs/{digest.replace(':', '/')}": blob for digest, blob in blobs.items()}
@@ -143,9 +145,12 @@ def write_archive(path: Path, name: str, layers: Sequence[Layer], **config: Any)
 
 @dataclass
 class FakeRegistry:
-    """Serves what a real registry would refuse to store. Repositories below `private/` need the login BASIC.
+    """A registry that can serve content that a real one would reject.
 
-    `asked` has each method and the last part of each path. `instead` may answer a request for a tag or a digest.
+    Repositories under `private/` need the login `BASIC`.
+
+    `asked` records the method and last path segment of each request. `instead` can override the response for a tag or
+    digest.
     """
 
     address: str = ""
@@ -162,14 +167,14 @@ class FakeRegistry:
             yield registry
 
     def push(self, repository: str, layers: Sequence[Layer], **config: Any) -> str:
-        """Store an image under the tag `latest`; its name."""
+        """Store an image under the tag `latest` and return its name."""
         descriptor, blobs = blobs_of(layers, config)
         self.contents |= {(repository, digest): blob for digest, blob in blobs.items()}
         self.contents[repository, "latest"] = blobs[descriptor["digest"]]
         return f"{self.address}/{repository}"
 
     async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
-        if request.path == "/v2/":  # an engine asks this first
+        if request.path == "/v2/":  # an engine's first request
             return web.Response()
         repository, _, last = request.path.removeprefix("/v2/").rsplit("/", 2)
         if repository.startswith("private/") and request.headers.get("Authorization") != BASIC:

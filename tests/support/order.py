@@ -1,7 +1,7 @@
-"""The order in which the workers of scripts/test take the files of tests.
+"""A pytest plugin that orders the test files for the workers of `scripts/test`.
 
-Each folder is spread over the whole run, so that tests that wait share the machine with tests that compute, and few
-start servers at the same time. The run ends with short tests, so that no worker is left alone with a long one.
+Each folder is spread over the whole run, so that waiting tests overlap with CPU-bound tests and few start servers at
+once. Short tests come last, so that no worker is left alone with a long one.
 """
 
 from collections import defaultdict
@@ -12,13 +12,15 @@ import pytest
 
 from tests.support.parts import part_of
 
-#: Between which shares of the run the files of a kind of tests begin. All others are long ones.
+#: The span of the run, in fractions, in which each kind of test file starts. All other kinds count as long.
 _SPANS: Final = {"tests/integration/": (0.0, 1.0), "tests/unit/": (1.0, 1.1)}
 _SPAN_OF_LONG_ONES: Final = (0.0, 0.6)
 
 
 def places_of(sizes: Mapping[str, int]) -> dict[str, float]:
-    """When each file begins. The largest of a folder come first, since they mostly take longest."""
+    """Return each file's position in the run. A folder's largest files come first, because they usually take
+    longest.
+    """
     folders = defaultdict(list)
     for file in sorted(sizes, key=lambda file: (-sizes[file], file)):
         folders[part_of(file)].append(file)

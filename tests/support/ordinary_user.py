@@ -1,4 +1,4 @@
-"""Runs a command as an ordinary user, with ids and devices of its own. Those of the machine stay as they are."""
+"""Runs a command as an unprivileged user, with private subordinate ids and devices. The host is not changed."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ FIRST_SUBORDINATE_ID = 300_000
 
 
 def as_ordinary_user(home: Path, *, has_subordinate_ids: bool = True, has_tun: bool = True) -> list[str]:
-    """The words before a command that make it `nobody`'s, who owns `home` and can read this project.
+    """Return a command prefix that runs as the user `nobody`, who owns `home` and can read this project.
 
-    No process stays in between, so a signal reaches the command. Skips the test unless it runs as root.
+    No intermediate process remains, so signals reach the command. Skips the test unless it runs as root.
     """
     if os.geteuid() != 0:
         pytest.skip("only root can become another user")
@@ -42,7 +42,9 @@ def as_ordinary_user(home: Path, *, has_subordinate_ids: bool = True, has_tun: b
 
 
 def _opened(directories: list[Path]) -> list[str]:
-    """Commands that cover what is closed above these directories, such as pytest's, and bring them back below it."""
+    """Return commands that mount over inaccessible parents of these directories (such as pytest's) and bind the
+    directories back in.
+    """
     hidden = sorted({path.resolve() for path in directories if _closed_above(path.resolve())})
     covers = sorted({str(_closed_above(path)) for path in hidden})
     names = [shlex.quote(str(path)) for path in hidden]

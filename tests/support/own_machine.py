@@ -1,6 +1,6 @@
-"""A machine of a test's own: a network namespace with loopback, one more address, and no way to anything else.
+"""An isolated machine for a test: a network namespace with loopback, one extra address and no external route.
 
-Its mounts are shared, as systemd makes them: what a program unmounts in a copy of them is gone on this machine, too.
+Its mounts are shared, as under systemd, so an unmount in a copied namespace propagates to this machine.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-#: Where a server of the test stands for one outside. The range is for documentation (RFC 5737).
+#: The address of a test server that represents an external host, from the documentation range (RFC 5737).
 OUTSIDE = "198.51.100.1"
-#: The machine's resolver, if the test starts one: on loopback, as that of systemd is.
+#: The DNS resolver, if the test starts one. Like systemd's, it listens on loopback.
 RESOLVER = "127.0.0.53"
 _SETUP = f"""
 ip link set lo up
@@ -29,7 +29,7 @@ exec "$@"
 
 
 def on_own_machine(directory: Path) -> list[str]:
-    """The words before a command that put it on a new such machine. Skips the test unless it runs as root."""
+    """Return a command prefix that runs on a new isolated machine. Skips the test unless it runs as root."""
     if os.geteuid() != 0:
         pytest.skip("only root can make a machine")
     settings = directory / "resolv.conf"
@@ -40,9 +40,12 @@ def on_own_machine(directory: Path) -> list[str]:
 
 @contextmanager
 def a_machine_with(directory: Path, servers: Sequence[str], ports: Sequence[int]) -> Iterator[list[str]]:
-    """A new machine on which these commands of the shell listen at `ports`; the words that put a command on it."""
+    """Start an isolated machine on which the shell commands `servers` listen at `ports`.
+
+    Yield a command prefix that runs there.
+    """
     listening = [f"until ss -Hltn sport = {port} | grep -q .; do sleep 0.05; done" for port in ports]
-    # It ends them when its input ends, which is so also if the test is killed.
+    # The shell stops the servers when its input closes, which also happens if the test is killed.
     script = "\n".join(["trap 'kill 0' EXIT", *(f"{one} >&2 &" for one in servers), *listening, "echo ready", "read _"])
     words = [*on_own_machine(directory), "/bin/sh", "-c", script]
     with (

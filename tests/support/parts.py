@@ -1,7 +1,9 @@
-"""What the tests cost and how they fared, by folder. `scripts/test` prints it, and keeps it in a file (`--parts`).
+"""A pytest plugin that reports test time and failures by folder.
 
-A test's CPU time is that of its worker and of the child processes that ended meanwhile. So a shared server counts for
-the test that stops it, and the Docker engine, Kubernetes and the browser count only in the machine's total.
+`scripts/test` prints the report and saves it (`--parts`).
+
+A test's CPU time covers its worker and the child processes that exited during the test. So a shared server is charged
+to the test that stops it, and Docker, Kubernetes and the browser appear only in the machine's total.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ Cost = Counter[str]
 
 
 class Meter:
-    """Adds to each report what its phase used, in the process that runs the test."""
+    """Adds the resource usage of each test phase to its report, in the process that runs the test."""
 
     def __init__(self) -> None:
         self._before = _used()
@@ -54,7 +56,7 @@ class Parts:
         self._busy_before_s = _busy_s()
 
     def pytest_collection_finish(self, session: pytest.Session) -> None:
-        if session.items:  # where workers run them, they have them
+        if session.items:  # with xdist, only the workers collect items
             self._collected = Counter(part_of(item.nodeid) for item in session.items)
 
     @pytest.hookimpl(optionalhook=True)
@@ -109,7 +111,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def part_of(nodeid: str) -> str:
-    """The folder of a test, three levels deep at most."""
+    """Return the folder of a test, at most three levels deep."""
     return "/".join(nodeid.partition("::")[0].split("/")[:-1][:3])
 
 
@@ -127,7 +129,7 @@ def _used() -> dict[str, float]:
 
 
 def _busy_s() -> float:
-    """The CPU time of all processes since the machine booted; 0 without Linux."""
+    """Return the CPU time of all processes since boot, or 0 on systems other than Linux."""
     try:
         user, nice, system, _idle, _waiting, *interrupts = Path("/proc/stat").read_text().split()[1:8]
     except OSError:

@@ -1,4 +1,4 @@
-"""Where the checkout keeps what tests read."""
+"""Paths of the checkout and its test data."""
 
 from pathlib import Path
 

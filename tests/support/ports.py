@@ -1,4 +1,4 @@
-"""Ports on loopback for servers of tests, which nobody else takes before they listen."""
+"""Reserves loopback ports for test servers, so that no other test takes a port before the server listens."""
 
 import functools
 import os
@@ -6,13 +6,13 @@ import random
 import socket
 from typing import Final
 
-#: Below those that the system gives to connections: one of these may be taken by then.
+#: Below the ephemeral range, where an outgoing connection could take a reserved port.
 _PORTS: Final = range(20_000, 32_000)
 
 
 def free_port() -> int:
-    """A port for a server to be started later, given to no other test on this machine until this process ends."""
-    chance = random.Random(os.urandom(8))  # whatever a test has seeded
+    """Return a free port, reserved against other tests on this machine until this process exits."""
+    chance = random.Random(os.urandom(8))  # independent of any seed that a test has set
     for port in chance.sample(_PORTS, len(_PORTS)):
         if _is_free(port) and _claim(port):
             return port
@@ -24,7 +24,9 @@ def free_ports(count: int) -> list[int]:
 
 
 def no_registry() -> dict[str, str]:
-    """Variables by which a run without an engine asks a closed port for its image, and so takes the sandbox."""
+    """Return variables that point image pulls at a closed port, so that a run without an engine falls back to the
+    sandbox.
+    """
     return {"PISTAGE_REGISTRY_MIRRORS": f"docker.io=http://127.0.0.1:{_closed_port()}"}
 
 
@@ -43,7 +45,7 @@ def _is_free(port: int) -> bool:
 
 
 def _claim(port: int) -> bool:
-    """By a name that one process at a time can have, and loses with its end."""
+    """Reserve a port by binding an abstract socket name, which is exclusive and is released when the process exits."""
     claim = socket.socket(socket.AF_UNIX)
     try:
         claim.bind(f"\0port {port} of the tests of Pistage")

@@ -1,4 +1,4 @@
-"""Starts the program as its users do: `python -m pistage`, in a process of its own."""
+"""Runs Pistage as users do: `python -m pistage` in a separate process."""
 
 import asyncio
 import contextlib
@@ -14,7 +14,7 @@ from typing import BinaryIO, Final
 from tests.support.paths import ROOT
 
 PISTAGE: Final = (sys.executable, "-m", "pistage")
-#: How often this process has called `start`, by the command.
+#: Number of `start` calls in this process, by CLI command.
 started: Final[Counter[str]] = Counter()
 
 
@@ -26,7 +26,7 @@ def start(
     prefix: Sequence[str] = (),
     program: Sequence[str] = PISTAGE,
 ) -> subprocess.Popen[bytes]:
-    """Start `pistage WORDS` in a session of its own, with both streams in `log`. The caller must end it."""
+    """Start `pistage WORDS` in a new session, with stdout and stderr in `log`. The caller must stop it."""
     started.update(words[:1])
     if shutil.disk_usage(tempfile.gettempdir()).free < 3 << 30:  # by default, servers might refuse all work
         environ = {"PISTAGE_DISK_FREE_MIN": "1Mi", **environ}
@@ -44,7 +44,7 @@ def start(
 async def call(
     words: Sequence[str], environ: Mapping[str, str], *, directory: Path = ROOT, stdin: bytes | None = None
 ) -> tuple[int, bytes, bytes]:
-    """Run `pistage WORDS` to its end: exit code, standard output and error. It is killed if this is cancelled."""
+    """Run `pistage WORDS` and return its exit code, stdout and stderr. Cancellation kills the process."""
     process = await asyncio.create_subprocess_exec(
         *PISTAGE,
         *words,
@@ -66,5 +66,5 @@ async def call(
 
 
 def _with_bytecode(environ: Mapping[str, str]) -> dict[str, str]:
-    """An installed program has its bytecode; without it, every start would compile all sources."""
+    """Allow bytecode caching, as in an installation. Otherwise every start would compile all sources."""
     return {name: value for name, value in environ.items() if name != "PYTHONDONTWRITEBYTECODE"}

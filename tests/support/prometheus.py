@@ -1,4 +1,4 @@
-"""Prometheus' own checker, and a reader of what `/metrics` serves."""
+"""Runs Prometheus' `promtool` and parses responses of `/metrics`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 
 def promtool(*words: object, given: str = "") -> None:
-    """Assert that promtool has no complaint. Without the program, skips the test; fails it in CI."""
+    """Assert that `promtool` succeeds. If it is not installed, skip the test (fail in CI)."""
     path = shutil.which(os.environ.get("PISTAGE_TEST_PROMTOOL") or "promtool")
     if path is None:
         (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(
@@ -21,13 +21,13 @@ def promtool(*words: object, given: str = "") -> None:
 
 
 def check_metrics(text: str) -> None:
-    """Assert that Prometheus takes this answer to a scrape."""
+    """Assert that Prometheus accepts this scrape response."""
     assert samples_in(text)
     promtool("check", "metrics", given=text)
 
 
 def samples_in(text: str) -> dict[str, float]:
-    """The value of each series, by its name and labels as they are written. None may stand twice."""
+    """Return the value of each series, keyed by its name and labels as written. Assert that there are no duplicates."""
     pairs = [line.rsplit(" ", 1) for line in text.splitlines() if not line.startswith("#")]
     assert len(dict(pairs)) == len(pairs)
     return {series: float(value) for series, value in pairs}

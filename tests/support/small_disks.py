@@ -23,7 +23,7 @@ def a_small_disk(path: Path, size: str, *options: str) -> Iterator[Path]:
 
 
 def leave_free(disk: Path, mib: float) -> Path:
-    """Take all but so much of the disk with one file, which is returned."""
+    """Fill the disk with one file so that `mib` MiB stay free, and return that file."""
     with (filler := disk / "filler").open("wb") as file:
         os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(disk).free - int(mib * 2**20))
     return filler

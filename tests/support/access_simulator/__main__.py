@@ -1,6 +1,6 @@
-"""Run the seeds of --seeds FIRST[:END]. With --mutant NAME, plant that bug first.
+"""Run the access simulator on --seeds FIRST[:END]. With --mutant NAME, inject that bug first.
 
-With `mutants [NAME...]` each known fault in a process of its own: which seed shows it, and what falls.
+`mutants [NAME...]` runs each mutant in its own process and prints the seed that detects it and the violated invariant.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def main() -> int:
         chosen = [mutants.BY_NAME[name] for name in options.mutants[1:] or mutants.BY_NAME]
         return print_table("tests.support.access_simulator", chosen, options.seeds)
     if options.mutant:
-        mutants.BY_NAME[options.mutant].install()  # before anything imports the program
+        mutants.BY_NAME[options.mutant].install()  # before anything imports Pistage
     logging.disable(logging.WARNING)
     from tests.support.access_simulator import runs
     from tests.support.access_simulator.reuse.world import ReuseWorld

@@ -1,4 +1,4 @@
-"""The master under test and its scripted agent. Nothing happens by a timer, so a seed says everything."""
+"""The master under test and its scripted agent. No timer fires, so the seed determines the whole history."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _UNREADABLE = "SELECT project, environment FROM deployment WHERE is_stale AND pr
 
 
 def stop_timers(patch: pytest.MonkeyPatch) -> None:
-    """The leader polls only when it is told to, and no deadline or rate depends on the machine's speed."""
+    """Make the leader poll only on request, and make deadlines and rate limits independent of the machine's speed."""
     be_patient(patch)
     for name in ("_WITHOUT_POLL_S", "_AFTER_DELIVERY_S", "REFRESH_S"):
         patch.setattr(watch, name, NEVER_S)
@@ -51,7 +51,7 @@ def stop_timers(patch: pytest.MonkeyPatch) -> None:
 
 
 class Cluster:
-    """`held` has the assignments that the agent has accepted and not yet executed, by run."""
+    """A master and a scripted agent. `held` has the accepted assignments that have not been executed yet, by run."""
 
     def __init__(self, directory: Path) -> None:
         self._directory, self._stack = directory, AsyncExitStack()
@@ -59,7 +59,7 @@ class Cluster:
         make_key_file(directory / "key")
 
     async def start(self, *, is_old: bool) -> None:
-        """An old master reports version 4, as if another one were still to be upgraded."""
+        """Start the master. With `is_old`, it reports version 4, as if another master had not been upgraded yet."""
         if is_old:
             patch = self._stack.enter_context(pytest.MonkeyPatch.context())
             for module in (handshake, members):
@@ -79,7 +79,7 @@ class Cluster:
         await self._stack.aclose()
 
     async def rows(self, sql: str, *values: object) -> list[Row]:
-        """For the names of runs and for waiting. The oracle never asks."""
+        """Query the state, only to find run names and to wait. The oracle never reads it."""
         async with self._context.replica.reader.single() as snapshot:
             return list(await snapshot.rows(sql, values))
 
@@ -111,25 +111,25 @@ class Cluster:
             await self._agent.accept(assign)
 
     async def ask_for_secrets(self, assign: wire.Assign) -> dict[str, str] | str:
-        """The values by name, or the reason of the refusal."""
+        """Return the secret values by name, or the reason for the rejection."""
         found = await self._ask(SECRETS_PATH, SecretsRequest(**_attempt(assign), incarnation="i1"), GivenSecrets)
         return found if isinstance(found, str) else dict(found.values)
 
     async def restore_cache(self, assign: wire.Assign) -> str:
-        """The name of the bundle, or ""."""
+        """Return the name of the restored cache bundle, or ""."""
         wanted = CacheRequest(**_attempt(assign), key="tools", files_hash="")
         found = await self._ask("/agent/v1/caches/find", wanted, FoundCache)
         return "" if isinstance(found, str) else found.bundle
 
     async def store_cache(self, assign: wire.Assign) -> str:
-        """Returns the name of the bundle."""
+        """Store a cache and return the name of its bundle."""
         bundle = hashlib.sha256(assign.attempt_id.encode()).hexdigest()
         about = {"key": "tools", "files_hash": "", "bundle": bundle, "files": 1, "size": 1}
         await self._agent.report(c.CacheStored(at=wire.now_ms(), **_attempt(assign), **about))
         return bundle
 
     async def hold(self, assign: wire.Assign) -> None:
-        """Its step fails, pauses and is resumed."""
+        """Report that the step failed, paused for debugging and was resumed."""
         about = {"at": (now := wire.now_ms()), "number": 1} | _attempt(assign)
         await self._agent.report(
             c.StepHeld(**about, step="1", step_name="", until=now + assign.task.hold_s * 1000, result=_FAILED),
@@ -151,7 +151,10 @@ class Cluster:
 
 
 class _AgentLine:
-    """The agent's socket. The leader asks about images before a hit, while the script waits for something else."""
+    """The agent's WebSocket.
+
+    It answers the leader's image queries before a reuse hit, while the script waits for other messages.
+    """
 
     def __init__(self, socket: aiohttp.ClientWebSocketResponse) -> None:
         self._socket, self._unread = socket, asyncio.Queue[bytes]()

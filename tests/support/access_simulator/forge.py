@@ -1,4 +1,6 @@
-"""A GitHub with one repository. It knows who did what, and its deliveries wait until the world sends them."""
+"""A fake GitHub with one repository. It records who did what, and queues webhooks until the simulation delivers
+them.
+"""
 
 from __future__ import annotations
 
@@ -23,17 +25,20 @@ _FORK_ID = 1
 
 @dataclass(eq=False)
 class Delivery:
-    """An event on its way to the hook of a project."""
+    """A pending webhook delivery to a project."""
 
     hook: dict[str, str]
     event: str
     payload: dict[str, Any]
-    push: Push | None = None  # whose pusher it names
-    deletion: int = 0  # of `main`, by its number
+    push: Push | None = None  # the push whose pusher the payload names
+    deletion: int = 0  # sequence number of the deletion of `main`
 
 
 class ExploredForge(FakeGitHub):
-    """`deletions` counts how often `main` has gone, and `default_refs` has every branch that was the default."""
+    """The simulator's GitHub.
+
+    `deletions` counts deletions of `main`; `default_refs` lists every past and present default branch.
+    """
 
     def __init__(self, root: Path, session: aiohttp.ClientSession) -> None:
         super().__init__(root, session)
@@ -42,14 +47,14 @@ class ExploredForge(FakeGitHub):
         self.pushes: dict[tuple[str, str], Push] = {}  # by ref and commit
         self.outbox: list[Delivery] = []
         self.deletions, self.default_refs = 0, [MAIN]
-        self.has_history = False  # whether its API tells who pushed
+        self.has_history = False  # whether the API reports who pushed
         self._is_api_down = False
         self._pulls: list[dict[str, Any]] = []
         self._activity: list[dict[str, Any]] = []
         self.replace_repository()
 
     def replace_repository(self) -> None:
-        """Put an empty one at the path. It has another id, and no hooks."""
+        """Replace the repository with an empty one at the same path, with a new id and no webhooks."""
         self.id = next(self.ids)
         self.repositories[REPOSITORY] = Kept(self.id, REPOSITORY, self._git)
         self._pulls, self._activity = [], []
@@ -59,14 +64,17 @@ class ExploredForge(FakeGitHub):
 
     @contextmanager
     def impersonated(self) -> Iterator[None]:
-        """Another repository is at the path while the API is down. Then the former is back, with any refs."""
+        """Put another repository at the path while the API is down.
+
+        Afterwards the original id is back, with whatever refs were pushed.
+        """
         former, self._is_api_down = self.repositories[REPOSITORY], True
         self.replace_repository()
         yield
         self.id, self.repositories[REPOSITORY], self._is_api_down = former.id, former, False
 
     def push(self, by: Person, ref: str, pipeline: Pipeline, commit: str = "") -> Push:
-        """A new commit, unless one is given."""
+        """Push `commit`, or a new commit if none is given."""
         before = self.refs.get(ref, _NONE)
         parent = self.refs.get(ref) or self.refs.get(self.default_refs[-1])
         push = self._move(by, ref, commit or self._git.commit(pipeline, *filter(None, [parent])), pipeline)
@@ -74,24 +82,24 @@ class ExploredForge(FakeGitHub):
         return push
 
     def push_two(self, by: Person, ref: str, hidden: Pipeline, pipeline: Pipeline) -> None:
-        """Two commits at once: the ref never is at the first."""
+        """Push two commits at once, so that the ref never points to the first."""
         parent = self.refs.get(ref) or self.refs.get(self.default_refs[-1])
         self.push(by, ref, pipeline, self._git.commit(pipeline, self._git.commit(hidden, *filter(None, [parent]))))
 
     def history_of(self, ref: str) -> list[str]:
-        """Its commits, the newest first."""
+        """Return the commits of a ref, newest first."""
         commits = [self.refs[ref]]
-        for commit in commits:  # which grows
+        for commit in commits:  # the list grows during the loop
             commits += self._git.commits[commit].parents
         return commits
 
     def arrival_of(self, ref: str, commit: str) -> Push:
-        """The push that made a commit the head of a ref; for any other commit, one that never happened."""
+        """Return the push that moved a ref to a commit, or a fictitious push if the ref never pointed to it."""
         unpushed = replace(self.pushes[ref, self.refs[ref]], commit=commit, was_head=False, known_in=set())
         return self.pushes.get((ref, commit)) or replace(unpushed, pipeline=self._git.commits[commit].contents)
 
     def merge(self, by: Person, author: Person, pipeline: Pipeline) -> None:
-        """Of a pull request that no poll has seen. Its delivery comes before that of the push."""
+        """Merge a pull request that no poll has seen. Its webhook is delivered before that of the push."""
         push = self.push(by, MAIN, pipeline)
         push.helpers.append(author)
         merged = {"number": 900, "user": _account(author), "merged": True, "merged_by": _account(by)}
@@ -101,11 +109,11 @@ class ExploredForge(FakeGitHub):
         self.outbox.sort(key=pushed.__contains__)
 
     def open_fork(self, by: Person, pipeline: Pipeline) -> None:
-        """A pull request from a branch that is called `main`, too."""
+        """Open a pull request from a fork's branch that is also called `main`."""
         self._open_pull(by, pipeline, self._git.commit(pipeline), "main", repository_id=_FORK_ID)
 
     def open_pull(self, by: Person, pipeline: Pipeline) -> None:
-        """A pull request from a new branch of the repository itself."""
+        """Open a pull request from a new branch of the repository itself."""
         branch, commit = f"change-{len(self.pushes)}", self._git.commit(pipeline)
         self._git.set_ref(BRANCHES + branch, commit)
         self._open_pull(by, pipeline, commit, branch, repository_id=self.id)
@@ -119,7 +127,7 @@ class ExploredForge(FakeGitHub):
         self._emit(by, "pull_request", {"action": "opened", "pull_request": self._pulls[-1]})
 
     def rename_main(self, by: Person) -> None:
-        """The default branch moves to the new name."""
+        """Rename `main`, and make the new name the default branch."""
         last, trunk = self.pushes[MAIN, self.refs[MAIN]], f"{BRANCHES}trunk-{self.deletions}"
         self._set_default(self.push(by, trunk, last.pipeline, last.commit).ref)
         self.delete_main(by)
@@ -130,18 +138,20 @@ class ExploredForge(FakeGitHub):
         self._git.set_ref(MAIN, None)
 
     def head_of(self, push: Push) -> str | None:
-        """The commit that its ref has now; None if the ref has gone, even if another has its name."""
+        """Return the current commit of the push's ref, or None if that ref was deleted, even if its name has been
+        reused.
+        """
         is_same = push.repository_id == self.id and (push.ref != MAIN or push.deletions == self.deletions)
         return self.refs.get(_git_ref(push.ref)) if is_same else None
 
     def green_commits(self) -> set[tuple[str, bool]]:
-        """Each with whether the status is that of manual runs."""
+        """Return the commits with a success status, each with whether the status belongs to a manual run."""
         statuses = self.repositories[REPOSITORY].statuses
         green = ((commit, one) for commit, sent in statuses.items() for one in sent if one["state"] == "success")
         return {(commit, one["context"].endswith("(manual)")) for commit, one in green}
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
-        """The leader's polls are answered without Git: a process for each would take much of the explorer's time."""
+        """Answer the leader's polls without Git, because a process per poll would dominate the simulation time."""
         if not (request.path.endswith("/info/refs") and "Pistage" in request.headers["User-Agent"]):
             return await super().answer(request)
         lines = [f"{commit} {ref}\0symref=HEAD:{self.default_refs[-1]}\n" for ref, commit in sorted(self.refs.items())]
@@ -167,7 +177,7 @@ class ExploredForge(FakeGitHub):
         (self._git.directory / "HEAD").write_text(f"ref: {ref}\n")
 
     def _emit(self, by: Person, event: str, payload: dict[str, Any], **about: Any) -> None:
-        if event == "push":  # long ago by the forge's clock, so that no result depends on the time
+        if event == "push":  # an old timestamp, so that no result depends on the current time
             self._activity.append(payload | {"actor": _account(by), "timestamp": "2020-01-01T00:00:00Z"})
         payload |= {"sender": _account(by), "repository": {"id": self.id, "full_name": REPOSITORY}}
         hooks = self.repositories[REPOSITORY].hooks.values()

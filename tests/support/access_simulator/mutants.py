@@ -1,6 +1,6 @@
-"""Ways to somebody else's secret, put into the program on purpose: the explorer must find every one of them.
+"""Mutants: deliberate access control bugs, such as leaked secrets. The access simulator must detect each one.
 
-It imports nothing of the program.
+This module imports nothing from Pistage.
 """
 
 from __future__ import annotations
@@ -120,7 +120,7 @@ _READ_REFS = "AND result.ref IN (IIF("
 _READ_REPOSITORY = "AND result.repository_id = COALESCE(reader.repository_id, '')"
 _WRITTEN_REF = "IIF(run.repository_id IS NULL, '', run.git_ref),"
 _TRUSTED_ONLY = " AND run.is_untrusted IS NULL"
-#: Those that only histories with `reuse` show. Where two guards do the same work, both are taken out.
+#: Mutants that only histories with `reuse` detect. Where two checks are redundant, the mutant removes both.
 _REUSE_MUTANTS = (
     _mutant(
         "a-result-is-for-any-ref",
@@ -243,9 +243,9 @@ _REUSE_MUTANTS = (
 MUTANTS += _REUSE_MUTANTS
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
 OF_REUSE = tuple(mutant.name for mutant in _REUSE_MUTANTS)
-#: One of each kind of fault that release 0.3.0 had.
+#: One mutant for each kind of bug that release 0.3.0 had.
 OF_THE_RELEASE = tuple(BY_NAME)[:4]
-#: The seed that showed each, which is tried first, and the invariant that must fall.
+#: For each mutant, the seed that detected it (tried first) and the invariant that must be violated.
 SHOWN_BY = {
     "any-action-is-accepted": (3, "guarded-code"),
     "a-late-pusher-is-nobody": (10, "not-known-pusher"),

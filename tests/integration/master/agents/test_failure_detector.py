@@ -1,4 +1,7 @@
-"""The failure detector: a silent agent is lost; if many are silent at once, the leader suspects itself first."""
+"""The failure detector on a real master: a silent (fake) agent is marked lost.
+
+If many are silent at once, the leader first waits in case the fault is its own.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +21,12 @@ from tests.support.master.fakes import Api, a_master, an_agent
 SHORT = {"lease": 0.5, "heartbeat": 0.1}
 
 
-def test_patience_outlasts_a_lease_on_a_slow_clock_and_the_time_to_kill() -> None:
+def test_loss_timeout_covers_lease_clock_drift_and_kill_time() -> None:
     for lease_s in (0.5, 20.0, 300.0):
         assert patience_s(lease_s) > 1.1 * lease_s + lease_s / 4
 
 
-async def test_two_silent_agents_are_declared_lost_at_once(tmp_path: Path) -> None:
+async def test_two_silent_agents_are_declared_lost_without_a_pause(tmp_path: Path) -> None:
     async with a_master(tmp_path, **SHORT) as api:
         async with an_agent(api), an_agent(api):
             pass
@@ -42,7 +45,7 @@ async def test_many_silent_agents_are_declared_lost_only_after_a_pause(tmp_path:
             assert await snapshot.value("SELECT value FROM meta WHERE key = 'losses_paused_until'") is not None
 
 
-async def test_silent_agents_that_come_back_during_the_pause_are_not_lost(tmp_path: Path) -> None:
+async def test_agents_that_reconnect_during_the_pause_are_not_lost(tmp_path: Path) -> None:
     async with a_master(tmp_path, **SHORT) as api:
         names = [wire.new_id() for _ in range(4)]
         async with AsyncExitStack() as stack:
@@ -53,7 +56,8 @@ async def test_silent_agents_that_come_back_during_the_pause_are_not_lost(tmp_pa
             agents = [(await stack.enter_async_context(an_agent(api, name)))[0] for name in names]
             async with asyncio.TaskGroup() as group:
                 beats = [group.create_task(agent.beat(0.1)) for agent in agents]
-                await asyncio.sleep(patience_s(0.5) + 1.5)  # the pause is over by then, and a look was taken
+                # Until the pause has ended and the detector has checked again.
+                await asyncio.sleep(patience_s(0.5) + 1.5)
                 assert await states(api) == ["up"] * 4
                 for beat in beats:
                     beat.cancel()
@@ -81,9 +85,7 @@ async def test_tasks_of_a_drained_agent_are_stopped_after_the_grace_period(tmp_p
         assert evict == wire.Evict(attempt_id=assign.attempt_id, reason="its agent was drained")
 
 
-async def test_an_attempt_that_its_agent_does_not_accept_in_time_is_evicted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_attempt_not_accepted_in_time_is_evicted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pistage.master.agents.failure_detector._ACCEPT_MS", 500)
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         await api.submit()

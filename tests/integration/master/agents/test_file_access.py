@@ -1,4 +1,6 @@
-"""An invited agent reads and stores the blocks of its own tasks, and no others."""
+"""File access control on a real master: an agent that joined with a join token can read and store only the artifact and
+cache blocks of its own tasks.
+"""
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
@@ -32,7 +34,7 @@ uses:
 
 @dataclass
 class Invited:
-    """An invited agent: its session, and its other requests."""
+    """A fake agent that joined with a join token: its session, and a client for its HTTP requests."""
 
     own: Api
     session: FakeAgent
@@ -80,7 +82,7 @@ async def kept(api: Api, table: str) -> list[str]:
         return [bundle for (bundle,) in await snapshot.rows(f"SELECT bundle FROM {table} ORDER BY at")]
 
 
-async def test_an_agent_without_a_task_that_has_files_neither_reads_nor_stores_nor_asks(tmp_path: Path) -> None:
+async def test_agent_without_a_task_that_uses_files_has_no_block_access(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         foreign = await store_bundle(api, {"pin": PIN})
         await a_run_with(api, {"a": foreign})
@@ -94,7 +96,7 @@ async def test_an_agent_without_a_task_that_has_files_neither_reads_nor_stores_n
                 await agent.begin()
 
 
-async def test_an_agent_reads_what_its_task_begins_with_while_that_runs(tmp_path: Path) -> None:
+async def test_agent_can_read_input_files_only_while_its_task_runs(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_invited(api) as agent:
         foreign = await store_bundle(api, {"pin": PIN})
         await api.submit(PASSED_ON)
@@ -110,7 +112,7 @@ async def test_an_agent_reads_what_its_task_begins_with_while_that_runs(tmp_path
         assert await agent.reads(*made) == {403}
 
 
-async def test_an_agent_is_spared_only_the_blocks_that_it_has_sent_itself(tmp_path: Path) -> None:
+async def test_upload_skips_only_blocks_that_the_same_agent_sent(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_invited(api) as agent:
         await put(api, PIN)
         await api.submit(PASSED_ON)
@@ -120,7 +122,7 @@ async def test_an_agent_is_spared_only_the_blocks_that_it_has_sent_itself(tmp_pa
 
 
 @pytest.mark.parametrize("how", ["a foreign bundle", "a foreign block", "another name", "no bundle"])
-async def test_an_attempt_is_lost_that_reports_an_artifact_which_is_not_its_own(tmp_path: Path, how: str) -> None:
+async def test_attempt_that_reports_a_foreign_artifact_is_lost(tmp_path: Path, how: str) -> None:
     async with a_master(tmp_path) as api, an_invited(api) as agent:
         bundle, root = await store_bundle(api, {"pin": PIN})
         run = await api.submit(PASSED_ON)
@@ -137,7 +139,7 @@ async def test_an_attempt_is_lost_that_reports_an_artifact_which_is_not_its_own(
         assert attempt["state"] == "lost" and "files that the masters did not get from it" in attempt["reason"]
 
 
-async def test_a_repeated_checkpoint_whose_receipts_are_gone_changes_nothing(tmp_path: Path) -> None:
+async def test_repeated_checkpoint_without_receipts_is_ignored(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_invited(api) as agent:
         await api.submit(PASSED_ON)
         make = await agent.begin()
@@ -147,7 +149,7 @@ async def test_a_repeated_checkpoint_whose_receipts_are_gone_changes_nothing(tmp
         assert (reported.refused, await kept(api, "artifact")) == ((), [later])
 
 
-async def test_an_agent_has_the_caches_of_its_steps_even_if_they_are_replaced_meanwhile(tmp_path: Path) -> None:
+async def test_agent_keeps_access_to_a_cache_that_is_replaced(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_invited(api) as agent:
         await api.submit(CACHED)
         await api.submit(CACHED)
@@ -163,7 +165,7 @@ async def test_an_agent_has_the_caches_of_its_steps_even_if_they_are_replaced_me
         assert await agent.reads(*first) == {200}
 
 
-async def test_a_cache_that_a_step_did_not_change_is_kept_for_other_files_without_being_sent(tmp_path: Path) -> None:
+async def test_unchanged_cache_is_stored_under_a_new_hash_without_upload(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         async with an_invited(api, agent_id="b") as earlier:
             await api.submit(CACHED)
@@ -178,7 +180,7 @@ async def test_a_cache_that_a_step_did_not_change_is_kept_for_other_files_withou
         assert await kept(api, "cache") == [bundle] * 2
 
 
-async def test_what_an_agent_has_sent_and_may_read_outlasts_the_masters_process(tmp_path: Path) -> None:
+async def test_upload_receipts_and_read_access_survive_a_master_restart(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_invited(api) as agent:
         await api.submit(CACHED)
         assign = await agent.begin()
@@ -188,7 +190,7 @@ async def test_what_an_agent_has_sent_and_may_read_outlasts_the_masters_process(
         assert await agent.reads(*cache) == {200}
 
 
-async def test_what_was_sent_to_masters_that_kept_no_receipts_is_taken(
+async def test_uploads_to_old_masters_are_accepted_without_receipts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as older:

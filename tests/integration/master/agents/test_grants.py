@@ -1,4 +1,6 @@
-"""An invited agent has the name and the labels that its invitation grants, and invitations end."""
+"""Join tokens on a real master: the name and labels that a token grants to an agent, and how tokens are listed, revoked
+and invalidated.
+"""
 
 import asyncio
 from pathlib import Path
@@ -18,7 +20,7 @@ FOUND = {"os": "linux", "arch": "arm64", "runtime": "host", "gpu": "true", "gpu_
 
 
 async def registered(api: Api, agent_id: str, name: str = "fake", secret: str = "", **labels: str) -> tuple[str, Any]:
-    """The name and the labels that an agent has which claims these."""
+    """Connect an agent that claims `name` and `labels`, and return the name and labels that the master gives it."""
     async with shown(api, secret or agent_id) as own, connected(own, agent_id, name, labels=labels) as (_, welcome):
         (listed,) = [one for one in (await api.call("GET", "/api/v1/agents"))[1]["items"] if one["id"] == agent_id]
         assert welcome.name == listed["name"]
@@ -29,7 +31,7 @@ async def listed(api: Api, query: str = "") -> dict[str, Any]:
     return {one["id"]: one for one in (await api.call("GET", INVITATIONS + query))[1]["items"]}
 
 
-async def test_an_invited_agent_has_the_granted_labels_and_those_of_its_machine(tmp_path: Path) -> None:
+async def test_agent_gets_only_granted_and_detected_labels(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await join(api, await a_line(api), "plain")
         await join(api, await a_line(api, name="deploy", labels={"zone": "dev", "arch": "amd64"}), "granted")
@@ -41,20 +43,20 @@ async def test_an_invited_agent_has_the_granted_labels_and_those_of_its_machine(
             assert "does not grant the labels zone=prod, so" in welcome.note
 
 
-async def test_without_a_token_an_invitation_grants_as_well(tmp_path: Path) -> None:
+async def test_join_token_grants_apply_without_a_cluster_token(tmp_path: Path) -> None:
     async with a_master(tmp_path, token=None) as api:
         await join(api, await a_line(api, name="deploy", labels={"zone": "dev"}), "a")
         assert await registered(api, "a", zone="prod") == ("deploy", {"zone": "dev"})
 
 
-async def test_what_no_task_could_ask_for_is_not_granted(tmp_path: Path) -> None:
+async def test_join_token_with_invalid_labels_or_name_is_rejected(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         for grant in ({"labels": {"a b": "c"}}, {"labels": {"a": ""}}, {"labels": {"a": 1}}, {"name": "a\nb"}):
             status, said = await api.call("POST", INVITATIONS, json=grant)
             assert (status, said["detail"].startswith(next(iter(grant)))) == (422, True)
 
 
-async def test_an_invited_agent_keeps_its_name_and_gets_none_that_is_anothers(tmp_path: Path) -> None:
+async def test_joining_agent_cannot_take_another_agents_name(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         line = await a_line(api, agents=9)
         await a_line(api, name="promised")
@@ -68,10 +70,10 @@ async def test_an_invited_agent_keeps_its_name_and_gets_none_that_is_anothers(tm
         await join(api, line, "x000000")
         assert (await registered(api, "x000000", "prod"))[0] == "x000000"
         assert (await registered(api, "first", "another"))[0] == "mine"
-        assert await join(api, line, "prod") == 409  # a name is no id either
+        assert await join(api, line, "prod") == 409  # another agent's name cannot be used as an ID either
 
 
-async def test_agents_that_connect_at_once_by_one_line_get_names_of_their_own(tmp_path: Path) -> None:
+async def test_agents_sharing_a_join_token_get_unique_names(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         line = await a_line(api, agents=3, name="spot")
         assert [await join(api, line, agent_id) for agent_id in "abc"] == [204] * 3
@@ -79,7 +81,7 @@ async def test_agents_that_connect_at_once_by_one_line_get_names_of_their_own(tm
         assert len(names) == 3 and "spot" in names and names < {"spot", "spot-a", "spot-b", "spot-c"}
 
 
-async def test_an_agent_is_reached_by_its_id_whatever_others_are_called(tmp_path: Path) -> None:
+async def test_agent_id_takes_precedence_over_another_agents_name(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await join(api, await a_line(api), "b")
         await registered(api, "b")
@@ -87,7 +89,7 @@ async def test_an_agent_is_reached_by_its_id_whatever_others_are_called(tmp_path
         assert await api.call("POST", "/api/v1/agents/b/revoke") == (200, {"id": "b", "name": "fake"})
 
 
-async def test_an_agent_with_the_token_does_not_share_the_id_of_an_invited_one(tmp_path: Path) -> None:
+async def test_cluster_token_cannot_claim_the_id_of_a_joined_agent(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await join(api, await a_line(api), "a")
         for _ in ("admitted", "revoked"):
@@ -96,7 +98,7 @@ async def test_an_agent_with_the_token_does_not_share_the_id_of_an_invited_one(t
             await api.call("POST", "/api/v1/agents/a/revoke")
 
 
-async def test_who_takes_the_id_of_a_revoked_agent_gets_neither_its_tasks_nor_its_labels(tmp_path: Path) -> None:
+async def test_reused_id_of_a_revoked_agent_inherits_no_tasks_or_labels(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await join(api, await a_line(api, labels={"zone": "prod"}), "a")
         async with shown(api, "a") as own, connected(own, "a") as (agent, _):
@@ -120,7 +122,7 @@ async def test_an_agent_that_is_revoked_before_its_hello_gets_no_session(tmp_pat
             assert "was revoked" in (await agent.receive(wire.Goodbye)).reason
 
 
-async def test_agents_of_older_masters_keep_what_they_have_and_get_no_more(
+async def test_agents_joined_before_an_upgrade_cannot_gain_labels(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     had = ("old", {"zone": "dev", "host": "h"})
@@ -128,11 +130,11 @@ async def test_agents_of_older_masters_keep_what_they_have_and_get_no_more(
         older.setattr(versions, "NEWEST", 3)
         async with a_master(tmp_path) as api:
             line = await a_line(api, agents=9)
-            await registered(api, "a", "old", TOKEN, **had[1])  # as older masters do it: with all that it says
+            await registered(api, "a", "old", TOKEN, **had[1])  # as older masters do: with every label it claims
             replica = api.master.context.replica  # type: ignore[attr-defined]
             invitation = digest_of(parse_join_token(line["line"]).secret)
             await replica.propose(AdmitAgent(invitation=invitation, digest=digest_of("a"), agent_id="a"))
-            assert await registered(api, "a", "new", zone="prod", ssd="true") == had  # while the upgrade goes on
+            assert await registered(api, "a", "new", zone="prod", ssd="true") == had  # during the upgrade
     async with a_master(tmp_path) as api:
         await until_adopted(api)
         await api.call("DELETE", "/api/v1/agents/a?force=1")
@@ -143,7 +145,7 @@ async def test_agents_of_older_masters_keep_what_they_have_and_get_no_more(
         assert await join(api, line, "c") == 401
 
 
-async def test_invitations_are_listed_and_revoked_with_their_agents_or_without(tmp_path: Path) -> None:
+async def test_join_token_can_be_revoked_with_or_without_its_agents(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         line, other = await a_line(api, agents=3, name="n", labels={"zone": "dev"}), await a_line(api, agents=2)
         await join(api, line, "a")
@@ -174,7 +176,7 @@ async def test_invitations_are_listed_and_revoked_with_their_agents_or_without(t
         assert (await api.call("DELETE", f"{INVITATIONS}/nothing"))[0] == 404
 
 
-async def test_an_invitation_ends_with_the_session_that_made_it_and_its_agents_stay(tmp_path: Path) -> None:
+async def test_logout_invalidates_the_sessions_join_tokens_but_not_agents(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, a_browser(api.url) as browser, a_browser(api.url) as another:
         await log_in(browser, token=TOKEN)
         await log_in(another, token=TOKEN)
@@ -186,7 +188,7 @@ async def test_an_invitation_ends_with_the_session_that_made_it_and_its_agents_s
         assert await registered(api, "a") == ("fake", {})
 
 
-async def test_invitations_end_with_the_token_and_their_agents_stay_to_be_looked_at(tmp_path: Path) -> None:
+async def test_new_cluster_token_invalidates_join_tokens_but_not_agents(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, a_browser(api.url) as browser:
         await log_in(browser, token=TOKEN)
         lines = [await a_line(maker, agents=2) for maker in (api, browser)]

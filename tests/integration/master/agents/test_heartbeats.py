@@ -1,4 +1,4 @@
-"""Heartbeats of agents: when the master answers them, and which agents get work."""
+"""Agent heartbeats: when the leader acknowledges them, and which connected agents get work."""
 
 import asyncio
 import threading
@@ -17,7 +17,7 @@ from tests.support.master.consensus.replicas import a_group, eventually
 from tests.support.master.fakes import a_master, a_replica, an_agent, an_info
 
 
-async def test_a_leader_answers_many_heartbeats_with_few_confirmation_rounds(
+async def test_many_heartbeats_share_few_leadership_confirmations(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reads = 0
@@ -41,7 +41,7 @@ async def test_a_leader_answers_many_heartbeats_with_few_confirmation_rounds(
         assert 0 < reads <= 5
 
 
-async def test_a_leader_cut_off_from_its_followers_answers_no_heartbeat(tmp_path: Path) -> None:
+async def test_partitioned_leader_acknowledges_no_heartbeats(tmp_path: Path) -> None:
     async with a_group(tmp_path) as group:
         old = await group.leader()
         heartbeats = Heartbeats(old)
@@ -58,11 +58,11 @@ async def test_a_leader_cut_off_from_its_followers_answers_no_heartbeat(tmp_path
             group.links.away.clear()
             await group.settle()
             heartbeats.heard("an agent", 4, answered.append)
-            await old.read_barrier()  # which it can, of the new leader
+            await old.read_barrier()  # succeeds through the new leader
             assert answered == [1]
 
 
-async def test_a_single_master_answers_heartbeats_at_once(tmp_path: Path) -> None:
+async def test_single_master_acknowledges_heartbeats_immediately(tmp_path: Path) -> None:
     async with a_replica(tmp_path) as replica:
         heartbeats = Heartbeats(replica)
         async with running(heartbeats.serve()):
@@ -97,7 +97,7 @@ async def test_a_leaving_agent_that_reconnects_still_gets_no_work(tmp_path: Path
         assert sessions.is_connected(agent_id) and not sessions.takes_work(agent_id)
 
 
-async def test_a_heartbeat_is_answered_however_far_the_state_is_behind(tmp_path: Path) -> None:
+async def test_leadership_is_confirmed_while_applying_entries_lags(tmp_path: Path) -> None:
     async with a_replica(tmp_path) as replica:
         state = replica._driver.state
         apply, may_apply = state.apply, threading.Event()

@@ -1,4 +1,7 @@
-"""An agent that sends invalid messages loses its session; the master and the other agents are not affected."""
+"""An agent that sends invalid messages to a real master loses its session.
+
+The master and the other agents are not affected.
+"""
 
 from dataclasses import replace
 from pathlib import Path
@@ -24,7 +27,7 @@ RESULTS = (
 
 
 def with_result(event: c.AttemptEvent, result: Result) -> c.AttemptEvent:
-    """Past the checks of the constructor, which a hostile agent need not call."""
+    """Set the result of `event` without the constructor's validation, as a hostile agent could."""
     force_setattr(event, "result", result)
     return event
 
@@ -63,7 +66,7 @@ def poison_of(assign: wire.Assign) -> list[wire.ToMaster]:
     ]
 
 
-async def test_a_report_that_the_state_cannot_hold_ends_the_session_and_never_enters_the_raft_log(
+async def test_invalid_report_closes_the_session_without_being_committed(
     tmp_path: Path,
 ) -> None:
     async with a_master(tmp_path) as api:
@@ -86,7 +89,7 @@ async def test_a_report_that_the_state_cannot_hold_ends_the_session_and_never_en
 
 
 @pytest.mark.parametrize("room", [{"cpus_milli": 1 << 63}, {"memory_bytes": -1}, {"slots": 1 << 54}])
-async def test_an_agent_of_impossible_size_is_not_registered(tmp_path: Path, room: dict[str, int]) -> None:
+async def test_agent_with_out_of_range_capacity_is_not_registered(tmp_path: Path, room: dict[str, int]) -> None:
     info = an_info(wire.new_id())
     async with a_master(tmp_path) as api:
         async with api.session.ws_connect(api.url + "/agent/v1/session") as socket:

@@ -1,4 +1,6 @@
-"""The masters record the digests of attempts, and give all jobs of a matrix the first one."""
+"""Image digests, with fake agents: the master records each attempt's digest, and pins all jobs of a matrix to the first
+digest reported.
+"""
 
 import asyncio
 from pathlib import Path
@@ -32,7 +34,7 @@ async def agreed(agent: FakeAgent, assign: wire.Assign, digest: str) -> str:
     return answer
 
 
-async def test_jobs_that_start_together_on_two_agents_get_one_digest(tmp_path: Path) -> None:
+async def test_concurrent_matrix_jobs_agree_on_one_digest(tmp_path: Path) -> None:
     one_slot = {"features": ALL, "capacity": Capacity(cpus_milli=1000, memory_bytes=1 << 30, slots=1)}
     async with a_master(tmp_path) as api, an_agent(api, **one_slot) as (a, _), an_agent(api, **one_slot) as (b, _):
         made = await api.submit(MATRIX % 2)
@@ -42,7 +44,7 @@ async def test_jobs_that_start_together_on_two_agents_get_one_digest(tmp_path: P
         assert shown == [[{"name": "i", "digest": digest}]] * 2
 
 
-async def test_the_digest_outlasts_the_leader_and_applies_to_a_retry_of_failed_jobs_only(tmp_path: Path) -> None:
+async def test_pinned_digest_survives_restart_and_retry_of_failed_jobs(tmp_path: Path) -> None:
     failed = Result(state=State.FAILED, failure=FailureClass.FAILURE)
     async with a_master(tmp_path) as api, an_agent(api, features=ALL) as (agent, _):
         made = await api.submit(MATRIX % 1)
@@ -61,7 +63,7 @@ async def test_the_digest_outlasts_the_leader_and_applies_to_a_retry_of_failed_j
             assert await agreed(agent, await accepted(agent), NEW) == expected
 
 
-async def test_the_copy_of_a_job_that_asks_no_registry_binds_no_other_job(tmp_path: Path) -> None:
+async def test_digest_of_a_local_image_is_not_pinned_for_other_jobs(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, features=ALL) as (agent, _):
         await api.submit(MATRIX % 1)
         first = await accepted(agent)
@@ -71,14 +73,14 @@ async def test_the_copy_of_a_job_that_asks_no_registry_binds_no_other_job(tmp_pa
 
 
 @pytest.mark.parametrize("is_new", [True, False])
-async def test_only_an_agent_that_knows_digests_is_asked_to_report_them(tmp_path: Path, is_new: bool) -> None:
+async def test_digests_are_requested_only_from_agents_that_support_them(tmp_path: Path, is_new: bool) -> None:
     features = tuple(one for one in Feature if is_new or one is not Feature.TAGS)
     async with a_master(tmp_path) as api, an_agent(api, features=features) as (agent, _):
         await api.submit("name: a\nimage: i\nrun: x")
         assert (await accepted(agent)).records_images is is_new
 
 
-async def test_a_tag_is_a_miss_if_no_agent_with_the_labels_of_the_task_can_resolve_it(tmp_path: Path) -> None:
+async def test_reuse_misses_if_no_matching_agent_can_resolve_the_tag(tmp_path: Path) -> None:
     text = "name: a\nimage: i\nreuse: true\nagent: trusted\nrun: x"
     passed, observed = Result(state=State.SUCCEEDED, exit_code=0), ObservedInputs(images={"i": f"i@{OLD}"})
     async with a_master(tmp_path) as api, an_agent(api, features=ALL):

@@ -1,4 +1,6 @@
-"""An agent that asks for a lease of its own, refuses traits, and says what its attempts wait for."""
+"""Agent options on a real master: a custom lease, task features that the agent refuses, and its reports of why an
+attempt is waiting.
+"""
 
 import json
 from pathlib import Path
@@ -28,7 +30,7 @@ ASKING = {
 }
 
 
-async def test_a_task_is_not_given_to_an_agent_that_refuses_what_it_asks_for(tmp_path: Path) -> None:
+async def test_agent_gets_no_task_that_needs_a_feature_it_refuses(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, refuses=tuple(ASKING)) as (agent, _):
         runs = [await api.submit(text) for text in ASKING.values()]
         await api.submit(HELLO_YAML)
@@ -39,7 +41,7 @@ async def test_a_task_is_not_given_to_an_agent_that_refuses_what_it_asks_for(tmp
             assert (await other.receive(wire.Assign)).run_id in {run["id"] for run in runs}
 
 
-async def test_an_older_agent_gets_only_plain_services_and_is_not_asked_for_their_logs(tmp_path: Path) -> None:
+async def test_old_agent_gets_only_basic_services_without_service_logs(tmp_path: Path) -> None:
     text = "name: {}\nimage: a\nrun: x\nservices: {{db: {{image: b, {}}}}}"
     async with a_master(tmp_path) as api, an_agent(api, features=tuple(set(Feature) - {Feature.SERVICES})) as (old, _):
         run = await api.submit(text.format("Ports", "ports: [80]"))
@@ -52,7 +54,7 @@ async def test_an_older_agent_gets_only_plain_services_and_is_not_asked_for_thei
             assert (assign.run_name, assign.keeps_service_logs) == ("Ports", True)
 
 
-async def test_an_agent_with_a_lease_of_its_own_is_not_lost_when_others_are(tmp_path: Path) -> None:
+async def test_agent_with_a_longer_lease_is_not_lost_with_the_others(tmp_path: Path) -> None:
     async with a_master(tmp_path, lease=0.5, heartbeat=0.1) as api:
         async with an_agent(api, lease_s=3_000) as (patient, long), an_agent(api) as (_, short):
             assert (long.lease_s, short.lease_s) == (3_000, 0.5)
@@ -65,7 +67,7 @@ async def test_an_agent_with_a_lease_of_its_own_is_not_lost_when_others_are(tmp_
         assert patient.id not in await until(lost)
 
 
-async def test_it_gets_no_work_until_all_masters_know_its_lease(
+async def test_agent_with_a_custom_lease_waits_for_all_masters_to_upgrade(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with a_master(tmp_path) as api:
@@ -82,7 +84,7 @@ async def test_it_gets_no_work_until_all_masters_know_its_lease(
             assert (welcome.lease_s, (await agent.receive(wire.Assign)).run_id) == (60, run["id"])
 
 
-async def test_what_an_attempt_waits_for_is_the_reason_of_its_task_until_a_step_begins(tmp_path: Path) -> None:
+async def test_task_shows_its_wait_reason_until_a_step_starts(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         run = await api.submit(HELLO_YAML)
         assign = await agent.receive(wire.Assign)
@@ -95,7 +97,7 @@ async def test_what_an_attempt_waits_for_is_the_reason_of_its_task_until_a_step_
         assert (await api.run(run["id"]))["tasks"][0]["reason"] == ""
 
 
-async def test_a_pull_is_the_reason_of_its_task_also_between_steps(tmp_path: Path) -> None:
+async def test_image_pull_is_shown_as_wait_reason_after_a_step_starts(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, features=tuple(Feature)) as (agent, _):
         run = await api.submit(HELLO_YAML)
         assign = await agent.receive(wire.Assign)

@@ -1,4 +1,6 @@
-"""The masters call something an orphan only if its work is over and its agent is gone."""
+"""Orphaned resources: the master reports one as orphaned only if its attempt or run has finished and its agent is
+gone.
+"""
 
 from pathlib import Path
 
@@ -15,7 +17,7 @@ async def orphans_of(api: Api, *owners: WorkOwner) -> tuple[WorkOwner, ...]:
         return unpack_fields(WorkOwners, await answer.read()).owners
 
 
-async def test_what_is_live_or_of_another_cluster_or_in_doubt_is_no_orphan(tmp_path: Path) -> None:
+async def test_live_foreign_or_uncertain_work_is_not_an_orphan(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, welcome):
         run = await api.submit()
         await agent.accept(assign := await agent.receive(wire.Assign))

@@ -1,4 +1,7 @@
-"""One-task agents and idle agents: the masters let them go when nothing needs them, and not before."""
+"""Retirement of one-task agents and idle agents: the master lets them exit only when no task needs them.
+
+Uses real and fake agents.
+"""
 
 import asyncio
 
@@ -31,14 +34,14 @@ async def run_agent(directory, token=None, **keys):
 
 
 async def until_checked(api):
-    """Return when the leader has looked for agents to retire once more."""
+    """Wait until the leader has checked once more for agents to retire."""
     async with an_agent(api, runtimes=()) as (agent, _):
         await agent.send(wire.AgentHeartbeat(number=1, is_idle=True))
         assert (await agent.receive(wire.Goodbye)).is_final
 
 
 @pytest.mark.parametrize("token", [TOKEN, None])
-async def test_a_one_task_agent_gets_one_task_even_if_it_starts_again(tmp_path, token):
+async def test_one_task_agent_gets_no_second_task_after_a_restart(tmp_path, token):
     async with a_master(tmp_path / "m", token=token) as api:
         runs = [(await api.submit())["id"] for _ in range(3)]
         line = (await a_line(api, is_once=True, name="one"))["line"]
@@ -80,7 +83,7 @@ async def test_an_agent_stays_while_a_task_needs_its_volumes(tmp_path, is_once):
         assert (await own.call("GET", "/agent/v1/session"))[0] == (410 if is_once else 400)
 
 
-async def test_an_agent_that_was_fresh_in_a_backup_gets_no_second_task_after_a_restore(tmp_path):
+async def test_one_task_agent_unused_in_a_backup_is_retired_after_restore(tmp_path):
     agent_id = wire.new_id()
     async with a_master(tmp_path / "old", lease=600) as api:
         await join(api, await a_line(api, is_once=True), agent_id)
@@ -94,7 +97,7 @@ async def test_an_agent_that_was_fresh_in_a_backup_gets_no_second_task_after_a_r
         assert await agents_of(api) == []
 
 
-async def test_a_restore_does_not_let_the_token_of_a_one_task_agent_be_used_again(tmp_path):
+async def test_restore_does_not_revive_a_one_task_join_token(tmp_path):
     async with a_master(tmp_path / "old") as api:
         once, *others = [
             await a_line(api, **grant) for grant in ({"is_once": True}, {"is_once": True, "agents": 9}, {})
@@ -106,7 +109,7 @@ async def test_a_restore_does_not_let_the_token_of_a_one_task_agent_be_used_agai
         assert [await join(api, line, wire.new_id()) for line in (once, *others)] == [401, 204, 204]
 
 
-async def test_a_temporary_refusal_retires_no_agent(tmp_path):
+async def test_agent_that_temporarily_refuses_work_is_not_retired(tmp_path):
     agent_id = wire.new_id()
     async with a_master(tmp_path, lease=600) as api, shown(api, agent_id) as own:
         await join(api, await a_line(api, is_once=True), agent_id)
@@ -116,7 +119,7 @@ async def test_a_temporary_refusal_retires_no_agent(tmp_path):
         assert [one["once"] for one in await agents_of(api)] == ["fresh"]
 
 
-async def test_an_idle_agent_finishes_its_task_then_exits_and_can_come_back(tmp_path):
+async def test_exit_when_idle_waits_for_the_running_task(tmp_path):
     async with a_master(tmp_path / "m") as api:
         line = (await a_line(api))["line"]
         for script in ("sleep 4", "true"):
@@ -126,7 +129,7 @@ async def test_an_idle_agent_finishes_its_task_then_exits_and_can_come_back(tmp_
             assert await agents_of(api) == []
 
 
-async def test_an_idle_agent_that_no_master_admits_exits_too(tmp_path, monkeypatch, caplog):
+async def test_exit_when_idle_also_applies_to_a_rejected_agent(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(idleness, "_ALONE_MIN_S", 0)
     async with a_master(tmp_path / "m") as api:
         await run_agent(tmp_path / "a", "wrong", masters=[api.url], exit_when_idle=0.1)

@@ -1,4 +1,4 @@
-"""An assignment that has not begun moves to another agent, and uses no retry."""
+"""Returned assignments, with fake agents: a task that has not started moves to another agent without using a retry."""
 
 import json
 import os
@@ -32,7 +32,7 @@ async def give_back(agent, assign, result):
 
 
 @pytest.mark.parametrize(("text", "tasks"), [(ONE, 1), (GANG, 2)])
-async def test_a_task_without_a_place_is_queued_and_goes_to_an_agent_with_room(tmp_path, monkeypatch, text, tasks):
+async def test_waiting_task_is_recalled_for_an_agent_with_capacity(tmp_path, monkeypatch, text, tasks):
     monkeypatch.setattr(recalls, "RECALL_AFTER_MS", 0)
     async with a_master(tmp_path, lease=600) as api, an_agent(api, features=tuple(Feature)) as (first, _):
         run_id = (await api.submit(text))["id"]
@@ -51,7 +51,7 @@ async def test_a_task_without_a_place_is_queued_and_goes_to_an_agent_with_room(t
             assert (await api.ended(run_id))["state"] == "succeeded"
 
 
-async def test_a_refused_task_fails_once_every_agent_that_fits_has_refused_it(tmp_path):
+async def test_task_fails_once_every_matching_agent_has_refused_it(tmp_path):
     async with a_master(tmp_path, lease=600) as api, an_agent(api) as (first, _):
         run_id = (await api.submit(ONE))["id"]
         assign = await first.receive(wire.Assign)
@@ -63,7 +63,7 @@ async def test_a_refused_task_fails_once_every_agent_that_fits_has_refused_it(tm
     assert [one["agent_id"] for one in run["tasks"][0]["attempts"]] == [first.id, second.id]
 
 
-async def test_a_refused_task_does_not_wait_for_ever_if_the_other_agent_goes(tmp_path, monkeypatch):
+async def test_refused_task_fails_if_the_only_other_agent_is_removed(tmp_path, monkeypatch):
     monkeypatch.setattr(decision, "_KEEP_LOOK_EVERY_MS", 0)
     async with a_master(tmp_path, lease=600) as api, an_agent(api) as (first, _):
         run_id = (await api.submit(ONE))["id"]
@@ -78,7 +78,7 @@ async def test_a_refused_task_does_not_wait_for_ever_if_the_other_agent_goes(tmp
         assert (await api.ended(run_id))["state"] == "failed"
 
 
-async def test_a_refused_task_does_not_leave_the_volumes_that_its_run_has_used(tmp_path):
+async def test_refused_task_does_not_move_away_from_its_runs_volumes(tmp_path):
     async with a_master(tmp_path, lease=600) as api, an_agent(api) as (first, _):
         run_id = (await api.submit(GANG))["id"]
         await first.finish(await first.receive(wire.Assign))
@@ -87,7 +87,7 @@ async def test_a_refused_task_does_not_leave_the_volumes_that_its_run_has_used(t
             assert (await api.ended(run_id))["state"] == "failed"
 
 
-async def test_a_returned_attempt_is_shown_as_no_failure_and_names_its_retired_agent(tmp_path):
+async def test_returned_attempt_is_shown_as_moved_not_failed(tmp_path):
     agent_id = wire.new_id()
     async with a_master(tmp_path, lease=600) as api, shown(api, agent_id) as own:
         run_id = (await api.submit(ONE))["id"]
@@ -124,7 +124,7 @@ async def test_parallel_tasks_with_one_volume_move_only_if_all_are_refused(tmp_p
             assert (await api.ended(run_id))["state"] == ("succeeded" if are_both_refused else "failed")
 
 
-async def test_a_task_that_has_begun_cannot_be_returned(tmp_path):
+async def test_started_task_cannot_be_returned(tmp_path):
     async with a_master(tmp_path, lease=600) as api, an_agent(api) as (agent, _):
         run_id = (await api.submit(ONE))["id"]
         await agent.accept(assign := await agent.receive(wire.Assign))
@@ -132,7 +132,7 @@ async def test_a_task_that_has_begun_cannot_be_returned(tmp_path):
         assert (await api.ended(run_id))["state"] == "lost"
 
 
-async def test_a_task_is_not_returned_for_ever(tmp_path):
+async def test_task_returned_too_often_is_lost(tmp_path):
     async with a_master(tmp_path, lease=600) as api, an_agent(api) as (agent, _):
         run_id = (await api.submit(ONE))["id"]
         for _ in range(21):
@@ -144,7 +144,7 @@ FILL, USE = {"run": "x", "volumes": ["data:/data"]}, {"run": "x", "needs": "a"}
 
 
 @pytest.mark.parametrize("tasks", [{"a": FILL}, {"a": FILL, "b": USE}], ids=["its retry", "a task without volumes"])
-async def test_an_agent_that_a_volume_has_filled_gets_the_rest_of_its_run(tmp_path, monkeypatch, tasks):
+async def test_agent_low_on_disk_finishes_the_run_whose_volume_it_holds(tmp_path, monkeypatch, tasks):
     monkeypatch.setattr(decision, "_KEEP_LOOK_EVERY_MS", 0)
     async with a_master(tmp_path, lease=600) as api, an_agent(api) as (agent, _):
         run_id = (await api.submit(json.dumps({"name": "X", "image": "busybox", "uses": tasks})))["id"]
@@ -155,7 +155,7 @@ async def test_an_agent_that_a_volume_has_filled_gets_the_rest_of_its_run(tmp_pa
         assert (await api.ended(run_id))["state"] == "succeeded"
 
 
-async def test_a_short_agent_gets_no_task_that_another_could_run_or_whose_volume_it_never_had(tmp_path, monkeypatch):
+async def test_agent_low_on_disk_gets_no_task_that_can_run_elsewhere(tmp_path, monkeypatch):
     monkeypatch.setattr(decision, "_KEEP_LOOK_EVERY_MS", 0)
     async with a_master(tmp_path, lease=600) as api, an_agent(api) as (short, _):
         runs = [await api.submit(json.dumps({"name": name, "image": "busybox", "uses": {"a": FILL}})) for name in "XY"]

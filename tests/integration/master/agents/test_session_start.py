@@ -1,4 +1,6 @@
-"""The start of a session: what may happen between the hello of an agent and the welcome."""
+"""Races and failures at the start of an agent session, between the (fake) agent's `Hello` and the master's
+`Welcome`.
+"""
 
 import asyncio
 import contextlib
@@ -43,7 +45,7 @@ async def test_a_cancellation_during_the_welcome_comes_after_the_assignment(
             assert 0 < cancel.cleanup_s <= limits.CLEANUP_S
 
 
-async def test_a_session_whose_welcome_fails_is_not_registered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_session_is_not_registered_if_the_welcome_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fail(snapshot: Any, agent_id: str) -> list[str]:
         raise PistageError(Code.STORAGE, "no space for it")
 
@@ -55,7 +57,7 @@ async def test_a_session_whose_welcome_fails_is_not_registered(tmp_path: Path, m
         assert [item["is_connected"] for item in agents["items"]] == [False]
 
 
-async def test_an_agent_that_connects_while_the_masters_disk_is_full_does_not_count_as_silent(
+async def test_reconnecting_agent_is_not_lost_while_the_masters_disk_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(store: RaftLog, writes: object) -> None:
@@ -74,13 +76,13 @@ async def test_an_agent_that_connects_while_the_masters_disk_is_full_does_not_co
                     async with api.session.ws_connect(api.url + "/agent/v1/session") as socket:
                         await socket.send_bytes(wire.pack_message(wire.Hello(info=an_info(agent.id), held=held)))
                         assert isinstance(wire.unpack_message(await socket.receive_bytes(timeout=60)), wire.Goodbye)
-                await asyncio.sleep(0.4)  # an agent's pause between two calls
-        await asyncio.sleep(1.2)  # in which losses are looked for once at least, and less than a lease
+                await asyncio.sleep(0.4)  # an agent's delay between connection attempts
+        await asyncio.sleep(1.2)  # at least one check for lost agents, but less than a lease
         async with an_agent(api, agent.id, held=held) as (_, welcome):
             assert [verdict.is_kept for verdict in welcome.verdicts] == [True]
 
 
-async def test_a_client_that_sends_no_hello_is_disconnected_without_a_log_entry(
+async def test_client_without_hello_is_disconnected_without_an_error_log(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with a_master(tmp_path) as api:

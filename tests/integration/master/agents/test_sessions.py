@@ -1,4 +1,6 @@
-"""Sessions and dispatch: what an agent is sent, what it may report, and what a restart on either side changes."""
+"""Agent sessions and task dispatch between a real master and fake agents: assignments, reports, cancellations, and
+restarts of either side.
+"""
 
 import asyncio
 import contextlib
@@ -17,7 +19,7 @@ from tests.support.master.agents.states import until_lost
 from tests.support.master.fakes import HELLO_YAML, FakeAgent, a_master, an_agent, an_info
 
 
-async def test_a_run_is_assigned_reported_and_ended(tmp_path: Path) -> None:
+async def test_run_is_assigned_to_an_agent_and_runs_to_completion(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, welcome):
         assert welcome.epoch == 1 and welcome.live_runs == ()
         run = await api.submit()
@@ -50,7 +52,7 @@ async def test_tasks_that_no_agent_can_run_do_not_block_the_queue(tmp_path: Path
             assert (await api.run(one["id"]))["tasks"][0]["waiting"] == "fake: label gpu=true is missing"
 
 
-async def test_an_agent_of_the_first_release_gets_no_task_that_it_would_misunderstand(tmp_path: Path) -> None:
+async def test_first_release_agent_gets_no_shared_workspace_task(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api):
         run = await api.submit(HELLO_YAML + "workspace: shared\n")
         waiting = (await api.run(run["id"]))["tasks"][0]["waiting"]
@@ -59,7 +61,7 @@ async def test_an_agent_of_the_first_release_gets_no_task_that_it_would_misunder
             assert (await agent.receive(wire.Assign)).task.shares_workspace
 
 
-async def test_an_agent_is_registered_again_once_all_masters_know_what_it_can_do(
+async def test_agent_registers_again_after_all_masters_are_upgraded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with a_master(tmp_path) as api:
@@ -78,7 +80,7 @@ async def test_an_agent_is_registered_again_once_all_masters_know_what_it_can_do
             assert welcome.epoch == 1
 
 
-async def test_heartbeats_are_answered(tmp_path: Path) -> None:
+async def test_heartbeats_are_acknowledged(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         await agent.send(wire.AgentHeartbeat(number=3))
         assert (await agent.receive(wire.HeartbeatAck)).number == 3
@@ -99,9 +101,9 @@ async def test_an_agent_gets_the_time_and_reports_its_clock_offset(tmp_path: Pat
         assert int(metrics.partition("\npistage_disk_free_bytes ")[2].partition("\n")[0]) > 0
 
 
-async def test_a_second_agent_with_the_same_id_is_refused_while_the_first_is_alive(tmp_path: Path) -> None:
+async def test_duplicate_agent_id_is_rejected_while_the_first_is_alive(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _), asyncio.TaskGroup() as group:
-        answering = group.create_task(agent.socket.receive())  # as a process that lives does
+        answering = group.create_task(agent.socket.receive())  # responds to pings, like a live process
         async with api.session.ws_connect(api.url + "/agent/v1/session") as socket:
             twin = FakeAgent(socket, agent.id)
             await twin.send(wire.Hello(info=an_info(agent.id, "i2")))
@@ -118,13 +120,13 @@ async def test_an_agent_that_does_not_answer_a_ping_is_replaced(
     monkeypatch.setattr("pistage.master.agents.sessions._PING_S", 0.05)
     async with (
         a_master(tmp_path) as api,
-        an_agent(api) as (agent, _),  # killed: only its connection stands
+        an_agent(api) as (agent, _),  # as if killed: only its connection remains
         an_agent(api, agent.id, incarnation="i2") as (_, welcome),
     ):
         assert welcome.epoch == 2
 
 
-async def test_a_reconnecting_agent_keeps_the_attempts_that_are_still_assigned_to_it(tmp_path: Path) -> None:
+async def test_reconnecting_agent_keeps_its_assigned_attempts(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         async with an_agent(api) as (agent, _):
             run = await api.submit()
@@ -150,7 +152,7 @@ async def test_an_assignment_that_never_arrived_is_sent_again(tmp_path: Path) ->
             assert await again.receive(wire.Assign) == first
 
 
-async def test_an_accepted_attempt_that_its_agent_does_not_know_is_lost_and_retried(tmp_path: Path) -> None:
+async def test_accepted_attempt_missing_after_reconnect_is_retried(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         async with an_agent(api) as (agent, _):
             run = await api.submit(HELLO_YAML + "priority: 1\n")
@@ -177,7 +179,7 @@ async def test_a_silent_agent_is_lost_after_its_lease(tmp_path: Path) -> None:
         assert {item["id"]: item["state"] for item in agents["items"]}[agent.id] == "lost"
 
 
-async def test_a_silent_agent_is_lost_however_busy_the_master_is(tmp_path: Path) -> None:
+async def test_silent_agent_is_lost_even_if_the_master_is_busy(tmp_path: Path) -> None:
     async with a_master(tmp_path, lease=0.5, heartbeat=0.1) as api, an_agent(api) as (agent, _):
 
         async def change_something() -> None:
@@ -199,20 +201,20 @@ async def test_an_agent_declared_lost_is_disconnected_so_that_it_reconnects(tmp_
             assert (await again.receive(wire.Assign)).run_id == run["id"]
 
 
-async def test_a_master_that_stood_still_gives_every_agent_a_new_lease(tmp_path: Path) -> None:
+async def test_master_renews_all_leases_after_it_was_stalled(tmp_path: Path) -> None:
     async with a_master(tmp_path, lease=2.0, heartbeat=0.1) as api:
         async with an_agent(api) as (agent, _):
             run = await api.submit()
             assign = await agent.receive(wire.Assign)
             await agent.accept(assign)
         time.sleep(2.5)  # noqa: ASYNC251 - the standstill itself, longer than the lease
-        await asyncio.sleep(0.5)  # what a loss would need to be declared; there is nothing to wait for
+        await asyncio.sleep(0.5)  # enough time to declare the agent lost; there is no event to wait for
         held = (wire.HeldAttempt(attempt_id=assign.attempt_id, run_id=run["id"], fence=assign.fence),)
         async with an_agent(api, agent.id, held=held) as (_, welcome):
             assert [verdict.is_kept for verdict in welcome.verdicts] == [True]
 
 
-async def test_cancel_reaches_the_agent_and_the_run_ends_when_the_agent_says_so(tmp_path: Path) -> None:
+async def test_cancelled_run_finishes_when_the_agent_confirms(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         run = await api.submit()
         assign = await agent.receive(wire.Assign)
@@ -241,7 +243,7 @@ async def test_a_missed_cancellation_is_sent_when_the_agent_reconnects(tmp_path:
             assert (await again.receive(wire.Cancel)).attempt_id == assign.attempt_id
 
 
-async def test_an_agent_cannot_report_on_the_attempt_of_another(tmp_path: Path) -> None:
+async def test_agent_cannot_report_on_another_agents_attempt(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         run = await api.submit()
         assign = await agent.receive(wire.Assign)
@@ -256,7 +258,7 @@ async def test_an_agent_cannot_report_on_the_attempt_of_another(tmp_path: Path) 
         assert await api.call("GET", f"/api/v1/runs/{run['id']}/logs") == (200, "")
 
 
-async def test_output_of_an_ended_attempt_is_refused(tmp_path: Path) -> None:
+async def test_log_output_of_a_finished_attempt_is_rejected(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         run = await api.submit()
         assign = await agent.receive(wire.Assign)
@@ -268,14 +270,14 @@ async def test_output_of_an_ended_attempt_is_refused(tmp_path: Path) -> None:
                 frame = wire.OutputFrame(
                     attempt_id=assign.attempt_id, step="1", stream=1, offset=10, at=1, data=b"and more"
                 )
-                with contextlib.suppress(ConnectionError):  # the older session is over
+                with contextlib.suppress(ConnectionError):  # the older session is closed
                     await one.send(frame)
             assert (await again.receive(wire.OutputRefused)).is_final
-            assert (await again.finish(assign, length=10)).refused == ()  # said again, it is no news
+            assert (await again.finish(assign, length=10)).refused == ()  # a repeated report is accepted
         assert await api.call("GET", f"/api/v1/runs/{run['id']}/logs") == (200, "all of it\n")
 
 
-async def test_a_new_session_of_an_agent_replaces_its_old_one(tmp_path: Path) -> None:
+async def test_new_agent_session_replaces_the_old_session(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (old, _), an_agent(api, old.id) as (new, _):
         closed = await old.socket.receive(timeout=60)
         assert closed.type.name in {"CLOSE", "CLOSED", "CLOSING"}
@@ -283,7 +285,7 @@ async def test_a_new_session_of_an_agent_replaces_its_old_one(tmp_path: Path) ->
         assert (await new.receive(wire.Assign)).run_id == run["id"]
 
 
-async def test_everything_goes_on_after_the_master_was_restarted(tmp_path: Path) -> None:
+async def test_running_and_queued_runs_survive_a_master_restart(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         run = await api.submit()
         waiting = await api.submit("name: Later\nimage: busybox\nrun: 'true'\nagent: gpu=true\n")
@@ -304,14 +306,14 @@ async def test_everything_goes_on_after_the_master_was_restarted(tmp_path: Path)
 
 
 @pytest.mark.parametrize("raw", [b"", b"\xc1", wire.pack_value([1]), wire.pack_value(["hello", {}])])
-async def test_an_invalid_hello_is_answered_with_a_reason(tmp_path: Path, raw: bytes) -> None:
+async def test_invalid_hello_is_rejected_with_a_reason(tmp_path: Path, raw: bytes) -> None:
     async with a_master(tmp_path) as api, api.session.ws_connect(api.url + "/agent/v1/session") as socket:
         await socket.send_bytes(raw)
         goodbye = wire.unpack_message(await socket.receive_bytes(timeout=60))
         assert isinstance(goodbye, wire.Goodbye) and goodbye.reason
 
 
-async def test_a_cancellation_before_the_first_decision_of_a_new_leader_reaches_the_agent(
+async def test_cancel_before_a_new_leader_schedules_reaches_the_agent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with a_master(tmp_path) as api, an_agent(api, "a" * 26) as (agent, _):
@@ -322,7 +324,7 @@ async def test_a_cancellation_before_the_first_decision_of_a_new_leader_reaches_
 
     async def late(members: Members) -> None:
         calls.append(members)
-        if len(calls) == 2:  # the first comes before anybody can ask for anything
+        if len(calls) == 2:  # the first call happens before the master accepts requests
             await may_decide.wait()
         await found(members)
 

@@ -1,4 +1,4 @@
-"""Shells go through the masters to a real agent, and end with a word."""
+"""Debug shells, relayed through the masters to a real agent, and the reason that is reported when a shell is closed."""
 
 from pathlib import Path
 
@@ -22,7 +22,10 @@ LASTS = ("sh", "-c", "sleep 1000 & echo $! begun; wait")
 
 
 async def end_of(client: Client, run_id: str, cause: object) -> PistageError:
-    """How a shell ends once `cause` has been awaited; its processes must end, too."""
+    """Open a shell, await `cause`, and return the error that closes the shell.
+
+    Also wait for the shell's processes to exit.
+    """
     async with client.open_shell(run_id, "main", LASTS) as shell:
         pid = int((await read_until(shell, b"begun")).split()[0])
         await cause
@@ -32,7 +35,7 @@ async def end_of(client: Client, run_id: str, cause: object) -> PistageError:
     return ended.value
 
 
-async def test_a_shell_ends_with_access_with_idleness_and_with_its_agent(
+async def test_shell_closes_on_lost_access_idle_timeout_or_agent_stop(
     api: Api, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ada = await a_user(api, "ada", default="editor")
@@ -51,8 +54,8 @@ async def test_a_shell_ends_with_access_with_idleness_and_with_its_agent(
         assert "lost their connection to the agent" in (await end_of(client, run_id, stop())).message
 
 
-async def test_output_that_nobody_reads_holds_up_nothing_else(api: Api, tmp_path: Path) -> None:
-    size = 30_000_000  # more than all sockets on its way hold
+async def test_unread_shell_output_does_not_block_other_work(api: Api, tmp_path: Path) -> None:
+    size = 30_000_000  # more than all socket buffers on the path can hold
     async with (
         at_work(api, tmp_path) as (run_id, _),
         Client([api.url], TOKEN) as client,
@@ -65,7 +68,7 @@ async def test_output_that_nobody_reads_holds_up_nothing_else(api: Api, tmp_path
         assert (await api.call("GET", f"/api/v1/runs/{run_id}/logs"))[1] == ""
 
 
-async def test_a_shell_is_opened_once_by_who_asked_and_by_no_page_of_others(api: Api, tmp_path: Path) -> None:
+async def test_shell_opens_only_once_for_its_requester_and_origin(api: Api, tmp_path: Path) -> None:
     ada, bob = [await a_user(api, name, default="editor") for name in ("ada", "bob")]
     async with at_work(api, tmp_path) as (run_id, _):
         path, body = f"/api/v1/runs/{run_id}/shells", {"task": "main", "command": ["true"]}
@@ -82,9 +85,7 @@ async def test_a_shell_is_opened_once_by_who_asked_and_by_no_page_of_others(api:
         assert [await first_letter(who.headers) for who in (bob, ada, ada)] == [b"E", b"B", b"E"]
 
 
-async def test_a_shell_goes_through_a_proxy_which_sees_no_token_with_tls(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_shell_over_tls_hides_the_token_from_a_proxy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     make_key_file(key := tmp_path / "key")
     async with a_master(tmp_path / "master", tls="migrate", cluster_key_file=key) as api:
         port = api.url.rpartition(":")[2]
@@ -99,7 +100,7 @@ async def test_a_shell_goes_through_a_proxy_which_sees_no_token_with_tls(
     assert {(head.split()[0], TOKEN in head) for head in proxy.heads} == {("CONNECT", False)}
 
 
-async def test_a_shell_goes_through_any_master_and_ends_with_the_leadership(tmp_path: Path) -> None:
+async def test_shell_through_a_follower_closes_on_leader_change(tmp_path: Path) -> None:
     async with three_masters(tmp_path) as masters:
         leader = await masters.leader()
         follower = next(url for url in masters.urls if url != leader.url)

@@ -1,4 +1,6 @@
-"""The HTTP API: what it answers, what it refuses, and how it says so."""
+"""The core HTTP API of a real master: submitting and reading runs, logs, events, actions and metrics, and its error
+responses.
+"""
 
 import asyncio
 import base64
@@ -52,14 +54,14 @@ async def test_a_lease_shorter_than_the_heartbeats_allow_is_refused(tmp_path: Pa
     assert list(tmp_path.iterdir()) == []
 
 
-async def test_two_masters_do_not_share_a_directory(tmp_path: Path) -> None:
+async def test_two_masters_cannot_share_a_data_directory(tmp_path: Path) -> None:
     async with a_master(tmp_path):
         with pytest.raises(PistageError, match="another master"):
             async with a_master(tmp_path):
                 pass
 
 
-async def test_a_definition_a_json_envelope_and_an_action_all_make_runs(tmp_path: Path) -> None:
+async def test_run_can_be_submitted_as_yaml_json_envelope_or_action(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         plain = await api.submit()
         envelope = await api.submit(
@@ -73,7 +75,7 @@ async def test_a_definition_a_json_envelope_and_an_action_all_make_runs(tmp_path
         assert planned["plan"]["tasks"][0]["body"]["children"][0]["script"] == "echo 1"
 
 
-async def test_a_wrong_definition_is_refused_with_every_finding(tmp_path: Path) -> None:
+async def test_invalid_pipeline_file_is_rejected_with_all_diagnostics(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         status, refused = await api.call("POST", "/api/v1/runs", data="name: 0\nrun: [1]\n")
         assert (status, refused["code"]) == (422, "invalid")
@@ -93,12 +95,12 @@ async def test_a_wrong_definition_is_refused_with_every_finding(tmp_path: Path) 
         ('{"action": "No Such", "start_node": "\\ud800"}', "start_node: "),
     ],
 )
-async def test_a_wrong_submission_says_what_was_expected(api: Api, body: str, message: str) -> None:
+async def test_invalid_submission_is_rejected_with_an_explanation(api: Api, body: str, message: str) -> None:
     status, refused = await api.call("POST", "/api/v1/runs", data=body)
     assert status in {404, 422} and message in refused["detail"]
 
 
-async def test_the_same_idempotency_key_makes_one_run(tmp_path: Path) -> None:
+async def test_same_idempotency_key_creates_only_one_run(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         headers = {"Idempotency-Key": "k-1"}
         first, second = await asyncio.gather(api.submit(headers=headers), api.submit(headers=headers))
@@ -109,7 +111,7 @@ async def test_the_same_idempotency_key_makes_one_run(tmp_path: Path) -> None:
         assert status == 400
 
 
-async def test_a_repeat_is_answered_although_its_action_is_gone(tmp_path: Path) -> None:
+async def test_repeated_submission_succeeds_after_its_action_is_deleted(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await api.call("PUT", "/api/v1/actions/Hello", data=HELLO_YAML)
         given = {"data": '{"action": "Hello"}', "headers": {"Idempotency-Key": "k-1"}}
@@ -140,7 +142,7 @@ async def test_runs_are_found_by_id_prefix_and_number(tmp_path: Path) -> None:
             assert status == 404, unknown
 
 
-async def test_runs_are_paged_from_the_newest(tmp_path: Path) -> None:
+async def test_runs_are_paginated_newest_first(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         made = [(await api.submit())["id"] for _ in range(5)]
         seen, cursor = [], ""
@@ -154,7 +156,7 @@ async def test_runs_are_paged_from_the_newest(tmp_path: Path) -> None:
         assert (await api.call("GET", "/api/v1/runs?limit=0"))[0] == 400
 
 
-async def test_an_unchanged_run_is_answered_with_304(tmp_path: Path) -> None:
+async def test_unchanged_run_returns_304(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         run = await api.submit()
         path = f"{api.url}/api/v1/runs/{run['id']}"
@@ -163,12 +165,12 @@ async def test_an_unchanged_run_is_answered_with_304(tmp_path: Path) -> None:
                 await asyncio.sleep(0.01)
         async with api.session.get(path) as response:
             etag = response.headers["ETag"]
-        await api.submit()  # something else may have
+        await api.submit()  # a change to another run must not affect the ETag
         async with api.session.get(path, headers={"If-None-Match": etag}) as response:
             assert response.status == 304
 
 
-async def test_output_is_read_as_bytes_as_json_and_as_events(tmp_path: Path) -> None:
+async def test_logs_can_be_read_as_bytes_ndjson_or_server_sent_events(tmp_path: Path) -> None:
     data = bytes(range(256)) * 10
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         run = await api.submit()
@@ -273,7 +275,7 @@ async def test_the_inputs_of_an_action_are_shown_as_json_schema(tmp_path: Path) 
         assert (await api.call("GET", "/api/v1/actions/Clone%C2%A0Repository/schema"))[0] == 200  # a no-break space
 
 
-async def test_editors_are_given_the_schema_of_definitions(tmp_path: Path) -> None:
+async def test_json_schema_of_pipeline_files_is_served(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         assert await api.call("GET", "/api/v1/schema/definition") == (200, definition_schema())
 
@@ -298,7 +300,7 @@ async def test_an_action_with_invalid_inputs_is_not_registered(tmp_path: Path) -
         assert (status, refused["findings"][0]["path"]) == (422, "inputs.zone.default")
 
 
-async def test_registering_an_action_again_does_not_change_a_run_that_exists(tmp_path: Path) -> None:
+async def test_updating_an_action_does_not_change_existing_runs(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await api.call("PUT", "/api/v1/actions/Hello", data=HELLO_YAML)
         run = await api.submit("name: Caller\nuses: {main: [{dep: Hello}]}\n")
@@ -321,7 +323,7 @@ async def test_credentials_of_a_registry_are_never_shown(tmp_path: Path) -> None
         assert "hunter2" not in json.dumps(planned)
 
 
-async def test_lint_and_plan_do_not_make_runs(tmp_path: Path) -> None:
+async def test_lint_and_plan_do_not_create_runs(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         _, found = await api.call("POST", "/api/v1/lint", data="name: X\nimage: a\nrun: echo {{ .who }}\n")
         assert (found["findings"], found["parameters_needed"]) == ([], ["who"])
@@ -332,7 +334,7 @@ async def test_lint_and_plan_do_not_make_runs(tmp_path: Path) -> None:
         assert (await api.call("GET", "/api/v1/runs"))[1]["items"] == []
 
 
-async def test_unknown_routes_and_methods_are_answered_with_problem_documents(tmp_path: Path) -> None:
+async def test_unknown_routes_and_methods_return_problem_documents(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         for method, path, status in (("GET", "/nothing", 404), ("DELETE", "/api/v1/runs", 405)):
             got, refused = await api.call(method, path)
@@ -346,13 +348,13 @@ async def test_a_body_over_the_limit_is_refused(tmp_path: Path) -> None:
         assert (status, refused["code"]) == (413, "too_large")
 
 
-async def test_a_nearly_full_disk_refuses_new_runs_and_says_so(tmp_path: Path) -> None:
+async def test_submission_to_a_nearly_full_disk_returns_507(tmp_path: Path) -> None:
     async with a_master(tmp_path, disk_free_min=1 << 60) as api:
         status, refused = await api.call("POST", "/api/v1/runs", data=HELLO_YAML)
         assert (status, refused["code"]) == (507, "storage")
 
 
-async def test_the_api_describes_itself(tmp_path: Path) -> None:
+async def test_master_serves_openapi_metrics_and_cluster_status(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         _, document = await api.call("GET", "/openapi.json")
         items = [item.items() for item in document["paths"].values()]
@@ -363,7 +365,7 @@ async def test_the_api_describes_itself(tmp_path: Path) -> None:
         assert cluster["leader"] == cluster["node"] and cluster["cluster_id"]
 
 
-async def test_metrics_report_zero_instead_of_nothing(tmp_path: Path) -> None:
+async def test_metrics_include_series_with_a_count_of_zero(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         _, metrics = await api.call("GET", "/metrics")
         lines = metrics.splitlines()

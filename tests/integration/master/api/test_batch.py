@@ -1,4 +1,4 @@
-"""Batches over HTTP: many runs in one submission, all or none, and what is said of one that is wrong."""
+"""Batch submission over HTTP: many runs are created atomically, and an error identifies the invalid run."""
 
 import asyncio
 import json
@@ -32,7 +32,7 @@ def planned(*values: object, text: str = ECHO_YAML) -> Any:
     return plan_batch(text, parse_batch(body).runs, partial(make_plan, text, actions=lambda name: None))
 
 
-async def test_a_batch_makes_a_run_of_each_in_its_order(tmp_path: Path) -> None:
+async def test_batch_creates_its_runs_in_order(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await api.submit(ECHO_YAML.replace("{{ .x }}", "first"))
         status, made = await post(api, with_each("a", "b", "a"))
@@ -47,7 +47,7 @@ async def test_a_batch_makes_a_run_of_each_in_its_order(tmp_path: Path) -> None:
         assert scripts == ["echo a", "echo b", "echo a"]
 
 
-async def test_a_batch_of_an_action_through_the_client(tmp_path: Path) -> None:
+async def test_client_submits_a_batch_of_action_runs(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, Client([api.url], TOKEN) as client:
         await client.put_action("Hello", HELLO_YAML)
         made = await client.submit_runs({"action": "Hello", "runs": [{}] * 100}, request_key="k")
@@ -56,7 +56,7 @@ async def test_a_batch_of_an_action_through_the_client(tmp_path: Path) -> None:
         assert again["items"] == made["items"]
 
 
-async def test_the_same_key_makes_one_batch(tmp_path: Path) -> None:
+async def test_same_idempotency_key_creates_only_one_batch(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         key = {"Idempotency-Key": "k"}
         (_, first), (_, second) = await asyncio.gather(*(post(api, with_each("a", "b"), **key) for _ in range(2)))
@@ -68,7 +68,7 @@ async def test_the_same_key_makes_one_batch(tmp_path: Path) -> None:
         assert len((await api.call("GET", "/api/v1/runs"))[1]["items"]) == 2
 
 
-async def test_the_key_of_a_batch_is_not_taken_for_a_single_run_of_the_same_body(tmp_path: Path) -> None:
+async def test_batch_idempotency_key_does_not_match_a_single_submission(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         key, body = {"Idempotency-Key": "k"}, json.dumps(with_each("a")).encode()
         assert (await api.call("POST", "/api/v1/runs/batch", data=body, headers=key))[0] == 201
@@ -97,20 +97,20 @@ async def test_the_key_of_a_batch_is_not_taken_for_a_single_run_of_the_same_body
         (json.dumps(with_each("a", definition="name: [")), "runs[0]: "),
     ],
 )
-async def test_a_wrong_batch_is_refused_whole_and_says_where(api: Api, body: str, message: str) -> None:
+async def test_invalid_batch_is_rejected_entirely_with_the_error_location(api: Api, body: str, message: str) -> None:
     status, refused = await api.call("POST", "/api/v1/runs/batch", data=body)
     assert status in {404, 422}
     assert refused["detail"].startswith(message)
     assert (await api.call("GET", "/api/v1/runs"))[1]["items"] == []
 
 
-async def test_findings_of_a_batch_name_their_run(tmp_path: Path) -> None:
+async def test_batch_diagnostics_identify_their_run(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         _, refused = await post(api, {"definition": ECHO_YAML, "runs": [{"with": {"x": 1}}, {}]})
         assert (refused["run"], refused["findings"][0]["line"]) == (1, 3)
 
 
-async def test_a_wrong_input_in_a_batch_is_reported_with_the_number_of_its_run(tmp_path: Path) -> None:
+async def test_invalid_batch_input_is_reported_with_its_run_index(tmp_path: Path) -> None:
     text = "name: N\nimage: busybox\ninputs: {x: {type: integer}}\nrun: echo {{ .x }}\n"
     async with a_master(tmp_path) as api:
         _, refused = await post(api, with_each("1", "one", definition=text))

@@ -1,4 +1,4 @@
-"""Rules that hold for the declarations of all routes."""
+"""Consistency checks on the declarations of all HTTP API routes."""
 
 import re
 from collections import Counter
@@ -13,12 +13,12 @@ from tests.support.claims import assert_none
 from tests.support.master.fakes import a_master
 
 
-def test_no_route_hides_another() -> None:
+def test_no_route_shadows_another() -> None:
     counts = Counter((route.method, re.sub(r"{\w+}", "{}", route.template)) for route in declared_routes())
     assert [route for route, count in counts.items() if count > 1] == []
 
 
-def test_a_parameter_that_a_summary_explains_is_declared() -> None:
+def test_parameters_mentioned_in_summaries_are_declared() -> None:
     assert_none(
         f"{route.method} {route.path}: {name}"
         for route in declared_routes()
@@ -27,7 +27,7 @@ def test_a_parameter_that_a_summary_explains_is_declared() -> None:
     )
 
 
-def test_who_may_only_read_changes_nothing_but_their_own_credentials() -> None:
+def test_read_only_callers_can_change_only_their_own_credentials() -> None:
     readers = {Permission.PUBLIC, Permission.TICKET, Permission.USER, Permission.VISITOR, Permission.VIEWER}
     changed = {route.path for route in declared_routes() if route.is_change and route.permission in readers}
     assert changed == {
@@ -37,7 +37,7 @@ def test_who_may_only_read_changes_nothing_but_their_own_credentials() -> None:
     }
 
 
-async def test_each_part_has_the_type_that_its_route_class_expects(tmp_path: Path) -> None:
+async def test_context_attributes_have_the_types_that_route_classes_expect(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         context = api.master.context  # type: ignore[attr-defined]
         for route_class in (one for classes in ROUTE_CLASSES.values() for one in classes):

@@ -1,4 +1,7 @@
-"""What uses an action or a receiver is named when that is removed, and keeps it from one who asks for that."""
+"""Removing an action or a notification channel reports its dependents.
+
+With `?unused=1`, the removal is rejected if there are any.
+"""
 
 from pathlib import Path
 from typing import Any
@@ -10,7 +13,7 @@ USES = 'name: {name}\nnotify: {{to: "ops", on: failed}}\nuses: {{g: [{{dep: "Say
 
 
 async def names_of_users(api: Api, path: str) -> list[str]:
-    """As who asks is told them: the refusal names them, and nothing is removed."""
+    """Try to remove `path` with `?unused=1`, and return the dependents that the rejection lists."""
     status, problem = await api.call("DELETE", f"{path}?unused=1")
     assert (status, problem["code"]) == (409, "conflict")
     users: list[dict[str, Any]] = problem["used_by"]
@@ -18,7 +21,7 @@ async def names_of_users(api: Api, path: str) -> list[str]:
     return [f"{user['kind']} {user['name']}" for user in users]
 
 
-async def test_removing_a_used_action_or_receiver_reports_its_dependents(tmp_path: Path) -> None:
+async def test_removing_a_used_action_or_channel_reports_its_dependents(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await api.call("PUT", "/api/v1/actions/Say%20it", data=HELLO)
         await api.call("PUT", "/api/v1/notices/ops", json={"url": "https://hooks.example/x", "pipelines": []})

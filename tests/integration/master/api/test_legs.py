@@ -1,4 +1,6 @@
-"""A task with a matrix over HTTP: its legs are what people see as tasks, and its output is theirs."""
+"""Matrix tasks in the HTTP API: each matrix job counts as a task, and the logs of a matrix task are the logs of its
+jobs.
+"""
 
 from pathlib import Path
 from typing import Any
@@ -25,7 +27,7 @@ async def counted(api: Api) -> Any:
     return page["items"][0]["task_counts"]
 
 
-async def test_a_matrix_is_counted_and_read_as_its_legs(tmp_path: Path) -> None:
+async def test_task_counts_and_logs_of_a_matrix_come_from_its_jobs(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, features=("outputs", "matrix")) as (agent, _):
         run = await api.submit(TEXT)
         legs = [await agent.receive(wire.Assign) for _ in range(2)]
@@ -48,7 +50,7 @@ async def test_a_matrix_is_counted_and_read_as_its_legs(tmp_path: Path) -> None:
             assert (status, set(text.split())) == (200, printed)
 
 
-async def test_a_matrix_without_legs_is_a_task(tmp_path: Path) -> None:
+async def test_empty_matrix_counts_as_one_skipped_task(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         run = await api.submit(
             TEXT.replace("[a, b]", "[]").replace("  end:\n    needs: load\n    steps: [{run: x}]\n", "")

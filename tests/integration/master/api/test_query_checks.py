@@ -1,4 +1,6 @@
-"""A change with a misspelt or misplaced parameter is not made."""
+"""Request checks of the HTTP API: a write with a misspelled or misplaced parameter is rejected, and ineffective values
+cause warnings.
+"""
 
 from pathlib import Path
 
@@ -16,7 +18,7 @@ REFUSED = {
 }
 
 
-async def test_a_misspelt_parameter_makes_no_run_and_other_unknown_ones_are_ignored(tmp_path: Path) -> None:
+async def test_misspelled_parameter_is_rejected_but_unrelated_is_ignored(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         for query, hint in REFUSED.items():
             status, problem = await api.call("POST", f"/api/v1/runs?{query}", data=HELLO_YAML)
@@ -27,7 +29,7 @@ async def test_a_misspelt_parameter_makes_no_run_and_other_unknown_ones_are_igno
         assert (await api.call("POST", "/api/v1/plan?dry_run=1", data=HELLO_YAML))[0] == 200
 
 
-async def test_a_cancel_that_names_a_part_in_another_way_leaves_the_run_alone(tmp_path: Path) -> None:
+async def test_cancel_with_a_misplaced_task_filter_cancels_nothing(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         path = f"/api/v1/runs/{(await api.submit(HELLO_YAML))['id']}"
         status, problem = await api.call("POST", f"{path}/cancel?tsak=main")
@@ -37,14 +39,14 @@ async def test_a_cancel_that_names_a_part_in_another_way_leaves_the_run_alone(tm
         assert (await api.call("GET", path))[1]["state"] == "queued"
 
 
-async def test_a_removal_of_one_version_removes_none(tmp_path: Path) -> None:
+async def test_deleting_a_single_action_version_is_rejected(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await api.call("PUT", "/api/v1/actions/Hello", data=HELLO_YAML)
         assert (await api.call("DELETE", "/api/v1/actions/Hello?version=1"))[0] == 400
         assert (await api.call("GET", "/api/v1/actions/Hello"))[0] == 200
 
 
-async def test_a_schedule_says_which_values_it_does_not_take(tmp_path: Path) -> None:
+async def test_schedule_reports_values_that_it_does_not_accept(tmp_path: Path) -> None:
     text = "name: N\nimage: i\nrun: echo {{ .env }}\nschedule: {cron: '@yearly', with: {env: prod}}\n"
     async with a_master(tmp_path) as api:
         _, made = await api.call("POST", "/api/v1/runs", json={"definition": text, "with": {"env": "test"}})
@@ -57,7 +59,7 @@ async def test_a_schedule_says_which_values_it_does_not_take(tmp_path: Path) -> 
         assert "echo test" in str((await api.call("GET", f"/api/v1/runs/{run['id']}/plan"))[1])
 
 
-async def test_retention_warns_of_a_pipeline_that_is_not_known(tmp_path: Path) -> None:
+async def test_retention_rule_for_an_unknown_pipeline_causes_a_warning(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await api.submit(HELLO_YAML)
         hints = []
@@ -67,7 +69,7 @@ async def test_retention_warns_of_a_pipeline_that_is_not_known(tmp_path: Path) -
         assert hints == [["did you mean 'Hello'?"], [], []]
 
 
-async def test_a_webhook_says_which_filters_cannot_match_and_trusts_no_fork_by_mistake(tmp_path: Path) -> None:
+async def test_webhook_filters_that_cannot_match_are_reported(tmp_path: Path) -> None:
     fork = "pull_request.head.repo.fork"
     async with a_master(tmp_path) as api:
 

@@ -1,4 +1,4 @@
-"""What the reports of tests say, over HTTP: the counts of a run, and tests that passed only on a repeat."""
+"""Test reports (JUnit) in the HTTP API: the test counts of a run, and flaky tests that passed only on a retry."""
 
 import json
 from pathlib import Path
@@ -19,7 +19,7 @@ def summary(*failed: str) -> str:
     return json.dumps({"tests": tests, "failures": [{"name": name} for name in failed], "flaky": []})
 
 
-async def test_a_run_knows_which_tests_passed_on_a_repeat(tmp_path: Path) -> None:
+async def test_tests_that_pass_on_a_retry_are_reported_as_flaky(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, features=("workspace", "files")) as (agent, _):
         run = await api.submit(TEXT)
         for exit_code, failed in ((1, ("a", "b")), (0, ())):

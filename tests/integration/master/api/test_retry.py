@@ -1,4 +1,7 @@
-"""Retries over HTTP: what is done again, what stands, whose output is shown; and the end of one task alone."""
+"""Retrying runs over HTTP: which tasks run again, which results are reused, and which logs are shown.
+
+Also covers cancelling one task and changing a run's priority.
+"""
 
 import asyncio
 import json
@@ -17,13 +20,16 @@ from tests.support.master.state.query_plans import Explained
 
 
 def states(run: dict[str, Any]) -> dict[str, str]:
-    """Of its tasks; what is queued may be with the agent already."""
+    """Return the state of each task.
+
+    Assigned and running tasks count as queued, because the agent may already have received them.
+    """
     return {
         task["name"]: "queued" if task["state"] in {"assigned", "running"} else task["state"] for task in run["tasks"]
     }
 
 
-async def test_a_retry_of_failed_tasks_keeps_the_succeeded_ones_with_their_attempts(tmp_path: Path) -> None:
+async def test_retry_keeps_successful_tasks_and_their_attempts(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         old = await failed_chain(api, agent)
         assert states(old) == {"fetch": "succeeded", "build": "failed", "ship": "skipped"}
@@ -42,7 +48,7 @@ async def test_a_retry_of_failed_tasks_keeps_the_succeeded_ones_with_their_attem
         assert [run["retry_of"] for run in page["items"]] == [old["id"], None]
 
 
-async def test_the_output_of_a_retry_includes_that_of_kept_tasks(tmp_path: Path) -> None:
+async def test_retry_logs_include_tasks_from_earlier_runs(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         old = await failed_chain(api, agent)
         _, new = await retry(api, old["id"], {"failed": True})
@@ -66,7 +72,7 @@ async def test_the_output_of_a_retry_includes_that_of_kept_tasks(tmp_path: Path)
                 ("build", b"built\n"),
                 ("ship", b"shipped\n"),
             ]
-            for first, piece in enumerate(pieces):  # whoever lost the connection goes on behind what came
+            for first, piece in enumerate(pieces):  # a client can resume from any chunk after a disconnect
                 rest = [one async for one in client.follow_chunks(third["id"], start=piece.number)]
                 assert rest == pieces[first:]
             own = [one async for one in client.follow_chunks(third["id"], Selection(has_kept=False))]
@@ -74,7 +80,7 @@ async def test_the_output_of_a_retry_includes_that_of_kept_tasks(tmp_path: Path)
         assert (await api.call("GET", f"/api/v1/runs/{old['id']}/logs"))[1] == "fetched\nbroken\n"
 
 
-async def test_a_retry_from_a_task_repeats_it_and_everything_after_it(tmp_path: Path) -> None:
+async def test_retry_from_a_task_reruns_the_task_and_its_dependents(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         old = await api.submit(CHAIN)
         for data in (b"1", b"2", b"3"):
@@ -89,7 +95,7 @@ async def test_a_retry_from_a_task_repeats_it_and_everything_after_it(tmp_path: 
 
 @pytest.fixture
 async def run_id(api: Api) -> str:
-    """A run that has succeeded."""
+    """Return the ID of a run that has succeeded."""
     async with an_agent(api) as (agent, _):
         run = await api.submit()
         await work(agent, b"")
@@ -109,14 +115,14 @@ async def run_id(api: Api) -> str:
         ("{", 422, "the body: "),
     ],
 )
-async def test_an_invalid_retry_is_refused_with_what_was_expected(
+async def test_invalid_retry_is_rejected_with_an_explanation(
     api: Api, run_id: str, body: str, status: int, message: str
 ) -> None:
     answered, refused = await api.call("POST", f"/api/v1/runs/{run_id}/retry", data=body)
     assert answered == status and message in refused["detail"] and refused["hint"]
 
 
-async def test_attempts_of_kept_tasks_are_found_by_an_index() -> None:
+async def test_attempt_queries_for_a_retried_run_use_an_index() -> None:
     explained = Explained()
     await task_queries.attempts_by_position(explained, "r")
     await task_queries.steps_by_attempt(explained, "r")
@@ -124,7 +130,7 @@ async def test_attempts_of_kept_tasks_are_found_by_an_index() -> None:
     assert sum("attempt_by_run (run_id=? AND position=?)" in step for step in explained.steps) == 2, explained.steps
 
 
-async def test_a_live_run_cannot_be_retried(tmp_path: Path) -> None:
+async def test_unfinished_run_cannot_be_retried(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         run = await api.submit()
         for body in ({}, {"failed": True}):
@@ -133,7 +139,7 @@ async def test_a_live_run_cannot_be_retried(tmp_path: Path) -> None:
         assert (await retry(api, "Hello#7"))[0] == 404
 
 
-async def test_a_repeated_retry_makes_one_run(tmp_path: Path) -> None:
+async def test_repeated_retry_request_creates_only_one_run(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         old = await failed_chain(api, agent)
         headers = {"Idempotency-Key": "k"}
@@ -143,10 +149,10 @@ async def test_a_repeated_retry_makes_one_run(tmp_path: Path) -> None:
         assert (await retry(api, old["id"], {"failed": True}, headers=headers))[0] == 200
         assert (await retry(api, old["id"], {}, headers=headers))[0] == 409
         _, other = await retry(api, answers[0][1]["id"], {}, headers=headers)
-        assert other["code"] == "conflict"  # the same body for another run is another request
+        assert other["code"] == "conflict"  # the same body for another run is a different request
 
 
-async def test_one_task_is_cancelled_and_what_needs_it_is_skipped(tmp_path: Path) -> None:
+async def test_cancelling_one_task_skips_its_dependents(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         run = await api.submit(CHAIN)
         path = f"/api/v1/runs/{run['id']}/cancel"
@@ -162,7 +168,7 @@ async def test_one_task_is_cancelled_and_what_needs_it_is_skipped(tmp_path: Path
         assert (await api.ended(run["id"]))["state"] == "cancelled"
 
 
-async def test_the_priority_of_a_run_is_set_while_it_lasts(tmp_path: Path) -> None:
+async def test_priority_can_be_changed_until_the_run_finishes(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         run = await api.submit()
         path = f"/api/v1/runs/{run['id']}/priority"

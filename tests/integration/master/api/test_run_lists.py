@@ -1,4 +1,7 @@
-"""Lists of runs: each filter finds what it names, also with the others, and pages join without a gap."""
+"""Listing runs: filters, alone and in combination, and pagination without gaps.
+
+Uses an in-memory database and a real master.
+"""
 
 import itertools
 import sqlite3
@@ -25,7 +28,7 @@ RUNS = 400
 
 
 class Found(Snapshot):
-    """A state in memory."""
+    """A state snapshot backed by an in-memory database."""
 
     def __init__(self) -> None:
         self.db = open_database()
@@ -37,7 +40,7 @@ class Found(Snapshot):
 
 
 def a_run(number: int) -> dict[str, Any]:
-    """The columns of a run by which lists are filtered; each combination of them is there."""
+    """Return the filterable columns of run `number`. Together, the runs cover every combination of values."""
     starter = STARTERS[number // 7 % 3]
     return {
         "id": f"{number:026d}",
@@ -54,7 +57,7 @@ def a_run(number: int) -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def state() -> Found:
-    """Many runs."""
+    """Return an in-memory state with `RUNS` runs."""
     found = Found()
     rest = {"reason": "", "priority": 0, "concurrency_limit": 0, "notes": "[]", "is_pinned": 0}
     rest |= {"output_dropped_reason": "", "plan": "{}", "source": ""}
@@ -83,10 +86,10 @@ def is_wanted(run: Mapping[str, Any], wanted: RunFilter) -> bool:
 
 
 @pytest.mark.parametrize("names_max", [2_000, 25])
-async def test_every_combination_of_filters_finds_what_it_should(
+async def test_every_filter_combination_returns_the_matching_runs(
     state: Found, monkeypatch: pytest.MonkeyPatch, names_max: int
 ) -> None:
-    monkeypatch.setattr(run_list_queries, "_NAMES_MAX", names_max)  # more names have "job"
+    monkeypatch.setattr(run_list_queries, "_NAMES_MAX", names_max)  # more than 25 names contain "job"
     choices: dict[str, tuple[Any, ...]] = {
         "states": ((), ("failed",), ("failed", "cancelled"), ("succeeded", "running")),
         "name": (None, "Build", "none"),
@@ -100,7 +103,7 @@ async def test_every_combination_of_filters_finds_what_it_should(
         expected = [f"{number:026d}" for number in reversed(range(RUNS)) if is_wanted(a_run(number), wanted)]
         found: list[str] = []
         cursor = None
-        while len(found) < 15:  # the first pages show how they join
+        while len(found) < 15:  # the first pages are enough to detect gaps
             page = await list_runs(state, wanted, limit=5, cursor=cursor)
             found += [run["id"] for run in page["items"]]
             if (cursor := page["next"]) is None:
@@ -108,7 +111,7 @@ async def test_every_combination_of_filters_finds_what_it_should(
         assert found == expected[: len(found)] and (cursor or len(found) == len(expected)), wanted
 
 
-async def test_the_last_runs_of_pipelines_come_in_the_order_of_their_names(state: Found) -> None:
+async def test_last_runs_follow_the_order_of_the_requested_pipelines(state: Found) -> None:
     found = await last_runs(state, "p", ["Deploy", "none", "Build"], 3)
     assert [(one["name"], len(one["runs"])) for one in found] == [("Deploy", 3), ("none", 0), ("Build", 3)]
     newest = [number for number in reversed(range(RUNS)) if number % 10 and NAMES[number % len(NAMES)] == "Deploy"]
@@ -116,7 +119,7 @@ async def test_the_last_runs_of_pipelines_come_in_the_order_of_their_names(state
     assert found[0]["runs"][0]["created_at"].startswith("1970-01-01T00:00:00.")
 
 
-async def test_a_list_of_what_began_in_a_time_and_ended_badly(tmp_path: Path) -> None:
+async def test_api_filters_runs_by_state_time_and_trigger(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         ids = []
         for exit_code in (0, 1, 1):
@@ -142,6 +145,6 @@ async def test_a_list_of_what_began_in_a_time_and_ended_badly(tmp_path: Path) ->
 
 
 @each("query", ["state=bad", "state=failed,", "started_by=me", "since=yesterday", "limit=0"])
-async def test_a_filter_that_says_nothing_is_refused(api: Api, query: str) -> None:
+async def test_invalid_filter_returns_400(api: Api, query: str) -> None:
     status, refused = await api.call("GET", f"/api/v1/runs?{query}")
     assert (status, refused["detail"].partition(":")[0]) == (400, query.partition("=")[0])

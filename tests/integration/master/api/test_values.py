@@ -1,4 +1,4 @@
-"""Values over HTTP: the same plan by a request, in a batch, by a webhook and by a schedule."""
+"""Parameter values over HTTP: a submission, a batch, a webhook and a schedule all produce the same plan."""
 
 import json
 from pathlib import Path
@@ -18,7 +18,7 @@ uses:
     - {run: echo published, when: .publish}
 with: {build: none}
 """
-#: As JSON and as YAML spell the same.
+#: The same values in JSON and in YAML.
 AS_JSON = '{"version": 3.10, "build": null, "publish": false}'
 AS_TEXT = json.dumps("version: 3.10\nbuild: ~\npublish: False\n")
 
@@ -28,7 +28,7 @@ async def scripts(api: Api, run_id: str) -> list[Any]:
     return [(step["script"], step["skip_reason"]) for step in answer["plan"]["tasks"][0]["body"]["children"]]
 
 
-async def test_every_route_reads_values_alike(tmp_path: Path) -> None:
+async def test_every_route_parses_parameter_values_identically(tmp_path: Path) -> None:
     headers = {"Content-Type": "application/json"}
     text = json.dumps(DOCUMENT)
     async with a_master(tmp_path) as api:
@@ -64,7 +64,7 @@ async def test_bodies_may_have_any_text_encoding_but_no_repeated_key(tmp_path: P
         assert (status, "the key 'a' appears twice" in refused["detail"]) == (422, True)
 
 
-async def test_the_plan_is_shown_for_one_task_and_for_a_leg_it_is_that_of_its_matrix(tmp_path: Path) -> None:
+async def test_plan_filtered_by_a_matrix_job_shows_its_matrix_task(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         made = await api.submit("name: A\nimage: a\nuses: {one: {run: x}, many: {matrix: {n: [1, 2]}, run: y}}")
         path = f"/api/v1/runs/{made['id']}/plan?task="

@@ -1,4 +1,6 @@
-"""Only the cluster of a person's own machine takes a working tree, and then only as a local run."""
+"""Submissions with a working tree: only a local cluster on the user's own machine accepts them, and only as local
+runs.
+"""
 
 import json
 from typing import Any
@@ -13,7 +15,7 @@ TREE = {"directory": "/srv/tree", "file": ".pistage/ci.yaml", "branch": "main"}
 DEFINITION = "name: CI\nimage: busybox\nrun: x\n"
 
 
-async def test_a_cluster_takes_no_working_tree(api: Api) -> None:
+async def test_regular_cluster_rejects_a_working_tree(api: Api) -> None:
     for path in ("/api/v1/runs", "/api/v1/plan"):
         status, refusal = await api.call("POST", path, json={"definition": DEFINITION, "working_tree": TREE})
         assert status == 403 and "does not accept working_tree" in str(refusal)
@@ -33,6 +35,6 @@ async def test_a_cluster_takes_no_working_tree(api: Api) -> None:
         {"files": {f".pistage/{number}.yaml": "" for number in range(100)}},
     ],
 )
-def test_a_working_tree_has_no_other_facts_and_few_files(wrong: dict[str, Any]) -> None:
+def test_working_tree_with_invalid_fields_or_files_is_rejected(wrong: dict[str, Any]) -> None:
     with pytest.raises(PistageError):
         parse_submission(json.dumps({"definition": DEFINITION, "working_tree": TREE | wrong}).encode(), "")

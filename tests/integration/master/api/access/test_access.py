@@ -1,4 +1,7 @@
-"""Who is let in at each route of a master's router. The expectations are written here, apart from the declarations."""
+"""Authentication at every route of a real master, for each kind of credential.
+
+The expected results are written here, independently of the route declarations.
+"""
 
 import re
 from collections.abc import AsyncIterator
@@ -16,7 +19,8 @@ from tests.support.master.fakes import TOKEN, Api, a_master
 from tests.support.master.invited import a_line, join
 
 SHOWN = {"nothing": "", "wrong": "guessed", "agent": "mine", "token": TOKEN, "master": credential_of(TOKEN)}
-#: The refusals of nothing, a wrong token, an agent's secret, the token and the masters' credential. None: it is let in.
+#: The rejection status for no credential, a wrong token, an agent's secret, the cluster token and the masters'
+#: credential. None means that access is allowed.
 ANYBODY = (None, None, None, None, None)
 CLIENTS = (401, 401, 403, None, 403)
 AGENTS = (401, 401, None, None, 403)
@@ -47,7 +51,8 @@ BY_SESSION = (
     "GET /api/v1/device-logins/{code}",
     "POST /api/v1/device-logins/{code}/confirm",
 )
-#: Where the handler refuses, too: a token for a session, a ticket that is none, an agent that has nothing to store.
+#: Routes whose handler also rejects callers: a token instead of a session, an invalid ticket, or an agent with nothing
+#: to store.
 SPECIAL = {
     **dict.fromkeys(BY_SESSION, (401, 401, 403, 403, 403)),
     "GET /files/{ticket}/{path}": (403, 403, 403, 403, 403),
@@ -57,7 +62,7 @@ SPECIAL = {
 
 @pytest.fixture
 async def master(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Api, web.UrlDispatcher]]:
-    """A client without a credential, and the router of a master that has let in an agent."""
+    """Yield a client without a credential, and the router of a master that one agent has joined."""
     runners: list[web.AppRunner] = []
 
     class NotedRunner(web.AppRunner):
@@ -72,7 +77,7 @@ async def master(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
 
 
 async def statuses(api: Api, method: str, path: str) -> tuple[int, ...]:
-    """The status for each credential of `SHOWN`; 0 where a webhook asks for its signature."""
+    """Return the status for each credential in `SHOWN`, or 0 if a webhook requires a signature."""
     found = []
     for secret in SHOWN.values():
         headers = {"Authorization": f"Bearer {secret}"} if secret else {}
@@ -81,7 +86,7 @@ async def statuses(api: Api, method: str, path: str) -> tuple[int, ...]:
     return tuple(found)
 
 
-async def test_each_route_lets_in_whom_it_should(master: tuple[Api, web.UrlDispatcher]) -> None:
+async def test_each_route_accepts_only_the_expected_credentials(master: tuple[Api, web.UrlDispatcher]) -> None:
     api, router = master
     served = {(route.method, route.resource.canonical) for route in router.routes() if route.resource is not None}
     assert {f"{method} {path}" for method, path in served} > OPEN
@@ -96,7 +101,7 @@ async def test_each_route_lets_in_whom_it_should(master: tuple[Api, web.UrlDispa
     assert_none(wrong)
 
 
-async def test_only_who_may_use_its_neighbours_hears_that_a_route_is_unknown(
+async def test_unknown_route_is_revealed_only_to_authorized_callers(
     master: tuple[Api, web.UrlDispatcher],
 ) -> None:
     expected = {

@@ -1,4 +1,4 @@
-"""Whom a master answers that cannot learn of revocations."""
+"""Access to a master that has lost its quorum and so cannot learn of revoked permissions."""
 
 from pathlib import Path
 
@@ -7,7 +7,7 @@ from tests.support.master.three_masters import three_masters
 from tests.support.waiting import until
 
 
-async def test_a_master_without_a_leader_for_a_lease_answers_only_those_who_repair_it(tmp_path: Path) -> None:
+async def test_master_without_quorum_serves_only_administrator_recovery(tmp_path: Path) -> None:
     async with three_masters(tmp_path) as masters:
         leader = await masters.leader()
         leader.master = masters.up[leader.url]

@@ -1,4 +1,4 @@
-"""Agents are let in by an invitation."""
+"""Agents joining a real master with a join token, and the limits of the credential that they get."""
 
 from pathlib import Path
 from typing import Any
@@ -16,7 +16,7 @@ from pistage.wire.stored_files import CacheRequest, UploadRequest, pack_fields
 from tests.support.master.fakes import TOKEN, Api, a_master, an_agent
 
 
-async def test_an_agent_whose_answer_was_lost_joins_again_after_its_invitation_is_gone(
+async def test_agent_can_repeat_its_join_after_the_token_is_evicted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with a_master(tmp_path) as api:
@@ -30,12 +30,12 @@ async def test_an_agent_whose_answer_was_lost_joins_again_after_its_invitation_i
         invitation = parse_join_token(made["line"]).secret
         assert await join("mine") == 204
         monkeypatch.setattr(limits, "INVITATIONS_MAX", 1)
-        await api.call("POST", "/api/v1/agents/invitations")  # takes the place of the first
+        await api.call("POST", "/api/v1/agents/invitations")  # evicts the first join token
         assert await join("mine") == 204
         assert await join("another") == 401
 
 
-async def test_an_agent_that_is_in_no_list_any_more_can_be_revoked_by_its_id(tmp_path: Path) -> None:
+async def test_unlisted_agent_can_be_revoked_by_id(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         _, made = await api.call("POST", "/api/v1/agents/invitations")
         body = {"invitation": parse_join_token(made["line"]).secret, "agent_id": "a", "digest": digest_of("mine")}
@@ -51,7 +51,7 @@ async def test_an_agent_that_is_in_no_list_any_more_can_be_revoked_by_its_id(tmp
 
 
 async def invited(api: Api, agent_id: str, secret: str, former: str = "") -> int:
-    """The answer to an agent that joins by a new line."""
+    """Join an agent with a new join token, and return the response status."""
     _, made = await api.call("POST", "/api/v1/agents/invitations")
     invitation = parse_join_token(made["line"]).secret
     body = {"invitation": invitation, "agent_id": agent_id, "digest": digest_of(secret)}
@@ -60,7 +60,7 @@ async def invited(api: Api, agent_id: str, secret: str, former: str = "") -> int
         return answer.status
 
 
-async def test_an_invited_agent_cannot_take_the_id_of_another_one(tmp_path: Path) -> None:
+async def test_joining_agent_cannot_take_another_agents_id(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         assert await invited(api, "a", "mine") == 204
         assert [await invited(api, "a", "theirs", former) for former in ("", "theirs")] == [409, 409]
@@ -71,7 +71,7 @@ async def test_an_invited_agent_cannot_take_the_id_of_another_one(tmp_path: Path
         assert await invited(api, agent.id, "its own", TOKEN) == 204
 
 
-async def test_an_agent_asks_in_the_name_of_its_own_attempts_alone(tmp_path: Path) -> None:
+async def test_agent_can_make_requests_only_for_its_own_attempts(tmp_path: Path) -> None:
     make_key_file(tmp_path / "key")
     async with a_master(tmp_path / "m", cluster_key_file=tmp_path / "key") as api:
         await api.call("PUT", "/api/v1/secrets/token", json={"value": "hunter2"})

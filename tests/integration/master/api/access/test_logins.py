@@ -1,4 +1,6 @@
-"""Sessions of browsers over HTTP: how they begin, what they allow, and how they end."""
+"""Browser sessions over HTTP: logging in with the cluster token or a login link, cookies, CSRF protection, expiry and
+logout.
+"""
 
 import asyncio
 import re
@@ -20,7 +22,7 @@ from tests.support.waiting import until
 
 
 async def a_link(api: Api, path: str = "") -> tuple[str, str]:
-    """The code of a new link, and the page that it opens."""
+    """Create a login link, and return its code and the page that it opens."""
     status, link = await api.call("POST", f"{SESSION}/links", json={"path": path})
     assert status == 201, link
     found = re.fullmatch(rf"{api.url}/login#([\w-]{{43}})(.*)", link["url"])
@@ -30,7 +32,9 @@ async def a_link(api: Api, path: str = "") -> tuple[str, str]:
 
 @asynccontextmanager
 async def a_group(directory: Path) -> AsyncIterator[tuple[Masters, Api, list[Api]]]:
-    """Three masters that know of each other what they can do: the leader and the others."""
+    """Start three masters and wait until they have exchanged versions. Yield the masters, the leader and the
+    followers.
+    """
     async with three_masters(directory) as masters:
         await until(lambda: all(one.context.replica.command_version > versions.FIRST for one in masters.up.values()))
         leader = await masters.leader()
@@ -38,7 +42,10 @@ async def a_group(directory: Path) -> AsyncIterator[tuple[Masters, Api, list[Api
 
 
 def note_logins(api: Api, monkeypatch: pytest.MonkeyPatch) -> list[type[Any]]:
-    """The kinds of all commands about logins that are proposed from here on; a master has others of its own."""
+    """Return a list that collects the type of each login command proposed from this point on.
+
+    The master's other commands are ignored.
+    """
     replica = api.master.context.replica  # type: ignore[attr-defined]
     proposed, propose = [], replica.propose
 
@@ -56,7 +63,7 @@ def _refused_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "LOGIN_REFUSAL_S", 0.0)
 
 
-async def test_a_browser_that_has_shown_the_token_once_may_do_what_the_token_may(tmp_path: Path) -> None:
+async def test_browser_session_has_the_rights_of_the_cluster_token(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, a_browser(api.url) as browser:
         assert (await browser.call("GET", SESSION))[0] == 401
         async with browser.session.post(browser.url + SESSION, json={"token": f" {TOKEN}\n"}) as answer:
@@ -82,7 +89,7 @@ async def test_the_cookie_is_secure_behind_a_proxy_with_tls(tmp_path: Path) -> N
         assert link["url"].startswith("https://ci.example/login#")
 
 
-async def test_a_cookie_opens_no_route_of_masters_or_agents_and_makes_no_links(tmp_path: Path) -> None:
+async def test_cookie_cannot_access_internal_routes_or_create_links(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, a_browser(api.url) as browser:
         await log_in(browser, token=TOKEN)
         for method, path in (("GET", "/agent/v1/session"), ("GET", "/raft/v1/hello"), ("POST", "/raft/v1/logins")):
@@ -91,23 +98,24 @@ async def test_a_cookie_opens_no_route_of_masters_or_agents_and_makes_no_links(t
         assert (status, "requires a token, not a browser session" in refused["detail"]) == (403, True)
 
 
-async def test_a_wrong_token_beside_the_cookie_is_refused(tmp_path: Path) -> None:
+async def test_wrong_token_is_rejected_despite_a_valid_cookie(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, a_browser(api.url) as browser:
         await log_in(browser, token=TOKEN)
         assert (await browser.call("GET", SESSION, headers={"Authorization": "Bearer wrong"}))[0] == 401
 
 
-async def test_changes_by_cookie_need_a_page_of_this_master(tmp_path: Path) -> None:
+async def test_cross_origin_write_with_a_cookie_is_rejected(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, a_browser(api.url) as browser:
         await log_in(browser, token=TOKEN)
         foreign = {"Origin": "http://127.0.0.1:1"}
         for method, path in (("POST", "/api/v1/runs"), ("POST", SESSION), ("DELETE", SESSION)):
             status, refused = await browser.call(method, path, data=HELLO_YAML, headers=foreign)
             assert (status, "a page of http://127.0.0.1:1" in refused["detail"]) == (403, True)
-        assert (await api.call("POST", "/api/v1/runs", data=HELLO_YAML, headers=foreign))[0] == 201  # by the token
+        # Authenticated by token.
+        assert (await api.call("POST", "/api/v1/runs", data=HELLO_YAML, headers=foreign))[0] == 201
 
 
-async def test_without_a_token_nobody_logs_in_and_foreign_pages_change_nothing(tmp_path: Path) -> None:
+async def test_tokenless_master_needs_no_login_but_rejects_cross_origin(tmp_path: Path) -> None:
     async with a_master(tmp_path, token=None) as api, a_browser(api.url) as browser:
         nobody = {"owner": "local", "expires_at": None, "needs_login": False}
         assert (await browser.call("GET", SESSION))[1].items() >= (nobody | {"is_operator": True}).items()
@@ -115,7 +123,7 @@ async def test_without_a_token_nobody_logs_in_and_foreign_pages_change_nothing(t
         _, link = await api.call("POST", f"{SESSION}/links", json={"path": "/runs/1"})
         assert link == {"url": f"{api.url}/runs/1", "expires_at": None}
         assert (await browser.submit())["owner"] == "local"
-        await api.submit()  # a program
+        await api.submit()  # a client that is not a browser
         foreign = {"Origin": "http://evil.example"}
         assert (await api.call("POST", "/api/v1/runs", data=HELLO_YAML, headers=foreign))[0] == 403
         rebound = {"Host": "evil.example", "Origin": "http://evil.example"}
@@ -123,7 +131,7 @@ async def test_without_a_token_nobody_logs_in_and_foreign_pages_change_nothing(t
         assert (status, "'evil.example'" in refused["detail"]) == (403, True)
 
 
-async def test_a_link_logs_in_once_and_carries_the_page_to_open(tmp_path: Path) -> None:
+async def test_login_link_works_only_once(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, a_browser(api.url) as browser, a_browser(api.url) as late:
         code, page = await a_link(api, "/runs/01ABC?view=graph")
         assert page == "/runs/01ABC?view=graph"
@@ -134,19 +142,19 @@ async def test_a_link_logs_in_once_and_carries_the_page_to_open(tmp_path: Path) 
 
 
 @each("path", ["//evil.example", "/\\evil.example", "evil", "/a b", "/#x", "/ü", "/" + "x" * 1000])
-async def test_a_link_opens_no_page_of_another_host(api: Api, path: str) -> None:
+async def test_login_link_cannot_redirect_to_another_host(api: Api, path: str) -> None:
     assert (await api.call("POST", f"{SESSION}/links", json={"path": path}))[0] == 422
 
 
 @each("body", [{}, {"token": "a", "code": "b"}, {"token": 1}, {"password": "x"}, []])
-async def test_an_invalid_login_is_refused_with_what_is_expected(api: Api, body: object) -> None:
+async def test_malformed_login_is_rejected_with_a_hint(api: Api, body: object) -> None:
     async with a_browser(api.url) as browser:
         status, refused = await browser.call("POST", SESSION, json=body)
         assert (status, bool(refused["hint"])) == (422, True)
         assert (await browser.call("POST", SESSION, data=b" " * 20_000))[0] == 413
 
 
-async def test_wrong_guesses_change_nothing_and_hold_up_nobody_else(
+async def test_wrong_guesses_neither_write_state_nor_delay_other_logins(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "LOGIN_REFUSAL_S", 3600.0)
@@ -161,7 +169,7 @@ async def test_wrong_guesses_change_nothing_and_hold_up_nobody_else(
             guess.cancel()
 
 
-async def test_a_session_ends_when_it_was_not_used_for_long(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_session_expires(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with a_master(tmp_path) as api, a_browser(api.url) as browser:
         await log_in(browser, token=TOKEN)
         logins, replica = api.master.context.logins, api.master.context.replica  # type: ignore[attr-defined]
@@ -169,13 +177,13 @@ async def test_a_session_ends_when_it_was_not_used_for_long(tmp_path: Path, monk
         monkeypatch.setattr(logins, "_now_ms", lambda: now)
         monkeypatch.setattr(replica, "now_ms", lambda: now)
         proposed = note_logins(api, monkeypatch)
-        for hour in (11, 22, 33):  # each time used within twelve hours
+        for hour in (11, 22, 33):  # each use is within 12 hours of the previous one
             now = start + hour * 3_600_000
             assert (await browser.call("GET", SESSION))[0] == 200
             proposed.clear()
             await logins.report()
             await browser.call("GET", SESSION)
-            await logins.report()  # nothing new: it was used a moment ago
+            await logins.report()  # nothing to report: a use was just recorded
             assert proposed.count(RefreshLogins) == 1
         now = start + 46 * 3_600_000
         assert (await browser.call("GET", SESSION))[0] == 401
@@ -184,7 +192,7 @@ async def test_a_session_ends_when_it_was_not_used_for_long(tmp_path: Path, monk
             assert await snapshot.value("SELECT COUNT(*) FROM login") == 0
 
 
-async def test_a_stream_ends_with_its_session(tmp_path: Path) -> None:
+async def test_event_stream_is_closed_on_logout(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, a_browser(api.url) as browser:
         await log_in(browser, token=TOKEN)
         run = await api.submit()
@@ -197,7 +205,7 @@ async def test_a_stream_ends_with_its_session(tmp_path: Path) -> None:
                     await events.read()
 
 
-async def test_another_token_ends_all_sessions(tmp_path: Path) -> None:
+async def test_changing_the_cluster_token_invalidates_all_sessions(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, a_browser(api.url) as browser:
         await log_in(browser, token=TOKEN)
         cookie = {"Cookie": "; ".join(f"{one.key}={one.value}" for one in browser.session.cookie_jar)}
@@ -206,9 +214,7 @@ async def test_another_token_ends_all_sessions(tmp_path: Path) -> None:
             assert (await browser.call("GET", SESSION, headers=cookie))[0] == status
 
 
-async def test_masters_of_the_first_release_must_be_upgraded_first(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_login_is_unavailable_with_first_release_masters(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(versions, "NEWEST", versions.FIRST)
     async with a_master(tmp_path) as api, a_browser(api.url) as browser:
         for answer in (
@@ -218,7 +224,7 @@ async def test_masters_of_the_first_release_must_be_upgraded_first(
             assert (answer[0], "every master is known to be upgraded" in answer[1]["detail"]) == (503, True)
 
 
-async def test_every_master_accepts_a_session_also_after_the_leader_is_gone(tmp_path: Path) -> None:
+async def test_session_works_on_every_master_and_survives_failover(tmp_path: Path) -> None:
     async with a_group(tmp_path) as (masters, leader, followers), a_browser(leader.url) as browser:
 
         async def ask(api: Api, method: str, path: str, **given: Any) -> int:
@@ -234,11 +240,11 @@ async def test_every_master_accepts_a_session_also_after_the_leader_is_gone(tmp_
         for api in followers:
             assert await ask(api, "POST", "/api/v1/runs", data=HELLO_YAML) == 201
         assert await ask(followers[0], "DELETE", SESSION) == 204
-        while await ask(followers[1], "GET", SESSION) != 401:  # it hears of that a moment later
+        while await ask(followers[1], "GET", SESSION) != 401:  # this follower learns of the logout a moment later
             pass
 
 
-async def test_of_two_clicks_on_a_link_at_two_masters_one_logs_in(tmp_path: Path) -> None:
+async def test_link_used_concurrently_on_several_masters_works_once(tmp_path: Path) -> None:
     async with a_group(tmp_path) as (masters, leader, _), aiohttp.ClientSession() as browser:
         for _ in range(10):
             code, _ = await a_link(leader)

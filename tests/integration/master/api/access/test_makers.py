@@ -1,4 +1,7 @@
-"""A trigger acts for who set it up, and stops when that user may no longer do so."""
+"""Offboarding on a real master: triggers and tokens act on behalf of the user who created them.
+
+They stop when that user loses the required role, unless they are transferred.
+"""
 
 import asyncio
 import json
@@ -49,7 +52,7 @@ async def token_for_ci(api: Api, maker: Api) -> UserApi:
 
 
 async def set_up_by_ada(api: Api) -> UserApi:
-    """One of each kind. Returns the token that she has made for a service account."""
+    """Create one dependent of each kind as the user ada. Return the token that she created for a service account."""
     ada = await a_user(api, "ada", default="admin")
     await a_user(api, "ci", kind=UserKind.SERVICE, default="editor")
     await deliveries.put(ada)
@@ -71,7 +74,7 @@ async def listed(api: Api) -> list[dict[str, Any]]:
     return [(await api.call("GET", f"/api/v1/{kind}"))[1]["items"][0] for kind in kinds]
 
 
-async def test_a_webhook_fails_by_name_until_an_editor_takes_it_over(api: Api) -> None:
+async def test_webhook_of_a_demoted_user_fails_until_taken_over(api: Api) -> None:
     ada, bob = await a_user(api, "ada", default="editor"), await a_user(api, "bob", default="editor")
     await deliveries.put(ada)
 
@@ -91,7 +94,7 @@ async def test_a_webhook_fails_by_name_until_an_editor_takes_it_over(api: Api) -
     assert await delivered(3, taken["secret"]) == ("bob", "queued", "")
 
 
-async def test_a_run_after_another_fails_when_its_maker_was_removed(api: Api) -> None:
+async def test_downstream_run_fails_if_its_creator_was_removed(api: Api) -> None:
     await (await a_user(api, "ada", default="editor")).submit(NEXT)
     await propose(api, c.RemoveUser(name="ada"))
     first = await api.submit("name: First\nrun: echo\n")
@@ -101,7 +104,7 @@ async def test_a_run_after_another_fails_when_its_maker_was_removed(api: Api) ->
 
 
 @pytest.mark.parametrize("path", ["/api/v1/users/ada", "/api/v1/members/ada"])
-async def test_what_is_listed_stops_and_says_how_to_take_it_over(api: Api, path: str) -> None:
+async def test_dependents_of_a_removed_user_stop_with_a_takeover_hint(api: Api, path: str) -> None:
     ci = await set_up_by_ada(api)
     items = (await api.call("GET", f"{path}/dependents"))[1]["items"]
     assert [one["kind"] for one in items] == ["after", "receiver", "repository", "run", "schedule", "token", "webhook"]
@@ -115,7 +118,7 @@ async def test_what_is_listed_stops_and_says_how_to_take_it_over(api: Api, path:
         assert (await api.call("POST", f"/api/v1/{by_hand}"))[0] == 409
 
 
-async def test_a_later_user_of_the_same_name_revives_nothing(api: Api) -> None:
+async def test_recreating_a_user_does_not_restart_their_triggers(api: Api) -> None:
     await set_up_by_ada(api)
     await propose(api, c.RemoveUser(name="ada"))
     await a_user(api, "ada", default="admin")
@@ -124,7 +127,7 @@ async def test_a_later_user_of_the_same_name_revives_nothing(api: Api) -> None:
 
 
 @pytest.mark.parametrize("path", ["/api/v1/users/ada", "/api/v1/members/ada"])
-async def test_a_transfer_keeps_everything_going_with_new_credentials(api: Api, path: str) -> None:
+async def test_transfer_keeps_triggers_running_with_new_credentials(api: Api, path: str) -> None:
     ci = await set_up_by_ada(api)
     await a_user(api, "bob", default="admin")
     assert await deliver(api, deliveries.SECRET) == 201
@@ -133,7 +136,7 @@ async def test_a_transfer_keeps_everything_going_with_new_credentials(api: Api, 
     assert (status, set(new)) == (201, {"webhook", "token"})
     *triggers, receiver = await listed(api)
     assert {(one["owner"], one["stopped"]) for one in triggers} == {("bob", "")}
-    assert "pistage notice add chat URL" in receiver["stopped"]  # its URL was her choice
+    assert "pistage notice add chat URL" in receiver["stopped"]  # the removed user chose its URL
     assert [await deliver(api, secret, "again") for secret in (deliveries.SECRET, new["webhook"])] == [403, 201]
     assert [(await one.call("GET", "/api/v1/runs"))[0] for one in (ci, UserApi(api, "", new["token"]))] == [401, 200]
     runs = [await newest(api, name, number) for name, number in (("Hello", 1), ("Build", 1), ("Build", 2))]
@@ -144,14 +147,14 @@ async def test_a_transfer_keeps_everything_going_with_new_credentials(api: Api, 
     assert [secret for secret in new.values() if secret in json.dumps(rows)] == []
 
 
-async def test_nobody_hands_over_what_they_made_themselves(api: Api) -> None:
+async def test_user_cannot_transfer_their_own_dependents(api: Api) -> None:
     ada = await a_user(api, "ada", default="admin")
     await a_user(api, "bob", default="admin")
     assert (await ada.call("DELETE", "/api/v1/members/ada?transfer_to=bob"))[0] == 409
     assert (await api.call("DELETE", "/api/v1/members/ada?transfer_to="))[0] == 400
 
 
-async def test_a_credential_does_not_escape_by_passing_through_somebody_else(api: Api) -> None:
+async def test_indirect_credentials_of_a_removed_user_stop_working(api: Api) -> None:
     child = await token_for_ci(api, await token_for_ci(api, await set_up_by_ada(api)))
     await deliveries.put(await a_user(api, "bob", default="editor"), secret=None)
     assert await deliver(api, deliveries.SECRET) == 201
@@ -161,7 +164,7 @@ async def test_a_credential_does_not_escape_by_passing_through_somebody_else(api
     assert (await newest(api, "Build", 2))["state"] == "failed"
 
 
-async def test_a_task_of_a_leaver_gets_no_secret_while_its_agent_has_not_stopped_it(api: Api) -> None:
+async def test_running_task_of_a_removed_user_gets_no_secrets(api: Api) -> None:
     ada = await a_user(api, "ada", default="editor")
     await api.call("PUT", "/api/v1/secrets/token", json={"value": "known to ada"})
     async with an_agent(api, **FEATURES) as (agent, _):

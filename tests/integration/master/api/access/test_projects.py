@@ -1,4 +1,4 @@
-"""Projects by the API: their settings and removal, and their quotas and agents with fake agents."""
+"""The projects API of a real master: settings, removal, quotas, and dedicated (fake) agents."""
 
 import asyncio
 from collections import Counter
@@ -37,7 +37,7 @@ async def listed(api: Api) -> dict[str, Any]:
 
 
 async def until_said(api: Api, run: dict[str, Any], words: str, project: str = "web") -> dict[str, Any]:
-    """What `why` says of the waiting task of a run, once it has these words."""
+    """Wait until the run's `why` response contains `words`, and return the waiting details of its first task."""
     async with asyncio.timeout(60):
         while True:
             _, told = await api.call("GET", f"/api/v1/runs/{run['id']}/why", params={"project": project})
@@ -46,7 +46,7 @@ async def until_said(api: Api, run: dict[str, Any], words: str, project: str = "
                 return dict(waiting)
 
 
-async def test_a_project_is_added_and_what_a_change_leaves_out_stays(tmp_path: Path) -> None:
+async def test_project_update_keeps_omitted_settings(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         body = {"is_public": True, "is_strict": True, "uses_shared_agents": False, "quota": {"runs": 2, "gpus": 0}}
         assert (await api.call("PUT", f"{PROJECTS}/web", json=body))[0] == 201
@@ -63,7 +63,7 @@ async def test_a_project_is_added_and_what_a_change_leaves_out_stays(tmp_path: P
             assert (await api.call("PUT", f"{PROJECTS}/web", json={"quota": quota}))[0] == 422, quota
 
 
-async def test_a_user_lists_only_own_projects_and_their_queues_and_changes_none(tmp_path: Path) -> None:
+async def test_member_has_read_only_access_to_own_projects_and_queues(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await put(api)
         await api.submit(HELLO_YAML + "queue: nights\n")
@@ -75,7 +75,7 @@ async def test_a_user_lists_only_own_projects_and_their_queues_and_changes_none(
         assert [(await ada.call(method, f"{PROJECTS}/web"))[0] for method in ("PUT", "DELETE")] == [403, 403]
 
 
-async def test_a_project_of_the_setting_takes_a_quota_and_is_not_removed(tmp_path: Path) -> None:
+async def test_configured_project_accepts_a_quota_but_cannot_be_removed(tmp_path: Path) -> None:
     async with a_master(tmp_path, projects=("default", "Old.One")) as api:
         for name in ("default", "Old.One"):
             project = await put(api, name, quota={"runs": 1})
@@ -84,7 +84,7 @@ async def test_a_project_of_the_setting_takes_a_quota_and_is_not_removed(tmp_pat
         assert (await api.call("DELETE", f"{PROJECTS}/nothing"))[0] == 404
 
 
-async def test_rm_names_what_is_left_and_a_purge_leaves_nothing_to_inherit(tmp_path: Path) -> None:
+async def test_purged_project_leaves_nothing_for_a_successor(tmp_path: Path) -> None:
     make_key_file(tmp_path / "key")
     async with a_master(tmp_path / "master", cluster_key_file=tmp_path / "key") as api, an_agent(api) as (agent, _):
         await put(api, "doomed")
@@ -136,7 +136,7 @@ async def test_the_client_purges_until_no_run_is_left(tmp_path: Path, monkeypatc
         assert [one["name"] for one in await client.fetch_projects()] == ["default"]
 
 
-async def test_a_quota_holds_work_back_also_under_a_new_leader(tmp_path: Path) -> None:
+async def test_cpu_quota_is_enforced_after_a_master_restart(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, "a1") as (agent, _):
         await put(api, quota={"cpus_milli": 3000})
         await api.submit(TWO_CORES, params=WEB)
@@ -153,7 +153,7 @@ async def test_a_quota_holds_work_back_also_under_a_new_leader(tmp_path: Path) -
         assert (await agent.receive(wire.Assign)).run_id == second["id"]
 
 
-async def test_new_runs_wait_until_what_is_stored_is_removed(tmp_path: Path) -> None:
+async def test_runs_wait_while_the_storage_quota_is_exceeded(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         await put(api, quota={"stored_bytes": 5})
         first = await api.submit(params=WEB)
@@ -169,7 +169,7 @@ async def test_new_runs_wait_until_what_is_stored_is_removed(tmp_path: Path) -> 
         assert (await agent.receive(wire.Assign)).run_id == second["id"]
 
 
-async def test_an_agent_with_a_join_token_of_a_project_never_takes_other_work(tmp_path: Path) -> None:
+async def test_project_agent_gets_no_tasks_of_other_projects(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         assert (await api.call("POST", INVITATIONS, json={"projects": ["web"]}))[0] == 404
         await put(api)
@@ -193,7 +193,7 @@ async def test_an_agent_with_a_join_token_of_a_project_never_takes_other_work(tm
             assert (await agent.receive(wire.Assign)).run_id == other["id"]
 
 
-async def test_two_users_who_flood_get_equal_shares(tmp_path: Path) -> None:
+async def test_two_users_with_many_runs_get_equal_shares(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         owners = {}
         for name, count in (("ada", 100), ("bob", 20)):

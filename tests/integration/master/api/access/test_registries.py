@@ -1,4 +1,6 @@
-"""Logins of registries are kept sealed, and given to agents that pull an image from there, and to nobody else."""
+"""Container registry logins on a real master: they are stored encrypted, and given only to agents that pull an image
+from that registry.
+"""
 
 from pathlib import Path
 from typing import Any
@@ -30,7 +32,7 @@ async def keep(api: Api, host: str = "ghcr.io", **more: Any) -> dict[str, Any]:
 
 
 async def asked(api: Api, assign: wire.Assign, registry: str = "ghcr.io", **other: Any) -> tuple[str, str] | str:
-    """The login that an agent gets for an attempt, or the code of the refusal."""
+    """Request a registry login for an attempt, as an agent. Return the login, or the error code."""
     given = {"attempt_id": assign.attempt_id, "fence": assign.fence, "incarnation": "i1", "registry": registry} | other
     body = pack_fields(RegistryLoginRequest(**given))
     async with api.session.post(api.url + REGISTRY_LOGIN_PATH, data=body) as answer:
@@ -40,7 +42,7 @@ async def asked(api: Api, assign: wire.Assign, registry: str = "ghcr.io", **othe
         return login.username, login.password
 
 
-async def test_a_login_is_kept_sealed_and_its_password_is_in_no_answer(tmp_path: Path, key: dict[str, Any]) -> None:
+async def test_registry_password_is_encrypted_and_never_returned(tmp_path: Path, key: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **key) as api:
         shown = await keep(api, "index.docker.io")
         assert (shown["name"], shown["username"], shown["untrusted"]) == ("docker.io", "ada", False)
@@ -85,9 +87,7 @@ async def test_a_wrong_host_or_login_is_refused(tmp_path: Path, key: dict[str, A
         assert (await api.call("GET", "/api/v1/registries"))[1]["items"] == []
 
 
-async def test_an_agent_is_told_of_a_login_and_gets_it_for_its_attempt_alone(
-    tmp_path: Path, key: dict[str, Any]
-) -> None:
+async def test_agent_gets_a_login_only_for_its_live_attempt(tmp_path: Path, key: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **key) as api, an_agent(api) as (agent, _):
         await keep(api, "quay.io")
         await api.submit(PRIVATE)
@@ -109,12 +109,12 @@ async def test_an_agent_is_told_of_a_login_and_gets_it_for_its_attempt_alone(
         assert await asked(api, assign) == "stale_fence"
 
 
-async def test_an_untrusted_run_gets_it_only_if_the_login_says_so(tmp_path: Path, key: dict[str, Any]) -> None:
+async def test_untrusted_run_gets_a_login_only_if_explicitly_allowed(tmp_path: Path, key: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **key) as api, an_agent(api) as (agent, _):
         await keep(api, untrusted=True)
         await deliveries.put(api, definition=PRIVATE, inputs={}, untrusted={"fork": True})
         assert (await deliveries.send(api, {"fork": True}))[0] == 201
         assign = await agent.receive(wire.Assign)
         assert await asked(api, assign) == ("ada", PASSWORD)
-        await keep(api)  # a login says it anew each time
+        await keep(api)  # each update must set `untrusted` again
         assert await asked(api, assign) == "forbidden"

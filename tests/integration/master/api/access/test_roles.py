@@ -1,4 +1,7 @@
-"""Every route and method with every role. The expectations come from the threat model, not from the declarations."""
+"""Role-based access control: every route and method of a real master, called with every role.
+
+The expected results come from the threat model, not from the route declarations.
+"""
 
 import re
 from collections.abc import AsyncIterator
@@ -20,7 +23,8 @@ from tests.support.master.fakes import TOKEN, Api, a_master
 from tests.support.master.invited import a_line, join
 from tests.support.master.people import a_cookie, a_project, a_token, a_user, propose
 
-#: What each caller is answered at those routes: `in` if it is let in. It asks in `shop`, a guest in the public `open`.
+#: The response to each caller (row) for each kind of route (column); `in` means that access is allowed. Guests use the
+#: public project `open`, all other callers use `shop`.
 ANSWERS = """
                      anybody user browser visitor viewer runner editor admin operator agent master
 nobody               in      401  401     401     401    401    401    401   401      401   401
@@ -41,14 +45,14 @@ cluster_token        in      in   403     in      in     in     in     in    in 
 agent                in      403  403     403     403    403    403    403   403      in    403
 master               in      403  403     403     403    403    403    403   403      403   in
 """
-#: Handlers that refuse some whom their route lets in, with the status and the callers; None stands for all.
+#: Handlers that reject some callers whom their route allows, with the status and the callers. None means all callers.
 REFUSED_BY_HANDLER: dict[str, tuple[str, set[str] | None]] = {
-    "GET /files/{ticket}/{path}": ("403", None),  # it is no ticket
+    "GET /files/{ticket}/{path}": ("403", None),  # the ticket is invalid
     "POST /hooks/{name}": ("401", None),  # there is no signature
     "POST /hooks/{name}/": ("401", None),
     "POST /hooks/repositories/{name}": ("401", None),
-    "POST /agent/v1/blocks/missing": ("403", {"agent"}),  # it has no task
-    "POST /api/v1/tokens": ("404", {"admin_of_lab"}),  # it would be for `shop`
+    "POST /agent/v1/blocks/missing": ("403", {"agent"}),  # the agent has no task
+    "POST /api/v1/tokens": ("404", {"admin_of_lab"}),  # the token would be for `shop`
     "POST /api/v1/session/links": ("403", {"browser_of_editor"}),  # a session must not prolong itself
 }
 BODIES = {"POST /api/v1/runs": {"action": "x"}, "POST /api/v1/runs/batch": {"action": "x", "runs": [{}]}}
@@ -57,7 +61,7 @@ LOG_OUT = "DELETE /api/v1/session"
 
 @dataclass(frozen=True)
 class Cluster:
-    """A master, a client that shows nothing by itself, and the headers of each caller."""
+    """A master, an HTTP client without default credentials, and the headers of each caller."""
 
     api: Api
     session: aiohttp.ClientSession
@@ -107,13 +111,16 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
 
 
 def answers_for(kind: str) -> dict[str, str]:
-    """A column of `ANSWERS`, by caller."""
+    """Return the column `kind` of `ANSWERS`, keyed by caller."""
     kinds, *rows = (line.split() for line in ANSWERS.strip().splitlines())
     return {who: cells[kinds.index(kind)] for who, *cells in rows}
 
 
 def kinds_of_routes() -> dict[str, str]:
-    """The caller of each route by method and path, with the pages and files of the console. HEAD goes with GET."""
+    """Return the least privileged allowed caller of each route, keyed by method and path.
+
+    Includes the console's pages and files; HEAD is treated like GET.
+    """
     return {name_of(method, path): "anybody" for method, path, _ in console_routes()} | dict(table.LOWEST_CALLERS)
 
 
@@ -122,13 +129,16 @@ def name_of(method: str, path: str) -> str:
 
 
 async def verdict(answer: aiohttp.ClientResponse) -> str:
-    """`in`, or the status of a refusal or a bug. A 404 is one if it is about the project."""
+    """Return `in` if access was allowed, or else the status of the rejection or server error.
+
+    A 404 is a rejection only if it hides the project.
+    """
     is_hidden = answer.status == 404 and "no project 'shop'" in await answer.text()
     is_bug = answer.status == 500 and not answer.url.path.startswith("/raft/")  # masters send no empty bodies
     return str(answer.status) if is_hidden or is_bug or answer.status in {401, 403} else "in"
 
 
-async def test_every_route_answers_every_role_as_it_should(cluster: Cluster) -> None:
+async def test_every_route_allows_only_the_expected_roles(cluster: Cluster) -> None:
     kinds = kinds_of_routes()
     routes = [*served(cluster.api.master.routes), *console_routes()]
     assert {name_of(method, path) for method, path, _ in routes} == kinds.keys()
@@ -150,7 +160,7 @@ async def test_every_route_answers_every_role_as_it_should(cluster: Cluster) -> 
     assert_none(wrong)
 
 
-async def test_streams_of_events_are_for_those_who_may_read_runs(cluster: Cluster) -> None:
+async def test_event_streams_require_permission_to_read_runs(cluster: Cluster) -> None:
     runs = {name: (await cluster.api.submit(params={"project": name}))["id"] for name in ("shop", "open")}
     for path in ("/api/v1/events", "/api/v1/runs/{id}/events", "/api/v1/runs/{id}/logs"):
         found = {}
@@ -163,7 +173,7 @@ async def test_streams_of_events_are_for_those_who_may_read_runs(cluster: Cluste
 
 
 @pytest.mark.parametrize(("path", "kind"), [("/agent/v1/session", "agent"), ("/raft/v1/stream", "master")])
-async def test_websockets_are_for_agents_and_masters_alone(cluster: Cluster, path: str, kind: str) -> None:
+async def test_internal_websockets_accept_only_agents_or_masters(cluster: Cluster, path: str, kind: str) -> None:
     found = {}
     for who, headers in cluster.headers.items():
         try:

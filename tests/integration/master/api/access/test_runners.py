@@ -1,4 +1,4 @@
-"""A runner starts registered actions with their declared inputs, and can run no code of their own."""
+"""The runner role can start registered actions with their declared inputs, but cannot run its own code."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -35,7 +35,7 @@ def batch_of(body: dict[str, Any]) -> dict[str, Any]:
     return source | {"runs": [{}, {key: value for key, value in body.items() if key not in source}]}
 
 
-async def test_a_runner_starts_an_action_alone_and_in_a_batch(runner: Api) -> None:
+async def test_runner_can_start_an_action_singly_or_in_a_batch(runner: Api) -> None:
     body = {"action": "Deploy", "with": {"to": "{{ 6 * 7 }}"}}
     status, run = await runner.call("POST", RUNS, json=body)
     assert (status, run["owner"]) == (201, "ada")
@@ -44,7 +44,7 @@ async def test_a_runner_starts_an_action_alone_and_in_a_batch(runner: Api) -> No
     assert (await runner.call("POST", RUNS, json={"action": "Loose"}))[0] == 201
 
 
-async def test_all_else_needs_an_editor_and_makes_nothing(runner: Api) -> None:
+async def test_runner_cannot_submit_anything_but_declared_action_inputs(runner: Api) -> None:
     for cause, body in MORE_THAN_A_RUNNER_MAY.items():
         for path, sent in ((RUNS, body), (f"{RUNS}/batch", batch_of(body))):
             status, refusal = await runner.call("POST", path, json=sent)

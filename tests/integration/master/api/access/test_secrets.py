@@ -1,4 +1,4 @@
-"""Routes of secrets: set, listed, changed and removed, and never given back."""
+"""The secrets API of a real master: setting, listing, removing and re-encrypting secrets. Values are never returned."""
 
 import asyncio
 from pathlib import Path
@@ -27,7 +27,7 @@ async def value_of(api: Api, name: str) -> str:
     return found.value.decode()
 
 
-async def test_a_secret_is_kept_sealed_and_its_value_is_in_no_answer(tmp_path: Path, key: Path) -> None:
+async def test_secret_value_is_encrypted_and_never_returned(tmp_path: Path, key: Path) -> None:
     async with a_master(tmp_path / "m", cluster_key_file=key) as api:
         body = {"value": VALUE, "actions": ["Release"], "agents": ["zone=prod"]}
         status, shown = await api.call("PUT", "/api/v1/secrets/db", json=body)
@@ -40,7 +40,7 @@ async def test_a_secret_is_kept_sealed_and_its_value_is_in_no_answer(tmp_path: P
         assert file.is_dir() or VALUE.encode() not in file.read_bytes(), file
 
 
-async def test_what_is_left_out_stays_as_it_is(tmp_path: Path, key: Path) -> None:
+async def test_secret_update_keeps_omitted_fields(tmp_path: Path, key: Path) -> None:
     async with a_master(tmp_path / "m", cluster_key_file=key) as api:
         await api.call("PUT", "/api/v1/secrets/db", json={"value": VALUE, "actions": ["Release"]})
         _, shown = await api.call("PUT", "/api/v1/secrets/db", json={"value": "another"})
@@ -72,7 +72,7 @@ async def test_a_wrong_body_is_refused(tmp_path: Path, key: Path, body: dict[str
         assert (status, problem["code"]) == (422, "invalid")
 
 
-async def test_a_master_without_a_key_says_how_to_make_one(tmp_path: Path) -> None:
+async def test_master_without_a_cluster_key_explains_how_to_create_one(tmp_path: Path) -> None:
     async with a_master(tmp_path / "m") as api:
         status, problem = await api.call("PUT", "/api/v1/secrets/db", json={"value": VALUE})
         assert (status, problem["code"]) == (409, "conflict")
@@ -90,19 +90,19 @@ async def test_rotation_moves_all_secrets_to_the_new_cluster_key(
     async with a_master(tmp_path / "m", cluster_key_file=key) as api:
         assert await value_of(api, "s3") == f"{VALUE} 3"
         assert await api.call("POST", "/api/v1/secrets/rotate") == (200, {"sealed": 10})
-    key.write_text(key.read_text().splitlines()[0])  # the former key opens nothing any more
+    key.write_text(key.read_text().splitlines()[0])  # drop the old key
     async with a_master(tmp_path / "m", cluster_key_file=key) as api:
         assert [await value_of(api, f"s{number}") for number in range(10)] == [f"{VALUE} {n}" for n in range(10)]
 
 
-async def test_secrets_that_are_set_at_once_all_open(tmp_path: Path, key: Path) -> None:
+async def test_concurrently_set_secrets_can_all_be_decrypted(tmp_path: Path, key: Path) -> None:
     async with a_master(tmp_path / "m", cluster_key_file=key) as api:
         calls = [api.call("PUT", f"/api/v1/secrets/s{n % 5}", json={"value": f"{VALUE} {n % 5}"}) for n in range(20)]
         assert {status for status, _ in await asyncio.gather(*calls)} == {200}
         assert [await value_of(api, f"s{n}") for n in range(5)] == [f"{VALUE} {n}" for n in range(5)]
 
 
-async def test_a_master_with_another_key_does_not_start_and_says_which_it_needs(tmp_path: Path, key: Path) -> None:
+async def test_master_with_the_wrong_cluster_key_does_not_start(tmp_path: Path, key: Path) -> None:
     async with a_master(tmp_path / "m", cluster_key_file=key) as api:
         await api.call("PUT", "/api/v1/secrets/db", json={"value": VALUE})
         needed = next(iter(api.master.context.secrets._keys))
@@ -113,9 +113,7 @@ async def test_a_master_with_another_key_does_not_start_and_says_which_it_needs(
     assert refusal.value.code is Code.USAGE
 
 
-async def test_after_the_key_is_lost_others_can_be_set_once_the_old_secrets_are_removed(
-    tmp_path: Path, key: Path
-) -> None:
+async def test_lost_cluster_key_can_be_replaced_after_removing_secrets(tmp_path: Path, key: Path) -> None:
     async with a_master(tmp_path / "m", cluster_key_file=key) as api:
         await api.call("PUT", "/api/v1/secrets/db", json={"value": VALUE})
     async with a_master(tmp_path / "m") as api:

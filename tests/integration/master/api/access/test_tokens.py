@@ -1,4 +1,6 @@
-"""Tokens of users: what they are for, who makes, sees and revokes them, and that none leads to more."""
+"""API tokens on a real master: their scope, who can create, list and revoke them, and that a token cannot be used to
+escalate privileges.
+"""
 
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -32,7 +34,7 @@ async def ids(api: Api, query: str = "") -> set[str]:
     return {one["id"] for one in (await api.call("GET", TOKENS + query))[1]["items"]}
 
 
-async def test_a_token_lasts_90_days_and_only_its_first_answer_has_the_secret(api: Api, tmp_path: Path) -> None:
+async def test_new_token_lasts_90_days_and_is_shown_only_once(api: Api, tmp_path: Path) -> None:
     await a_user(api, "ada", default="editor")
     made = await make(api, user="ada", name="my laptop")
     assert datetime.fromisoformat(made["expires_at"]) - datetime.fromisoformat(made["at"]) == timedelta(days=90)
@@ -46,7 +48,7 @@ async def test_a_token_lasts_90_days_and_only_its_first_answer_has_the_secret(ap
     assert not any(made["token"].encode() in file.read_bytes() for file in tmp_path.glob("*.db*"))
 
 
-async def test_the_project_of_a_token_follows_from_its_user_unless_it_is_named(api: Api) -> None:
+async def test_default_project_of_a_token_is_derived_from_its_user(api: Api) -> None:
     for project in ("data", "web"):
         await a_project(api, project)
     await a_user(api, "root", is_operator=True, data="viewer")
@@ -66,7 +68,7 @@ async def test_the_project_of_a_token_follows_from_its_user_unless_it_is_named(a
         assert (made["project"], made["allows"]) == expected, (query, body)
 
 
-async def test_what_cannot_be_a_token_is_refused(api: Api) -> None:
+async def test_invalid_token_request_is_rejected(api: Api) -> None:
     await a_user(api, "ada", default="runner")
     for body, status in (
         ({"user": None}, 422),
@@ -87,7 +89,7 @@ async def test_what_cannot_be_a_token_is_refused(api: Api) -> None:
     assert len(await ids(api, "?user=ada")) == 1
 
 
-async def test_a_token_makes_none_that_is_wider_or_lasts_longer(api: Api) -> None:
+async def test_token_cannot_create_a_wider_or_longer_lived_token(api: Api) -> None:
     await a_project(api, "data")
     for name, about in {"ada": {"default": "admin", "data": "admin"}, "root": {"is_operator": True}}.items():
         await a_user(api, name, **about)
@@ -104,7 +106,7 @@ async def test_a_token_makes_none_that_is_wider_or_lasts_longer(api: Api) -> Non
         assert (await make(await a_token(api, name, role="viewer"), all_projects=True))["role"] == "viewer"
 
 
-async def test_a_token_leads_to_no_session_in_which_wider_ones_could_be_made(api: Api) -> None:
+async def test_token_cannot_be_exchanged_for_a_browser_session(api: Api) -> None:
     await a_user(api, "root", is_operator=True)
     for narrowing in ({"project": "default"}, {"role": "admin"}, {"age_ms": DAY_MS}):
         root = await a_token(api, "root", **narrowing)
@@ -112,7 +114,7 @@ async def test_a_token_leads_to_no_session_in_which_wider_ones_could_be_made(api
         assert (await api.call("POST", SESSION, json={"token": root.token}))[0] == 401
 
 
-async def test_an_admin_gets_the_rights_of_her_service_accounts_in_her_project_and_no_others(api: Api) -> None:
+async def test_admin_creates_service_account_tokens_only_in_own_project(api: Api) -> None:
     await a_project(api, "data")
     ada = await a_user(api, "ada", data="admin", default="editor")
     await a_user(api, "ci", kind=UserKind.SERVICE, data="runner", default="admin")
@@ -133,7 +135,7 @@ async def test_an_admin_gets_the_rights_of_her_service_accounts_in_her_project_a
     assert (await refusal(await a_token(api, "ada", role="editor"), user="ci", project="data"))[0] == 403
 
 
-async def test_a_caller_sees_and_revokes_only_tokens_that_they_could_have_made(api: Api) -> None:
+async def test_caller_sees_and_revokes_only_tokens_they_could_create(api: Api) -> None:
     await a_project(api, "data")
     ada = await a_user(api, "ada", data="admin", default="editor")
     bob = await a_user(api, "bob", data="editor")
@@ -160,7 +162,7 @@ async def test_a_caller_sees_and_revokes_only_tokens_that_they_could_have_made(a
     assert ada.token not in str(await ada.call("DELETE", f"{TOKENS}/{ada.token}"))
 
 
-async def test_pages_of_tokens_have_each_once(api: Api) -> None:
+async def test_pagination_lists_each_token_once(api: Api) -> None:
     made = [await a_user(api, "ada"), await a_token(api, "ada"), await a_user(api, "ada.b")]
     seen, cursor = [], ""
     while cursor is not None:
@@ -169,7 +171,7 @@ async def test_pages_of_tokens_have_each_once(api: Api) -> None:
     assert seen == ["cluster", *sorted(one.token_id for one in made[:2]), made[2].token_id]
 
 
-async def test_a_repeated_request_names_its_token_and_makes_no_second(api: Api) -> None:
+async def test_repeated_request_reports_the_existing_token(api: Api) -> None:
     ada, bob = await a_user(api, "ada", default="viewer"), await a_user(api, "bob", default="viewer")
     once = {"headers": {"Idempotency-Key": "one"}}
     _, made = await ada.call("POST", TOKENS, **once)
@@ -179,7 +181,7 @@ async def test_a_repeated_request_names_its_token_and_makes_no_second(api: Api) 
     assert (await bob.call("POST", TOKENS, **once))[0] == 201
 
 
-async def test_an_operator_who_is_a_user_retires_the_clusters_token_until_it_is_replaced(tmp_path: Path) -> None:
+async def test_administrator_account_can_retire_the_cluster_token(tmp_path: Path) -> None:
     retire = ("DELETE", f"{TOKENS}/cluster")
     async with a_master(tmp_path) as api, a_browser(api.url) as browser:
         root, ada = await a_user(api, "root", is_operator=True), await a_user(api, "ada", default="admin")

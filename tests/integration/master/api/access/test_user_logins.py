@@ -1,4 +1,6 @@
-"""How users log in over HTTP: by a password, by an invitation, and by a code that a browser confirms."""
+"""User logins over HTTP: with a password, with an invitation link, and from a terminal with a code that is confirmed in
+a browser.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -55,11 +57,11 @@ async def who_has(api: Api, made: dict[str, Any]) -> dict[str, Any]:
 
 
 def stop_the_clock(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who must wait after wrong passwords then waits until the test ends."""
+    """Freeze the login throttle's clock, so that a delay after wrong passwords lasts until the end of the test."""
     monkeypatch.setattr(api.master.context.passwords, "_now_s", lambda: 0.0)
 
 
-async def test_a_user_logs_in_with_a_password_and_has_her_roles(browser: Api) -> None:
+async def test_password_login_grants_the_users_roles(browser: Api) -> None:
     async with browser.session.post(browser.url + SESSION, json=ADA | {"user": " Ada "}) as answer:
         assert "; HttpOnly; Max-Age=604800; Path=/; SameSite=Lax" in answer.headers["Set-Cookie"]
         assert (answer.headers["Cache-Control"], (await answer.json())["owner"]) == ("no-store", "ada")
@@ -67,9 +69,7 @@ async def test_a_user_logs_in_with_a_password_and_has_her_roles(browser: Api) ->
     assert await status_of(browser, "GET", "/api/v1/cluster/snapshot") == 403
 
 
-async def test_every_wrong_login_gets_the_same_answer_after_the_same_work_and_changes_nothing(
-    api: Api, browser: Api, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_failed_logins_are_indistinguishable(api: Api, browser: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     await a_user(api, "invited")
     await a_user(api, "robot", kind=UserKind.SERVICE)
     await a_user(api, "remote", kind=UserKind.SSO)
@@ -86,7 +86,7 @@ async def test_every_wrong_login_gets_the_same_answer_after_the_same_work_and_ch
     assert (api.master.context.directory.changes, len(browser.session.cookie_jar)) == (changes, 0)
 
 
-async def test_wrong_passwords_slow_one_name_from_one_address_whether_or_not_it_exists(
+async def test_wrong_passwords_are_throttled_per_name_and_address(
     api: Api, browser: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stop_the_clock(api, monkeypatch)
@@ -105,7 +105,7 @@ async def test_wrong_passwords_slow_one_name_from_one_address_whether_or_not_it_
         await log_in(elsewhere, **ADA)
 
 
-async def test_a_password_that_is_replaced_while_it_is_checked_logs_nobody_in(
+async def test_login_fails_if_the_password_changes_during_the_check(
     api: Api, browser: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     work = api.master.context.passwords
@@ -120,7 +120,7 @@ async def test_a_password_that_is_replaced_while_it_is_checked_logs_nobody_in(
     assert await status_of(browser, "GET", SESSION) == 401
 
 
-async def test_a_login_shows_one_credential_and_comes_from_no_foreign_page(browser: Api) -> None:
+async def test_login_requires_exactly_one_credential_and_same_origin(browser: Api) -> None:
     for body in ({"user": "ada"}, ADA | {"token": TOKEN}, ADA | {"code": "x"}, {"password": PASSWORD}):
         for path in (SESSION, f"{SESSION}/token"):
             assert await status_of(browser, "POST", path, **body) == 422
@@ -129,7 +129,7 @@ async def test_a_login_shows_one_credential_and_comes_from_no_foreign_page(brows
         assert (await browser.call("POST", path, json=ADA, headers={"Origin": "http://127.0.0.1:1"}))[0] == 403
 
 
-async def test_a_users_token_becomes_no_session_link_password_or_other_login(api: Api, browser: Api) -> None:
+async def test_api_token_cannot_be_used_to_obtain_a_login(api: Api, browser: Api) -> None:
     _, asked = await browser.call("POST", DEVICE)
     for ada in (await a_token(api, "ada"), await a_token(api, "ada", project="default", role="viewer")):
         status, refused = await browser.call("POST", SESSION, json={"token": ada.token})
@@ -140,7 +140,7 @@ async def test_a_users_token_becomes_no_session_link_password_or_other_login(api
         assert await status_of(ada, "POST", f"{DEVICE}/{asked['code']}/confirm") == 403
 
 
-async def test_the_revoked_token_of_the_cluster_logs_nobody_in_nor_do_its_links(api: Api, browser: Api) -> None:
+async def test_revoked_cluster_token_and_its_links_cannot_log_in(api: Api, browser: Api) -> None:
     _, link = await api.call("POST", f"{SESSION}/links")
     await propose(api, c.RevokeClusterToken(digest=api.master.context.gate.cluster_token_digest))
     for shown in ({"token": TOKEN}, {"code": link["url"].partition("#")[2]}):
@@ -149,7 +149,7 @@ async def test_the_revoked_token_of_the_cluster_logs_nobody_in_nor_do_its_links(
     assert (await browser.call("GET", f"{SESSION}/options"))[1]["takes_cluster_token"] is False
 
 
-async def test_anybody_is_told_how_to_log_in(tmp_path: Path) -> None:
+async def test_login_options_are_public(tmp_path: Path) -> None:
     nothing = {"takes_passwords": False, "sso": None, "public_projects": []}
     async with a_master(tmp_path / "open", token=None) as api:
         shown = nothing | {"needs_login": False, "takes_cluster_token": False}
@@ -166,7 +166,7 @@ async def test_anybody_is_told_how_to_log_in(tmp_path: Path) -> None:
         assert await browser.call("GET", f"{SESSION}/options") == (200, shown)
 
 
-async def test_an_invitation_sets_a_password_once_and_ends_what_came_before(api: Api, browser: Api) -> None:
+async def test_invitation_resets_the_password_and_ends_earlier_sessions(api: Api, browser: Api) -> None:
     async with a_browser(api.url) as before:
         await log_in(before, **ADA)
         unused = await an_invitation(api, "ada")
@@ -182,7 +182,7 @@ async def test_an_invitation_sets_a_password_once_and_ends_what_came_before(api:
         await log_in(before, user="ada", password=NEW)
 
 
-async def test_to_change_a_password_needs_the_current_one_and_guesses_are_slowed(
+async def test_password_change_throttles_wrong_current_passwords(
     api: Api, browser: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stop_the_clock(api, monkeypatch)
@@ -195,7 +195,7 @@ async def test_to_change_a_password_needs_the_current_one_and_guesses_are_slowed
     assert await status_of(browser, "GET", SESSION) == 200
 
 
-async def test_a_terminal_gets_a_token_for_all_projects_or_one_of_the_users(api: Api, browser: Api) -> None:
+async def test_terminal_login_returns_a_token_for_the_requested_project(api: Api, browser: Api) -> None:
     await a_project(api, "closed")
     await a_person(api, "root", is_operator=True)
     for project, is_operator in ((None, True), ("closed", False)):
@@ -208,7 +208,7 @@ async def test_a_terminal_gets_a_token_for_all_projects_or_one_of_the_users(api:
     assert not browser.session.cookie_jar
 
 
-async def test_a_terminal_uses_an_invitation_up_only_when_all_is_right(api: Api, browser: Api) -> None:
+async def test_terminal_login_consumes_an_invitation_only_on_success(api: Api, browser: Api) -> None:
     right = {"invitation": await an_invitation(api, "ada"), "password": NEW}
     assert await status_of(browser, "POST", f"{SESSION}/token", **right | {"password": "short"}) == 422
     assert await status_of(browser, "POST", f"{SESSION}/token", **right, project="absent") == 404
@@ -220,7 +220,7 @@ async def test_a_terminal_uses_an_invitation_up_only_when_all_is_right(api: Api,
     assert "is_invited" not in await log_in(browser, code=code)
 
 
-async def test_a_confirmed_code_gives_one_token_to_the_terminal_that_has_its_secret(api: Api, browser: Api) -> None:
+async def test_confirmed_code_gives_a_token_to_the_requesting_terminal(api: Api, browser: Api) -> None:
     async with a_browser(api.url, address="127.0.0.2") as terminal:
         _, asked = await terminal.call("POST", DEVICE, json={"project": "default"})
         page, secret = f"{DEVICE}/{asked['code'].lower()}", {"secret": asked["secret"]}
@@ -237,10 +237,11 @@ async def test_a_confirmed_code_gives_one_token_to_the_terminal_that_has_its_sec
         assert await status_of(terminal, "POST", f"{DEVICE}/token", secret=asked["code"]) == 404
         status, made = await terminal.call("POST", f"{DEVICE}/token", json=secret)
         assert (status, (await who_has(api, made))["owner"], made["project"]) == (200, "ada", "default")
-        assert await terminal.call("POST", f"{DEVICE}/token", json=secret) == (200, made)  # if the answer was lost
+        # In case the response was lost.
+        assert await terminal.call("POST", f"{DEVICE}/token", json=secret) == (200, made)
 
 
-async def test_a_code_that_one_user_cannot_confirm_stays_for_another(api: Api, browser: Api) -> None:
+async def test_code_stays_valid_after_a_failed_confirmation(api: Api, browser: Api) -> None:
     await a_project(api, "closed")
     await a_person(api, "bob", closed="viewer")
     _, asked = await browser.call("POST", DEVICE, json={"project": "closed"})
@@ -249,7 +250,7 @@ async def test_a_code_that_one_user_cannot_confirm_stays_for_another(api: Api, b
         assert await status_of(browser, "POST", f"{DEVICE}/{asked['code']}/confirm") == status
 
 
-async def test_the_audit_trail_has_who_logged_in_or_failed_to_and_no_password(api: Api, browser: Api) -> None:
+async def test_audit_log_records_logins_without_passwords(api: Api, browser: Api) -> None:
     await log_in(browser, **ADA)
     await log_in(browser, code=await an_invitation(api, "ada"))
     invited = {"invitation": await an_invitation(api, "ada"), "password": PASSWORD}
@@ -266,7 +267,7 @@ async def test_the_audit_trail_has_who_logged_in_or_failed_to_and_no_password(ap
     assert not any(secret in str(done + refused) for secret in (PASSWORD, NEW, "argon2", invited["invitation"]))
 
 
-async def test_any_master_logs_in_and_a_code_ends_with_its_leader(
+async def test_logins_survive_failover_but_terminal_codes_do_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with three_masters(tmp_path) as masters:

@@ -1,4 +1,6 @@
-"""Users and members: who adds them, what a repeated request does, and what ends with them."""
+"""The users and project members API of a real master: permissions, repeated requests, invitation links, and the effects
+of removing a user.
+"""
 
 import json
 from pathlib import Path
@@ -21,13 +23,13 @@ async def listed(api: Api, path: str) -> dict[str, Any]:
 
 
 async def invite(api: Api, name: str) -> str:
-    """The code of a new invitation."""
+    """Create an invitation link for the user, and return its code."""
     status, link = await api.call("POST", f"{USERS}/{name}/invitation")
     assert status == 201, link
     return str(link["url"].partition("/login#")[2])
 
 
-async def test_users_are_listed_by_pages_with_their_roles_and_who_added_them(api: Api) -> None:
+async def test_user_list_is_paginated_and_shows_roles_and_creator(api: Api) -> None:
     root = await a_user(api, "root", is_operator=True)
     assert (await root.call("PUT", f"{USERS}/ci", json={"kind": "service"}))[0] == 201
     await root.call("PUT", f"{MEMBERS}/ci", json={"role": "runner"})
@@ -38,7 +40,7 @@ async def test_users_are_listed_by_pages_with_their_roles_and_who_added_them(api
     assert ([(one["name"], one["is_operator"]) for one in second["items"]], second["next"]) == ([("root", True)], None)
 
 
-async def test_a_taken_name_changes_nothing_unless_the_same_request_is_repeated(api: Api) -> None:
+async def test_existing_user_name_is_rejected_unless_request_is_a_repeat(api: Api) -> None:
     once = {"headers": {"Idempotency-Key": "one"}}
     first = await api.call("PUT", f"{USERS}/ada", **once)
     assert first[0] == 201
@@ -51,7 +53,7 @@ async def test_a_taken_name_changes_nothing_unless_the_same_request_is_repeated(
     assert (await api.call("PUT", f"{USERS}/bob"))[0] == 409
 
 
-async def test_bad_names_and_bodies_add_nobody(api: Api) -> None:
+async def test_invalid_user_name_or_body_is_rejected(api: Api) -> None:
     for name in ("cluster", "local", "anonymous", "Ada", "a%20b", "a%0Ab", "%D0%B0da", "a" * 65):
         assert (await api.call("PUT", f"{USERS}/{name}"))[0] == 422, name
     for body in (
@@ -66,7 +68,7 @@ async def test_bad_names_and_bodies_add_nobody(api: Api) -> None:
     assert await listed(api, USERS) == {}
 
 
-async def test_a_password_logs_in_and_is_kept_nowhere_in_clear(api: Api, tmp_path: Path) -> None:
+async def test_initial_password_works_and_is_not_stored_in_plain_text(api: Api, tmp_path: Path) -> None:
     password = "a long enough password"
     _, added = await api.call("PUT", f"{USERS}/ada", json={"password": password})
     assert added["has_password"]
@@ -76,7 +78,7 @@ async def test_a_password_logs_in_and_is_kept_nowhere_in_clear(api: Api, tmp_pat
     assert not any(password.encode() in file.read_bytes() for file in tmp_path.glob("*.db*"))
 
 
-async def test_only_an_operator_by_a_token_that_narrows_nothing_manages_users(api: Api) -> None:
+async def test_managing_users_requires_an_unrestricted_administrator_token(api: Api) -> None:
     admin = await a_user(api, "ada", default="admin")
     await a_user(api, "root", is_operator=True)
     narrowed = [await a_token(api, "root", project="default"), await a_token(api, "root", role="admin")]
@@ -92,7 +94,7 @@ async def test_only_an_operator_by_a_token_that_narrows_nothing_manages_users(ap
             assert (await caller.call(method, USERS + path))[0] == 403, (method, path)
 
 
-async def test_operator_is_given_and_taken_at_once(api: Api) -> None:
+async def test_operator_role_changes_take_effect_immediately(api: Api) -> None:
     ada = await a_user(api, "ada")
     assert (await api.call("PUT", f"{USERS}/ada/operator", json={"is_operator": False}))[0] == 422
     assert (await ada.call("GET", USERS))[0] == 403
@@ -103,7 +105,7 @@ async def test_operator_is_given_and_taken_at_once(api: Api) -> None:
     assert (await api.call("PUT", f"{USERS}/nobody/operator"))[0] == 404
 
 
-async def test_an_invitation_works_once_and_ends_the_one_before(api: Api) -> None:
+async def test_only_the_latest_invitation_works_and_only_once(api: Api) -> None:
     await api.call("PUT", f"{USERS}/ada")
     first, second = await invite(api, "ada"), await invite(api, "ada")
     async with a_browser(api.url) as browser:
@@ -112,14 +114,14 @@ async def test_an_invitation_works_once_and_ends_the_one_before(api: Api) -> Non
         assert (await browser.call("POST", SESSION, json={"code": second}))[0] == 401
 
 
-async def test_only_local_users_are_invited(api: Api) -> None:
+async def test_only_local_users_can_be_invited(api: Api) -> None:
     await a_user(api, "ci", kind=UserKind.SERVICE)
     await a_user(api, "sam", kind=UserKind.SSO)
     for name, status in {"ci": 409, "sam": 409, "nobody": 404, "cluster": 404}.items():
         assert (await api.call("POST", f"{USERS}/{name}/invitation"))[0] == status, name
 
 
-async def test_who_is_no_operator_any_more_keeps_no_way_into_another_account(api: Api) -> None:
+async def test_invitations_from_a_former_administrator_stop_working(api: Api) -> None:
     await api.call("PUT", f"{USERS}/ada")
     for name, ending in (("gone", f"{USERS}/gone"), ("lowered", f"{USERS}/lowered/operator")):
         code = await invite(await a_user(api, name, is_operator=True), "ada")
@@ -128,7 +130,7 @@ async def test_who_is_no_operator_any_more_keeps_no_way_into_another_account(api
             assert (await browser.call("POST", SESSION, json={"code": code}))[0] == 401, name
 
 
-async def test_a_new_user_of_the_same_name_inherits_nothing(api: Api) -> None:
+async def test_recreated_user_inherits_no_roles_or_credentials(api: Api) -> None:
     ada = await a_user(api, "ada", is_operator=True, default="admin")
     code, line = await invite(api, "ada"), await a_line(ada)
     assert (await api.call("DELETE", f"{USERS}/ada"))[0] == 204
@@ -140,7 +142,7 @@ async def test_a_new_user_of_the_same_name_inherits_nothing(api: Api) -> None:
         assert (await browser.call("POST", SESSION, json={"code": code}))[0] == 401
 
 
-async def test_invitations_of_agents_name_their_maker_and_end_with_them(api: Api) -> None:
+async def test_join_tokens_stop_working_when_their_creator_loses_access(api: Api) -> None:
     makers = {name: await a_user(api, name, is_operator=True) for name in ("gone", "lowered", "revoked", "stays")}
     lines = {name: await a_line(maker) for name, maker in makers.items()}
     await api.call("DELETE", f"{USERS}/gone")
@@ -152,7 +154,7 @@ async def test_invitations_of_agents_name_their_maker_and_end_with_them(api: Api
     assert joined == {"gone": 401, "lowered": 401, "revoked": 401, "stays": 204}
 
 
-async def test_an_admin_manages_the_members_of_her_project_alone(api: Api) -> None:
+async def test_admin_manages_members_only_in_own_project(api: Api) -> None:
     await a_project(api, "data")
     ada, bob = await a_user(api, "ada", data="admin", default="editor"), await a_user(api, "bob")
     in_data = f"{MEMBERS}/bob?project=data"
@@ -171,12 +173,12 @@ async def test_an_admin_manages_the_members_of_her_project_alone(api: Api) -> No
 
 
 async def sign_on(api: Api, *, is_operator: bool) -> None:
-    """Sam logs in by single sign-on, where a group makes him a runner."""
+    """Simulate a single sign-on of the user sam, whose group grants the runner role."""
     given = {"groups": ("ops",), "roles": {"default": Role.RUNNER}, "is_operator": is_operator}
     await propose(api, SyncSsoUser(subject="issuer 1", name="sam", **given))
 
 
-async def test_what_a_group_gives_is_shown_as_such_and_cannot_be_taken_here(api: Api) -> None:
+async def test_role_from_an_sso_group_cannot_be_removed_through_the_api(api: Api) -> None:
     await sign_on(api, is_operator=True)
     for path in (f"{MEMBERS}/sam", f"{USERS}/sam/operator"):
         status, problem = await api.call("DELETE", path)
@@ -191,14 +193,14 @@ async def test_what_a_group_gives_is_shown_as_such_and_cannot_be_taken_here(api:
     assert (status, left["role"], left["is_by_group"]) == (200, "runner", True)
 
 
-async def test_invitations_end_when_no_group_makes_their_maker_an_operator(api: Api) -> None:
+async def test_join_tokens_stop_working_when_sso_demotes_their_creator(api: Api) -> None:
     await sign_on(api, is_operator=True)
     line = await a_line(await a_token(api, "sam"))
     await sign_on(api, is_operator=False)
     assert await join(api, line, "a" * 26) == 401
 
 
-async def test_where_nobody_logs_in_an_invitation_is_the_address_of_the_console(tmp_path: Path) -> None:
+async def test_invitation_is_the_console_url_if_logins_are_disabled(tmp_path: Path) -> None:
     async with a_master(tmp_path, token=None) as api:
         await api.call("PUT", f"{USERS}/ada")
         assert await api.call("POST", f"{USERS}/ada/invitation") == (200, {"url": f"{api.url}/", "expires_at": None})

@@ -178,7 +178,7 @@ def only_lines(values: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 def lines_of(values: list[dict[str, Any]]) -> list[tuple[str, str]]:
-    """The text of each stream, with the number of each line where that ends, and its gaps as words."""
+    """Return the text of each stream, with the line number at the end of each line and markers for gaps."""
     joined: dict[str, str] = {}
     for value in values:
         name = f"{value['task']} {value['stream']}"

@@ -1,4 +1,4 @@
-"""A slow, full or broken disk under the journal costs only what cannot be recorded."""
+"""Tests that a slow, full or failing journal disk affects only the attempts that the agent cannot record."""
 
 import asyncio
 import errno
@@ -28,7 +28,7 @@ WAIT = "echo on; while [ ! -e {go} ]; do sleep 0.02; done"
 
 @dataclass
 class Disk:
-    """The disk under the journals of this process."""
+    """A fake disk for this process's journals, which can be full, broken or stalled."""
 
     is_full: bool = False
     is_broken: bool = False
@@ -69,7 +69,7 @@ async def arrived(agent: AgentService, count: int = 1) -> None:
 
 
 @pytest.mark.parametrize("trouble", ["is_full", "is_broken"])
-async def test_assignments_are_refused_while_the_journal_cannot_be_written(
+async def test_assignments_are_rejected_while_the_journal_is_unwritable(
     master: FakeMaster, start_agent: StartAgent, disk: Disk, trouble: str
 ) -> None:
     await start_agent("host")
@@ -82,7 +82,7 @@ async def test_assignments_are_refused_while_the_journal_cannot_be_written(
     assert (await master.run(task(script("echo crossed it")))).result.state is State.LOST
     assert not any(isinstance(event, Accepted) for event in master.events)
     assert len(master.hellos) == 1
-    await master.send(assign)  # late: its end may be committed
+    await master.send(assign)  # a late duplicate: the attempt's result may already be committed
     setattr(disk, trouble, False)
     await master.until(lambda: len(master.hellos) == 2)
     assert not master.hellos[1].is_leaving and master.hellos[1].held == ()
@@ -91,7 +91,7 @@ async def test_assignments_are_refused_while_the_journal_cannot_be_written(
     assert not any(isinstance(e, Accepted) and e.attempt_id == assign.attempt_id for e in master.events)
 
 
-async def test_an_attempt_that_cannot_be_recorded_does_not_end_the_others(
+async def test_unrecordable_attempt_does_not_stop_other_attempts(
     master: FakeMaster,
     start_agent: StartAgent,
     running: dict[AgentService, asyncio.Task[None]],
@@ -115,7 +115,7 @@ async def test_an_attempt_that_cannot_be_recorded_does_not_end_the_others(
     (tmp_path / "first").touch()
     end = await master.finished(first)
     assert (end.result.state, end.result.reason) == (State.LOST, FULL)
-    assert not Path("/proc", (tmp_path / "pid").read_text().strip()).exists()  # another attempt may begin at once
+    assert not Path("/proc", (tmp_path / "pid").read_text().strip()).exists()  # another attempt may start immediately
     disk.is_full = False
     (tmp_path / "second").touch()
     assert (await master.finished(second)).result.state is State.SUCCEEDED
@@ -124,7 +124,7 @@ async def test_an_attempt_that_cannot_be_recorded_does_not_end_the_others(
 
 
 @pytest.mark.engine
-async def test_a_container_is_removed_although_its_end_cannot_be_flushed(
+async def test_container_is_removed_even_if_the_journal_flush_fails(
     master: FakeMaster, docker_agent: AgentService, disk: Disk
 ) -> None:
     assign = await master.assign(task(script("echo on; sleep 1")))
@@ -149,7 +149,7 @@ async def test_concurrent_assignments_share_a_flush(master: FakeMaster, start_ag
     assert disk.flushes - before <= 3
 
 
-async def test_heartbeats_are_answered_while_the_disk_takes_longer_than_a_lease(
+async def test_heartbeats_continue_while_the_disk_stalls_beyond_the_lease(
     master: FakeMaster, start_agent: StartAgent, disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     master.lease_s = 1.0
@@ -161,7 +161,7 @@ async def test_heartbeats_are_answered_while_the_disk_takes_longer_than_a_lease(
     await arrived(agent)
     answered: list[float] = []
     monkeypatch.setattr(agent, "answered", lambda at, before=agent.answered: (answered.append(at), before(at)))
-    await until(lambda: len(answered) >= 4)  # one each half of a lease
+    await until(lambda: len(answered) >= 4)  # one heartbeat per half lease
     disk.moves.set()
     (tmp_path / "go").touch()
     for assign in (going, coming):
@@ -170,7 +170,7 @@ async def test_heartbeats_are_answered_while_the_disk_takes_longer_than_a_lease(
 
 
 @pytest.mark.parametrize("kind", [wire.Cancel, wire.Evict])
-async def test_an_order_to_stop_a_pending_assignment_is_carried_out(
+async def test_cancel_or_evict_stops_a_pending_assignment(
     master: FakeMaster, start_agent: StartAgent, disk: Disk, tmp_path: Path, kind: type[wire.Cancel] | type[wire.Evict]
 ) -> None:
     agent = await start_agent("host")
@@ -210,7 +210,7 @@ async def test_an_expired_lease_stops_pending_assignments(
         assert end.result.state is State.LOST and "no master answered for" in end.result.reason
 
 
-async def test_an_abandoned_pending_assignment_does_not_begin(
+async def test_abandoned_pending_assignment_does_not_start(
     master: FakeMaster, start_agent: StartAgent, disk: Disk, tmp_path: Path
 ) -> None:
     agent = await start_agent("host")
@@ -248,7 +248,7 @@ async def test_a_leaving_agent_finishes_pending_assignments(
 # --- repeats -------------------------------------------------------------------------------------------------
 
 
-async def test_an_assignment_that_is_repeated_after_its_end_is_not_executed_again(
+async def test_assignment_repeated_after_finishing_is_not_run_again(
     master: FakeMaster, start_agent: StartAgent, tmp_path: Path
 ) -> None:
     agent = await start_agent("host")
@@ -262,7 +262,7 @@ async def test_an_assignment_that_is_repeated_after_its_end_is_not_executed_agai
     assert [e.kind for e in master.events if e.attempt_id == assign.attempt_id].count("accepted") == 1
 
 
-async def test_a_recorded_attempt_that_never_began_is_given_up_silently(
+async def test_recorded_attempt_that_never_started_is_dropped_silently(
     master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "agent").mkdir()

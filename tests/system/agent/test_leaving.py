@@ -1,4 +1,4 @@
-"""A leaving agent takes no more work and finishes its own within a time limit; single attempts can be evicted."""
+"""Tests of graceful agent shutdown (draining within a time limit) and of evicting attempts, against a fake master."""
 
 import asyncio
 import signal
@@ -24,7 +24,7 @@ async def ended(running: dict[AgentService, asyncio.Task[None]], agent: AgentSer
         await asyncio.wait([running[agent]])
 
 
-async def test_a_leaving_agent_finishes_its_work_and_refuses_new_work(
+async def test_draining_agent_finishes_its_tasks_but_rejects_new_ones(
     master: FakeMaster, start_agent: StartAgent, running: dict[AgentService, asyncio.Task[None]], tmp_path: Path
 ) -> None:
     agent = await start_agent("host")
@@ -62,7 +62,7 @@ async def test_work_that_cannot_outlive_the_agent_is_reported_lost(
 @pytest.mark.parametrize(
     "request_again", [AgentService.request_leave, AgentService.request_stop], ids=["leave", "stop"]
 )
-async def test_a_second_request_to_leave_stops_the_agent_at_once(
+async def test_second_shutdown_request_stops_the_agent_immediately(
     master: FakeMaster, start_agent: StartAgent, running: dict[AgentService, asyncio.Task[None]], request_again: object
 ) -> None:
     agent = await start_agent("host", drain_timeout=3600.0)
@@ -75,7 +75,7 @@ async def test_a_second_request_to_leave_stops_the_agent_at_once(
     assert master.end_of(assign) is None
 
 
-async def test_an_idle_agent_leaves_at_once(
+async def test_idle_agent_shuts_down_immediately(
     master: FakeMaster, start_agent: StartAgent, running: dict[AgentService, asyncio.Task[None]]
 ) -> None:
     agent = await start_agent("host")
@@ -96,7 +96,7 @@ async def test_an_evicted_attempt_is_stopped_and_reported_lost(master: FakeMaste
 
 
 @pytest.mark.engine
-async def test_an_evicted_container_is_gone_before_it_is_said_to_be_lost(
+async def test_evicted_container_is_removed_before_it_is_reported_lost(
     master: FakeMaster, start_agent: StartAgent, engine: str
 ) -> None:
     agent = await start_agent("docker", engine=engine)
@@ -108,7 +108,7 @@ async def test_an_evicted_container_is_gone_before_it_is_said_to_be_lost(
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=["SIGTERM", "SIGINT"])
-async def test_serve_leaves_at_sigterm_and_stops_at_sigint(
+async def test_serve_drains_on_sigterm_and_stops_on_sigint(
     master: FakeMaster, tmp_path: Path, number: signal.Signals
 ) -> None:
     flags = ["--masters", master.url, "--runtime", "host", "--allow-host-runtime", "--ignore-images"]

@@ -1,7 +1,7 @@
-"""Output through an outbox while sessions break, masters refuse, fill up and are lost, and the agent is started again.
+"""Randomized tests of the log outbox under broken sessions, agent restarts, and rejecting, full or lost masters.
 
-Whatever happens in whatever order: what is kept stands where it was printed, what is not is counted in a gap, and the
-end of a stream that is too long is there.
+In any order of events, stored bytes are at their original offsets, missing bytes are counted in a gap, and the tail of
+an oversized stream is stored.
 """
 
 import math
@@ -21,7 +21,7 @@ TAIL_BYTES = 40
 
 
 class World:
-    """An agent, the way to a master and back, and the store behind it; `printed` holds bytes, and None for a gap."""
+    """A simulated agent, its connection to a master, and the log store. `printed` holds bytes, or None for a gap."""
 
     def __init__(self, seed: int) -> None:
         self.chance = random.Random(seed)
@@ -30,7 +30,7 @@ class World:
         self.store = FakeStore(step_bytes_max=step_max, run_bytes_max=run_max)
         self.is_limited = step_max < 1 << 30 or run_max < 1 << 30
         self.printed: dict[StreamKey, list[bytes | None]] = {key: [] for key in KEYS}
-        self.brought = dict.fromkeys(KEYS, 0)  # how many of those to the outbox, since the agent was started
+        self.brought = dict.fromkeys(KEYS, 0)  # parts of `printed` passed to the outbox since the agent started
         self.up: deque[OutputFrame | OutputGap] = deque()
         self.down: deque[OutputAck | OutputRefused] = deque()
         self.has_lost = self.has_restarted = False
@@ -83,7 +83,7 @@ class World:
             refusal = OutputRefused(
                 attempt_id=message.attempt_id, step=message.step, stream=message.stream, reason="not now"
             )
-            # At once, before what was taken is durable; or in its turn.
+            # The rejection arrives either immediately, before earlier frames are durable, or in order.
             self.chance.choice([self.down.appendleft, self.down.append])(refusal)
         else:
             self.down.append(self.store.append(message))
@@ -120,7 +120,7 @@ class World:
             self.outbox.begin_session()
 
     async def end(self) -> None:
-        """The steps end, perhaps among more faults; in the end there are none."""
+        """Finish the steps, possibly with more faults, and then deliver everything without faults."""
         for key in KEYS:
             while self.brought[key] < len(self.printed[key]):
                 await self.bring(key)
@@ -142,7 +142,7 @@ def check_stream(world: World, key: StreamKey, stream: FakeStream) -> None:
         assert truth[offset : offset + len(data)] == data
     if world.store.records * 64 > 2 * world.store.run_bytes_max:
         assert stream.end <= len(truth)
-        return  # then not even gaps are taken
+        return  # the store no longer accepts even gaps
     assert stream.end == len(truth)
     assert world.outbox.kept_of(key) == (len(truth), sum(length for _, _, length in stream.gaps))
     reasons = {reason for reason, _, length in stream.gaps if length}
@@ -170,7 +170,7 @@ def check_tail(world: World, stream: FakeStream, truth: bytes) -> None:
 
 
 @each("seed", range(300))
-async def test_kept_output_is_exact_and_missing_output_is_counted(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stored_logs_are_exact_with_missing_bytes_counted(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "LOG_TAIL_BYTES_MAX", TAIL_BYTES)
     monkeypatch.setattr(limits, "FRAME_BYTES_MAX", 25)
     world = World(seed)
@@ -178,7 +178,7 @@ async def test_kept_output_is_exact_and_missing_output_is_counted(seed: int, mon
         await world.step()
     await world.end()
     for key in KEYS:
-        await world.outbox.kept(key)  # would wait for ever otherwise
+        await world.outbox.kept(key)  # hangs if the stream is never fully acknowledged
         check_stream(world, key, world.store.streams[key])
     assert world.outbox.held_bytes == 0
     world.outbox.drop(KEYS)

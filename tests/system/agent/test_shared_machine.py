@@ -1,4 +1,4 @@
-"""Agents that share a machine remove orphans and their own unused images, and nothing that anybody else has."""
+"""Tests that agents on a shared machine remove orphaned containers and their own unused images, and nothing else."""
 
 import asyncio
 import shutil
@@ -48,7 +48,7 @@ async def lose_directory(master: FakeMaster, process: AgentProcess, data_dir: Pa
 
 
 @pytest.mark.parametrize("runtime", ["docker", "oci", *nightly.only("rootless")])
-async def test_the_container_of_a_lost_directory_ends_if_its_own_cluster_says_so(
+async def test_orphaned_container_is_removed_only_if_its_cluster_confirms(
     runtime: str, master: FakeMaster, engine: str, tmp_path: Path
 ) -> None:
     settings = {"runtime": "docker", "engine": engine} if runtime == "docker" else oci_settings()
@@ -119,7 +119,7 @@ async def test_an_image_stays_while_a_task_of_any_agent_needs_it(
         assert await evict_all(agent) == 1
 
 
-async def test_only_what_the_agent_has_pulled_leaves_the_engine(
+async def test_only_images_pulled_by_the_agent_are_evicted(
     master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent, engine: str
 ) -> None:
     async with FakeRegistry.serving() as registry:
@@ -144,7 +144,7 @@ async def test_only_what_the_agent_has_pulled_leaves_the_engine(
     assert not is_dangling
 
 
-async def test_an_image_that_is_named_by_digest_leaves_only_if_the_agent_has_pulled_that(
+async def test_image_named_by_digest_is_evicted_only_if_the_agent_pulled_it(
     start_agent: StartAgent, engine: str
 ) -> None:
     async with FakeRegistry.serving() as registry:

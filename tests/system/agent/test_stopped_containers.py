@@ -1,4 +1,4 @@
-"""What a step printed while its agent was away is kept though its container has stopped, or said to be missing."""
+"""Tests that logs written while the agent was down are recovered from stopped containers or reported as a gap."""
 
 import hashlib
 import re
@@ -24,7 +24,7 @@ from tests.support.e2e.processes import until
 
 pytestmark = [pytest.mark.engine]
 
-#: Its last byte is the first of a trailer.
+#: A script whose last byte of output is also the first byte of a trailer.
 UNSEEN = r"""
 trap '' TERM; echo on; until [ -e /go ]; do sleep 0.05; done
 head -c 300000 /dev/urandom | tee /tmp/copy; printf 'the end\001'; sha256sum </tmp/copy >&2
@@ -39,7 +39,10 @@ class Scene:
 
     @asynccontextmanager
     async def without_agent(self, step: Step, *, key: str = "1") -> AsyncIterator[tuple[Assign, str]]:
-        """The step has printed all of UNSEEN in a shared container, and the agent has seen the first line."""
+        """Kill the agent after the first line of `UNSEEN`, let the step print the rest, and restart the agent on exit.
+
+        The step runs in a shared container.
+        """
         assign = await self.master.assign(task(step, script("true", id="2")))
         await self.master.until(lambda: b"on" in self.master.stdout(assign.attempt_id))
         await self.master.until(lambda: self.master.heard(StepStarted))
@@ -88,7 +91,7 @@ async def scene(master: FakeMaster, tmp_path: Path, engine: str) -> AsyncIterato
         await nothing_left(engine, master.hellos[-1].info.id)
 
 
-async def test_a_step_that_was_stopped_with_its_container_is_lost_and_its_output_is_not(scene: Scene) -> None:
+async def test_step_stopped_with_its_container_is_lost_but_has_full_logs(scene: Scene) -> None:
     async with scene.without_agent(script(UNSEEN + "sleep 600")) as (assign, container):
         await scene.stop(container)
     end = await scene.master.finished(assign)
@@ -96,10 +99,10 @@ async def test_a_step_that_was_stopped_with_its_container_is_lost_and_its_output
     assert (end.result.state, end.result.reason) == (State.LOST, "its container stopped while the command was running")
 
 
-async def test_a_step_that_ended_before_its_container_has_its_own_result_and_all_its_tries(scene: Scene) -> None:
+async def test_step_that_exited_before_its_container_keeps_result_and_logs(scene: Scene) -> None:
     step = script("mkdir /tried 2>/dev/null && { echo first; exit 1; }" + UNSEEN + "exit 255", retries=1)
     async with scene.without_agent(step, key="1-retry1") as (assign, container):
-        trailer = rb"\x01[0-9a-f]+:255(:[0-9,]+)?\n"  # with its usage, if it took long enough
+        trailer = rb"\x01[0-9a-f]+:255(:[0-9,]+)?\n"  # includes resource usage if the step ran long enough
         await scene.spooled(container, "1-retry1", out=trailer, err=trailer)
         await scene.stop(container)
     end = await scene.master.finished(assign)
@@ -107,9 +110,7 @@ async def test_a_step_that_ended_before_its_container_has_its_own_result_and_all
     assert (end.result.state, end.result.exit_code) == (State.FAILED, 255)
 
 
-async def test_an_agent_that_returns_after_its_lease_kills_at_once_and_reads_afterwards(
-    scene: Scene, tmp_path: Path
-) -> None:
+async def test_restart_after_lease_expiry_kills_the_step_but_recovers_logs(scene: Scene, tmp_path: Path) -> None:
     async with scene.without_agent(script(UNSEEN + "sleep 600")) as (assign, _):
         expire_lease(tmp_path)
     end = await scene.master.finished(assign)
@@ -118,7 +119,7 @@ async def test_an_agent_that_returns_after_its_lease_kills_at_once_and_reads_aft
 
 
 @pytest.mark.parametrize("seen", [b"on\n", b""])
-async def test_output_that_was_removed_with_its_container_is_a_gap(scene: Scene, seen: bytes) -> None:
+async def test_logs_removed_with_their_container_become_a_gap(scene: Scene, seen: bytes) -> None:
     async with scene.without_agent(script(UNSEEN + "sleep 600")) as (assign, container):
         await scene.engine.remove(container)
         scene.master.store.streams[assign.attempt_id, "1", 1].lose(0 if seen else 1)
@@ -127,7 +128,7 @@ async def test_output_that_was_removed_with_its_container_is_a_gap(scene: Scene,
     assert end.result.state is State.LOST and "its container was removed" in end.result.reason
 
 
-async def test_a_retry_that_is_stopped_before_it_was_read_is_a_gap(scene: Scene, tmp_path: Path) -> None:
+async def test_unread_logs_of_a_stopped_retry_become_a_gap(scene: Scene, tmp_path: Path) -> None:
     step = script("mkdir /tried 2>/dev/null && exit 1" + UNSEEN + "sleep 600", retries=1)
     async with scene.without_agent(step, key="1-retry1") as (assign, _):
         expire_lease(tmp_path)
@@ -136,7 +137,7 @@ async def test_a_retry_that_is_stopped_before_it_was_read_is_a_gap(scene: Scene,
     assert scene.master.gaps(assign.attempt_id) == [(GapReason.ENGINE, 0, 0)]
 
 
-async def test_a_container_that_stops_between_two_steps_loses_the_attempt_and_does_not_fail_it(scene: Scene) -> None:
+async def test_container_stopping_between_steps_marks_the_attempt_lost(scene: Scene) -> None:
     between = script("until [ -e /go ]; do sleep 0.05; done", id="2", context="c2")
     assign = await scene.master.assign(task(script("true"), between, script("true", id="3")))
     await scene.master.until(lambda: scene.master.heard(StepStarted, "2"))

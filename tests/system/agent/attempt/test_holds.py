@@ -1,4 +1,4 @@
-"""Held steps when their agent leaves, starts again, or meets masters that went back."""
+"""Tests of steps paused for debugging (holds) when the agent drains or restarts, or the masters lose recent events."""
 
 import asyncio
 from pathlib import Path
@@ -21,7 +21,7 @@ SECOND_TIME = 'echo x >>tries; n=$(wc -l <tries); printf "try $n"; echo said >&2
 
 
 @pytest.mark.parametrize("runtime", ["host", pytest.param("docker", marks=pytest.mark.engine), ON_OCI])
-async def test_the_next_agent_process_resumes_a_held_step(
+async def test_restarted_agent_resumes_a_paused_step(
     request: pytest.FixtureRequest,
     master: FakeMaster,
     start_agent: StartAgent,
@@ -36,7 +36,7 @@ async def test_the_next_agent_process_resumes_a_held_step(
     assign = await master.assign(task(script(SECOND_TIME), script("cat tries", id="2"), hold_s=600))
     held = await master.held(assign)
     if runtime != "host":
-        agent.request_leave()  # which does not wait for what is held
+        agent.request_leave()  # draining does not wait for paused steps
     else:
         agent.request_stop()
     await master.until(running[agent].done)
@@ -54,9 +54,7 @@ async def test_the_next_agent_process_resumes_a_held_step(
     await no_containers_left(tmp_path / "agent")
 
 
-async def test_an_agent_whose_steps_end_with_it_lets_held_ones_fail_when_it_leaves(
-    master: FakeMaster, start_agent: StartAgent
-) -> None:
+async def test_draining_a_host_agent_fails_its_paused_steps(master: FakeMaster, start_agent: StartAgent) -> None:
     agent = await start_agent("host", drain_timeout=3600.0)
     assign = await master.assign(task(script("exit 3"), script("echo clean", id="2", when=When.ALWAYS), hold_s=600))
     await master.held(assign)
@@ -66,7 +64,7 @@ async def test_an_agent_whose_steps_end_with_it_lets_held_ones_fail_when_it_leav
     assert [event.outcome for event in master.events if isinstance(event, HoldEnded)] == [HoldOutcome.DRAINED]
 
 
-async def test_masters_that_went_back_hear_of_holds_again(master: FakeMaster, start_agent: StartAgent) -> None:
+async def test_hold_events_are_resent_to_masters_that_lost_them(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent("host")
     assign = await master.assign(task(script("exit 3"), hold_s=600))
     await master.end_hold(await master.held(assign))
@@ -78,7 +76,7 @@ async def test_masters_that_went_back_hear_of_holds_again(master: FakeMaster, st
     assert master.events[2:] == told
 
 
-async def test_masters_that_went_back_hear_of_a_shell_first(master: FakeMaster, start_agent: StartAgent) -> None:
+async def test_shell_event_is_resent_before_the_hold_event(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent("host")
     assign = await master.assign(task(script("exit 3"), hold_s=600))
     await master.held(assign)

@@ -1,4 +1,4 @@
-"""The output of a step, from the command to the master: what is too much, what is secret, what is compressed."""
+"""Tests of a step's logs on their way from the command to a fake master: size limits, masking and compression."""
 
 import base64
 import hashlib
@@ -30,11 +30,11 @@ SECRET = "a-secret-of-the-cluster"
 ENCODED = base64.b64encode(SECRET.encode()).decode()
 
 
-# --- counted twice: as the command printed it, and as it is sent ---------------------------------------------
+# --- byte counts before and after masking ---
 
 
 class Step:
-    """A step's output, and the store that it comes to."""
+    """A step's log output and the fake store that receives it."""
 
     def __init__(self, *secrets: str, is_new: bool = True, store: FakeStore | None = None) -> None:
         self.outbox, self.store = Outbox(wait_s=5), store or FakeStore()
@@ -47,14 +47,14 @@ class Step:
         return self.output.ends()
 
 
-async def test_what_a_command_printed_is_counted_before_it_is_masked() -> None:
+async def test_command_output_is_counted_before_masking() -> None:
     step = Step(SECRET)
     text = f"<{SECRET}>\n".encode()
     step.output.begin_part()
     for offset, byte in enumerate(text):
         await step.output.write(STDOUT, offset, bytes([byte]))
         assert step.output.length_of(STDOUT) == offset + 1
-    await step.output.write(STDOUT, 3, text[3:] + b"more")  # the engine's log, from elsewhere
+    await step.output.write(STDOUT, 3, text[3:] + b"more")  # the engine's log, read again from another offset
     assert step.output.length_of(STDOUT) == len(text) + 4
     await step.output.end_part()
     stdout, stderr = await step.ends()
@@ -63,7 +63,7 @@ async def test_what_a_command_printed_is_counted_before_it_is_masked() -> None:
     assert (stderr.length, stderr.missing) == (0, 0)
 
 
-async def test_each_command_of_a_step_is_masked_by_itself() -> None:
+async def test_each_command_of_a_step_is_masked_separately() -> None:
     step = Step(SECRET)
     for part in (SECRET[:9], SECRET[9:], SECRET):
         step.output.begin_part()
@@ -74,7 +74,7 @@ async def test_each_command_of_a_step_is_masked_by_itself() -> None:
     assert step.stdout.kept == f"{SECRET}***".encode()
 
 
-async def test_the_streams_of_a_step_are_masked_apart() -> None:
+async def test_stdout_and_stderr_are_masked_separately() -> None:
     step = Step(SECRET)
     step.output.begin_part()
     await step.output.write(STDOUT, 0, SECRET[:9].encode())
@@ -84,11 +84,11 @@ async def test_the_streams_of_a_step_are_masked_apart() -> None:
     assert step.stdout.kept == SECRET[:9].encode()
 
 
-async def test_a_gap_is_noted_once_and_stands_before_what_is_held_back() -> None:
+async def test_gap_is_recorded_once_before_bytes_buffered_for_masking() -> None:
     step = Step(SECRET)
     step.output.begin_part()
     await step.output.write(STDOUT, 0, b"before " + SECRET[:9].encode())
-    for offset in (5, 16, 16, 40):  # one that is over, the one, a repeat, one that is not known yet
+    for offset in (5, 16, 16, 40):  # a past offset, the current one, a repeat and a future one
         await step.output.note_gap(STDOUT, offset)
     await step.output.write(STDOUT, 16, b" after")
     await step.output.note_gap(STDOUT, 16)
@@ -98,7 +98,7 @@ async def test_a_gap_is_noted_once_and_stands_before_what_is_held_back() -> None
     assert step.stdout.gaps == [(GapReason.ENGINE, 7, 0)]
 
 
-async def test_bytes_that_the_engine_skips_are_said_to_be_lost() -> None:
+async def test_bytes_skipped_by_the_engine_raise_an_error() -> None:
     step = Step()
     step.output.begin_part()
     await step.output.write(STDOUT, 0, b"0123")
@@ -106,7 +106,7 @@ async def test_bytes_that_the_engine_skips_are_said_to_be_lost() -> None:
         await step.output.write(STDOUT, 6, b"6")
 
 
-async def test_output_that_only_an_earlier_agent_read_has_no_checksum() -> None:
+async def test_log_partly_read_before_a_restart_has_no_checksum() -> None:
     store = FakeStore()
     first = Step(store=store)
     first.output.begin_part()
@@ -130,7 +130,7 @@ async def test_output_that_no_master_accepts_is_counted_as_missing() -> None:
     assert (stdout.length, stdout.missing) == (10, 10)
 
 
-# --- of an agent ---------------------------------------------------------------------------------------------
+# --- with a running agent ---
 
 
 def only_end(master: FakeMaster, step: str = "1") -> StepFinished:
@@ -138,7 +138,7 @@ def only_end(master: FakeMaster, step: str = "1") -> StepFinished:
     return event
 
 
-async def test_a_step_that_prints_too_much_succeeds_and_its_end_is_kept(
+async def test_step_over_the_log_limit_succeeds_with_its_tail_stored(
     master: FakeMaster, start_agent: StartAgent
 ) -> None:
     master.store.step_bytes_max = 1_000_000
@@ -156,7 +156,7 @@ async def test_a_step_that_prints_too_much_succeeds_and_its_end_is_kept(
     assert master.stderr(end.attempt_id) == b"quiet\n"
 
 
-async def test_secrets_are_not_seen_in_output_nor_in_reasons(master: FakeMaster, start_agent: StartAgent) -> None:
+async def test_secrets_are_masked_in_logs_and_failure_reasons(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent("host")
     steps = [
         script(f"echo {SECRET}; printf %s {ENCODED[:10]} >&2; sleep 0.1; echo {ENCODED[10:]} >&2"),
@@ -178,7 +178,7 @@ async def test_a_retry_and_the_hooks_of_a_step_are_masked_too(master: FakeMaster
     assert master.stdout(end.attempt_id) == b"one ***\none ***\ntwo ***\n"
 
 
-def test_a_reason_that_is_cut_does_not_show_half_a_secret() -> None:
+def test_truncated_reason_does_not_reveal_part_of_a_secret() -> None:
     text = "x" * (limits.REASON_CHARS_MAX - 9) + SECRET
     result = results.masked(results.failed(FailureClass.FAILURE, text), Masks([SECRET]))
     assert result.reason == "x" * (limits.REASON_CHARS_MAX - 9)
@@ -196,7 +196,7 @@ async def docker(master: FakeMaster, tmp_path: Path, engine: str) -> AsyncIterat
 
 @pytest.mark.engine
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own process", "exec"])
-async def test_output_read_again_after_a_restart_is_masked_and_limited_as_before(
+async def test_logs_reread_after_a_restart_are_masked_and_limited_alike(
     master: FakeMaster, docker: AgentProcess, is_shared: bool
 ) -> None:
     master.store.step_bytes_max = 300_000
@@ -223,7 +223,7 @@ async def test_output_read_again_after_a_restart_is_masked_and_limited_as_before
 
 
 @pytest.mark.parametrize(("wanted", "known", "used"), [("none", (0, 1), 0), ("zlib", (0, 1), 1), ("zlib", (0,), 0)])
-async def test_output_is_compressed_if_both_ends_want_it(
+async def test_logs_are_compressed_if_both_sides_support_the_codec(
     master: FakeMaster, start_agent: StartAgent, wanted: str, known: tuple[int, ...], used: int
 ) -> None:
     master.codecs = known
@@ -242,6 +242,6 @@ async def test_small_output_is_sent_uncompressed(master: FakeMaster, start_agent
     assert master.codecs_seen == {Codec.RAW}
 
 
-def test_a_codec_that_is_none_is_refused() -> None:
+def test_unknown_codec_is_rejected() -> None:
     with pytest.raises(PistageError, match="output_codec"):
         load(AgentConfig, flags={"output_codec": "lzma"}, environ={})

@@ -1,4 +1,4 @@
-"""Random secrets in random text are masked exactly as a naive masker does it."""
+"""Fuzz tests that compare secret masking on random text with a naive reference implementation."""
 
 import random
 
@@ -10,7 +10,7 @@ from tests.support.agent.masked import cut, masked, oracle
 
 
 @pytest.mark.parametrize("seed", range(nightly.seeds(20, 60)))
-def test_random_text_is_masked_as_the_definition_of_masking_says(seed: int) -> None:
+def test_masking_matches_the_reference_on_random_text(seed: int) -> None:
     chance = random.Random(seed)
     letters = chance.choice(["ab", "abc", "a'%=", "ö-\n"])
     secrets = [

@@ -1,4 +1,4 @@
-"""Tasks begin in a checkout in every runtime, as any user; it can be stopped, and outlasts its agent."""
+"""Tests of Git checkouts on every runtime: file permissions, cancellation, timeouts and agent restarts."""
 
 import asyncio
 import fcntl
@@ -48,7 +48,7 @@ def checked_out(*steps: Node, **fields: Any) -> Task:
 
 
 @pytest.mark.parametrize("runtime", ["sandbox", "host"])
-async def test_a_process_begins_in_the_checkout(
+async def test_process_starts_in_the_checkout(
     master: FakeMaster, start_agent: StartAgent, commit: str, runtime: str
 ) -> None:
     await start_agent(runtime)
@@ -63,7 +63,7 @@ async def test_a_process_begins_in_the_checkout(
     assert (first.rpartition(",")[0], second) == (f"checkout of {commit[:7]}: 2 files, 4 B", "")
 
 
-async def test_what_a_checkout_lacks_is_told_when_the_first_step_starts(
+async def test_first_step_notes_that_the_checkout_may_lack_tags(
     master: FakeMaster, start_agent: StartAgent, server: CheckoutServer, commit: str
 ) -> None:
     await start_agent("host")
@@ -85,7 +85,7 @@ async def agent_with_images(
 
 @pytest.mark.engine
 @pytest.mark.usefixtures("agent_with_images")
-async def test_any_user_can_write_in_it_and_git_does_not_complain(master: FakeMaster, commit: str) -> None:
+async def test_any_user_can_write_to_the_checkout_and_use_git(master: FakeMaster, commit: str) -> None:
     git = a_push(commit=commit)
     end = await master.run(
         checked_out(script("cat link; echo 2 > src/a; touch b; rm link"), image="nonroot:1"), git=git
@@ -112,10 +112,10 @@ async def test_any_user_can_write_in_it_and_git_does_not_complain(master: FakeMa
         (("1000", "1001"), b"777 666"),
     ],
 )
-async def test_it_is_open_to_all_only_if_a_step_needs_that(
+async def test_checkout_is_world_writable_only_if_a_step_needs_it(
     master: FakeMaster, commit: str, users: tuple[str | None, str | None], modes: bytes
 ) -> None:
-    """Without its variables, Git is as it was before 2.38."""
+    """`GIT_CONFIG_COUNT=0` makes Git behave as it did before version 2.38."""
     second = "echo $(stat -c %a . src/a); rm link; sed -i s/one/two/ src/a; GIT_CONFIG_COUNT=0 git status -s >&2"
     first = script("touch src/b; chmod 775 src/b", user=users[0])
     steps = first, script(second, id="2", context="c2", user=users[1])
@@ -131,7 +131,7 @@ async def test_it_is_open_to_all_only_if_a_step_needs_that(
 @pytest.mark.engine
 @pytest.mark.usefixtures("agent_with_images")
 @pytest.mark.parametrize("user", [None, "1000:5"])
-async def test_the_index_matches_the_files_and_hides_no_edit(
+async def test_git_index_matches_the_files_without_hiding_edits(
     master: FakeMaster, server: CheckoutServer, user: str | None
 ) -> None:
     prices = server.repository("prices")
@@ -157,7 +157,7 @@ async def test_each_user_can_commit_and_fetch(master: FakeMaster, commit: str, o
 
 
 @pytest.mark.kubernetes
-async def test_a_pod_begins_in_the_checkout_and_hands_on_variables_whoever_its_users_are(
+async def test_pod_steps_with_different_users_share_checkout_and_variables(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace, commit: str
 ) -> None:
     await start_agent(**settings_in(restricted))
@@ -173,7 +173,7 @@ async def test_a_pod_begins_in_the_checkout_and_hands_on_variables_whoever_its_u
     assert master.stdout(end.attempt_id, "2").decode() == f"M  src/a\nA  src/b\n{commit}\n"
 
 
-async def test_a_cancel_and_a_timeout_end_a_fetch_that_stalls(
+async def test_cancel_or_timeout_ends_a_stalled_fetch(
     master: FakeMaster, start_agent: StartAgent, server: CheckoutServer, commit: str
 ) -> None:
     await start_agent("host")
@@ -192,7 +192,7 @@ async def test_a_cancel_and_a_timeout_end_a_fetch_that_stalls(
     assert not master.heard(StepStarted)
 
 
-async def test_an_agent_that_is_killed_in_a_fetch_starts_over(
+async def test_fetch_restarts_after_the_agent_is_killed(
     tmp_path: Path, master: FakeMaster, server: CheckoutServer, commit: str
 ) -> None:
     settings = {"data_dir": tmp_path / "agent", "masters": master.url, "runtime": "sandbox", "ignore_images": True}
@@ -204,7 +204,7 @@ async def test_an_agent_that_is_killed_in_a_fetch_starts_over(
         agent.kill()
         (mirror,) = (tmp_path / "agent" / "mirrors").iterdir()
         opened = os.open(mirror, os.O_RDONLY)
-        with pytest.raises(BlockingIOError):  # its Git still runs, so the next agent waits
+        with pytest.raises(BlockingIOError):  # the killed agent's Git is still running, so the next agent waits
             fcntl.flock(opened, fcntl.LOCK_EX | fcntl.LOCK_NB)
         os.close(opened)
         server.instead = None
@@ -214,7 +214,7 @@ async def test_an_agent_that_is_killed_in_a_fetch_starts_over(
 
 
 @pytest.mark.engine
-async def test_the_next_agent_leaves_the_workspace_of_steps_alone(
+async def test_restarted_agent_does_not_check_out_again(
     master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent, engine: str, commit: str
 ) -> None:
     first = await start_agent("docker", engine=engine)

@@ -1,4 +1,6 @@
-"""An engine that is killed while a step runs. Uses engines of its own, so that no other test is affected."""
+"""Tests of the Docker daemon being killed while a step runs. They start private daemons, so other tests are
+unaffected.
+"""
 
 import asyncio
 import hashlib
@@ -57,7 +59,7 @@ def kill_engine(directory: Path) -> None:
 
 
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own process", "exec"])
-async def test_an_engine_that_is_killed_and_comes_back(
+async def test_engine_restart_loses_the_attempt_but_later_tasks_run(
     master: FakeMaster, start_agent: StartAgent, own_engine: Path, is_shared: bool
 ) -> None:
     agent = await start_agent("docker", engine=f"unix://{own_engine}/docker.sock")
@@ -68,7 +70,7 @@ async def test_an_engine_that_is_killed_and_comes_back(
     await engine_script("start", own_engine)
     end = await master.finished(assign)
     assert (end.result.state, end.result.failure) == (State.LOST, FailureClass.LOST), end.result.reason
-    while True:  # as masters do: they send it nothing while it refuses
+    while True:  # like a real master, wait until the agent stops rejecting tasks
         after = await master.run(task(script("echo after")))
         if not after.result.reason.startswith("no engine answers"):
             break
@@ -76,7 +78,7 @@ async def test_an_engine_that_is_killed_and_comes_back(
     await nothing_left(f"unix://{own_engine}/docker.sock", agent.agent_id)
 
 
-async def test_an_engine_that_does_not_come_back(
+async def test_attempt_is_lost_if_the_engine_does_not_recover(
     master: FakeMaster, start_agent: StartAgent, own_engine: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(main_process, "ENGINE_RETURN_S", 2.0)
@@ -90,15 +92,15 @@ async def test_an_engine_that_does_not_come_back(
     await engine_script("start", own_engine)
 
 
-async def test_while_the_engine_is_away_the_agent_takes_no_work(
+async def test_agent_rejects_tasks_while_the_engine_is_down(
     master: FakeMaster, start_agent: StartAgent, own_engine: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    master.lease_s = 24.0  # the agent looks at its engine with each heartbeat
+    master.lease_s = 24.0  # the agent checks its engine at each heartbeat
     monkeypatch.setattr(main_process, "ENGINE_RETURN_S", 300.0)
     agent = await start_agent("docker", engine=f"unix://{own_engine}/docker.sock")
     assert (await master.run(task(script("true")))).result.state is State.SUCCEEDED
     with monkeypatch.context() as patched:
-        patched.setattr(DockerRuntime, "trouble", "")  # it has not been noticed yet
+        patched.setattr(DockerRuntime, "trouble", "")  # the agent has not noticed the outage yet
         kill_engine(own_engine)
         assert isinstance(agent._runtime, DockerRuntime)
         engine = agent._runtime.engine
@@ -116,7 +118,7 @@ async def test_while_the_engine_is_away_the_agent_takes_no_work(
     assert (await master.run(task(script("true")))).result.state is State.SUCCEEDED
 
 
-async def test_an_agent_without_an_engine_waits_for_it_and_says_what_is_missing(
+async def test_agent_started_without_an_engine_reports_it_and_waits(
     master: FakeMaster,
     start_agent: StartAgent,
     engine: str,
@@ -140,10 +142,10 @@ async def test_an_agent_without_an_engine_waits_for_it_and_says_what_is_missing(
     assert len(said) == 1
 
 
-# --- containers that run on ----------------------------------------------------------------------------------
+# --- containers that survive the engine (live restore) ---
 
-#: Words without a newline stand in no log before it comes; lines at full speed are in every buffer on the way.
-#: An engine may take longer to come back than all of it: half way, and near the end, it waits for the test.
+#: Text without a newline reaches no log until the newline does, and fast output fills every buffer on the way. The
+#: engine may take longer to restart than the whole loop, so the loop waits for the test halfway and near the end.
 LOOP = """i=0; while [ $i -lt 45 ]; do i=$((i+1)); {}; echo tick $i >&2; sleep 0.1
 case $i in 20|40) until [ -e /go$i ]; do sleep 0.1; done;; esac; done"""
 SLOW = LOOP.format("printf 'word %d, ' $i")
@@ -157,7 +159,7 @@ TICKS = b"".join(b"tick %d\n" % number for number in range(1, 46))
 
 @pytest.fixture(scope="module")
 def live_engines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[OwnEngine]]:
-    """The one that is started by the first test that needs it."""
+    """Yield a list for the shared live-restore engine, which the first test that needs it starts."""
     started: list[OwnEngine] = []
     yield started
     for engine in started:
@@ -177,7 +179,7 @@ async def live_engine(live_engines: list[OwnEngine], tmp_path_factory: pytest.Te
 
 
 async def let_go(engine: OwnEngine, assign: Assign, *places: int) -> None:
-    """Let the step go on where it waits, or will."""
+    """Let the step continue past the given waiting points."""
     async with the_engine(engine.socket) as client:
         (container,) = await client.containers(f"pistage.attempt={assign.attempt_id}")
         for place in places:
@@ -185,7 +187,7 @@ async def let_go(engine: OwnEngine, assign: Assign, *places: int) -> None:
 
 
 def check_gaps(master: FakeMaster, attempt_id: str, printed: bytes, absences: int) -> None:
-    """Between gaps everything is as it was printed, in its order; at a gap at most what was on its way is missing."""
+    """Assert that the logs between gaps are exact and in order, and that a gap omits at most the bytes in transit."""
     (event,) = master.steps_of(attempt_id).values()
     for number, truth, end in ((1, printed, event.stdout), (2, TICKS, event.stderr)):
         stream = master.store.streams[attempt_id, "1", number]
@@ -205,7 +207,7 @@ PACES = [pytest.param(SLOW, id="slow"), *nightly.only(pytest.param(FAST, id="fas
 
 
 @pytest.mark.parametrize("text", PACES)
-async def test_output_around_an_absence_is_exact_and_the_absence_is_a_gap(
+async def test_engine_outage_leaves_a_gap_in_otherwise_exact_logs(
     master: FakeMaster, start_agent: StartAgent, live_engine: OwnEngine, text: str
 ) -> None:
     agent = await start_agent("docker", engine=f"unix://{live_engine.socket}")
@@ -224,7 +226,7 @@ async def test_output_around_an_absence_is_exact_and_the_absence_is_a_gap(
 
 
 @pytest.mark.parametrize("text", PACES)
-async def test_an_agent_that_comes_after_the_absence_knows_of_it(
+async def test_restarted_agent_reports_the_gap_of_an_earlier_outage(
     master: FakeMaster, live_engine: OwnEngine, tmp_path: Path, text: str
 ) -> None:
     address = f"unix://{live_engine.socket}"
@@ -237,7 +239,7 @@ async def test_an_agent_that_comes_after_the_absence_knows_of_it(
         journal = tmp_path / "journal"
         async with asyncio.timeout(300):
             while not any(b"absences:" in file.read_bytes() for file in journal.iterdir()):  # noqa: ASYNC110
-                await asyncio.sleep(0.02)  # another process writes it
+                await asyncio.sleep(0.02)  # another process writes the journal
         process.kill()
         await live_engine.again()
         await let_go(live_engine, assign, 20, 40)
@@ -249,7 +251,7 @@ async def test_an_agent_that_comes_after_the_absence_knows_of_it(
 
 
 @pytest.mark.parametrize("user", ["1000", *nightly.only(None)])
-async def test_a_step_in_a_shared_container_prints_on_after_an_absence_and_all_of_it_is_kept(
+async def test_shared_container_loses_no_logs_in_an_engine_outage(
     master: FakeMaster, start_agent: StartAgent, live_engine: OwnEngine, user: str | None
 ) -> None:
     agent = await start_agent("docker", engine=f"unix://{live_engine.socket}")
@@ -268,7 +270,7 @@ async def test_a_step_in_a_shared_container_prints_on_after_an_absence_and_all_o
     await nothing_left(f"unix://{live_engine.socket}", agent.agent_id)
 
 
-async def test_the_shell_around_a_command_that_is_killed_says_nothing_in_its_output(
+async def test_wrapper_shell_adds_nothing_to_the_log_of_a_killed_command(
     master: FakeMaster, start_agent: StartAgent, live_engine: OwnEngine
 ) -> None:
     await start_agent("docker", engine=f"unix://{live_engine.socket}")

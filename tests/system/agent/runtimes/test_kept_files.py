@@ -1,4 +1,4 @@
-"""Files that survive their task, on every runtime: artifacts, checkpoints, and caches of steps."""
+"""Tests of artifacts, checkpoints, test reports and step caches on every runtime, against a fake master."""
 
 import json
 from collections.abc import AsyncIterator
@@ -35,7 +35,7 @@ async def agent(
     request: pytest.FixtureRequest, start_agent: StartAgent, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[AgentService]:
     (tmp_path / "home").mkdir()
-    monkeypatch.setenv("HOME", str(tmp_path / "home"))  # of plain processes
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))  # used by the runtimes without containers
     if request.param == "oci":
         async with an_oci_agent(start_agent, tmp_path, output_wait=2.0) as agent:
             yield agent
@@ -66,7 +66,7 @@ ln -s /etc dist/outside; ln -s ../../x dist/up; mkfifo dist/pipe; printf no >dis
 """
 
 
-async def test_a_task_hands_files_to_the_next(master: FakeMaster) -> None:
+async def test_artifact_passes_files_to_the_next_task(master: FakeMaster) -> None:
     site = Artifact(name="site", paths=("dist",), exclude=("**/left-out",), keep_s=60.0)
     end = await master.run(keeping(MAKE, site))
     assert end.result.state is State.SUCCEEDED, end.result.reason
@@ -87,7 +87,7 @@ async def test_a_task_hands_files_to_the_next(master: FakeMaster) -> None:
 
 
 @pytest.mark.by_day("host")
-async def test_an_artifact_that_is_not_there_fails_the_task(master: FakeMaster) -> None:
+async def test_missing_artifact_fails_the_task(master: FakeMaster) -> None:
     some = Artifact(name="some", paths=("a/*.txt", "b"))
     end = await master.run(keeping("mkdir a b", some))
     assert end.result.reason == "artifact some: no file was found at a/*.txt, b in the workspace"
@@ -97,7 +97,7 @@ async def test_an_artifact_that_is_not_there_fails_the_task(master: FakeMaster) 
 
 
 @pytest.mark.by_day("host")
-async def test_what_is_kept_depends_on_how_the_steps_end(master: FakeMaster) -> None:
+async def test_artifacts_are_stored_according_to_the_task_result(master: FakeMaster) -> None:
     artifacts = [Artifact(name=when, paths=("log",), when=when) for when in KeepWhen]
     end = await master.run(keeping("echo ok >log", *artifacts))
     assert set(master.artifacts_of(end.attempt_id)) == {"success", "always"}
@@ -109,7 +109,7 @@ async def test_what_is_kept_depends_on_how_the_steps_end(master: FakeMaster) -> 
 
 
 @pytest.mark.by_day("host")
-async def test_a_quota_and_a_full_disk_are_reasons(master: FakeMaster) -> None:
+async def test_exceeded_quota_or_full_disk_is_the_failure_reason(master: FakeMaster) -> None:
     some = Artifact(name="some", paths=("file",))
     master.files.size_max = 3
     end = await master.run(keeping("echo text >file", some))
@@ -120,7 +120,7 @@ async def test_a_quota_and_a_full_disk_are_reasons(master: FakeMaster) -> None:
 
 
 @pytest.mark.parametrize("order", [Cancel, Evict])
-async def test_a_task_goes_on_from_its_last_checkpoint(master: FakeMaster, order: type[Cancel | Evict]) -> None:
+async def test_task_resumes_from_its_last_checkpoint(master: FakeMaster, order: type[Cancel | Evict]) -> None:
     kept = Artifact(name="state", paths=("state",), every_s=0.2, is_resumed=True)
     text = """
         trap 'echo last >>state/steps; exit' TERM
@@ -149,7 +149,7 @@ exit 3
 """
 
 
-async def test_reports_are_read_after_a_failure_too_and_have_no_secrets(master: FakeMaster) -> None:
+async def test_reports_of_a_failed_task_are_read_with_secrets_masked(master: FakeMaster) -> None:
     reports = ReportPaths(junit=("out/*.xml",), coverage=("lcov.info", "no.xml"))
     end = await master.run(keeping(TESTED, reports=reports), masks=("s3cret-token",))
     assert end.result.exit_code == 3
@@ -167,7 +167,7 @@ async def test_reports_are_read_after_a_failure_too_and_have_no_secrets(master: 
 
 
 @pytest.mark.by_day("host")
-async def test_secrets_are_masked_after_reports_are_read_and_cut_and_in_the_names_of_files(master: FakeMaster) -> None:
+async def test_secrets_are_masked_in_decoded_reports_and_file_names(master: FakeMaster) -> None:
     text = f"""
         echo '<testsuite><testcase name="o&#39;clock&#x2d;kite"><failure message="{"x" * 490}o&apos;clock-kite"/>
         </testcase></testsuite>' >a.xml; mkdir kept; mkfifo "kept/o'clock-kite"; touch kept/file
@@ -181,7 +181,7 @@ async def test_secrets_are_masked_after_reports_are_read_and_cut_and_in_the_name
 
 
 @pytest.mark.by_day("host")
-async def test_reports_of_windows_tools_have_no_secrets_and_other_formats_are_named(master: FakeMaster) -> None:
+async def test_utf16_reports_are_masked_and_unknown_formats_are_noted(master: FakeMaster) -> None:
     reports = ReportPaths(junit=("a.xml",))
     report = '<testcase name="a"><failure message="no s3cret&amp;token"/></testcase>'.encode("utf-16")
     octal = "".join(f"\\{byte:03o}" for byte in report)
@@ -195,7 +195,7 @@ def caches(master: FakeMaster) -> list[CacheStored]:
     return [event for event in master.events if isinstance(event, CacheStored)]
 
 
-async def test_a_cache_is_there_again_after_a_later_step_has_failed(master: FakeMaster) -> None:
+async def test_cache_is_stored_even_if_a_later_step_fails(master: FakeMaster) -> None:
     cache = Cache(paths=("packages", "~/.of-a-test"), key="pip", files=("*.lock",))
     install = """
         if [ -e packages/one ]; then echo hit; else mkdir -p packages ~/.of-a-test; echo 1 >packages/one; fi
@@ -219,7 +219,7 @@ async def test_a_cache_is_there_again_after_a_later_step_has_failed(master: Fake
     assert len({one.files_hash for one in caches(master)}) == 2
 
 
-async def test_the_home_of_a_cache_is_that_of_the_variables(
+async def test_tilde_in_a_cache_path_follows_the_home_variable(
     master: FakeMaster, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     top = tmp_path if request.node.callspec.params["agent"] == "host" else "/tmp"
@@ -249,7 +249,7 @@ async def test_an_unchanged_cache_is_not_stored_again(master: FakeMaster) -> Non
 
 
 @pytest.mark.by_day("host")
-async def test_nothing_about_a_cache_fails_a_step(master: FakeMaster) -> None:
+async def test_cache_errors_never_fail_a_step(master: FakeMaster) -> None:
     master.files.is_full = True
     end = await master.run(task(script("echo 1 >one", cache=Cache(paths=("one",), key="a"))))
     assert end.result.state is State.SUCCEEDED
@@ -263,7 +263,7 @@ async def test_nothing_about_a_cache_fails_a_step(master: FakeMaster) -> None:
     assert end.notes == ("a task: the cache a was not restored: no master has these files any more",)
 
 
-async def test_many_small_files(master: FakeMaster) -> None:
+async def test_artifact_with_many_small_files_round_trips(master: FakeMaster) -> None:
     count = nightly.seeds(2_500, 10_000)
     text = f"mkdir many; cd many; i=0; while [ $i -lt {count} ]; do i=$((i+1)); echo $i >$i; done"
     end = await master.run(keeping(text, Artifact(name="many", paths=("many",))))
@@ -276,7 +276,7 @@ async def test_many_small_files(master: FakeMaster) -> None:
 
 
 @pytest.mark.by_day("host")
-async def test_a_cache_gives_back_its_own_paths_alone_and_says_so(master: FakeMaster) -> None:
+async def test_cache_restores_only_its_own_paths(master: FakeMaster) -> None:
     async def built(version: str, *paths: str) -> tuple[bytes, str]:
         cached = script(
             "cat build/app src; mkdir -p build; cp src build/app", id="2", cache=Cache(paths=paths, key="k")
@@ -291,7 +291,7 @@ async def test_a_cache_gives_back_its_own_paths_alone_and_says_so(master: FakeMa
     assert len({one.files_hash for one in caches(master)}) == 2
 
 
-async def test_a_link_that_a_path_names_stands_for_what_it_leads_to(master: FakeMaster) -> None:
+async def test_symlink_named_by_a_path_is_followed(master: FakeMaster) -> None:
     links = 'mkdir -p out/x86; ln -s out/x86 release; ln -s "$PWD/release" latest; ln -s out way; ln -s /etc away'
     paths = {"dir": "release", "chain": "latest/*", "above": "way/x86/app", "file": "out/cur"}
     kept = [Artifact(name=name, paths=(path,)) for name, path in paths.items()]
@@ -313,7 +313,7 @@ async def test_a_link_that_a_path_names_stands_for_what_it_leads_to(master: Fake
     assert master.stdout(end.attempt_id, "2") == master.stdout(end.attempt_id, "3") == b"made\n"
 
 
-async def test_a_link_that_a_path_names_is_followed_whatever_other_paths_cover(master: FakeMaster) -> None:
+async def test_named_symlink_is_followed_even_if_other_paths_overlap(master: FakeMaster) -> None:
     links = "mkdir real more build; ln -s real dist; ln -s ../more real/sub; ln -s ../more build/now"
     make = "printf a >real/a; printf b >more/b; printf c >more/c; printf n >n.txt"
     paths = {"beside": ("dist/a", "*.txt"), "nested": ("dist", "dist/sub"), "through": ("build", "build/now/b")}
@@ -332,7 +332,7 @@ async def test_a_link_that_a_path_names_is_followed_whatever_other_paths_cover(m
     assert master.stdout(end.attempt_id, "2") == b"abn"
 
 
-async def test_files_that_go_to_the_workspace_itself_arrive_there(master: FakeMaster) -> None:
+async def test_artifact_can_be_restored_to_the_workspace_root(master: FakeMaster) -> None:
     end = await master.run(keeping("mkdir dist; echo app >dist/app", Artifact(name="app", paths=("dist/app",))))
     given = (StoredFiles(directory=".", bundle=master.artifacts_of(end.attempt_id)["app"].bundle),)
     wanted = (FilesFrom(directory="", task="build", artifact="app"),)
@@ -340,7 +340,7 @@ async def test_files_that_go_to_the_workspace_itself_arrive_there(master: FakeMa
     assert (master.stdout(end.attempt_id), end.notes) == (b"app\n", ())
 
 
-async def test_a_checkpoint_has_the_beginning_of_a_file_that_grows(master: FakeMaster) -> None:
+async def test_checkpoint_stores_a_prefix_of_a_growing_file(master: FakeMaster) -> None:
     text = "mkdir s; cd s; head -c 3000000 /dev/zero >a-model; while :; do echo line >>log; echo x >status; done"
     assign = await master.assign(keeping(text, Artifact(name="state", paths=("s",), every_s=0.5)))
     await master.until(lambda: master.heard(ArtifactStored))

@@ -1,4 +1,4 @@
-"""Agents that share an engine touch only their own containers."""
+"""Tests that agents sharing a Docker engine touch only their own containers."""
 
 import asyncio
 from collections.abc import Mapping
@@ -23,7 +23,7 @@ async def a_container(client: Engine, labels: Mapping[str, str]) -> str:
     return container
 
 
-async def test_an_agent_that_starts_removes_its_own_that_nobody_knows_and_nothing_of_others(
+async def test_starting_agent_removes_only_its_own_unknown_containers(
     master: FakeMaster, engine: str, start_agent: StartAgent, stop_agent: StopAgent
 ) -> None:
     agent = await start_agent("docker", engine=engine)
@@ -52,14 +52,14 @@ async def test_an_agent_that_starts_removes_its_own_that_nobody_knows_and_nothin
                 await client.remove(container)
 
 
-async def test_two_agents_adopt_each_its_own(
+async def test_restarted_agent_adopts_only_its_own_containers(
     master: FakeMaster, engine: str, start_agent: StartAgent, stop_agent: StopAgent, tmp_path: Path
 ) -> None:
     text = "echo on; i=0; while [ $i -lt 30 ]; do sleep 0.1; i=$((i+1)); done; echo off"
     agents, assigns = [], []
     for name in ("one", "two"):
         agents.append(await start_agent("docker", engine=engine, data_dir=tmp_path / name))
-        # The fake master sends to whoever came last.
+        # The fake master sends to the agent that connected last.
         assigns.append(await master.assign(task(script(text))))
     for assign in assigns:
         await master.until(lambda assign=assign: b"on" in master.stdout(assign.attempt_id))

@@ -1,4 +1,4 @@
-"""Outputs on each runtime: what steps write to PISTAGE_OUTPUTS and PISTAGE_ENV arrives, or is refused by its name."""
+"""Tests of task outputs (`PISTAGE_OUTPUTS`) and of variables passed between steps (`PISTAGE_ENV`) on every runtime."""
 
 import json
 from collections.abc import Mapping
@@ -72,7 +72,7 @@ async def test_outputs_arrive_unchanged_from_every_container(master: FakeMaster)
     assert values == {"text": text, "rows": 42, "items": ["one", 'the "second" one'], "other": "none"}
 
 
-async def test_the_files_of_github_reach_later_steps(master: FakeMaster) -> None:
+async def test_github_environment_files_reach_later_steps(master: FakeMaster) -> None:
     first = """
 printf 'A=b=c<<d\\n\\nB<<END\\n one \\\\\\n\\nx=y\\nEND\\nC=' >>"$GITHUB_ENV"
 echo the-tag=v1 >>"$GITHUB_OUTPUT"; echo /first >>"$GITHUB_PATH"; echo /second >>"$GITHUB_PATH"
@@ -106,22 +106,20 @@ printf '%s|' "$A" "$B" "${C-unset}" "$STEPS_META_THE_TAG" "$RUNNER_OS" >"$PISTAG
         ("rmdir $PISTAGE_OUTPUTS || true", "the output 'rows' is missing"),
     ],
 )
-async def test_an_output_that_is_missing_or_wrong_fails_the_task_by_its_name(
-    master: FakeMaster, command: str, reason: str
-) -> None:
+async def test_missing_or_invalid_output_fails_the_task(master: FakeMaster, command: str, reason: str) -> None:
     end = await master.run(task(script(command), outputs=declared(rows={"type": "integer"})))
     assert (end.result.state, end.result.failure) == (State.FAILED, FailureClass.FAILURE)
     assert reason in end.result.reason
 
 
-async def test_a_file_whose_name_is_no_text_is_no_output(master: FakeMaster) -> None:
+async def test_output_file_with_a_non_utf8_name_is_ignored(master: FakeMaster) -> None:
     command = "cd $PISTAGE_OUTPUTS; echo 1 >rows; echo 2 >$(printf 'row\\377')"
     end = await master.run(task(script(command), outputs=declared(rows={"type": "integer"})))
     assert (end.result.reason, values_of(end)) == ("", {"rows": 1})
 
 
 @pytest.mark.by_day("host")
-async def test_a_task_that_fails_keeps_the_outputs_that_it_left(master: FakeMaster) -> None:
+async def test_failed_task_keeps_the_outputs_it_wrote(master: FakeMaster) -> None:
     steps = [
         script("echo 1 >$PISTAGE_OUTPUTS/one; exit 3"),
         script("echo 2 >$PISTAGE_OUTPUTS/two", id="2", context="c2", when=When.ALWAYS),
@@ -132,7 +130,7 @@ async def test_a_task_that_fails_keeps_the_outputs_that_it_left(master: FakeMast
 
 
 @pytest.mark.by_day("host")
-async def test_a_task_without_outputs_has_no_directory_for_them(master: FakeMaster) -> None:
+async def test_task_without_outputs_has_no_outputs_directory(master: FakeMaster) -> None:
     end = await master.run(task(script('echo "[$PISTAGE_OUTPUTS]"')))
     assert master.stdout(end.attempt_id) == b"[]\n"
     assert end.outputs == ""
@@ -157,7 +155,7 @@ async def test_variables_reach_later_steps_in_every_container(master: FakeMaster
     assert printed == ["[]\n", text, "21\n", "1 /own\n"]
 
 
-async def test_a_variable_is_handed_on_when_its_step_has_ended_however_that_was(master: FakeMaster) -> None:
+async def test_variable_is_passed_on_when_its_step_ends_with_any_result(master: FakeMaster) -> None:
     wait = "until [ -e {} ]; do sleep 0.05; done"
     printed = await printed_by(
         master,
@@ -169,7 +167,7 @@ async def test_a_variable_is_handed_on_when_its_step_has_ended_however_that_was(
 
 
 @pytest.mark.by_day("host")
-async def test_a_variable_that_is_refused_fails_its_step(master: FakeMaster) -> None:
+async def test_setting_a_reserved_variable_fails_the_step(master: FakeMaster) -> None:
     end = await master.run(task(script("echo 1 >$PISTAGE_ENV/PISTAGE_GIT_BRANCH"), names_env=True))
     assert (end.result.state, end.result.failure) == (State.FAILED, FailureClass.FAILURE)
     assert "the variable 'PISTAGE_GIT_BRANCH' in $PISTAGE_ENV is reserved" in end.result.reason

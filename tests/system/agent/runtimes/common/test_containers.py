@@ -1,4 +1,4 @@
-"""Containers of a machine, by an engine or by runc: images, users, limits, networks, volumes and services."""
+"""Tests of containers on the `docker` and `oci` runtimes: images, users, limits, networks, volumes and services."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -48,7 +48,7 @@ async def test_an_image_runs_its_own_entrypoint_and_command(master: FakeMaster) 
 
 
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own", "shared"])
-async def test_a_command_of_the_step_takes_the_place_of_the_images(master: FakeMaster, is_shared: bool) -> None:
+async def test_step_command_overrides_the_image_command(master: FakeMaster, is_shared: bool) -> None:
     step = Step(id="1", name="1", context="c1", command=("--mine",))
     after = [Step(id="2", name="2", context="c1")] if is_shared else []
     end = await master.run(task(step, *after, image="java-pipeline:1.0.1"))
@@ -63,7 +63,7 @@ async def test_a_script_does_not_run_through_the_images_entrypoint(master: FakeM
 
 
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own", "shared"])
-async def test_the_workspace_belongs_to_an_image_that_is_not_roots_too(master: FakeMaster, is_shared: bool) -> None:
+async def test_workspace_is_writable_in_a_non_root_image(master: FakeMaster, is_shared: bool) -> None:
     after = [script("cat file; id -u", id="2", user="2000")] if is_shared else []
     end = await master.run(task(script("echo mine > file; id -u"), *after, image="nonroot:1"))
     assert end.result.state is State.SUCCEEDED, end.result.reason
@@ -85,7 +85,7 @@ async def test_volumes_of_the_run_and_the_workspace_belong_to_the_steps_user(mas
 
 
 async def test_steps_share_the_container_of_an_image_without_a_shell(master: FakeMaster) -> None:
-    """Nor does anything of ours there heed the environment of a step, or lose a part of it."""
+    """Pistage's helper in the container also neither reacts to the step's environment nor drops any variable."""
     env = {"PATH": "/nowhere", "LD_PRELOAD": "/nowhere.so", "spring.datasource.url": "x y"}
     tried = Step(id="1", name="1", context="c1", entrypoint=("/busybox", "mkdir", "made"), retries=1, env=env)
     shown = Step(id="2", name="2", context="c1", entrypoint=("/busybox", "env"), env=env)
@@ -97,7 +97,7 @@ async def test_steps_share_the_container_of_an_image_without_a_shell(master: Fak
     )
 
 
-async def test_a_runtime_with_containers_refuses_a_step_without_an_image(master: FakeMaster) -> None:
+async def test_container_runtime_rejects_a_step_without_an_image(master: FakeMaster) -> None:
     end = await master.run(task(script("true"), image=""))
     assert end.result.failure is FailureClass.REFUSED
 
@@ -109,7 +109,7 @@ EAT_QUOTED = EAT.replace("'", "'\\''")
 
 
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own", "shared"])
-async def test_more_memory_than_the_limit_is_said_to_be_that(master: FakeMaster, is_shared: bool) -> None:
+async def test_exceeding_the_memory_limit_is_reported_as_oom(master: FakeMaster, is_shared: bool) -> None:
     steps = [script(EAT), *([script("true", id="2")] if is_shared else [])]
     limited = with_contexts(task(*steps), resources=Resources(memory_bytes=64 * 1024**2))
     end = await master.run(limited)
@@ -118,7 +118,7 @@ async def test_more_memory_than_the_limit_is_said_to_be_that(master: FakeMaster,
 
 
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own", "shared"])
-async def test_a_kill_for_memory_is_noticed_behind_a_build_tool(master: FakeMaster, is_shared: bool) -> None:
+async def test_oom_kill_of_a_child_process_is_reported(master: FakeMaster, is_shared: bool) -> None:
     steps = [script(f"sh -c '{EAT_QUOTED}' || exit 2"), *([script("exit 4", id="2")] if is_shared else [])]
     end = await master.run(with_contexts(task(*steps), resources=Resources(memory_bytes=64 * 1024**2)))
     assert (end.result.failure, end.result.exit_code) == (FailureClass.OOM, 2)
@@ -126,13 +126,13 @@ async def test_a_kill_for_memory_is_noticed_behind_a_build_tool(master: FakeMast
     assert end.result.reason == f"step 1: {said}"
 
 
-async def test_a_kill_for_memory_is_not_held_against_the_next_step(master: FakeMaster) -> None:
+async def test_oom_kill_is_not_attributed_to_the_next_step(master: FakeMaster) -> None:
     steps = [script(f"sh -c '{EAT_QUOTED}' || true"), script("exit 4", id="2")]
     end = await master.run(with_contexts(task(*steps), resources=Resources(memory_bytes=64 * 1024**2)))
     assert (end.result.failure, end.result.exit_code) == (FailureClass.FAILURE, 4)
 
 
-async def test_a_task_may_ask_for_more_cores_than_there_are_if_its_agent_offers_them(master: FakeMaster) -> None:
+async def test_task_may_request_more_cores_than_the_machine_has(master: FakeMaster) -> None:
     end = await master.run(with_contexts(task(script("exit 0")), resources=Resources(cpus_milli=10_000_000)))
     assert end.result.state is State.SUCCEEDED, end.result
 
@@ -156,7 +156,7 @@ async def test_containers_of_a_network_find_each_other_by_their_aliases(master: 
     await master.send(Release(run_id=assign.run_id))
 
 
-async def test_a_service_is_ready_before_the_first_step_and_goes_with_the_last(master: FakeMaster) -> None:
+async def test_service_is_ready_before_the_first_step(master: FakeMaster) -> None:
     service = Service(
         name="web",
         image="busybox",
@@ -169,8 +169,8 @@ async def test_a_service_is_ready_before_the_first_step_and_goes_with_the_last(m
     assert master.stdout(end.attempt_id) == b"service\n"
 
 
-async def test_a_service_that_ends_while_steps_run_is_told_of(master: FakeMaster) -> None:
-    # It ends as soon as a step asks it for something.
+async def test_service_that_exits_while_steps_run_is_reported(master: FakeMaster) -> None:
+    # The service exits as soon as a step connects to it.
     ends = ("sh", "-c", "mkdir /w; nc -l -p 80 >/dev/null; echo 'disk is full'; exit 3")
     asks = script("until echo | nc web 80; do sleep 0.1; done; while nc -z web 80; do sleep 0.1; done; sleep 2")
     end = await master.run(task(asks, services=(Service(name="web", image="busybox", command=ends),)))
@@ -178,18 +178,18 @@ async def test_a_service_that_ends_while_steps_run_is_told_of(master: FakeMaster
     assert end.result.reason == "service web ended with exit code 3: disk is full"
 
 
-async def test_a_service_that_ends_fails_the_task_by_its_name(master: FakeMaster) -> None:
+async def test_service_that_exits_before_it_is_healthy_fails_the_task(master: FakeMaster) -> None:
     service = Service(name="db", image="busybox", command=("sh", "-c", "exit 4"), health=HealthCheck(command="false"))
     end = await master.run(task(script("echo never"), services=(service,)))
     assert end.result.reason == "service db ended with exit code 4"
     assert master.steps_of(end.attempt_id)["1"].result.state is State.SKIPPED
 
 
-async def test_output_that_is_not_read_does_not_keep_a_container_alive(master: FakeMaster) -> None:
+async def test_unread_logs_do_not_block_cancellation(master: FakeMaster) -> None:
     assign = await master.assign(task(script("yes $(printf %01000d 0)")))
     await master.until(lambda: len(master.stdout(assign.attempt_id)) > 100_000)
     master.is_discarding = True
-    await asyncio.sleep(1)  # until nothing moves any more: the outbox is full
+    await asyncio.sleep(1)  # long enough for the outbox to fill up
     await master.send(Cancel(attempt_id=assign.attempt_id, reason="too loud"))
     await asyncio.sleep(0.5)
     master.is_discarding = False
@@ -215,13 +215,13 @@ async def test_an_image_without_tee_still_shares_its_container(master: FakeMaste
     assert (master.stdout(end.attempt_id, "2"), master.stderr(end.attempt_id, "2")) == (b"out\n", b"err\n")
 
 
-async def test_nobody_can_print_a_trailer_by_chance(master: FakeMaster) -> None:
+async def test_output_that_resembles_a_trailer_is_plain_output(master: FakeMaster) -> None:
     end = await master.run(task(script("printf '\\001abc:0\\n'; exit 3"), script("true", id="2")))
     assert master.stdout(end.attempt_id) == b"\x01abc:0\n"
     assert end.result.exit_code == 3
 
 
-async def test_names_from_a_definition_are_only_text(master: FakeMaster) -> None:
+async def test_names_from_a_pipeline_file_are_never_interpreted(master: FakeMaster) -> None:
     odd = "../../etc; $(reboot) \u202e\n'\""
     step = Step(id="1", name=odd, context="c1", script='printf %s "$PISTAGE_STEP"')
     base = replace(task(step), name=odd)
@@ -231,12 +231,12 @@ async def test_names_from_a_definition_are_only_text(master: FakeMaster) -> None
     assert master.stdout(end.attempt_id).decode() == odd
 
 
-async def test_a_cancel_at_any_moment_of_the_start_leaves_nothing(master: FakeMaster) -> None:
+async def test_cancel_at_any_point_during_startup_leaves_nothing_behind(master: FakeMaster) -> None:
     steps = [script("sleep 100"), script("true", id="2")]
     moments = nightly.seeds(6, 16)
     for number in range(moments):
         assign = await master.assign(task(*steps[: 1 + number % 2]))
-        await asyncio.sleep(number * 0.32 / moments)  # the moment is what is tested
+        await asyncio.sleep(number * 0.32 / moments)  # varies the moment of the cancellation
         await master.send(Cancel(attempt_id=assign.attempt_id, reason="never mind"))
         end = await master.finished(assign)
         assert end.result.state is State.CANCELLED

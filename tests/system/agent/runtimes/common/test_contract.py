@@ -1,6 +1,7 @@
-"""The contract of runtimes: one suite that runs on each of them.
+"""Contract tests that every runtime must pass, with a real agent and a fake master.
 
-What the runner decides alone (conditions, order, hooks) needs only `host` by day.
+Behavior that does not depend on the runtime (conditions, order, hooks) is tested only on `host`, except in the nightly
+run.
 """
 
 import asyncio
@@ -37,7 +38,7 @@ Start = Callable[[], Awaitable[AgentService]]
 
 @pytest.fixture
 def stop_grace() -> float:
-    """Long enough for a step on a busy machine to end by itself."""
+    """Return a grace period long enough for a step to exit by itself on a busy machine."""
     return 5.0
 
 
@@ -81,7 +82,7 @@ async def agent(
 pytestmark = [pytest.mark.usefixtures("agent")]
 
 
-async def test_a_step_that_succeeds(master: FakeMaster) -> None:
+async def test_successful_step_reports_its_logs_and_events(master: FakeMaster) -> None:
     end = await master.run(task(script("echo out; echo err >&2")))
     assert end.result.state is State.SUCCEEDED
     assert (master.stdout(end.attempt_id), master.stderr(end.attempt_id)) == (b"out\n", b"err\n")
@@ -90,13 +91,13 @@ async def test_a_step_that_succeeds(master: FakeMaster) -> None:
     master.check_output(end.attempt_id)
 
 
-async def test_a_step_that_fails_says_how(master: FakeMaster) -> None:
+async def test_failed_step_reports_its_exit_code(master: FakeMaster) -> None:
     end = await master.run(task(script("exit 7")))
     assert (end.result.state, end.result.failure, end.result.exit_code) == (State.FAILED, FailureClass.FAILURE, 7)
     assert end.result.reason == "step 1: the command ended with exit code 7"
 
 
-async def test_a_mount_target_with_a_comma_is_refused_before_anything_starts(master: FakeMaster) -> None:
+async def test_mount_target_with_a_comma_is_rejected_before_any_step(master: FakeMaster) -> None:
     usual, mount = task(script("true")), Mount(kind="volume", source="v", target="/x,volume-opt=device=/etc")
     end = await master.run(replace(usual, contexts=(replace(usual.contexts[0], mounts=(mount,)),)))
     assert (end.result.failure, end.is_returned) == (FailureClass.REFUSED, False)
@@ -104,10 +105,10 @@ async def test_a_mount_target_with_a_comma_is_refused_before_anything_starts(mas
     assert "step_started" not in [event.kind for event in master.events]
 
 
-async def test_a_known_time_and_memory_are_measured_within_a_tenth(master: FakeMaster) -> None:
+async def test_cpu_and_memory_usage_are_accurate_to_ten_percent(master: FakeMaster) -> None:
     burn = "(ulimit -t 1; exec dd if=/dev/zero of=/dev/null bs=50M) &"
     end = await master.run(task(script(f"{burn} {burn} {burn} wait; sleep 1; times")))
-    # The limit counts ticks, which is rough on a busy machine. So the shell says how much it was.
+    # The CPU limit counts ticks, which is imprecise on a busy machine, so use the time that the shell reports.
     burnt_s = sum(map(float, re.findall(rb"0m([0-9.]+)s", master.stdout(end.attempt_id))))
     [usage] = [event.usage for event in master.events if event.kind == "step_finished"]
     assert burnt_s > 1
@@ -121,14 +122,14 @@ async def test_a_script_ends_at_its_first_failure(master: FakeMaster) -> None:
     assert master.stdout(end.attempt_id) == b"one\n"
 
 
-async def test_a_command_killed_by_a_signal_names_it(master: FakeMaster) -> None:
+async def test_reason_names_the_signal_that_killed_a_command(master: FakeMaster) -> None:
     end = await master.run(task(script("kill -SEGV $$", context="c1"), script("true", id="2")))
     assert end.result.exit_code == 139
     assert "signal 11 (SIGSEGV)" in end.result.reason
 
 
 @pytest.mark.parametrize(("code", "more"), [(129, ", which may mean signal 1 (SIGHUP)"), (147, "")])
-async def test_an_exit_code_that_a_program_chose_is_told_as_one(master: FakeMaster, code: int, more: str) -> None:
+async def test_high_exit_code_is_not_reported_as_a_definite_signal(master: FakeMaster, code: int, more: str) -> None:
     end = await master.run(task(script(f"exit {code}")))
     assert end.result.reason.endswith(f"the command ended with exit code {code}{more}")
 
@@ -170,7 +171,7 @@ async def test_steps_of_a_context_share_its_files(master: FakeMaster) -> None:
     assert master.stdout(end.attempt_id, "2") == b"kept\n"
 
 
-async def test_a_held_step_is_resumed_in_its_container_though_it_is_the_only_one_there(master: FakeMaster) -> None:
+async def test_paused_step_resumes_in_its_own_unshared_container(master: FakeMaster) -> None:
     third_time = 'echo x >>tries; n=$(wc -l <tries); printf "try $n"; [ $n = 3 ]'
     steps = script("echo once >>made"), script(third_time, id="2", context="c2"), script("cat made", id="3")
     assign = await master.assign(task(*steps, hold_s=600))
@@ -208,7 +209,7 @@ async def test_contexts_of_a_shared_workspace_share_its_files(master: FakeMaster
     assert master.stdout(again.attempt_id) == b"", "an attempt begins with an empty workspace"
 
 
-async def test_the_environment_of_a_step(master: FakeMaster) -> None:
+async def test_step_environment_has_parameters_and_run_variables(master: FakeMaster) -> None:
     step = script(
         'echo "$A|$PISTAGE_PARAM_B_C|$PISTAGE_RUN_NUMBER|$PISTAGE_TASK|$PISTAGE_ATTEMPT|$PISTAGE_FENCE|$PISTAGE_STEP"',
         env={"A": "a b", "PISTAGE_FENCE": "999", "PISTAGE_EVIL": "x"},
@@ -222,32 +223,32 @@ async def test_the_environment_of_a_step(master: FakeMaster) -> None:
     assert master.stdout(end.attempt_id) == b"2026-11-23T02:15:00Z\n"
 
 
-async def test_nothing_is_to_be_read_from_stdin(master: FakeMaster) -> None:
+async def test_stdin_of_a_step_is_empty(master: FakeMaster) -> None:
     end = await master.run(task(script("cat; echo ended")))
     assert master.stdout(end.attempt_id) == b"ended\n"
 
 
-async def test_a_working_directory_is_made(master: FakeMaster) -> None:
+async def test_missing_working_directory_is_created(master: FakeMaster) -> None:
     steps = [script("pwd > where; cat where", workdir="/workspace/a/b"), script("cat a/b/where", id="2")]
     end = await master.run(task(*steps))
     assert end.result.state is State.SUCCEEDED, end.result.reason
     assert master.stdout(end.attempt_id, "2").endswith(b"/workspace/a/b\n")
 
 
-async def test_a_command_runs_as_its_words_say(master: FakeMaster) -> None:
+async def test_command_arguments_are_passed_verbatim(master: FakeMaster) -> None:
     step = Step(id="1", name="1", context="c1", entrypoint=("/bin/echo",), command=("a  b", "$HOME", "'"))
     end = await master.run(task(step))
     assert master.stdout(end.attempt_id) == b"a  b $HOME '\n"
 
 
-async def test_a_command_that_does_not_exist(master: FakeMaster) -> None:
+async def test_missing_command_fails_with_exit_code_127(master: FakeMaster) -> None:
     step = Step(id="1", name="1", context="c1", entrypoint=("/no/such/command",))
     end = await master.run(task(step))
     assert (end.result.failure, end.result.exit_code) == (FailureClass.FAILURE, 127)
     assert "/no/such/command" in end.result.reason or "exit code 127" in end.result.reason
 
 
-async def test_a_script_longer_than_the_kernel_takes_in_a_word(master: FakeMaster) -> None:
+async def test_script_longer_than_the_kernel_argument_limit_runs(master: FakeMaster) -> None:
     text = "\n".join(f"test é = 'x{number}' || echo {number}" for number in range(12_000)) + '\necho "$#"'
     assert len(text.encode()) > 300_000
     end = await master.run(task(script(text)))
@@ -256,7 +257,7 @@ async def test_a_script_longer_than_the_kernel_takes_in_a_word(master: FakeMaste
 
 
 @pytest.mark.by_day("host")
-async def test_a_failed_step_ends_its_sequence_and_says_so_of_the_rest(master: FakeMaster) -> None:
+async def test_failed_step_skips_the_rest_of_its_sequence(master: FakeMaster) -> None:
     steps = [
         script("false"),
         script("echo no", id="2"),
@@ -271,7 +272,7 @@ async def test_a_failed_step_ends_its_sequence_and_says_so_of_the_rest(master: F
 
 
 @pytest.mark.by_day("host")
-async def test_steps_go_on_after_one_that_may_fail_as_after_a_success(master: FakeMaster) -> None:
+async def test_later_steps_treat_an_allowed_failure_as_success(master: FakeMaster) -> None:
     steps = [script("exit 3", may_fail=True), script("echo on", id="2"), script("true", id="3", when=When.FAILURE)]
     end = await master.run(task(*steps))
     states = {step: event.result.state for step, event in master.steps_of(end.attempt_id).items()}
@@ -280,7 +281,7 @@ async def test_steps_go_on_after_one_that_may_fail_as_after_a_success(master: Fa
 
 
 @pytest.mark.by_day("host")
-async def test_the_failure_of_an_action_that_may_fail_ends_only_that_action(master: FakeMaster) -> None:
+async def test_allowed_failure_of_an_action_ends_only_that_action(master: FakeMaster) -> None:
     action = Block(kind="sequence", children=(script("exit 3"), script("true", id="2")), may_fail=True)
     end = await master.run(task(action, script("exit 4", id="3")))
     states = {step: event.result.state for step, event in master.steps_of(end.attempt_id).items()}
@@ -289,27 +290,27 @@ async def test_the_failure_of_an_action_that_may_fail_ends_only_that_action(mast
 
 
 @pytest.mark.by_day("host")
-async def test_a_leg_has_its_values_in_its_environment(master: FakeMaster) -> None:
+async def test_matrix_job_gets_its_values_as_environment_variables(master: FakeMaster) -> None:
     end = await master.run(task(script('echo "$PISTAGE_MATRIX_PYTHON"')), matrix={"python": "3.12 $(id)"})
     assert master.stdout(end.attempt_id) == b"3.12 $(id)\n"
 
 
 @pytest.mark.by_day("host")
-async def test_a_step_for_failures_is_skipped_when_there_is_none(master: FakeMaster) -> None:
+async def test_on_failure_step_is_skipped_without_a_failure(master: FakeMaster) -> None:
     end = await master.run(task(script("true"), script("true", id="2", when=When.FAILURE)))
     assert master.steps_of(end.attempt_id)["2"].result.reason == "no earlier step failed"
     assert end.result.state is State.SUCCEEDED
 
 
 @pytest.mark.by_day("host")
-async def test_a_condition_that_was_false_is_the_reason(master: FakeMaster) -> None:
+async def test_step_skipped_by_a_condition_reports_the_reason(master: FakeMaster) -> None:
     end = await master.run(task(script("false", skip_reason="not on this branch"), script("true", id="2")))
     assert master.steps_of(end.attempt_id)["1"].result.reason == "not on this branch"
     assert end.result.state is State.SUCCEEDED
 
 
-async def test_branches_run_at_once_and_a_failure_leaves_the_others_alone(master: FakeMaster) -> None:
-    # Each branch waits for the other: they end only if they run at the same time.
+async def test_failure_of_a_parallel_branch_does_not_stop_the_others(master: FakeMaster) -> None:
+    # Each branch waits for the other, so they finish only if they run concurrently.
     left = "touch left; while [ ! -e right ]; do sleep 0.05; done; exit 3"
     right = "touch right; while [ ! -e left ]; do sleep 0.05; done; sleep 0.2; echo right"
     branches = Block(kind="parallel", children=(script(left), script(right, id="2")))
@@ -320,7 +321,7 @@ async def test_branches_run_at_once_and_a_failure_leaves_the_others_alone(master
 
 
 @pytest.mark.by_day("host")
-async def test_an_async_step_lets_the_next_start_and_is_waited_for(master: FakeMaster) -> None:
+async def test_async_step_runs_alongside_the_next_and_is_awaited(master: FakeMaster) -> None:
     steps = [
         script("while [ ! -e go ]; do sleep 0.05; done; echo last; exit 4", is_async=True),
         script("touch go; echo first", id="2"),
@@ -341,7 +342,7 @@ async def test_concurrent_steps_of_one_context_do_not_mix_their_output(master: F
     master.check_output(end.attempt_id)
 
 
-async def test_tries_in_place_with_their_hooks(master: FakeMaster) -> None:
+async def test_step_is_retried_in_place_with_its_reentry_hook(master: FakeMaster) -> None:
     step = script(
         "echo try; n=$(cat n 2>/dev/null || echo 0); echo $((n+1)) > n; [ $n = 2 ]",
         retries=3,
@@ -355,13 +356,13 @@ async def test_tries_in_place_with_their_hooks(master: FakeMaster) -> None:
 
 
 @pytest.mark.by_day("host")
-async def test_a_step_whose_tries_all_fail_runs_its_last_hook_and_stays_failed(master: FakeMaster) -> None:
+async def test_step_out_of_retries_runs_its_failure_hook_and_fails(master: FakeMaster) -> None:
     end = await master.run(task(script("echo try; exit 5", retries=1, failed=("echo sorry", "echo again"))))
     assert master.stdout(end.attempt_id) == b"try\ntry\nsorry\nagain\n"
     assert end.result.exit_code == 5
 
 
-async def test_a_step_that_runs_too_long_is_stopped_and_what_follows_it_knows(master: FakeMaster) -> None:
+async def test_step_timeout_stops_the_step_and_counts_as_a_failure(master: FakeMaster) -> None:
     text = "trap 'echo stopped; exit 9' TERM; echo started; while :; do sleep 0.1; done"
     steps = [script(text, timeout_s=3.0), script("echo after", id="2", when=When.FAILURE)]
     end = await master.run(task(*steps))
@@ -380,7 +381,7 @@ async def test_a_step_that_ignores_the_stop_signal_is_killed(master: FakeMaster)
 
 
 @pytest.mark.by_day("host")
-async def test_a_task_that_runs_too_long(master: FakeMaster) -> None:
+async def test_task_timeout_fails_the_task(master: FakeMaster) -> None:
     end = await master.run(task(script("sleep 100"), script("echo never", id="2"), timeout_s=1.0))
     assert (end.result.state, end.result.failure) == (State.FAILED, FailureClass.TIMEOUT)
     assert end.result.reason == "the task exceeded its timeout of 1 s"
@@ -388,7 +389,7 @@ async def test_a_task_that_runs_too_long(master: FakeMaster) -> None:
 
 
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own", "shared"])
-async def test_cancelling_stops_kills_and_only_then_says_so(master: FakeMaster, is_shared: bool) -> None:
+async def test_cancellation_is_reported_only_after_the_step_stops(master: FakeMaster, is_shared: bool) -> None:
     text = "trap 'echo cleaning up; exit 0' TERM; echo started; while :; do sleep 0.1; done"
     steps = [script(text), *([script("echo unmade", id="2", when=When.ALWAYS)] if is_shared else [])]
     assign = await master.assign(task(*steps))
@@ -405,9 +406,7 @@ async def test_cancelling_stops_kills_and_only_then_says_so(master: FakeMaster, 
 
 
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own", "shared"])
-async def test_a_program_that_a_script_has_started_is_asked_to_stop_and_may_save(
-    master: FakeMaster, is_shared: bool
-) -> None:
+async def test_child_process_gets_sigterm_and_time_to_clean_up(master: FakeMaster, is_shared: bool) -> None:
     saves = "trap 'sleep 0.1; echo saved; exit 0' TERM; echo on; while :; do sleep 0.1; done"
     steps = [script(f'sh -c "{saves}"\necho never'), *([script("true", id="2")] if is_shared else [])]
     assign = await master.assign(task(*steps))
@@ -418,13 +417,15 @@ async def test_a_program_that_a_script_has_started_is_asked_to_stop_and_may_save
     assert master.stdout(assign.attempt_id) == b"on\nsaved\n"
 
 
-async def test_a_process_left_behind_does_not_hold_its_step(master: FakeMaster) -> None:
+async def test_background_process_does_not_block_its_step(master: FakeMaster) -> None:
     end = await master.run(task(script("sleep 60 & echo started"), script("echo next", id="2")))
     assert (master.stdout(end.attempt_id), master.stdout(end.attempt_id, "2")) == (b"started\n", b"next\n")
 
 
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own", "shared"])
-async def test_a_command_beside_a_step_has_its_place_and_exact_streams(master: FakeMaster, is_shared: bool) -> None:
+async def test_debug_command_runs_in_the_step_environment_with_exact_streams(
+    master: FakeMaster, is_shared: bool
+) -> None:
     waits = "echo mine >file; id -u >user; mkfifo go; echo ready; cat go"
     step = script(waits, env={"A": "a b"}, workdir="/workspace/below")
     assign = await master.assign(task(step, *([script("true", id="2")] if is_shared else [])))
@@ -445,10 +446,10 @@ async def test_a_command_beside_a_step_has_its_place_and_exact_streams(master: F
     assert master.stdout(assign.attempt_id) == b"ready\nopened\n"
 
 
-async def test_a_shell_has_a_terminal_and_ends_with_its_task(
+async def test_debug_shell_has_a_terminal_and_ends_with_its_task(
     master: FakeMaster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pistage.agent.attempt.shells._REASON_S", 120.0)  # a busy engine tells late of the end
+    monkeypatch.setattr("pistage.agent.attempt.shells._REASON_S", 120.0)  # a busy engine reports the exit late
     assign = await master.assign(task(script("sleep 1000")))
     terminal = ShellTerminal(rows=24, columns=91, name="vt100")
     async with master.shell(assign, terminal=terminal) as shell:
@@ -471,7 +472,7 @@ async def test_a_shell_has_a_terminal_and_ends_with_its_task(
 
 
 @pytest.mark.by_day("host")
-async def test_a_repeated_assignment_is_not_a_second_execution(master: FakeMaster) -> None:
+async def test_repeated_assignment_runs_only_once(master: FakeMaster) -> None:
     assign = await master.assign(task(script("echo once; sleep 0.5")))
     await master.send(assign)
     await master.until(lambda: master.heard(StepStarted))
@@ -481,7 +482,7 @@ async def test_a_repeated_assignment_is_not_a_second_execution(master: FakeMaste
     assert sum(isinstance(event, Accepted) for event in master.events) == 1
 
 
-async def test_output_reaches_a_master_that_was_away(master: FakeMaster) -> None:
+async def test_logs_reach_the_master_after_a_reconnect(master: FakeMaster) -> None:
     text = "i=0; while [ $i -lt 20 ]; do echo line $i; i=$((i+1)); sleep 0.05; done"
     assign = await master.assign(task(script(text)))
     await master.until(lambda: b"line 2" in master.stdout(assign.attempt_id))
@@ -492,14 +493,14 @@ async def test_output_reaches_a_master_that_was_away(master: FakeMaster) -> None
     master.check_output(assign.attempt_id)
 
 
-async def test_many_attempts_at_once_keep_their_output_apart(master: FakeMaster) -> None:
+async def test_concurrent_attempts_do_not_mix_their_logs(master: FakeMaster) -> None:
     assigns = [await master.assign(task(script('echo "$PISTAGE_RUN_ID"'))) for _ in range(nightly.seeds(5, 12))]
     ends = await asyncio.gather(*(master.finished(assign) for assign in assigns))
     for assign, end in zip(assigns, ends, strict=True):
         assert master.stdout(end.attempt_id) == f"{assign.run_id}\n".encode()
 
 
-async def test_output_that_no_master_may_keep_fails_the_step_with_the_reason(master: FakeMaster) -> None:
+async def test_permanently_rejected_logs_fail_the_step(master: FakeMaster) -> None:
     refusal = OutputRefused(attempt_id="", step="", stream=1, reason="the run printed more than 1 GiB", is_final=True)
     assign = await master.assign(task(script("echo start; while :; do echo more; sleep 0.1; done")))
     await master.until(lambda: b"start" in master.stdout(assign.attempt_id))

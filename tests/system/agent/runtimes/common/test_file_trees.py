@@ -1,4 +1,4 @@
-"""Files where steps run are found, read and written in the same way by every runtime."""
+"""Tests that every runtime finds, reads and writes the files of a workspace or container in the same way."""
 
 import asyncio
 import os
@@ -69,7 +69,7 @@ class Printed:
 
 
 class Room:
-    """An attempt in a runtime, without an agent around it."""
+    """An attempt that runs directly on a runtime, without an agent."""
 
     def __init__(self, executor: Executor, task: Task) -> None:
         self.executor = executor
@@ -77,7 +77,7 @@ class Room:
         self._number = 0
 
     async def run(self, text: str) -> str:
-        """What a script of the first step's container prints."""
+        """Run a script in the first step's container and return its stdout."""
         self._number += 1
         step = next(self.task.steps())
         command = StepCommand(key=str(self._number), script=text, workdir=step.workdir, user=step.user)
@@ -108,7 +108,7 @@ async def room(
     request: pytest.FixtureRequest, runtime: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Room]:
     (tmp_path / "home").mkdir()
-    monkeypatch.setenv("HOME", str(tmp_path / "home"))  # of plain processes
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))  # used by the runtimes without containers
     fields = {"image": "busybox"} | getattr(request, "param", {})
     user, image = fields.get("user"), fields["image"]
     values: dict[str, object] = {
@@ -186,7 +186,7 @@ async def test_files_of_the_workspace_are_found_and_read(room: Room) -> None:
     assert await contents_of(tree, files) == "ü".encode() + b"hello" + b"x" + bytes(3_000_000)
 
 
-async def test_a_file_that_is_not_as_it_was_found_is_named(room: Room) -> None:
+async def test_file_changed_after_listing_raises_an_error(room: Room) -> None:
     await room.run("echo one >a; echo two >b")
     tree = await room.executor.workspace()
     found = list((await tree.find(Selection(["*"]))).entries)
@@ -207,7 +207,7 @@ ENTRIES = [
 ]
 
 
-async def test_files_are_written_as_they_were(room: Room, tmp_path: Path) -> None:
+async def test_written_files_keep_their_content_and_metadata(room: Room, tmp_path: Path) -> None:
     tree = await room.executor.workspace()
     (tmp_path / "piece").write_bytes(b"lo!")
     await tree.write(ENTRIES, pieces(b"hel", tmp_path / "piece", b"\n"))
@@ -236,7 +236,7 @@ async def test_written_files_belong_to_the_user_of_the_steps(room: Room) -> None
     assert home or os.geteuid() == 0
 
 
-async def test_what_a_step_sees_is_found_by_absolute_paths(room: Room) -> None:
+async def test_files_visible_to_a_step_are_found_by_absolute_path(room: Room) -> None:
     await room.run("mkdir -p ~/.cache-of-a-test ${TMPDIR:-/tmp}/of-a-test; echo home >~/.cache-of-a-test/x")
     files = await room.executor.files_of(next(room.task.steps()))
     home = (await files.home()).strip("/")
@@ -248,7 +248,7 @@ async def test_what_a_step_sees_is_found_by_absolute_paths(room: Room) -> None:
     assert (await files.find(Selection(["no/such/place"]))).entries == []
 
 
-async def test_a_link_is_no_way_out_of_the_workspace(room: Room, runtime: str, tmp_path: Path) -> None:
+async def test_symlink_cannot_escape_the_workspace(room: Room, runtime: str, tmp_path: Path) -> None:
     (tmp_path / "outside").mkdir()
     (tmp_path / "outside/secret").write_text("secret")
     outside = tmp_path / "outside" if runtime not in WITH_IMAGES else "/etc"
@@ -256,14 +256,14 @@ async def test_a_link_is_no_way_out_of_the_workspace(room: Room, runtime: str, t
     tree = await room.executor.workspace()
     assert [entry.kind for entry in (await tree.find(Selection(["out"]))).entries] == [FileKind.LINK]
     if runtime in WITH_IMAGES:
-        return  # what it leads to is the container's own
+        return  # the link's target is inside the container
     assert (await tree.find(Selection(["out/secret", "out/*"]))).entries == []
     with pytest.raises(ExecutionError, match="cannot be written"):
         await tree.write([BundleEntry(path="out/x", size=1)], pieces(b"x"))
     assert sorted(path.name for path in (tmp_path / "outside").iterdir()) == ["secret"]
 
 
-async def test_files_that_the_machine_has_are_left_as_they_are(tmp_path: Path) -> None:
+async def test_existing_host_files_are_not_overwritten(tmp_path: Path) -> None:
     machine, workspace, large = tmp_path / "machine", tmp_path / "workspace", bytes(5_000_000)
     for directory in (machine, workspace):
         (directory / "a").mkdir(parents=True)

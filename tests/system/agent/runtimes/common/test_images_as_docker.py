@@ -1,4 +1,4 @@
-"""The same registry serves the engine and Pistage: both take the same image, and read the same from it."""
+"""Differential tests: Docker and the `oci` image store pull from one fake registry and must read each image alike."""
 
 import asyncio
 import bz2
@@ -34,7 +34,7 @@ on_amd64 = pytest.mark.skipif(HERE != "amd64", reason="names the relatives of am
 
 
 class Judges:
-    """A registry, and what the engine and the store of oci make of its images."""
+    """A fake registry with the two clients under comparison: Docker and the `oci` image store."""
 
     def __init__(self, registry: FakeRegistry, store: ImageStore, engine: str) -> None:
         self.registry, self.store, self.engine = registry, store, engine
@@ -69,7 +69,7 @@ class Judges:
         return None if process.returncode else printed
 
     async def agreed(self, name: str = "") -> dict[str, Any] | None:
-        """What both say of the image; None if both refuse it."""
+        """Assert that both clients read the image alike, and return its settings, or None if both reject it."""
         name, theirs, ours, why = name or f"{self.registry.address}/case", None, None, ""
         if await self.docker("pull", name) is not None:
             (known,) = json.loads(await self.docker("image", "inspect", name) or b"")
@@ -115,13 +115,13 @@ async def judges(engine: str, tmp_path: Path) -> AsyncIterator[Judges]:
         ('"config": {"Cmd": {}}', None),
     ],
 )
-async def test_a_configuration_is_read_as_go_reads_it(judges: Judges, config: str, user: str | None) -> None:
+async def test_image_configuration_is_parsed_as_go_parses_it(judges: Judges, config: str, user: str | None) -> None:
     judges.image(config)
     assert (await judges.agreed() or {}).get("user") == user
 
 
 @pytest.mark.parametrize("seed", range(nightly.seeds(3, 60)))
-async def test_any_spelling_and_repetition_of_keys_means_the_same(judges: Judges, seed: int) -> None:
+async def test_key_case_and_duplicate_keys_are_handled_as_in_docker(judges: Judges, seed: int) -> None:
     rng = random.Random(seed)
     values = {
         "User": ["7", "8"],
@@ -152,19 +152,19 @@ async def test_any_spelling_and_repetition_of_keys_means_the_same(judges: Judges
         ('size"', 'size": -1, "length"'),
     ],
 )
-async def test_a_manifest_is_read_as_go_reads_it(judges: Judges, usual: str, written: str) -> None:
+async def test_manifest_is_parsed_as_go_parses_it(judges: Judges, usual: str, written: str) -> None:
     judges.image(respell=lambda text: text.replace(usual, written))
     assert await judges.agreed()
 
 
 @pytest.mark.parametrize(("written", "user"), [("app:", "app"), (":77", "0:77"), (":", ""), ("0120", "120")])
-async def test_the_user_has_no_empty_part_or_leading_zero(judges: Judges, written: str, user: str) -> None:
+async def test_image_user_is_normalized(judges: Judges, written: str, user: str) -> None:
     judges.image(f'"config": {{"User": "{written}"}}')
     assert (await judges.store.ensure("test", f"{judges.registry.address}/case", None)).configuration.user == user
 
 
 @on_amd64
-async def test_of_newer_variants_the_oldest_is_taken(judges: Judges) -> None:
+async def test_oldest_variant_is_chosen_if_all_are_newer(judges: Judges) -> None:
     platforms = {one: {"architecture": "amd64", "variant": f"v{one}"} for one in "423"}
     entries = [judges.image(f'"config": {{"User": "{at}"}}') | {"platform": one} for at, one in platforms.items()]
     judges.put(INDEX, {"manifests": entries}, "latest")
@@ -194,13 +194,13 @@ async def test_an_image_is_pulled_through_proxies_and_object_stores(judges: Judg
     ("platforms", "user"),
     [
         ([None, {"architecture": "amd64", "os": "linux", "variant": None}], "1"),
-        ([{}, {"Architecture": "X86_64", "OS": "linux"}], "1"),  # an os "Linux" crashes Docker 20.10
+        ([{}, {"Architecture": "X86_64", "OS": "linux"}], "1"),  # an `os` value of "Linux" crashes Docker 20.10
         ([{"architecture": "386", "os": "linux"}, {"architecture": "amd64", "os": "linux"}], "1"),
         ([{"architecture": "amd64", "os": "windows"}, {"architecture": "x86-64", "os": "linux"}], "1"),
         ([{"architecture": "arm64", "os": "linux"}, {"architecture": "unknown", "os": "unknown"}], None),
     ],
 )
-async def test_the_same_entry_of_an_index_is_taken(judges: Judges, platforms: list[Any], user: str | None) -> None:
+async def test_index_entry_is_chosen_as_in_docker(judges: Judges, platforms: list[Any], user: str | None) -> None:
     entries = [judges.image(f'"config": {{"User": "{at}"}}') | {"platform": one} for at, one in enumerate(platforms)]
     judges.put(INDEX, {"schemaVersion": 2, "mediaType": INDEX, "manifests": entries}, "latest")
     assert (await judges.agreed() or {}).get("user") == user
@@ -216,7 +216,9 @@ async def test_the_same_entry_of_an_index_is_taken(judges: Judges, platforms: li
         (None, lzma.compress, True),
     ],
 )
-async def test_the_same_layers_are_taken(judges: Judges, length: int | None, pack: Any, is_taken: bool) -> None:
+async def test_layers_are_accepted_or_rejected_as_in_docker(
+    judges: Judges, length: int | None, pack: Any, is_taken: bool
+) -> None:
     judges.image(tar=TAR[:length], pack=pack)
     assert bool(await judges.agreed()) == is_taken
 
@@ -230,7 +232,7 @@ async def test_the_same_layers_are_taken(judges: Judges, length: int | None, pac
     ],
 )
 @pytest.mark.parametrize("is_redirected", [False, True])
-async def test_a_public_image_is_pulled_wherever_its_challenge_is(
+async def test_public_image_is_pulled_with_unusual_auth_challenges(
     judges: Judges, headers: list[str], elsewhere: int, is_redirected: bool
 ) -> None:
     async def gate(request: web.BaseRequest) -> web.StreamResponse:

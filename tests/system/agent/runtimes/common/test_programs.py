@@ -1,4 +1,6 @@
-"""Scripts run with the same words, input and files on every runtime; requirements are installed once."""
+"""Tests that scripts get the same arguments, stdin and files on every runtime, and that requirements are installed
+once.
+"""
 
 import asyncio
 import io
@@ -66,7 +68,7 @@ async def agent(request: pytest.FixtureRequest, start_agent: StartAgent, tmp_pat
 
 
 @pytest.mark.usefixtures("agent")
-async def test_no_shell_looks_into_arguments_or_code(master: FakeMaster) -> None:
+async def test_arguments_and_code_are_not_expanded_by_a_shell(master: FakeMaster) -> None:
     text = 'for word; do printf "%s|" "$word"; done # {{ .x }} $(exit 1)\n'
     end = await master.run(task(program(text, *ARGUMENTS)))
     assert end.result.state is State.SUCCEEDED, end.result.reason
@@ -94,7 +96,7 @@ async def test_a_script_of_one_megabyte_runs_in_the_workspace(master: FakeMaster
 
 
 @pytest.mark.usefixtures("agent")
-async def test_several_share_a_container_and_are_tried_again_in_place(master: FakeMaster) -> None:
+async def test_scripts_share_a_container_and_are_retried_in_place(master: FakeMaster) -> None:
     steps = (
         program('echo "$1" >>tries; [ "$(wc -l <tries)" -ge 3 ] || exit 9', "one", retries=2, reentry=("echo again",)),
         script("cat tries", id="2"),
@@ -107,7 +109,7 @@ async def test_several_share_a_container_and_are_tried_again_in_place(master: Fa
 
 
 @pytest.mark.usefixtures("agent")
-async def test_the_exit_code_of_a_script_is_that_of_its_step(master: FakeMaster) -> None:
+async def test_script_exit_code_becomes_the_step_exit_code(master: FakeMaster) -> None:
     end = await master.run(task(program("echo no >&2; exit 7")))
     assert (end.result.state, end.result.exit_code) == (State.FAILED, 7)
     assert master.stderr(end.attempt_id) == b"no\n"
@@ -115,7 +117,7 @@ async def test_the_exit_code_of_a_script_is_that_of_its_step(master: FakeMaster)
 
 @pytest.mark.engine
 @pytest.mark.usefixtures("docker_agent")
-async def test_any_user_of_an_image_can_read_the_script_and_write_to_the_workspace(master: FakeMaster) -> None:
+async def test_non_root_user_can_read_the_script_and_write_to_the_workspace(master: FakeMaster) -> None:
     step = program("id -u; cat; touch here", stdin=b"read\n")
     end = await master.run(task(step, image="nonroot:1"))
     assert end.result.state is State.SUCCEEDED, master.stderr(end.attempt_id)
@@ -124,7 +126,7 @@ async def test_any_user_of_an_image_can_read_the_script_and_write_to_the_workspa
 
 @pytest.mark.engine
 @pytest.mark.usefixtures("docker_agent")
-async def test_an_image_without_a_shell_runs_it_all_the_same(master: FakeMaster) -> None:
+async def test_script_runs_in_an_image_without_a_shell(master: FakeMaster) -> None:
     made = Program(language="x", text="echo it ran $1", command=("/busybox", "sh"), args=("here",))
     step = Step(id="1", name="1", context="c1", program=made)
     end = await master.run(task(step, image="noshell:1"))
@@ -133,13 +135,13 @@ async def test_an_image_without_a_shell_runs_it_all_the_same(master: FakeMaster)
 
 @pytest.mark.engine
 @pytest.mark.usefixtures("docker_agent")
-async def test_an_interpreter_that_the_image_lacks_is_127(master: FakeMaster) -> None:
+async def test_interpreter_missing_from_the_image_gives_exit_code_127(master: FakeMaster) -> None:
     end = await master.run(task(program("x", language="python3")))
     assert (end.result.state, end.result.exit_code) == (State.FAILED, 127)
     assert "python3" in end.result.reason
 
 
-async def test_a_language_that_the_agent_lacks_is_refused(master: FakeMaster, start_agent: StartAgent) -> None:
+async def test_language_without_an_interpreter_is_rejected(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent("sandbox")
     end = await master.run(task(program("x", language="cobol")))
     assert end.result.failure is FailureClass.REFUSED
@@ -147,7 +149,7 @@ async def test_a_language_that_the_agent_lacks_is_refused(master: FakeMaster, st
 
 
 @pytest.mark.parametrize(("runtime", "installs"), [("sandbox", {"sh"}), ("host", {"sh", "shell"})])
-async def test_an_agent_says_for_which_of_them_it_can_install_requirements(
+async def test_agent_reports_the_languages_it_can_install_requirements_for(
     master: FakeMaster, start_agent: StartAgent, tmp_path: Path, runtime: str, installs: set[str]
 ) -> None:
     await start_agent(runtime, languages={"shell": {"command": ["/bin/sh"]}, "sh": {"packages": str(tmp_path)}})
@@ -155,7 +157,7 @@ async def test_an_agent_says_for_which_of_them_it_can_install_requirements(
     assert set(info_of(master).installs) & {"sh", "shell"} == installs
 
 
-async def test_an_agent_says_which_interpreters_it_has(master: FakeMaster, start_agent: StartAgent) -> None:
+async def test_agent_reports_its_interpreters(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent("sandbox", languages={"shell": {"command": ["/bin/sh", "-x"]}, "node": {"command": ["/no/node"]}})
     languages = info_of(master).languages
     assert {"sh", "shell"} <= set(languages)
@@ -164,7 +166,7 @@ async def test_an_agent_says_which_interpreters_it_has(master: FakeMaster, start
     assert master.stderr(end.attempt_id) == b"+ echo a\n"
 
 
-def test_an_interpreter_outside_of_what_a_sandbox_sees_is_none(tmp_path: Path) -> None:
+def test_interpreter_invisible_in_the_sandbox_is_not_offered(tmp_path: Path) -> None:
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin" / "node").symlink_to("/bin/sh")
     own = tmp_path / "bin" / "own"
@@ -176,7 +178,7 @@ def test_an_interpreter_outside_of_what_a_sandbox_sees_is_none(tmp_path: Path) -
     assert Interpreters(settings, path=path, within=("/usr", "/bin")).names() == ("node",)
 
 
-def test_an_archive_holds_files_that_all_may_read_and_nothing_else() -> None:
+def test_script_archive_has_only_the_expected_world_readable_files() -> None:
     made = Program(language="node", text="x", ending=".mjs", stdin="AAE=", requirements=("a",), installer=Installer.NPM)
     with tarfile.open(fileobj=io.BytesIO(programs.archive_of(made, "/pistage/1-retry1", "/pistage/packages/k"))) as tar:
         members = {member.name: member for member in tar.getmembers()}
@@ -197,7 +199,7 @@ def test_an_archive_holds_files_that_all_may_read_and_nothing_else() -> None:
 NEEDY = Program(language="python", text="", command=("python3",), requirements=("b", "a"), installer=Installer.PIP)
 
 
-def test_the_key_of_packages_covers_everything_that_affects_them(tmp_path: Path) -> None:
+def test_package_key_covers_everything_that_affects_the_packages(tmp_path: Path) -> None:
     def key(made: Program = NEEDY, where: str = "image", **source: object) -> str:
         return programs.packages_key(made, [where], Interpreter.model_validate(source))
 
@@ -207,7 +209,7 @@ def test_the_key_of_packages_covers_everything_that_affects_them(tmp_path: Path)
     assert len({key(), key(other), key(where="i"), key(index="http://i"), key(packages=tmp_path)}) == 5
 
 
-async def test_a_removal_that_was_left_in_the_middle_takes_nothing_from_who_installs_next(
+async def test_cancelled_removal_does_not_delete_a_later_installation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = AgentConfig(data_dir=tmp_path)
@@ -234,13 +236,13 @@ async def test_a_removal_that_was_left_in_the_middle_takes_nothing_from_who_inst
     assert (files / "whole").exists()
 
 
-def test_nothing_but_requirements_follows_the_installers_own_options() -> None:
+def test_only_requirements_follow_the_installer_options() -> None:
     words = programs.install_argv(NEEDY, ("python3",), Interpreter(index="https://i"), packages="/p", index="/i")
     assert words[:4] == ["python3", "-m", "pip", "install"]
     assert words[-5:] == ["--index-url", "https://i", "--", "b", "a"]
 
 
-def test_an_index_without_tls_is_believed_since_who_runs_the_agent_named_it() -> None:
+def test_configured_http_index_is_a_trusted_host() -> None:
     index = "http://u:p@i.example:3141/root/pypi"
     words = programs.install_argv(NEEDY, ("python3",), Interpreter(index=index), packages="/p", index="/i")
     assert words[-7:] == ["--index-url", index, "--trusted-host", "i.example:3141", "--", "b", "a"]
@@ -250,9 +252,7 @@ def test_an_index_without_tls_is_believed_since_who_runs_the_agent_named_it() ->
     ("requirement", "file"),
     [("a", "a-1.10.0.tgz"), ("a@1.9.0", "a-1.9.0.tgz"), ("@s/b", "s-b-2.0.0.tgz"), ("a@1.8.0", None), ("c", None)],
 )
-def test_npms_packages_in_a_directory_are_found_by_name_and_version(
-    tmp_path: Path, requirement: str, file: str | None
-) -> None:
+def test_npm_tarballs_are_found_by_name_and_version(tmp_path: Path, requirement: str, file: str | None) -> None:
     for name in ("a-1.9.0.tgz", "a-1.10.0.tgz", "a-1.10.0-rc1.tgz", "a-b-3.0.0.tgz", "s-b-2.0.0.tgz", "other.txt"):
         (tmp_path / name).touch()
     if file is None:
@@ -263,7 +263,7 @@ def test_npms_packages_in_a_directory_are_found_by_name_and_version(
 
 
 class Shelf:
-    """Packages whose making is counted, and waits for `go`."""
+    """A package cache with fake installations, which are recorded and wait for `go`."""
 
     def __init__(self, root: Path) -> None:
         self.packages = Packages(root, self._remove)
@@ -299,7 +299,7 @@ class Shelf:
         await self.packages.ensure(key, holder, is_there=is_there, make=make)
 
 
-async def test_packages_are_made_once_for_all_who_ask(tmp_path: Path) -> None:
+async def test_concurrent_attempts_install_packages_once(tmp_path: Path) -> None:
     shelf = Shelf(tmp_path / "p")
     shelf.go.clear()
     async with asyncio.TaskGroup() as group:
@@ -307,12 +307,12 @@ async def test_packages_are_made_once_for_all_who_ask(tmp_path: Path) -> None:
             group.create_task(shelf.ensure("k", f"attempt {number}"))
         shelf.go.set()
     assert shelf.made == ["k"]
-    again = Shelf(tmp_path / "p")  # the agent was started again
+    again = Shelf(tmp_path / "p")  # simulates an agent restart
     await again.ensure("k", "attempt 9")
     assert again.made == []
 
 
-async def test_packages_whose_making_failed_are_made_anew(tmp_path: Path) -> None:
+async def test_failed_installation_is_retried_by_the_next_attempt(tmp_path: Path) -> None:
     shelf = Shelf(tmp_path)
     shelf.fault = ExecutionError(FailureClass.FAILURE, "no")
     with pytest.raises(ExecutionError):
@@ -333,7 +333,7 @@ async def test_the_least_recently_used_packages_are_removed_unless_in_use(
         os.utime(mark, (age, age))
     for key in ("busy", "old", "new"):
         shelf.packages.let_go(f"of {key}")
-    shelf.in_use.add("busy")  # as far as the engine knows
+    shelf.in_use.add("busy")  # in use according to the engine
     shelf.removed.clear()
     await shelf.ensure("newest", "x")
     assert {mark.name for mark in tmp_path.iterdir()} == {"held.ready", "busy.ready", "new.ready", "newest.ready"}
@@ -341,7 +341,7 @@ async def test_the_least_recently_used_packages_are_removed_unless_in_use(
 
 
 async def with_an_old_set(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Shelf:
-    """One that nobody holds, and that goes when there is another."""
+    """Return a cache with one unused package set, which is evicted when another is installed."""
     monkeypatch.setattr(limits, "PACKAGES_KEPT_MAX", 1)
     shelf = Shelf(directory)
     await shelf.ensure("old", "one")
@@ -350,7 +350,7 @@ async def with_an_old_set(directory: Path, monkeypatch: pytest.MonkeyPatch) -> S
     return shelf
 
 
-async def test_a_set_that_is_asked_for_while_it_is_removed_is_made_anew_and_kept(
+async def test_package_set_requested_during_its_removal_is_reinstalled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shelf = await with_an_old_set(tmp_path, monkeypatch)
@@ -368,9 +368,7 @@ async def test_a_set_that_is_asked_for_while_it_is_removed_is_made_anew_and_kept
     assert (shelf.made, "old" in shelf.removed) == (["old", "new", "old"], False)
 
 
-async def test_a_set_that_could_not_be_removed_is_looked_at_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_failed_removal_of_a_package_set_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shelf = await with_an_old_set(tmp_path, monkeypatch)
     shelf.faulty.add("old")
     with pytest.raises(ExecutionError):
@@ -394,7 +392,7 @@ def needy(text: str, *requirements: str) -> Step:
     return Step(id="1", name="1", context="c1", program=made)
 
 
-async def test_a_sandbox_installs_from_a_directory_only_and_says_so(
+async def test_sandbox_rejects_requirements_without_a_package_directory(
     master: FakeMaster, start_agent: StartAgent
 ) -> None:
     await start_agent("sandbox")
@@ -424,14 +422,14 @@ async def test_scripts_cannot_change_their_packages(
     image = "python:3.12-slim"
     end = await master.run(task(needy(text, "greeting==1.0.0"), image=image))
     said = master.stdout(end.attempt_id)
-    # A plain process is the agent's user, who owns them.
+    # On the `host` runtime a script runs as the agent's user, who owns the packages.
     assert said == b"hello x from 1.0.0\n" + (b"" if runtime == "host" else b"30\n"), end.result.reason
 
 
 HANGS = ("/bin/sh", "-c", "echo installing; sleep 600", "sh")
 
 
-async def test_an_installation_ends_with_the_attempt_that_waits_for_it(
+async def test_cancelling_the_attempt_stops_its_installation(
     master: FakeMaster, runtime: str, start_agent: StartAgent, tmp_path: Path
 ) -> None:
     languages = {"slow": {"command": HANGS, "packages": str(tmp_path)}}
@@ -462,12 +460,12 @@ async def containers_of(agent: AgentService) -> list[str]:
     return [one["Names"][0] for one in found if one["State"] == "running"]
 
 
-async def test_files_of_a_script_go_with_its_attempt(
+async def test_script_files_are_read_only_and_removed_with_the_attempt(
     master: FakeMaster, start_agent: StartAgent, tmp_path: Path
 ) -> None:
     await start_agent("sandbox")
     end = await master.run(task(program('stat -c %a "$0"; echo x >"$0"', stdin=b"a")))
     assert stat.S_IMODE(int(master.stdout(end.attempt_id), 8)) == 0o644
     assert b"Read-only file system" in master.stderr(end.attempt_id)
-    assert end.result.state is State.FAILED  # so it was removed before that was told
+    assert end.result.state is State.FAILED  # the files are removed before the result is reported
     assert end.attempt_id not in [one.name for one in (tmp_path / "agent" / "workspaces").iterdir()]

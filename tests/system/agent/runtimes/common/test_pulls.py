@@ -1,4 +1,4 @@
-"""A pull is reported while it lasts, is noted at the step that follows, and is named by a timeout."""
+"""Tests that an image pull appears in progress events, in the next step's note and in the reason of a timeout."""
 
 import asyncio
 import random
@@ -21,7 +21,7 @@ from tests.support.oci_images import FakeRegistry, Layer, entry
 pytestmark = [pytest.mark.engine, pytest.mark.parametrize("runtime", ["docker", "oci"])]
 
 
-async def test_all_who_wait_for_a_pull_report_its_progress(
+async def test_attempts_waiting_for_a_pull_report_its_progress(
     runtime: str, master: FakeMaster, start_agent: StartAgent, engine: str, tmp_path: Path
 ) -> None:
     shell = entry("bin/busybox", Path(str(find_tool("busybox"))).read_bytes(), mode=0o755)

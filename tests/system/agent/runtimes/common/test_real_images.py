@@ -1,4 +1,4 @@
-"""The images of `scripts/engine real-images`: their toolchains build and run programs, on an engine and with runc."""
+"""Tests that the toolchain images from `scripts/engine real-images` build and run programs on `docker` and `oci`."""
 
 from collections.abc import AsyncIterator
 from pathlib import Path

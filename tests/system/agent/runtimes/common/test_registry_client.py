@@ -1,4 +1,6 @@
-"""The registry client against the real registry program, and behind a front that misbehaves as others do."""
+"""Tests of the image registry client against a real registry, and against proxies that imitate other registries'
+faults.
+"""
 
 import asyncio
 import json
@@ -104,7 +106,7 @@ async def refusal(client: RegistryClient, image: str, auth: RegistryAuth | None 
     return raised.value.reason
 
 
-async def test_an_image_says_how_it_is_run(registry: Stocked) -> None:
+async def test_image_configuration_is_read_from_the_registry(registry: Stocked) -> None:
     expected = ImageConfiguration(
         digest=registry.digests["tool"],
         entrypoint=("/tool",),
@@ -122,7 +124,7 @@ async def test_an_image_says_how_it_is_run(registry: Stocked) -> None:
 
 
 @pytest.mark.parametrize("tag", ["oci", "docker"])
-async def test_a_list_gives_the_image_of_the_platform(registry: Stocked, tag: str) -> None:
+async def test_manifest_list_resolves_to_the_image_for_the_platform(registry: Stocked, tag: str) -> None:
     async with a_client(f"http://{registry.address}") as client:
         for architecture in ("amd64", "arm64"):
             found = await client.configuration(f"team/both:{tag}", ImagePlatform(architecture=architecture))
@@ -132,7 +134,7 @@ async def test_a_list_gives_the_image_of_the_platform(registry: Stocked, tag: st
 
 
 @pytest.mark.parametrize("way", ["password", "token"])
-async def test_a_private_image_is_known_to_its_login_alone(registry: Stocked, way: str) -> None:
+async def test_private_image_requires_the_right_credentials(registry: Stocked, way: str) -> None:
     port = free_port()
     tokens = TokenService(registry.home, port)
     with a_registry(registry.home, auth=tokens.auth if way == "token" else with_passwords(registry.home)) as address:
@@ -145,7 +147,7 @@ async def test_a_private_image_is_known_to_its_login_alone(registry: Stocked, wa
                 assert (await client.configuration("tool", AMD64)).user == "7:7"
 
 
-async def test_tls_is_checked_and_never_given_up(registry: Stocked, tmp_path: Path) -> None:
+async def test_tls_is_verified_without_falling_back_to_http(registry: Stocked, tmp_path: Path) -> None:
     trustme.CA().issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "server.pem")
     with a_registry(registry.home, tls=tmp_path / "server.pem") as address:
         async with a_client(f"https://{address}") as client:
@@ -154,7 +156,7 @@ async def test_tls_is_checked_and_never_given_up(registry: Stocked, tmp_path: Pa
         assert "does not support TLS" in await refusal(client, "tool")
 
 
-async def test_an_authority_of_the_operators_own_is_trusted(
+async def test_custom_ca_certificate_is_trusted(
     registry: Stocked, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     authority = trustme.CA()
@@ -166,7 +168,7 @@ async def test_an_authority_of_the_operators_own_is_trusted(
             assert (await client.configuration("tool", AMD64)).user == "7:7"
 
 
-async def test_a_store_that_the_registry_names_gets_no_login(registry: Stocked) -> None:
+async def test_credentials_are_not_sent_to_a_redirect_target(registry: Stocked) -> None:
     seen = []
 
     async def store(request: web.Request) -> web.Response:
@@ -183,10 +185,10 @@ async def test_a_store_that_the_registry_names_gets_no_login(registry: Stocked) 
     async with serving(store) as stored, serving(front) as url, a_client(url) as client:
         assert (await client.configuration("tool", AMD64, LOGIN)).user == "7:7"
         assert "answered 401" in await refusal(client, "team/tool", LOGIN)
-    assert seen == [None] * 4  # the last asks for an anonymous token
+    assert seen == [None] * 4  # the last request is for an anonymous token
 
 
-async def test_each_origin_gets_its_own_token_and_only_the_first_one_a_login(registry: Stocked) -> None:
+async def test_redirect_target_gets_only_an_anonymous_token(registry: Stocked) -> None:
     seen: set[tuple[str, str, str | None]] = set()
 
     async def front(request: web.Request) -> web.Response:
@@ -201,7 +203,8 @@ async def test_each_origin_gets_its_own_token_and_only_the_first_one_a_login(reg
         seen.add(("second", request.path[:3], request.headers.get("Authorization")))
         if "team" in request.path:
             return web.Response(status=401, headers={"WWW-Authenticate": "Basic"})
-        if request.headers.get("Authorization") != "Bearer public":  # it names the realm that knows the login
+        # Its challenge names the realm that accepts the credentials.
+        if request.headers.get("Authorization") != "Bearer public":
             return web.Response(status=401, headers={"WWW-Authenticate": f'Basic, Bearer realm="{url}/token"'})
         return sent_to(f"http://{registry.address}", request)
 
@@ -214,7 +217,7 @@ async def test_each_origin_gets_its_own_token_and_only_the_first_one_a_login(reg
     }
 
 
-async def test_a_busy_registry_is_asked_again_and_once_for_all(registry: Stocked) -> None:
+async def test_concurrent_lookups_share_the_retries_to_a_busy_registry(registry: Stocked) -> None:
     asked = []
 
     async def front(request: web.Request) -> web.Response:
@@ -257,7 +260,7 @@ MANIFEST = json.dumps({"config": {"mediaType": CONFIG, "digest": f"sha256:{0:064
         ),
     ],
 )
-async def test_a_wrong_answer_is_a_failed_pull(image: str, answer: dict[str, Any], said: str) -> None:
+async def test_invalid_registry_response_fails_the_pull(image: str, answer: dict[str, Any], said: str) -> None:
     async def front(request: web.Request) -> web.Response:
         return web.Response(**answer)
 
@@ -266,7 +269,7 @@ async def test_a_wrong_answer_is_a_failed_pull(image: str, answer: dict[str, Any
     assert said in reason and PASSWORD[:8] not in reason
 
 
-async def test_a_silent_registry_is_given_up() -> None:
+async def test_unresponsive_registry_times_out() -> None:
     over = asyncio.Event()
 
     async def front(request: web.Request) -> web.Response:
@@ -279,7 +282,7 @@ async def test_a_silent_registry_is_given_up() -> None:
     assert "did not answer in time" in reason
 
 
-def test_mirrors_are_named_by_the_hosts_of_their_registries() -> None:
+def test_mirrors_are_configured_by_registry_host() -> None:
     def mirrors(text: str) -> dict[str, str]:
         return load(AgentConfig, environ={"PISTAGE_REGISTRY_MIRRORS": text}).settings.registry_mirrors
 

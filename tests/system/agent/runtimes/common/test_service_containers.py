@@ -1,4 +1,6 @@
-"""Services on an engine and with runc: ports on localhost, logs, users, volumes and limits, also across a restart."""
+"""Tests of services on the `docker` and `oci` runtimes: localhost ports, logs, users, volumes, limits and agent
+restarts.
+"""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
@@ -43,7 +45,7 @@ def web(name: str, word: str, local: int = PORT) -> Service:
     return Service(name=name, image="busybox", command=("sh", "-c", serve), health=health, ports=ports)
 
 
-async def test_parallel_tasks_each_have_their_own_services_on_localhost_and_the_machine_has_none(
+async def test_localhost_service_ports_are_private_to_each_task(
     master: FakeMaster,
 ) -> None:
     ask = f"wget -qO- localhost:{PORT} 127.0.0.1:80"
@@ -74,7 +76,7 @@ def restart(
 
 @pytest.mark.by_day("oci")
 @pytest.mark.parametrize("user", [None, *nightly.only("1000")], ids=lambda user: "kept" if user else "main")
-async def test_a_service_and_its_port_outlast_the_agent_and_its_log_has_every_line_once(
+async def test_service_port_and_log_survive_an_agent_restart(
     master: FakeMaster, restart: Callable[[], Awaitable[None]], user: str | None
 ) -> None:
     ask = f"wget -qO- localhost:{PORT}"
@@ -98,7 +100,7 @@ async def test_a_service_and_its_port_outlast_the_agent_and_its_log_has_every_li
     )
 
 
-async def test_a_service_has_its_user_its_volume_and_its_limits(master: FakeMaster) -> None:
+async def test_service_runs_with_its_user_volume_and_limits(master: FakeMaster) -> None:
     size = "df -k /dev/shm | awk 'NR == 2 {print $2}'"
     limit = "cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null"
     mounts = (Mount(kind="volume", source="data", target="/data"),)
@@ -122,7 +124,7 @@ async def test_a_service_has_its_user_its_volume_and_its_limits(master: FakeMast
     assert list(map(int, master.stdout(end.attempt_id).split())) == [1000, 100 * 1024, 128 * limits.MIB, 1024**2]
 
 
-async def test_the_user_of_an_image_can_write_to_its_volume_and_its_last_words_are_told(master: FakeMaster) -> None:
+async def test_non_root_service_image_can_write_to_its_volume(master: FakeMaster) -> None:
     service = Service(
         name="db",
         image="nonroot:1",
@@ -136,7 +138,7 @@ async def test_the_user_of_an_image_can_write_to_its_volume_and_its_last_words_a
     assert end.result.reason == "service db ended with exit code 3: written by 1000"
 
 
-async def test_a_service_that_is_not_healthy_is_told_of_with_its_output_and_that_of_its_check(
+async def test_unhealthy_service_reports_its_log_and_health_check_output(
     master: FakeMaster,
 ) -> None:
     health = HealthCheck(command="echo refused; false", interval_s=0.3, retries=3)

@@ -1,4 +1,4 @@
-"""Shells in containers: users other than root, and images without a shell."""
+"""Tests of debug shells in containers with a non-root user or an image without a shell."""
 
 from pathlib import Path
 
@@ -18,7 +18,7 @@ def settings(request: pytest.FixtureRequest) -> dict[str, object]:
     return {"runtime": "docker", "engine": request.getfixturevalue("engine")}
 
 
-async def test_a_shell_is_the_steps_user_also_after_a_restart_and_says_if_the_image_has_none(
+async def test_shell_runs_as_the_step_user_or_reports_a_missing_shell(
     master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent, settings: dict[str, object], tmp_path: Path
 ) -> None:
     agent = await start_agent(**settings)

@@ -1,4 +1,6 @@
-"""A task gets the image that the registry has under its tag, on Docker and on oci."""
+"""Tests of image tag resolution and pull policies on the `docker` and `oci` runtimes, when tags move or registries
+fail.
+"""
 
 import asyncio
 import json
@@ -35,7 +37,7 @@ INDEX = "application/vnd.oci.image.index.v1+json"
 
 @pytest.fixture(autouse=True)
 def _patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A busy machine must not count as an outage."""
+    """Raise the registry timeout, so that a busy machine is not mistaken for an outage."""
     monkeypatch.setattr(tags, "_ANSWER_S", 60.0)
 
 
@@ -89,7 +91,7 @@ def warnings_in(ended: Ended) -> list[str]:
     return [note for note in ended.shown["notes"] if "may be outdated" in note]
 
 
-async def test_the_policy_decides_whether_a_moved_tag_is_seen(
+async def test_pull_policy_decides_whether_a_moved_tag_is_used(
     api: Api, tag: MovingTag, tmp_path: Path, settings: dict[str, Any]
 ) -> None:
     first = tag.push("one")
@@ -135,12 +137,12 @@ async def test_the_local_copy_is_used_with_a_note_if_the_registry_fails(
         lookups, second = tag.lookups, await smoke(api, tag.name)
         for ended in (first, second):
             assert (await ended.get("logs"), digests_in(ended), len(warnings_in(ended))) == ("one", [digest], 1)
-        assert (tag.lookups > lookups) is (status == 404)  # which is about one image, and no outage
+        assert (tag.lookups > lookups) is (status == 404)  # a 404 concerns one image and is not an outage
         if status is not None:
             assert "(pull: always)" in (await smoke(api, tag.name, pull="always")).tasks["main"]["reason"]
 
 
-async def test_a_registry_that_always_answers_too_slowly_is_followed_by_later_tasks(
+async def test_later_tasks_see_a_moved_tag_despite_a_slow_registry(
     api: Api, tag: MovingTag, tmp_path: Path, settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def delay(_: web.BaseRequest) -> None:
@@ -159,7 +161,7 @@ async def test_a_registry_that_always_answers_too_slowly_is_followed_by_later_ta
         await until(lambda: version_in(api, tag.name), 50, is_there=lambda version: version == "two")
 
 
-async def test_a_local_image_is_not_looked_up_and_never_replaced(
+async def test_local_image_is_neither_looked_up_nor_replaced(
     *, api: Api, tag: MovingTag, tmp_path: Path, settings: dict[str, Any], runtime: str, engine: str
 ) -> None:
     def docker(*words: str) -> None:
@@ -183,7 +185,7 @@ async def test_a_local_image_is_not_looked_up_and_never_replaced(
             docker("rmi", tag.name)
 
 
-async def test_a_matrix_keeps_its_first_digest_and_a_later_task_does_not(
+async def test_matrix_jobs_share_a_digest_but_later_tasks_resolve_again(
     api: Api, tag: MovingTag, tmp_path: Path, settings: dict[str, Any]
 ) -> None:
     async def move(request: web.BaseRequest) -> None:
@@ -204,7 +206,7 @@ async def test_a_matrix_keeps_its_first_digest_and_a_later_task_does_not(
     assert all(later[0] != digest and later[1] != version for digest, version in seen.values())
 
 
-async def test_an_attempt_keeps_its_image_after_a_restart_although_another_task_moves_the_tag(
+async def test_attempt_keeps_its_image_across_a_tag_move_and_restart(
     *,
     master: FakeMaster,
     start_agent: StartAgent,
@@ -243,7 +245,7 @@ async def test_an_attempt_keeps_its_image_after_a_restart_although_another_task_
     assert (master.stdout(other.attempt_id), master.stdout(slow.attempt_id, "2")) == (b"two", b"one")
 
 
-async def test_reuse_resolves_a_tag_with_the_credentials_of_its_step_and_notes_an_outage(
+async def test_reuse_resolves_a_tag_with_the_step_credentials(
     api: Api, tmp_path: Path, settings: dict[str, Any], engine: str, runtime: str
 ) -> None:
     async def reused() -> Ended:
@@ -265,7 +267,7 @@ async def test_reuse_resolves_a_tag_with_the_credentials_of_its_step_and_notes_a
         assert (len(limited.hits), len(warnings_in(limited))) == (1, 1)
 
 
-async def test_reuse_resolves_a_private_tag_even_without_the_agent_of_the_result(
+async def test_reuse_resolves_a_private_tag_on_another_agent(
     api: Api, tmp_path: Path, settings: dict[str, Any], engine: str, runtime: str
 ) -> None:
     def push(version: str) -> str:

@@ -1,4 +1,6 @@
-"""What only the docker runtime has: labels, the engine's limits, networks and volumes, and containers that go away."""
+"""Tests specific to the `docker` runtime, on a real engine: labels, limits, networks, volumes and removed
+containers.
+"""
 
 import asyncio
 import hashlib
@@ -34,7 +36,7 @@ pytestmark = [pytest.mark.engine, pytest.mark.usefixtures("docker_agent")]
 
 async def until_empty(client: Engine, labels: list[str]) -> None:
     async with asyncio.timeout(60):
-        # The engine has no event for a sweep that has ended: it is asked again.
+        # The engine has no event for the end of the cleanup, so poll.
         while await client.listed("volumes", labels):  # noqa: ASYNC110
             await asyncio.sleep(0.1)
 
@@ -42,13 +44,13 @@ async def until_empty(client: Engine, labels: list[str]) -> None:
 # --- images ----------------------------------------------------------------------------------------------------
 
 
-async def test_a_step_fails_if_the_one_before_has_wiped_their_container(master: FakeMaster) -> None:
+async def test_step_fails_if_an_earlier_step_deleted_the_supervisor(master: FakeMaster) -> None:
     end = await master.run(task(script("rm -rf /.pistage/*"), script("true", id="2")))
     assert end.result.failure is FailureClass.FAILURE
     assert "has removed /.pistage/supervisor" in end.result.reason
 
 
-async def test_an_image_that_cannot_be_had_fails_as_a_pull(master: FakeMaster) -> None:
+async def test_unavailable_image_is_a_pull_failure(master: FakeMaster) -> None:
     end = await master.run(task(script("true"), image="127.0.0.1:1/nothing:here"))
     assert (end.result.state, end.result.failure) == (State.FAILED, FailureClass.PULL)
     assert "image 127.0.0.1:1/nothing:here could not be pulled" in end.result.reason
@@ -58,7 +60,7 @@ async def test_an_image_that_cannot_be_had_fails_as_a_pull(master: FakeMaster) -
 # --- limits ----------------------------------------------------------------------------------------------------
 
 
-async def test_the_engine_is_told_the_limits_and_whose_it_is(
+async def test_container_is_created_with_limits_and_ownership_labels(
     master: FakeMaster, engine: str, docker_agent: AgentService
 ) -> None:
     limited = with_contexts(task(script("sleep 100")), resources=Resources(cpus_milli=500, memory_bytes=64 * 1024**2))
@@ -108,7 +110,7 @@ async def test_tasks_of_a_run_share_its_volumes_until_it_is_released(
     await master.send(Release(run_id=str(run["run_id"])))
 
 
-async def test_a_returning_agent_removes_only_its_own_leftovers(
+async def test_restarted_agent_removes_only_its_own_volumes(
     master: FakeMaster, engine: str, docker_agent: AgentService, start_agent: StartAgent, stop_agent: StopAgent
 ) -> None:
     mount = Mount(kind="volume", source="data", target="/data")
@@ -152,7 +154,7 @@ async def test_a_returning_agent_removes_only_its_own_leftovers(
     ],
     ids=["host network", "another's network", "driver", "another run's volume", "bind", "socket"],
 )
-async def test_a_forbidden_request_is_refused_with_a_reason(
+async def test_forbidden_network_or_mount_is_rejected_with_a_reason(
     master: FakeMaster, changes: dict[str, Any], fields: dict[str, Any], word: str
 ) -> None:
     assign = await master.assign(with_contexts(task(script("true")), **changes), **fields)
@@ -162,8 +164,8 @@ async def test_a_forbidden_request_is_refused_with_a_reason(
     await master.send(Release(run_id=assign.run_id))
 
 
-async def test_an_external_network_is_found_by_its_name_and_not_by_its_id(master: FakeMaster, engine: str) -> None:
-    name, results = os.urandom(8).hex(), []  # a name that looks like an id
+async def test_external_network_is_found_by_name_but_not_by_id(master: FakeMaster, engine: str) -> None:
+    name, results = os.urandom(8).hex(), []  # a name that resembles an ID
     async with client_of(engine) as client:
         made = await client.json("POST", "networks/create", body={"Name": name})
         try:
@@ -178,19 +180,17 @@ async def test_an_external_network_is_found_by_its_name_and_not_by_its_id(master
     assert "network ids are not accepted" in results[1].reason
 
 
-# --- when things go away ---------------------------------------------------------------------------------------
+# --- removed containers and stalled logs ---
 
 
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own", "shared"])
-async def test_a_container_removed_by_somebody_is_an_attempt_lost(
-    master: FakeMaster, engine: str, is_shared: bool
-) -> None:
+async def test_externally_removed_container_loses_the_attempt(master: FakeMaster, engine: str, is_shared: bool) -> None:
     assign = await master.assign(task(script("sleep 100"), *([script("true", id="2")] if is_shared else [])))
     await master.until(lambda: master.heard(StepStarted))
     async with client_of(engine) as client:
         await client.remove(f"pistage-{assign.attempt_id}-c1")
     end = await master.finished(assign)
-    # An engine that removes a running container may still tell that it was killed.
+    # When the engine removes a running container, it may still report that the container was killed.
     assert end.result.state is State.LOST or end.result.exit_code == 137
 
 
@@ -201,7 +201,7 @@ async def test_a_stale_fence_removes_the_container(master: FakeMaster, engine: s
     master.refused.add(assign.attempt_id)
     await master.finished(other)
     master.events.clear()
-    await master.hang_up()  # whatever is reported again is refused
+    await master.hang_up()  # events that are resent after the reconnect are rejected
     master.unwanted.add(assign.attempt_id)
     await nothing_left(engine, docker_agent.agent_id)
     assert master.end_of(assign) is None
@@ -209,10 +209,10 @@ async def test_a_stale_fence_removes_the_container(master: FakeMaster, engine: s
 
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own", "shared"])
 @pytest.mark.parametrize("beyond", [20_000, 400_000, *nightly.only(100_000)])  # less than a pipe holds, and more
-async def test_a_command_that_ends_while_nobody_takes_its_output_loses_none(
+async def test_no_logs_are_lost_if_a_command_exits_with_a_full_outbox(
     master: FakeMaster, beyond: int, is_shared: bool
 ) -> None:
-    # The outbox is full, what is beyond it is in the engine's hands, and the engine lets go two seconds after the end.
+    # The outbox is full and the engine buffers the excess, which it discards two seconds after the command exits.
     size = limits.OUTBOX_BYTES_MAX + beyond
     text = f"head -c {size} /dev/urandom > f; sha256sum < f; cat f >&2"
     master.log_refusal = OutputRefused(attempt_id="", step="", stream=1, reason="the disk is full")
@@ -229,7 +229,7 @@ async def test_a_command_that_ends_while_nobody_takes_its_output_loses_none(
 
 
 @pytest.mark.parametrize("steps", [1, 2], ids=["own", "shared"])
-async def test_output_printed_before_the_engine_confirms_the_start_is_kept(
+async def test_output_printed_before_the_engine_confirms_the_start_is_stored(
     master: FakeMaster, monkeypatch: pytest.MonkeyPatch, steps: int
 ) -> None:
     may_answer, is_asked = asyncio.Event(), asyncio.Event()
@@ -265,7 +265,9 @@ async def test_output_printed_before_the_engine_confirms_the_start_is_kept(
 
 
 async def until_it_sleeps(client: Engine, attempt_id: str) -> None:
-    """Nobody says when it has printed, for the engine has not even said that it runs: it is asked again."""
+    """Poll until the step reaches its `sleep`. No event is available, because the engine has not confirmed the
+    start.
+    """
     async with asyncio.timeout(60):
         while True:
             for one in await client.listed("containers", [f"pistage.attempt={attempt_id}"]):

@@ -1,4 +1,6 @@
-"""Shared containers made by the first release, which ran commands by a shell, are still understood."""
+"""Tests that the `docker` runtime resumes shared containers of the first release, which ran commands through a
+shell.
+"""
 
 import asyncio
 from collections.abc import Iterable
@@ -48,7 +50,7 @@ exit "$c"
 
 
 class Heard:
-    """What a command prints."""
+    """A log sink that collects a command's output."""
 
     is_discarding = False
 
@@ -70,7 +72,7 @@ class Heard:
 
 
 class Notes:
-    """Of the agent before."""
+    """Fake journal notes left by the previous agent process."""
 
     is_inherited = True
     is_of_this_boot = True
@@ -92,7 +94,7 @@ class Notes:
 
 
 async def begun_before(client: Engine, name: str, text: str) -> Stream:
-    """A container of that name, and a command in it, as they were made then; what it prints is read by nobody."""
+    """Create a container and start a command in it as the first release did. The command's output is not read."""
     words = ["/bin/sh", "-c", KEEPER, "pistage", "closed", "/workspace"]
     container = await client.create(name, {"Image": "busybox", "Entrypoint": words[:1], "Cmd": words[1:]})
     await client.start(container)
@@ -109,7 +111,7 @@ async def test_a_container_of_the_first_release_is_resumed(engine: str) -> None:
         return {"Config": {}}
 
     async def create(spec: ContainerSpec) -> None:
-        return None  # there is one of that name
+        return None  # the container already exists
 
     try:
         await close(

@@ -1,4 +1,4 @@
-"""Which images of an engine count as local, and that an attempt keeps one even if its name is given to another."""
+"""Tests of which Docker images count as local, and that an attempt keeps its image when the name is retagged."""
 
 import asyncio
 import subprocess
@@ -48,7 +48,7 @@ async def test_a_rebuild_between_two_steps_does_not_change_their_image(
     assert int(master.stdout(later.attempt_id)) > 0
 
 
-async def test_without_a_record_of_origins_the_registry_is_asked_once_whether_it_has_the_image(
+async def test_image_of_unknown_origin_is_probed_in_the_registry_once(
     master: FakeMaster, start_agent: StartAgent, engine: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def docker(*words: str) -> None:
@@ -58,7 +58,9 @@ async def test_without_a_record_of_origins_the_registry_is_asked_once_whether_it
         return master.stdout((await master.run(task(script("cat /version"), image=name))).attempt_id)
 
     async def pull_by_digest(self: Engine, name: str, *arguments: Any, **options: Any) -> None:
-        """Make `built` an image whose digest no registry has, which the classic store cannot hold."""
+        """Pretend that no registry has the digest of `built`. Docker's classic image store cannot hold such an
+        image.
+        """
         if digest_in(name) and built.repository in name:
             probes.append(name)
             raise EngineError(500, "manifest unknown")

@@ -1,4 +1,4 @@
-"""Output of attached containers is complete, however slowly it is read."""
+"""Tests that the output of attached Docker containers is complete, however slowly it is read."""
 
 import asyncio
 import os
@@ -24,7 +24,7 @@ PRINTED = b"".join(b"%d\n" % number for number in range(1, LINES + 1))
 
 
 class SlowSink:
-    """Takes so many bytes a second; notes gaps."""
+    """A log sink that accepts a limited number of bytes per second and records gaps."""
 
     is_discarding = False
 
@@ -37,7 +37,7 @@ class SlowSink:
         kept = self.streams[stream]
         fresh = chunk[len(kept) - offset :] if offset < len(kept) else chunk
         assert offset <= len(kept), "a gap"
-        if len(fresh) > 1_000:  # lines of the log, of which there are many, come as quickly as they can
+        if len(fresh) > 1_000:  # do not delay the many single lines read from the container log
             await asyncio.sleep(len(fresh) / self._bytes_s)
         kept += fresh
 
@@ -85,7 +85,7 @@ async def untold(*_: object) -> bool:
 async def test_output_is_complete_however_slowly_it_is_read(
     engine: Engine, monkeypatch: pytest.MonkeyPatch, bytes_s: float, is_told: bool
 ) -> None:
-    if not is_told:  # as where the engine is on another machine
+    if not is_told:  # simulates an engine on another machine
         monkeypatch.setattr("pistage.agent.runtimes.docker.main_process.process_end", untold)
     sink = SlowSink(bytes_s)
     await printed_through(engine, sink, f"seq 1 {LINES}")
@@ -109,7 +109,7 @@ async def test_a_reader_that_pauses_loses_nothing(engine: Engine) -> None:
 
 
 @pytest.mark.engine
-async def test_a_step_that_prints_little_and_ends_late_is_attached_to_its_end(engine: Engine) -> None:
+async def test_slow_quiet_step_is_read_without_the_container_log(engine: Engine) -> None:
     sink = SlowSink(100_000_000)
     process = await printed_through(engine, sink, "for i in 1 2 3; do echo $i; sleep 1; done")
     assert bytes(sink.streams[STDOUT]) == b"1\n2\n3\n"
@@ -118,7 +118,7 @@ async def test_a_step_that_prints_little_and_ends_late_is_attached_to_its_end(en
 
 @pytest.mark.engine
 @pytest.mark.parametrize("lacks_the_call", [False, True])
-async def test_the_end_of_a_process_is_told_at_once_and_only_by_the_machine_that_has_it(
+async def test_process_exit_is_detected_only_with_a_local_engine(
     engine: Engine, lacks_the_call: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if lacks_the_call:
@@ -141,10 +141,10 @@ async def test_the_end_of_a_process_is_told_at_once_and_only_by_the_machine_that
 
 
 @pytest.mark.engine
-async def test_a_kill_for_memory_is_learnt_from_the_kernel_whatever_the_engine_says(
+async def test_oom_kill_is_detected_from_the_kernel_counter(
     engine: Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The count is put in here: the engine may remove the real one before a busy machine has read it."""
+    """The counter is faked, because the engine may remove the real one before a busy machine has read it."""
     spec = policy.ContainerSpec(image="busybox", entrypoint=("sleep",), command=("600",), log_driver="local")
     container = await engine.create(f"killed-{os.getpid()}-{os.urandom(4).hex()}", spec.render())
     counts, is_watched, noted = tmp_path / "counts", asyncio.Event(), []
@@ -167,7 +167,7 @@ async def test_a_kill_for_memory_is_learnt_from_the_kernel_whatever_the_engine_s
 
 
 class Piped:
-    """A stream of so many messages of 64 KiB, on stdout unless said."""
+    """A fake stream of `count` messages of 64 KiB, on stdout by default."""
 
     def __init__(self, count: int, number: int = STDOUT) -> None:
         self.left, self._number = count, number
@@ -188,7 +188,7 @@ async def ended() -> bool:
     return True
 
 
-async def test_only_as_much_is_held_as_the_engine_needs_to_read_the_rest() -> None:
+async def test_only_enough_output_is_buffered_to_unblock_the_engine() -> None:
     stream: Any = Piped(100)
     attached = AttachedOutput(stream, UrgentReads())
     await attached.watch(ended)
@@ -200,7 +200,7 @@ async def test_only_as_much_is_held_as_the_engine_needs_to_read_the_rest() -> No
 
 
 @pytest.mark.parametrize(("messages", "may_lack_some"), [(0, False), (15, False), (16, True)])
-async def test_a_reader_that_is_late_can_lack_output_only_if_the_engine_held_as_much_as_it_can(
+async def test_late_reader_may_miss_output_only_if_the_engine_buffer_was_full(
     messages: int, may_lack_some: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.agent.runtimes.docker.engine.attached._BEHIND_S", -1.0)
@@ -210,7 +210,7 @@ async def test_a_reader_that_is_late_can_lack_output_only_if_the_engine_held_as_
     assert attached.was_behind is may_lack_some
 
 
-async def test_readers_of_running_containers_wait_for_those_of_ended_ones() -> None:
+async def test_readers_of_exited_containers_have_priority() -> None:
     urgent = UrgentReads()
     busy: Any = Piped(3)
     attached = AttachedOutput(busy, urgent)
@@ -224,7 +224,7 @@ async def test_readers_of_running_containers_wait_for_those_of_ended_ones() -> N
     assert busy.left == 2
 
 
-async def test_what_an_engine_says_for_itself_breaks_the_stream() -> None:
+async def test_engine_error_message_breaks_the_stream() -> None:
     stream: Any = Piped(1, number=3)
     with pytest.raises(OSError, match="the engine reported"):
         await AttachedOutput(stream, UrgentReads()).read_out()

@@ -1,1 +1,1 @@
-"""Pure tests: no server, socket, thread, process, file of their own or sleep."""
+"""Unit tests, which use no server, socket, thread, process, temporary file or sleep."""

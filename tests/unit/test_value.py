@@ -1,4 +1,4 @@
-"""The base classes of values, and what must hold for every class that is built on them."""
+"""Tests of the base classes for value objects, and of rules that apply to all their subclasses."""
 
 import copy
 import dataclasses
@@ -39,28 +39,28 @@ def classes() -> list[type]:
     return [kind for kind in found if kind.__module__.startswith("pistage.")]
 
 
-def test_a_field_that_is_not_compared_counts_for_nothing() -> None:
+def test_not_compared_field_is_ignored_in_equality_and_order() -> None:
     assert Place(1, "a") == Place(1, "b") and len({Place(1, "a"), Place(1, "b")}) == 1
     assert Place(1, "b") < Place(2, "a") and Place(1, "b") <= Place(1, "a") and Place(1) != Place(2)
     assert Place(1) != (1, "")
 
 
-def test_a_hidden_field_is_in_no_repr_but_is_stored() -> None:
+def test_hidden_field_is_stored_but_left_out_of_repr() -> None:
     login = Login(user="ada", password="s3cret")
     assert repr([login]) == "[Login(user='ada')]" and "s3cret" not in f"{login} {login.__rich_repr__()}"
     assert codec.to_plain(Login, login) == {"kind": "login", "user": "ada", "password": "s3cret"}
     assert "s3cret" not in repr(RegistryAuth(username="s3cret", password="s3cret"))
 
 
-def test_every_class_has_a_repr_without_its_passwords(classes: list[type]) -> None:
+def test_no_repr_shows_a_password(classes: list[type]) -> None:
     assert len(classes) > 700
     secret = re.compile(r"password|app_key|clone_token|hook_secret|verifier|secret_if_new")
     shown = [(kind, name) for kind in classes for name in shown_fields(kind) if secret.fullmatch(name)]
     assert [(kind, name) for kind, name in shown if get_type_hints(kind)[name] in (str, str | None)] == []
 
 
-def test_a_default_of_a_float_is_a_float(classes: list[type]) -> None:
-    """Else `3600` would be stored where other releases store `3600.0`, and their states would differ."""
+def test_float_fields_have_float_defaults(classes: list[type]) -> None:
+    """Otherwise `3600` would be stored where other releases store `3600.0`, and the masters' states would differ."""
     floats = [
         (kind.__name__, one.name, one.default)
         for kind in classes
@@ -70,7 +70,7 @@ def test_a_default_of_a_float_is_a_float(classes: list[type]) -> None:
     assert len(floats) > 20 and [one for one in floats if type(one[2]) is int] == []
 
 
-def test_programs_may_treat_a_value_as_the_dataclass_that_it_was() -> None:
+def test_values_remain_compatible_with_dataclass_functions() -> None:
     step = Step(kind="step", id="1", name="a", context="c1")
     block = Block(kind="parallel", children=(step,))
     assert isinstance(block, ParallelBlock) and block.kind == "parallel"
@@ -85,12 +85,12 @@ def test_programs_may_treat_a_value_as_the_dataclass_that_it_was() -> None:
         step.name = "b"
 
 
-def test_a_number_that_keeps_its_spelling_is_stored_as_a_number() -> None:
+def test_number_with_preserved_spelling_is_stored_as_a_number() -> None:
     assert codec.to_json(dict, {"a": Number("1.50"), "b": Number("7"), "c": 1e-5}) == '{"a":1.5,"b":7,"c":1e-05}'
 
 
 @pytest.mark.parametrize("text", ["", "[" * 100_000, b"\xff", "\ud800", None, 7, '{"name": 1}'], ids=lambda _: "")
-def test_a_damaged_row_is_an_error_of_ours(text: object) -> None:
+def test_corrupt_row_raises_pistage_error(text: object) -> None:
     with pytest.raises(PistageError, match="not a valid Task"):
         codec.from_json(Task, text)
 

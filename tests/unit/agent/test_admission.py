@@ -1,4 +1,4 @@
-"""What the masters hear of an agent that takes no work for a while."""
+"""Tests of what an agent reports to the masters while it temporarily accepts no tasks."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ from pistage.wire import Leaving, ToMaster
 TROUBLE = "no engine answers"
 
 
-async def test_a_refusal_that_ends_before_the_master_has_answered_the_hello_ends_the_session() -> None:
+async def test_trouble_that_clears_during_the_handshake_ends_the_session() -> None:
     admission, sent = Admission(), list[ToMaster]()
 
     async def send(message: ToMaster) -> None:
@@ -24,7 +24,7 @@ async def test_a_refusal_that_ends_before_the_master_has_answered_the_hello_ends
     assert sent == [] and admission.refusal_for_hello() == ""
 
 
-async def test_a_master_hears_each_reason_why_work_is_refused_once() -> None:
+async def test_each_reason_for_refusing_work_is_sent_once() -> None:
     admission, sent = Admission(), asyncio.Queue[ToMaster]()
     assert admission.refusal_for_hello() == ""
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
@@ -39,7 +39,7 @@ async def test_a_master_hears_each_reason_why_work_is_refused_once() -> None:
         announced.cancel()
 
 
-async def test_a_master_hears_when_only_low_disk_space_is_left_in_the_way() -> None:
+async def test_master_is_notified_when_only_low_disk_space_remains() -> None:
     admission, sent = Admission(), asyncio.Queue[ToMaster]()
     async with asyncio.timeout(60), running(admission.announce(sent.put)):
         admission.note_trouble(LOW_DISK, of="disk")

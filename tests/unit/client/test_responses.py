@@ -1,4 +1,4 @@
-"""Answers in HTTP/1.1, whole, in odd shapes, and broken."""
+"""Tests of the client's HTTP/1.1 parser with complete, unusual and malformed responses."""
 
 import io
 from typing import Any
@@ -27,7 +27,7 @@ from pistage.client.responses import PIECE_BYTES_MAX, read_body, read_head
         ("HTTP/1.1 200 OK\nContent-Length: 1\n\nx", "x", True),
     ],
 )
-def test_a_body_ends_where_its_head_says(answer: str, body: str, is_reusable: bool) -> None:
+def test_body_length_follows_the_status_and_headers(answer: str, body: str, is_reusable: bool) -> None:
     stream = io.BytesIO(answer.encode())
     head = read_head(stream)
     assert b"".join(read_body(head)).decode() == body
@@ -35,7 +35,7 @@ def test_a_body_ends_where_its_head_says(answer: str, body: str, is_reusable: bo
     assert stream.read() == b""
 
 
-def test_fields_are_found_however_they_are_written() -> None:
+def test_headers_are_case_insensitive_and_repeats_are_joined() -> None:
     head = read_head(io.BytesIO(b"HTTP/1.1 503 Not  now\r\nRETRY-After:  7\r\nVia: a\r\nvia: b\r\n\r\n"))
     assert (head.status, head.reason, head.getheader("retry-after"), head.getheader("Via")) == (
         503,
@@ -68,13 +68,13 @@ def test_fields_are_found_however_they_are_written() -> None:
         ("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n-5\r\nhello\r\n", "cut off"),
     ],
 )
-def test_what_is_broken_is_never_taken_for_whole(answer: str, reason: str) -> None:
+def test_malformed_or_truncated_response_raises(answer: str, reason: str) -> None:
     stream = io.BytesIO(answer.encode())
     with pytest.raises(BrokenError, match=reason):
         b"".join(read_body(read_head(stream)))
 
 
-def test_a_large_chunk_comes_in_pieces() -> None:
+def test_large_chunk_is_yielded_in_parts() -> None:
     data = b"x" * (2 * PIECE_BYTES_MAX + 1)
     stream = io.BytesIO(
         b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n%x\r\n%s\r\n0\r\n\r\n" % (len(data), data)
@@ -84,7 +84,7 @@ def test_a_large_chunk_comes_in_pieces() -> None:
 
 
 class Records(io.RawIOBase):
-    """A connection of which each read has 16 KiB at most, as by TLS."""
+    """A fake connection that returns at most 16 KiB per read, like TLS."""
 
     def __init__(self, data: bytes) -> None:
         self._data = io.BytesIO(data)
@@ -96,7 +96,7 @@ class Records(io.RawIOBase):
         return self._data.readinto(memoryview(buffer)[: 16 * 1024])
 
 
-def test_a_chunk_that_arrives_in_records_is_one_piece_and_so_is_what_a_break_leaves_of_it() -> None:
+def test_tls_records_of_a_chunk_are_joined_even_if_truncated() -> None:
     head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
     chunk, rest = b"%x\r\n%s\r\n" % (PIECE_BYTES_MAX, b"x" * PIECE_BYTES_MAX), b"%x\r\n%s" % (99_999, b"y" * 88_888)
     stream = io.BufferedReader(Records(head + chunk + rest))

@@ -1,4 +1,4 @@
-"""The values of `pistage.client` are frozen dataclasses, and offer what programs use of them."""
+"""Tests that the value classes of `pistage.client` behave like frozen dataclasses."""
 
 import copy
 import dataclasses
@@ -11,7 +11,7 @@ from pistage.client import Chunk, Selection, Triggers
 CHUNK = Chunk(task="t", attempt=1, step="1", stream="stdout", at="", number=7, data=b"x")
 
 
-def test_they_are_immutable_values_with_equality_and_hash() -> None:
+def test_values_are_immutable_comparable_and_hashable() -> None:
     assert CHUNK == copy.deepcopy(CHUNK) == pickle.loads(pickle.dumps(CHUNK))
     assert len({CHUNK, copy.copy(CHUNK), CHUNK.but(number=8)}) == 2
     assert CHUNK.origin == ("t", 1, "1", "stdout")
@@ -28,7 +28,7 @@ def test_omitted_fields_get_their_default_or_raise() -> None:
         Selection(tsak="t")  # type: ignore[call-arg]
 
 
-def test_functions_of_dataclasses_accept_them() -> None:
+def test_dataclass_functions_accept_values() -> None:
     assert dataclasses.replace(CHUNK, number=8) == CHUNK.but(number=8)
     assert dataclasses.asdict(CHUNK)["data"] == b"x"
     assert [field.name for field in dataclasses.fields(Chunk)][-2:] == ["number", "data"]

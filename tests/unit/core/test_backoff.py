@@ -1,4 +1,4 @@
-"""Exponential backoff."""
+"""Tests of exponential backoff."""
 
 from pistage.core.backoff import Backoff
 

@@ -1,4 +1,4 @@
-"""Measuring clocks over the network, and choosing the time to use when they differ."""
+"""Tests of measuring clock offsets over the network, and of choosing a time when clocks disagree."""
 
 import pytest
 
@@ -13,16 +13,16 @@ from pistage.core.clocks import (
 )
 
 HOUR = 3_600_000
-UP = HOUR  # this machine was started an hour ago
-TRUE = 1_700_000_000_000  # when that was
+UP = HOUR  # this machine booted an hour ago
+TRUE = 1_700_000_000_000  # the true time of that boot
 
 
 def test_a_round_trip_measures_another_clock_within_half_its_duration() -> None:
-    # Asked 100 ms after the start; there it was 7,050 to 7,080; the answer came at 150: 20 ms were on the way.
+    # Sent at 100 ms, handled from 7,050 to 7,080 on the remote clock, received at 150: 20 ms in transit.
     assert measure(100, 7_050, 7_080, 150) == ClockReading(base_ms=6_940, error_ms=11, at_ms=150)
 
 
-def test_the_more_exact_reading_counts_until_the_clock_is_set_or_a_minute_passed() -> None:
+def test_more_precise_reading_wins_until_it_is_outdated() -> None:
     quick, slow = ClockReading(5_000, 1, 1_000), ClockReading(5_080, 100, 2_000)
     assert preferred_reading(None, slow) is slow
     assert preferred_reading(quick, slow) is quick
@@ -35,10 +35,10 @@ def test_the_more_exact_reading_counts_until_the_clock_is_set_or_a_minute_passed
     ("own", "others", "held", "expected"),
     [
         (TRUE, (), None, TRUE),
-        (TRUE + 400, (TRUE, TRUE), None, TRUE + 400),  # clocks differ, and each is as good
+        (TRUE + 400, (TRUE, TRUE), None, TRUE + 400),  # a small difference is tolerated
         (TRUE + HOUR, (TRUE, TRUE + 3), None, TRUE + 3),
         (TRUE, (TRUE + 5, TRUE - HOUR), None, TRUE),
-        (TRUE + HOUR, (TRUE,), TRUE, TRUE),  # of two, the one that goes on as before
+        (TRUE + HOUR, (TRUE,), TRUE, TRUE),  # of two clocks, the one that did not jump wins
         (TRUE, (TRUE + HOUR,), TRUE, TRUE),
         (TRUE + HOUR, (TRUE, TRUE, TRUE + 2 * HOUR, TRUE), None, TRUE),
     ],
@@ -53,7 +53,7 @@ def test_without_a_majority_a_clock_that_was_set_is_trusted_after_a_while() -> N
     agreement = ClockAgreement()
     assert agreement.look(TRUE, (), UP) == TRUE
     assert agreement.look(TRUE + HOUR, (), UP + 1_000) == TRUE
-    assert agreement.look(TRUE, (), UP + 3_000) == TRUE  # it was ahead for two seconds
+    assert agreement.look(TRUE, (), UP + 3_000) == TRUE  # the clock was ahead for two seconds
     assert agreement.look(TRUE + HOUR, (), UP + 5_000) == TRUE
     assert not agreement.is_sure(UP + 5_000)
     assert agreement.look(TRUE + HOUR, (), UP + 5_000 + SETTLING_MS) == TRUE + HOUR

@@ -1,4 +1,4 @@
-"""Parameters in the environment of steps, and steps whose process could not start."""
+"""Tests of size limits for parameters in a step's environment, and of steps that are too large to start."""
 
 import pytest
 
@@ -19,7 +19,7 @@ def test_a_parameter_too_long_for_a_variable_is_omitted() -> None:
     assert environment_of(step(x="é" * (room // 2 + 1), y="1")) == {"A": "b", "PISTAGE_PARAM_Y": "1"}
 
 
-def test_the_longest_parameters_are_omitted_if_not_all_fit() -> None:
+def test_longest_parameters_are_omitted_if_the_total_is_too_large() -> None:
     many = {f"p{number:02}": "x" * (100_000 + number) for number in range(20)}
     assert [one.name for one in omitted_parameters(step(**many))] == ["p19"]
     assert [one.name for one in omitted_parameters(step(script="#" * 300_000, **many))] == ["p19", "p18", "p17", "p16"]
@@ -33,7 +33,7 @@ def test_the_longest_parameters_are_omitted_if_not_all_fit() -> None:
         ("command: [echo, '{{ .note }}']", "an argument of the command has 140000 bytes"),
     ],
 )
-def test_a_step_whose_process_could_not_start_is_refused(body: str, told: str) -> None:
+def test_step_with_an_oversized_variable_or_argument_is_rejected(body: str, told: str) -> None:
     text = f"name: a\nimage: i\nwith: {{note: ''}}\n{body}\n"
     findings = refused(text, parameters={"note": "x" * 140_000})
     assert [finding["message"][: len(told)] for finding in findings] == [told]
@@ -46,7 +46,7 @@ def test_the_error_for_a_long_variable_gives_the_largest_accepted_size() -> None
     assert planned(text, parameters={"note": "x" * 131_058}).findings == ()
 
 
-def test_a_long_parameter_is_fine_in_a_template_and_if_its_variable_is_unused() -> None:
+def test_long_parameter_is_accepted_if_its_variable_is_unused() -> None:
     for script in ("echo", "printf %s {{ .note | q }}", "echo $PISTAGE_PARAM_NOTES"):
         text = f"name: a\nimage: i\nwith: {{note: ''}}\nrun: '{script}'\n"
         assert planned(text, parameters={"note": "x" * 140_000}).findings == ()

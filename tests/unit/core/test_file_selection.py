@@ -1,4 +1,4 @@
-"""Which files a pattern means."""
+"""Tests of selecting files with glob patterns."""
 
 import pytest
 
@@ -55,18 +55,18 @@ PATHS = [
         ("**", PATHS),
     ],
 )
-def test_what_a_pattern_means(pattern: str, meant: list[str]) -> None:
+def test_pattern_selects_the_expected_paths(pattern: str, meant: list[str]) -> None:
     assert [path for path in PATHS if Selection([pattern]).takes(path)] == meant
 
 
 @pytest.mark.parametrize(("pattern", "path"), [("*a" * 50 + "b", "a" * 250), ("**/a/" * 50 + "b", "a/" * 500 + "a")])
-def test_no_pattern_takes_for_ever(pattern: str, path: str) -> None:
+def test_pathological_pattern_matches_quickly(pattern: str, path: str) -> None:
     chosen = Selection([pattern])
     assert not chosen.takes(path)
     assert chosen.takes(path + "b" if "/" not in path else f"{path}/b")
 
 
-def test_what_is_excluded_goes_with_all_that_is_below_it() -> None:
+def test_excluded_directory_is_excluded_with_its_contents() -> None:
     chosen = Selection(["dist", "**/*.xml"], exclude=["dist/lib", "a/b"])
     assert [path for path in PATHS if chosen.takes(path)] == [
         "dist",
@@ -78,7 +78,7 @@ def test_what_is_excluded_goes_with_all_that_is_below_it() -> None:
     assert not chosen.enters("a/b")
 
 
-def test_only_directories_above_patterns_are_looked_at() -> None:
+def test_only_the_root_directories_of_patterns_are_scanned() -> None:
     assert Selection(["dist/*.so", "dist/lib", "out/a/**/x"]).roots == ("dist", "out/a")
     assert Selection(["dist", "dist-old/app", "dist/app"]).roots == ("dist", "dist-old/app")
     assert Selection(["*.xml", "dist"]).roots == ("",)
@@ -86,7 +86,7 @@ def test_only_directories_above_patterns_are_looked_at() -> None:
     assert root_of("a/b?/c") == "a"
 
 
-def test_a_pattern_that_leads_out_is_known() -> None:
+def test_pattern_that_escapes_the_directory_is_detected() -> None:
     assert [leaves(pattern) for pattern in ("/etc", "../x", "a/../../x", "a/../x", "..x", ".")] == [
         True,
         True,

@@ -1,4 +1,4 @@
-"""The order of ids, and that one id does not give the next away."""
+"""Tests that generated IDs are ordered and unpredictable."""
 
 from itertools import pairwise
 from random import Random
@@ -25,11 +25,11 @@ def test_ids_increase_within_a_millisecond_and_when_the_clock_steps_back(back_ms
     assert NOON <= ids.time_of(made[-1]) <= NOON + 10
 
 
-def test_ids_have_the_time_of_the_clock_once_it_has_caught_up() -> None:
+def test_ids_follow_the_clock_once_it_has_caught_up() -> None:
     assert ids.time_of(drawn_at([NOON, NOON - MINUTE, NOON + 5])[-1]) == NOON + 5
 
 
-def test_the_time_of_a_clock_that_was_far_ahead_does_not_stay_in_ids() -> None:
+def test_ids_recover_from_a_clock_that_was_far_ahead() -> None:
     assert ids.time_of(drawn_at([NOON + limits.ID_AHEAD_MAX_MS + 1, NOON])[-1]) == NOON
 
 

@@ -1,4 +1,4 @@
-"""The pure parts of notices: URLs, headers, retry delays, bodies and signatures."""
+"""Tests of notification URLs, headers, retry delays, bodies and signatures."""
 
 import hashlib
 import hmac
@@ -42,7 +42,7 @@ from tests.support.core.notices import RUN, TOLD
         "http://a_b/",
     ],
 )
-def test_valid_urls_of_notices_are_accepted(url: str) -> None:
+def test_valid_url_is_accepted(url: str) -> None:
     assert problem_of_url(url) is None
 
 
@@ -87,11 +87,11 @@ def test_valid_urls_of_notices_are_accepted(url: str) -> None:
         "http://{{ x }}/",
     ],
 )
-def test_invalid_urls_of_notices_are_refused_with_a_reason(url: str) -> None:
+def test_invalid_url_is_rejected_with_a_reason(url: str) -> None:
     assert problem_of_url(url)
 
 
-def test_only_the_host_of_a_notice_url_is_shown() -> None:
+def test_redacted_url_shows_only_the_host() -> None:
     assert redacted_url("https://hooks.example.org:8443/T000/secret?x=y") == "https://hooks.example.org:8443/…"
     assert redacted_url("https://example.org?secret") == "https://example.org/…"
     assert redacted_url("https://example.org/") == redacted_url("https://example.org") == "https://example.org/"
@@ -121,7 +121,7 @@ def test_headers_that_could_smuggle_a_request_are_refused(headers: dict[str, str
     assert problem_of_headers({"Authorization": "Bearer x", "Content-Type": "a/b", "X-Key": ""}) is None
 
 
-def test_secrets_of_notices_have_a_minimum_length() -> None:
+def test_signing_secret_must_have_a_valid_length() -> None:
     assert problem_of_secret("") is problem_of_secret("12345678") is problem_of_secret("x" * 200) is None
     assert all(map(problem_of_secret, ("1234567", "x" * 201, "12345678\n")))
 
@@ -160,7 +160,7 @@ def test_the_signature_passes_the_check_in_the_manual() -> None:
     assert signature(secret, at_s + 1, body) != signature(secret, at_s, body) != signature(secret, at_s, body + b" ")
 
 
-def test_headers_of_notices_cannot_be_replaced_and_the_content_type_fits_the_body() -> None:
+def test_headers_have_defaults_that_a_channel_can_override() -> None:
     def made(receiver: Receiver, body: bytes) -> dict[str, str]:
         return headers_of(receiver, TOLD, body, delivery="r-1", at_s=5, agent="Pistage/0")
 
@@ -177,11 +177,11 @@ def test_headers_of_notices_cannot_be_replaced_and_the_content_type_fits_the_bod
     assert (own["content-type"], own["User-Agent"], "Content-Type" in own) == ("a/b", "me", False)
 
 
-def test_without_a_template_the_body_is_json_with_everything() -> None:
+def test_default_body_is_json_with_all_fields() -> None:
     assert json.loads(body_of(TOLD, "")) == TOLD.to_plain()
 
 
-def test_values_in_a_notice_template_are_never_rendered_themselves() -> None:
+def test_values_in_a_body_template_are_not_rendered_again() -> None:
     assert json.loads(body_of(TOLD, '{"t": {{ run.name | tojson }}, "r": {{ run.reason | tojson }}}')) == {
         "t": RUN["name"],
         "r": RUN["reason"],
@@ -204,7 +204,7 @@ def test_values_in_a_notice_template_are_never_rendered_themselves() -> None:
         "{{ run.name | nope }}",
     ],
 )
-def test_an_invalid_notice_template_is_refused_when_it_is_set(template: str) -> None:
+def test_invalid_body_template_is_rejected(template: str) -> None:
     assert problem_of_body(template)
     assert problem_of_body("{{ run.name }} {{ tasks }} {{ event }} {{ tasks_left_out }}") is None
 
@@ -218,7 +218,7 @@ def test_an_invalid_notice_template_is_refused_when_it_is_set(template: str) -> 
         ("{{ run }}" * 1_000, "produces more than 65536 bytes"),
     ],
 )
-def test_a_template_that_can_never_work_is_found_when_it_is_set(template: str, mistake: str) -> None:
+def test_template_that_can_never_render_is_detected(template: str, mistake: str) -> None:
     assert problem_of_body(template) is None
     assert mistake in (mistake_in_body(template) or "")
 
@@ -237,7 +237,7 @@ def test_a_template_that_can_never_work_is_found_when_it_is_set(template: str, m
         ("{{ run.reason }}" * 40, "x" * 8_000),
     ],
 )
-def test_a_template_that_was_accepted_makes_a_body_for_any_run(template: str, body: str) -> None:
+def test_accepted_template_renders_for_any_run(template: str, body: str) -> None:
     assert (problem_of_body(template), mistake_in_body(template)) == (None, None)
     run = RUN | {"reason": "x" * 2_000, "git": None, "parameters": {}, "title": "a\0\ud800"}
     assert body_of(NoticeContent(event="run.ended", run=run, tasks=TOLD.tasks), template).decode() == body
@@ -249,12 +249,12 @@ def test_a_shortened_body_counts_the_tasks_that_it_leaves_out() -> None:
     assert (len(body["tasks"]), body["more"]) == (20, 85)
 
 
-def test_a_body_that_is_too_large_even_with_short_texts_is_an_error() -> None:
+def test_body_that_is_too_large_after_shortening_is_an_error() -> None:
     with pytest.raises(PistageError, match="its body is larger"):
         body_of(TOLD, "{{ run }}" * 1_500)
 
 
-def test_receivers_select_ends_and_pipelines() -> None:
+def test_channels_filter_by_result_and_pipeline() -> None:
     every, some, none = (Receiver(url="https://a", pipelines=names) for names in (None, ("a",), ()))
     assert every.is_told_of("b", End.LOST) and some.is_told_of("a", End.FAILED)
     assert not every.is_told_of("b", End.SUCCEEDED) and not some.is_told_of("b", End.FAILED)

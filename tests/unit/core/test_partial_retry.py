@@ -1,4 +1,4 @@
-"""Partial retries: succeeded tasks are kept unless they depend on a retried one."""
+"""Tests of partial retries: a succeeded task is not rerun unless it depends on a retried task."""
 
 import random
 from dataclasses import replace
@@ -24,7 +24,7 @@ DIAMOND = (
 )
 
 
-def test_succeeded_tasks_are_kept_and_failed_ones_are_not() -> None:
+def test_failed_tasks_are_retried_and_succeeded_ones_are_not() -> None:
     assert kept_when_retrying_failed(DIAMOND) == ("fetch", "build")
 
 
@@ -33,7 +33,7 @@ def test_lost_and_cancelled_tasks_are_retried_like_failed_ones(state: str) -> No
     assert kept_when_retrying_failed((ended("a"), ended("b", state))) == ("a",)
 
 
-def test_tasks_that_need_a_retried_one_indirectly_are_retried() -> None:
+def test_indirect_dependents_of_a_retried_task_are_retried() -> None:
     tasks = (ended("a", "failed"), ended("b", "skipped", "a"), ended("always", "succeeded", "b"), ended("c"))
     assert kept_when_retrying_failed(tasks) == ("c",)
 
@@ -77,7 +77,7 @@ def test_a_retry_from_a_task_includes_later_and_failed_tasks() -> None:
     assert kept_when_retrying_from((ended("a"), ended("b", "succeeded", "a"), ended("c")), "b") == ("a", "c")
 
 
-def test_a_retry_from_an_unknown_task_is_refused_with_the_known_ones() -> None:
+def test_retry_from_an_unknown_task_lists_the_known_tasks() -> None:
     with pytest.raises(PistageError, match="no task 'biuld'") as caught:
         kept_when_retrying_from(DIAMOND, "biuld")
     assert caught.value.code is Code.NOT_FOUND and "fetch, build, lint, ship" in str(caught.value.hint)
@@ -88,7 +88,7 @@ def test_a_retry_from_a_task_that_the_plan_skips_is_refused() -> None:
         kept_when_retrying_from((ended("a", "skipped", planned=True), ended("b")), "a")
 
 
-def test_in_random_graphs_no_kept_task_needs_a_retried_one() -> None:
+def test_no_retained_task_needs_a_retried_one_in_random_graphs() -> None:
     for seed in range(200):
         rng = random.Random(seed)
         tasks = [
@@ -120,11 +120,11 @@ LEGS = (
 )
 
 
-def test_of_a_matrix_only_the_legs_that_failed_are_retried_and_who_needs_it() -> None:
+def test_only_failed_matrix_jobs_and_dependents_are_retried() -> None:
     assert kept_when_retrying_failed(LEGS) == ("list", "load:a")
 
 
-def test_a_matrix_can_be_retried_with_all_of_its_legs() -> None:
+def test_retry_from_a_matrix_reruns_all_its_jobs() -> None:
     assert kept_when_retrying_from(LEGS, "load") == ("list",)
     assert kept_when_retrying_from(LEGS, "load:a") == ("list",)
     assert kept_when_retrying_from(LEGS, "list") == ()

@@ -1,4 +1,4 @@
-"""Patterns of branches and tags fit whole names of their own kind."""
+"""Tests of branch and tag patterns, which match whole names and only their own kind of ref."""
 
 import pytest
 
@@ -15,12 +15,12 @@ from pistage.core.repositories.ref_rules import is_among, is_ref_pattern
         ("**", ["a", "a/b"], []),
     ],
 )
-def test_a_pattern_fits_whole_names(pattern: str, fitting: list[str], others: list[str]) -> None:
+def test_pattern_matches_whole_names(pattern: str, fitting: list[str], others: list[str]) -> None:
     assert is_ref_pattern(pattern)
     assert [name for name in fitting + others if is_among(f"refs/heads/{name}", [pattern], [])] == fitting
 
 
-def test_a_tag_is_no_branch_and_a_pull_request_is_neither() -> None:
+def test_patterns_match_only_their_own_kind_of_ref() -> None:
     assert is_among("refs/tags/main", [], ["main"])
     assert not is_among("refs/tags/main", ["**"], [])
     assert not is_among("refs/heads/main", [], ["**"])
@@ -28,5 +28,5 @@ def test_a_tag_is_no_branch_and_a_pull_request_is_neither() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "a b", "!main", "refs/heads/main", "a//b", "/a", "a/", "a\n"])
-def test_what_would_fit_nothing_is_no_pattern(text: str) -> None:
+def test_pattern_that_cannot_match_is_invalid(text: str) -> None:
     assert not is_ref_pattern(text)

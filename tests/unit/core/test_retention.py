@@ -1,4 +1,4 @@
-"""Retention: which runs' output is dropped by which limit."""
+"""Tests of log retention: which runs lose their logs under the age, count and size limits."""
 
 import random
 from itertools import islice
@@ -25,7 +25,7 @@ def kept_of(runs: list[EndedRun]) -> RetainedTotals:
 
 
 def decided(retention: Retention, *runs: EndedRun) -> RetentionDecision:
-    """Of all the runs that there are, the oldest first."""
+    """Return the retention decision for `runs`, which are all existing runs, oldest first."""
     return decide(retention, runs, kept_of(list(runs)), NOW)
 
 
@@ -33,14 +33,14 @@ def dropped(retention: Retention, *runs: EndedRun) -> list[str]:
     return [drop.run_id for drop in decided(retention, *runs).drops]
 
 
-def test_by_default_output_is_kept_for_ninety_days_whatever_its_size() -> None:
+def test_logs_of_any_size_are_retained_for_90_days_by_default() -> None:
     old, young = a_run(1, days_ago=90), a_run(2, days_ago=89.9, output_bytes=1 << 50)
     (drop,) = decided(Retention(), old, young).drops
     assert (drop.run_id, drop.reason) == ("r1", "it ended more than 90 days ago")
     assert dropped(FOREVER, old, young) == []
 
 
-def test_the_newest_runs_are_kept_up_to_the_limit() -> None:
+def test_newest_runs_are_retained_up_to_the_count_limit() -> None:
     runs = [a_run(number, days_ago=10 - number) for number in range(1, 6)]
     decision = decided(Retention(runs_max=2), *runs)
     assert [drop.run_id for drop in decision.drops] == ["r1", "r2", "r3"]
@@ -48,15 +48,16 @@ def test_the_newest_runs_are_kept_up_to_the_limit() -> None:
     assert decision.kept == RetainedTotals(runs=2, output_bytes=20) and decision.is_all
 
 
-def test_the_newest_output_is_kept_up_to_the_size_limit() -> None:
+def test_newest_logs_are_retained_up_to_the_size_limit() -> None:
     sizes = (1, 5 * limits.MIB, 3 * limits.MIB, limits.MIB)
     runs = [a_run(number, output_bytes=size, days_ago=10 - number) for number, size in enumerate(sizes, 1)]
     decision = decided(Retention(bytes_max=4 * limits.MIB), *runs)
-    assert [drop.run_id for drop in decision.drops] == ["r1", "r2"]  # what is older than too much goes, however small
+    # r1 is small, but older than the run that exceeds the limit.
+    assert [drop.run_id for drop in decision.drops] == ["r1", "r2"]
     assert decision.drops[1].reason == "the logs of its pipeline exceeded 4 MiB"
 
 
-def test_the_newest_run_is_not_dropped_for_its_size_but_for_its_age() -> None:
+def test_newest_run_is_dropped_for_age_but_never_for_size() -> None:
     huge = a_run(2, output_bytes=1 << 40)
     bound = Retention(bytes_max=1)
     assert dropped(bound, huge) == []
@@ -72,12 +73,12 @@ def test_a_pinned_run_is_never_dropped_and_does_not_count() -> None:
     assert dropped(bounds, pinned, *others, a_run(4)) == ["r2"]
 
 
-def test_output_shown_by_a_retry_stays_and_older_output_is_dropped() -> None:
+def test_logs_that_a_retry_displays_are_not_dropped() -> None:
     read = a_run(2, days_ago=4, is_read=True)
     runs = [a_run(1, days_ago=5), read, a_run(3, days_ago=3), a_run(4)]
     decision = decided(Retention(runs_max=2), *runs)
     assert [drop.run_id for drop in decision.drops] == ["r1"]
-    assert decision.kept == RetainedTotals(runs=2, output_bytes=20)  # r3 has its place
+    assert decision.kept == RetainedTotals(runs=2, output_bytes=20)  # r3 is still within the limit
 
 
 @pytest.mark.parametrize(
@@ -119,7 +120,7 @@ def test_random_decisions_respect_all_limits_in_pages_of_any_size(seed: int) -> 
     gone = set(dropped(retention, *runs))
     for run in runs:
         assert not (run.is_pinned and run.run_id in gone) and not (run.is_read and run.run_id in gone)
-    # From the newest back, a run is within the bounds or everything from there on is gone.
+    # Counting back from the newest run, everything from the first run over a limit is dropped.
     bound = [run for run in reversed(runs) if not run.is_pinned]
     total, is_over = 0, False
     for number, run in enumerate(bound, 1):
@@ -145,5 +146,5 @@ def _in_pages(retention: Retention, runs: list[EndedRun], size: int) -> list[str
     return found
 
 
-def test_drops_and_removals_of_one_command_are_limited() -> None:
+def test_number_of_drops_per_command_is_limited() -> None:
     assert DROPS_MAX <= 500

@@ -1,4 +1,4 @@
-"""No project uses up a limit of the cluster."""
+"""Tests of project shares, which stop one project from using up a cluster-wide limit."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -35,13 +35,13 @@ def fill(cluster: Cluster, project: str) -> int:
     return next(number for number in count() if add(cluster, project, f"w{number}"))
 
 
-def test_each_project_leaves_a_quarter_of_what_it_finds(cluster: Cluster) -> None:
+def test_each_project_leaves_a_quarter_of_the_free_capacity(cluster: Cluster) -> None:
     cluster.apply(c.RaiseVersion(command_version=versions.NEWEST))
     assert [fill(cluster, project) for project in ("web", "api", "default")] == [12, 3, 1]
     assert add(cluster, "web", "w0") is None, "what it has can be changed"
 
 
-def test_the_refusal_names_the_share(cluster: Cluster) -> None:
+def test_error_states_the_share_of_the_project(cluster: Cluster) -> None:
     cluster.apply(c.RaiseVersion(command_version=versions.NEWEST))
     cluster.apply(c.PutProject(name="web", owner="o"))
     fill(cluster, "default")
@@ -49,14 +49,14 @@ def test_the_refusal_names_the_share(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize(("version", "project"), [(versions.NEWEST, "default"), (4, "web")])
-def test_the_only_project_may_have_all_and_so_may_any_beside_older_masters(
-    cluster: Cluster, version: int, project: str
-) -> None:
+def test_shares_do_not_apply_with_one_project_or_older_masters(cluster: Cluster, version: int, project: str) -> None:
     cluster.apply(c.RaiseVersion(command_version=version))
     assert fill(cluster, project) == 16
 
 
-def test_the_fullest_project_gives_up_its_notices(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_project_with_most_pending_notifications_loses_them_first(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(limits, "NOTICES_WAITING_MAX", 3)
     cluster.apply(c.RaiseVersion(command_version=versions.NEWEST))
     plan = replace(a_plan(), notify=(Notify(url="https://example.org/", on=tuple(End)),))
@@ -67,7 +67,7 @@ def test_the_fullest_project_gives_up_its_notices(cluster: Cluster, monkeypatch:
     assert [run_id for (run_id,) in waiting] == ["r0", "r3", "r4"]
 
 
-def test_places_are_shared_and_come_back() -> None:
+def test_slots_are_shared_fairly_and_released() -> None:
     places = FairShareSlots("listeners")
     for _ in range(2):
         with ExitStack() as held:

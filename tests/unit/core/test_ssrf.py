@@ -1,4 +1,4 @@
-"""Which addresses a master may send to for URLs that users give it."""
+"""Tests of SSRF protection: the addresses that a master may contact for user-supplied URLs."""
 
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
@@ -10,14 +10,14 @@ from pistage.errors import PistageError
 NONE = AddressRules()
 
 REFUSED = [
-    # of this machine
+    # loopback and unspecified
     "127.0.0.1",
     "127.255.255.254",
     "::1",
     "0.0.0.0",
     "0.1.2.3",
     "::",
-    # on its wires, and where clouds hand out credentials
+    # link-local and cloud metadata
     "169.254.169.254",
     "169.254.0.1",
     "fe80::1",
@@ -29,7 +29,7 @@ REFUSED = [
     "::ffff:168.63.129.16",
     "fd00:ec2::23",
     "fd00:c1::a9fe:a9fe",
-    # of its network
+    # private networks
     "10.0.0.1",
     "10.255.255.255",
     "172.16.0.1",
@@ -40,7 +40,7 @@ REFUSED = [
     "fec0::1",
     "100.64.0.1",
     "100.127.255.255",
-    # of nobody, or of many
+    # reserved, multicast and broadcast
     "192.0.0.8",
     "192.0.2.1",
     "198.18.0.1",
@@ -56,7 +56,7 @@ REFUSED = [
     "4000::1",
     "5f00::1",
     "3fff::1",
-    # with another one inside
+    # IPv6 with an embedded IPv4 address
     "::ffff:127.0.0.1",
     "::ffff:10.0.0.1",
     "::ffff:169.254.169.254",
@@ -91,12 +91,12 @@ LET_THROUGH = [
 
 
 @pytest.mark.parametrize("text", REFUSED)
-def test_addresses_outside_the_open_internet_are_refused(text: str) -> None:
+def test_non_public_address_is_rejected(text: str) -> None:
     assert NONE.problem_of(ip_address(text)) is not None
 
 
 @pytest.mark.parametrize("text", LET_THROUGH)
-def test_addresses_of_the_open_internet_are_allowed(text: str) -> None:
+def test_public_address_is_allowed(text: str) -> None:
     assert NONE.problem_of(ip_address(text)) is None
 
 
@@ -144,7 +144,7 @@ def test_addresses_of_the_open_internet_are_allowed(text: str) -> None:
         ("169.254.1.0/24", ["169.254.1.9"], ["169.254.169.254"]),
     ],
 )
-def test_loopback_and_cloud_addresses_need_a_range_of_their_own(
+def test_loopback_and_metadata_addresses_need_an_explicit_range(
     allowed: str, lets: list[str], refuses: list[str]
 ) -> None:
     rules = AddressRules.of([allowed])
@@ -152,7 +152,7 @@ def test_loopback_and_cloud_addresses_need_a_range_of_their_own(
     assert [text for text in refuses if rules.problem_of(ip_address(text)) is None] == []
 
 
-def test_a_name_is_refused_if_one_of_its_addresses_is() -> None:
+def test_host_is_rejected_if_any_of_its_addresses_is() -> None:
     fine, bad = ip_address("8.8.8.8"), ip_address("169.254.169.254")
     assert NONE.problem_among([fine, fine]) is None
     assert NONE.problem_among([fine, bad]) == NONE.problem_among([bad, fine]) == "a link-local address"
@@ -183,7 +183,7 @@ def test_an_invalid_range_is_refused_with_an_example(text: str) -> None:
         "12345::",
     ],
 )
-def test_numbers_that_some_resolvers_take_for_addresses_are_refused(host: str) -> None:
+def test_ambiguous_numeric_host_is_rejected(host: str) -> None:
     with pytest.raises(ValueError, match="neither a name nor an address"):
         literal_in(host)
 

@@ -1,4 +1,4 @@
-"""Figures of the last runs."""
+"""Tests of run statistics: success rate, typical duration, trends and flaky tests."""
 
 import pytest
 
@@ -9,13 +9,13 @@ def timings(state: str, *seconds: int) -> list[Timing]:
     return [Timing(state=state, took_ms=one * 1000) for one in seconds]
 
 
-def test_what_was_cancelled_or_still_runs_does_not_count() -> None:
+def test_cancelled_and_running_runs_are_ignored() -> None:
     undecided = [*timings("cancelled", 1), Timing.between("running", 5, None)]
     assert (success_rate(undecided), typical_duration_s(undecided), change(undecided)) == (None, None, None)
     assert success_rate(undecided + timings("succeeded", 1) + timings("lost", 1)) == 0.5
 
 
-def test_failures_give_the_usual_duration_only_if_nothing_succeeded() -> None:
+def test_typical_duration_uses_failures_only_if_nothing_succeeded() -> None:
     assert typical_duration_s(timings("failed", 1, 2, 3) + timings("succeeded", 60)) == 60
     assert typical_duration_s(timings("failed", 1, 2, 3)) == 2
 
@@ -32,6 +32,6 @@ def report(run_id: str, subject: str, *failing: str, task: str = "test") -> Repo
     return ReportOfRun(run_id=run_id, subject=subject, task=task, summary=summary)
 
 
-def test_a_test_is_flaky_only_if_the_same_task_passes_it_on_the_same_code() -> None:
+def test_flaky_test_must_pass_in_the_same_task_on_the_same_code() -> None:
     assert flaky_tests([report("1", "a", "x", "y"), report("2", "a", "y")]) == {"x": ["2"]}
     assert flaky_tests([report("1", "a", "x"), report("2", "b"), report("3", "a", task="other leg")]) == {}

@@ -1,4 +1,4 @@
-"""Addresses of submodules become HTTP(S) URLs without logins, or nothing."""
+"""Tests of resolving submodule addresses to HTTP(S) URLs without credentials."""
 
 import random
 from urllib.parse import urlsplit
@@ -33,7 +33,7 @@ def test_an_address_is_resolved(written: str, url: str | None) -> None:
     assert submodule_url(written, PARENT) == url
 
 
-def test_only_the_same_path_at_the_same_server_is_the_same_repository() -> None:
+def test_same_repository_requires_the_same_server_and_path() -> None:
     assert is_same_repository(PARENT, f"{SERVER}/shop/prices/")
     others = (
         f"{SERVER}/shop/prices2",
@@ -44,7 +44,7 @@ def test_only_the_same_path_at_the_same_server_is_the_same_repository() -> None:
     assert not any(is_same_repository(PARENT, other) for other in others)
 
 
-def test_whatever_is_written_the_server_is_the_one_that_others_read() -> None:
+def test_random_address_resolves_to_an_unambiguous_server() -> None:
     chance = random.Random(1)
     pieces = [*"/:@.?#\\ \n%-", "..", "../", "https://", "ssh://", "git.example.org", "evil.org", ":3000", "a", "é"]
     for _ in range(20_000):
@@ -56,12 +56,12 @@ def test_whatever_is_written_the_server_is_the_one_that_others_read() -> None:
             assert submodule_url(url, PARENT) == url
 
 
-def test_an_address_for_ssh_begins_at_the_front_page_of_the_forge() -> None:
+def test_ssh_address_resolves_under_the_provider_base_url() -> None:
     written, forge = "git@git.example.org:shop/lib.git", f"{SERVER}/code"
     assert submodule_url(written, f"{forge}/shop/prices.git", forge) == f"{forge}/shop/lib.git"
     assert submodule_url(written, PARENT, "https://other.example.org/code") == f"{SERVER}/shop/lib.git"
 
 
-def test_only_a_forge_ignores_the_case_of_a_path() -> None:
+def test_path_case_is_ignored_only_on_request() -> None:
     other = f"{SERVER}/Shop/Prices.GIT"
     assert (is_same_repository(PARENT, other), is_same_repository(PARENT, other, ignores_case=True)) == (False, True)

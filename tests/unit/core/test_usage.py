@@ -1,4 +1,4 @@
-"""A hint is given where a step's usage and its reservation are far apart."""
+"""Tests of the hints for steps whose resource usage differs greatly from their reservation."""
 
 from pistage.core.limits import GIB, MIB
 from pistage.core.plans.plan import Resources
@@ -12,26 +12,26 @@ def hint(cpu_s: float, memory: int, reserved: Resources = LARGE, *, took_s: floa
     return usage_hint(own, reserved, own)
 
 
-def test_a_step_that_fits_its_reservation_or_has_none_gets_no_hint() -> None:
+def test_no_hint_for_a_suitable_or_missing_reservation() -> None:
     assert hint(120, 2 * GIB) == hint(1, MIB, Resources()) == ""
 
 
-def test_a_step_that_needs_little_is_told_to_reserve_less() -> None:
+def test_low_usage_suggests_a_smaller_reservation() -> None:
     assert hint(30, 2 * GIB) == "it used 0.5 of the 4 CPU that it reserves: lower resources.cpus"
     assert hint(120, 100 * MIB) == "it needed little of the 4.0 GiB that it reserves: lower resources.memory"
 
 
-def test_a_step_near_its_limits_is_told_so() -> None:
+def test_usage_near_the_limit_suggests_a_larger_reservation() -> None:
     assert hint(238, 4 * GIB - MIB).count("resources.") == 2
     assert "raise resources.memory" in hint(120, 4 * GIB - MIB)
 
 
-def test_small_reservations_and_short_steps_are_not_worth_a_hint() -> None:
+def test_no_hint_for_small_reservations_or_short_steps() -> None:
     assert hint(1, MIB, Resources(cpus_milli=1_000, memory_bytes=128 * MIB)) == ""
     assert hint(0.1, 2 * GIB, took_s=3) == ""
 
 
-def test_nobody_is_told_to_take_away_what_another_step_needs_or_may_need() -> None:
+def test_no_hint_if_another_step_may_need_the_reservation() -> None:
     modest = StepLoad(memory_bytes=MIB, cpus=0.1)
     assert usage_hint(modest, LARGE, modest.or_more(StepLoad(memory_bytes=3 * GIB, cpus=3))) == ""
     assert usage_hint(modest, LARGE, None) == ""

@@ -1,4 +1,7 @@
-"""A task with `reuse` has no variable that its key does not cover, and a failure says what it lacks."""
+"""Tests of the environment and failure hints of a task with `reuse`.
+
+The task gets no variable that its reuse key does not cover, and a hint explains what a failed task is missing.
+"""
 
 from typing import Any
 
@@ -12,7 +15,7 @@ from pistage.core.plans.git import GitEvent, GitFacts, PullRequest
 from pistage.core.plans.plan import Task
 from tests.support.core.definition.commits import a_commit, plan_at
 
-#: The fields of an assignment that are in the key, or that no step sees. A later one must be classified here.
+#: Assignment fields that are in the reuse key or invisible to steps. Every new field must be classified here.
 COVERED = "task matrix files attempt_id cluster_id networks volumes masks registries keeps_service_logs shows_pulls"
 COVERED += " records_images"
 
@@ -22,7 +25,7 @@ def a_task(keys: str) -> Task:
 
 
 def facts(number: int) -> dict[str, Any]:
-    """All else that an assignment has."""
+    """Return values for the assignment fields that are not in `COVERED`."""
     texts = {name: f"{name}{number}" for name, value in vars_of(GitFacts) if value == ""}
     pull_request = PullRequest(number=number, branch=f"b{number}", base=f"m{number}", title=f"t{number}")
     event = (GitEvent.PUSH, GitEvent.PULL_REQUEST)[number % 2]
@@ -35,7 +38,7 @@ def facts(number: int) -> dict[str, Any]:
         "is_traced": bool(number % 2),
         "run_url": f"http://pistage/{number}",
         "scheduled": logical_time(None, number * 10**12),
-        "scheduled_at": 10**12,  # it is in the key
+        "scheduled_at": 10**12,  # part of the reuse key
         **dict.fromkeys(("fence", "number", "run_number"), number),
     }
 
@@ -53,7 +56,7 @@ def environment(task: Task, number: int) -> dict[str, str]:
 @pytest.mark.parametrize(
     "step", ["run: make", "run: make, compat: github", "run: make, compat: gitlab", "settings: {a: b}"]
 )
-def test_the_environment_is_the_same_in_every_run(step: str) -> None:
+def test_environment_is_the_same_in_every_run(step: str) -> None:
     assert {*COVERED.split(), *facts(1)} == set(wire.Assign.__struct_fields__)
     task = a_task(f"{step}, env: {{OWN: x}}, reuse: true")
     assert environment(task, 1) == environment(task, 2)
@@ -75,7 +78,7 @@ def test_the_environment_is_the_same_in_every_run(step: str) -> None:
         ("false", "fatal: not a git repository", ""),
     ],
 )
-def test_a_failure_suggests_what_the_task_lacks(reuse: str, printed: str, hint: str) -> None:
+def test_failure_hint_names_what_the_task_is_missing(reuse: str, printed: str, hint: str) -> None:
     task = a_task(f"run: make, reuse: {reuse}")
     said = of_reuse(task, task.first_step(), printed)
     assert (said[: len(hint)], bool(said)) == (hint, bool(hint))

@@ -1,4 +1,4 @@
-"""Which steps of a task run, given earlier results, async steps and stops."""
+"""Tests of which steps of a task run after failures, with async steps, and after a cancellation or timeout."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -23,7 +23,7 @@ def block(*children: Node, when: When = When.SUCCESS, is_async: bool = False, ma
 
 
 class Steps:
-    """Stands for the steps' runner: each step ends as the test says, at once or when that has come about."""
+    """A fake step runner. A step succeeds immediately unless the test supplies a coroutine for it."""
 
     def __init__(self, brake: StopController, **does: Callable[[], Awaitable[bool]]) -> None:
         self.ran: list[str] = []
@@ -55,7 +55,10 @@ class Steps:
 
 
 async def walked(body: Block, **does: Callable[[], Awaitable[bool]]) -> tuple[Steps, bool]:
-    """What became of the steps; each of `does` may stop the attempt through `brake`, which it is given."""
+    """Run `body` and return the fake runner and whether the steps succeeded.
+
+    Each function in `does` receives the `StopController`, with which it can stop the attempt.
+    """
     brake = StopController()
     steps = Steps(brake, **{name: lambda act=act: act(brake) for name, act in does.items()})  # type: ignore[misc]
     async with asyncio.timeout(60):
@@ -74,13 +77,13 @@ def stops(stop: Stop, cleanup_s: float = 60.0) -> Callable[[StopController], Awa
     return act
 
 
-async def test_what_follows_a_block_that_may_fail_goes_on_and_its_own_steps_do_not() -> None:
+async def test_allowed_failure_stops_its_block_but_not_later_steps() -> None:
     body = block(block(step("first"), step("second"), may_fail=True), step("third"))
     steps, is_ok = await walked(body, first=fails)
     assert (steps.ran, is_ok) == (["first", "third"], True)
 
 
-async def test_a_failure_in_the_background_is_seen_by_what_follows_it() -> None:
+async def test_async_step_failure_affects_later_steps() -> None:
     has_failed = asyncio.Event()
 
     async def server(_: StopController) -> bool:
@@ -104,7 +107,7 @@ async def test_a_failure_in_the_background_is_seen_by_what_follows_it() -> None:
     assert not is_ok
 
 
-async def test_steps_of_a_task_that_could_not_be_set_up_are_skipped_for_that_reason() -> None:
+async def test_setup_failure_is_the_skip_reason_of_all_steps() -> None:
     brake = StopController()
     steps = Steps(brake)
     brake.request(Stop(state=State.FAILED, reason="the volume is missing"))
@@ -114,7 +117,7 @@ async def test_steps_of_a_task_that_could_not_be_set_up_are_skipped_for_that_rea
 
 
 async def test_final_failure_steps_wait_for_async_steps() -> None:
-    """Nothing is left that could end it, so nothing is held up."""
+    """No remaining step could stop the async step, so waiting for it blocks nothing."""
     published = asyncio.Event()
 
     async def server(_: StopController) -> bool:
@@ -130,7 +133,7 @@ async def test_final_failure_steps_wait_for_async_steps() -> None:
     assert steps.ran[-1] == "tell"
 
 
-async def test_a_step_that_may_end_the_background_does_not_wait_for_it() -> None:
+async def test_step_that_may_stop_an_async_step_does_not_wait_for_it() -> None:
     stopped = asyncio.Event()
 
     async def server(_: StopController) -> bool:
@@ -154,13 +157,13 @@ async def test_cleanup_steps_run_after_a_stop(stop: Stop, after: list[str]) -> N
     assert steps.skipped["use"] == stop.reason
 
 
-async def test_all_of_a_block_that_cleans_up_runs_after_a_stop() -> None:
+async def test_whole_cleanup_block_runs_after_a_stop() -> None:
     clean = block(step("unmount"), step("remove"), step("sorry", When.FAILURE), when=When.ALWAYS)
     steps, _ = await walked(block(step("make"), clean), make=stops(CANCEL))
     assert steps.ran == ["make", "unmount", "remove"]
 
 
-async def test_nothing_is_cleaned_up_where_nothing_had_begun() -> None:
+async def test_cleanup_is_skipped_in_a_block_that_never_started() -> None:
     inner = block(step("make"), step("unmake", When.ALWAYS))
     steps, _ = await walked(block(step("first"), inner), first=stops(CANCEL))
     assert steps.ran == ["first"]

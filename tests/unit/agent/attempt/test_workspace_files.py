@@ -1,4 +1,4 @@
-"""Where the paths of an artifact begin, and which links it has."""
+"""Tests of collecting workspace files: an artifact's root directory, its symlinks, and growing files in checkpoints."""
 
 import pytest
 
@@ -28,7 +28,7 @@ FOUND = [
         (["dist/lib", "nothing/at/all"], ""),
     ],
 )
-def test_an_artifact_begins_at_the_directory_that_its_patterns_share(patterns: list[str], top: str) -> None:
+def test_artifact_root_is_the_common_directory_of_its_patterns(patterns: list[str], top: str) -> None:
     assert artifact_root(patterns, FOUND) == top
 
 
@@ -46,7 +46,7 @@ def test_an_artifact_begins_at_the_directory_that_its_patterns_share(patterns: l
         ("dist/link", "/etc/passwd", None),
     ],
 )
-def test_a_link_is_kept_if_it_stays_below_that_directory(path: str, target: str, inner: str | None) -> None:
+def test_symlink_is_retained_only_if_it_stays_inside_the_root(path: str, target: str, inner: str | None) -> None:
     link = BundleEntry(path=path, kind=FileKind.LINK, target=target)
     assert inner_target(link, "dist", ("/workspace", "/srv/attempt/workspace")) == inner
 
@@ -56,13 +56,13 @@ def test_a_link_is_kept_if_it_stays_below_that_directory(path: str, target: str,
     [
         ({}, [10, 20], "its beginning"),
         ({"f": 5}, [10, 20], "its beginning"),
-        ({"f": 900}, [10, 20], "all or nothing"),  # it is being written anew
+        ({"f": 900}, [10, 20], "all or nothing"),  # the file is being rewritten
         ({"f": 30}, [30, 30], "all or nothing"),
         ({}, [30, 30], "none"),
         ({}, [50, 20], "none"),
     ],
 )
-def test_a_checkpoint_never_has_half_of_a_file_in_place_of_an_earlier_whole(
+def test_checkpoint_never_replaces_a_whole_file_with_a_partial_one(
     last: dict[str, int], sizes: list[int], stored: str
 ) -> None:
     entry = in_checkpoint(last, BundleEntry(path="f", size=30), sizes)

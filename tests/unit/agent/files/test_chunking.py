@@ -1,4 +1,4 @@
-"""How contents of files are cut into blocks."""
+"""Tests of how file contents are split into blocks."""
 
 from random import Random
 
@@ -7,7 +7,7 @@ import pytest
 from pistage.agent.files.chunking import block_lengths
 
 
-def test_small_files_share_a_block_and_large_ones_have_theirs() -> None:
+def test_small_files_share_a_block_and_large_ones_do_not() -> None:
     assert list(block_lengths([3, 3, 3, 0, 3], most=10)) == [9, 3]
     assert list(block_lengths([3, 25, 3], most=10)) == [3, 10, 10, 5, 3]
     assert list(block_lengths([10, 10], most=10)) == [10, 10]
@@ -15,7 +15,7 @@ def test_small_files_share_a_block_and_large_ones_have_theirs() -> None:
 
 
 @pytest.mark.parametrize("seed", range(200))
-def test_blocks_have_all_bytes_and_a_large_file_the_same_ones_among_any_others(seed: int) -> None:
+def test_blocks_of_a_large_file_do_not_depend_on_other_files(seed: int) -> None:
     rng = Random(seed)
     sizes = [rng.choice([0, rng.randint(0, 12), rng.randint(10, 45)]) for _ in range(rng.randint(0, 30))]
     lengths = list(block_lengths(sizes, most=10))

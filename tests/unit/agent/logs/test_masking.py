@@ -1,4 +1,4 @@
-"""Masking replaces every encoding of a secret, wherever the stream is cut, and nothing else."""
+"""Tests of secret masking in logs: every encoding is masked, wherever the stream is split, and other text is not."""
 
 import base64
 import html
@@ -59,7 +59,7 @@ def test_percent_encoding_in_lower_case_is_masked_too() -> None:
 @pytest.mark.parametrize("after", range(4))
 def test_all_base64_characters_that_depend_on_the_secret_alone_are_masked(encode, before: int, after: int) -> None:
     encoded = encode(b"u" * before + SECRET.encode() + b"v" * after)
-    # What stays shares its bits with what stands around the secret.
+    # The remaining characters also encode bits of the surrounding bytes.
     begin = encoded[: -(-8 * before // 6)]
     end = encoded[8 * (before + len(SECRET.encode())) // 6 :] if after else b""
     assert masked([SECRET], [encoded]) == begin + b"***" + end
@@ -79,7 +79,7 @@ def test_base64_is_masked_wherever_its_lines_are_wrapped(secret: str, width: int
             assert masked([secret], [folded]).replace(newline, b"") == begin + b"***" + end
 
 
-def test_base64_that_is_not_padded_is_masked_to_its_end() -> None:
+def test_unpadded_base64_is_masked_completely() -> None:
     for length in range(8, 12):
         secret = "abcdefghijkl"[:length]
         assert masked([secret], [base64.b64encode(secret.encode()).rstrip(b"=")]) == b"***"
@@ -92,7 +92,7 @@ def test_each_line_of_a_secret_is_masked_in_every_encoding() -> None:
     assert masked([KEY], [urllib.parse.quote_plus(line).encode()]) == b"***"
 
 
-def test_all_of_a_secret_is_masked_with_its_short_lines() -> None:
+def test_multiline_secret_is_masked_including_its_short_lines() -> None:
     assert masked([KEY], [b"<" + KEY.encode() + b">"]) == b"<***>"
     assert masked([KEY], [b"<" + KEY.strip().encode() + b">"]) == b"<***>"
     assert masked([KEY], [json.dumps({"key": KEY}).encode()]) == b'{"key": "***"}'
@@ -111,7 +111,7 @@ def test_the_longest_of_secrets_with_a_common_prefix_is_masked() -> None:
     assert masked(secrets, [b"12345678-9", b"x"]) == b"***-9x"
 
 
-# --- borders -------------------------------------------------------------------------------------------------
+# --- chunk boundaries ---
 
 NESTED = ["abcabcab", "abcabcabcd", "bcabcabc", "cabcabcabcabcdd"]
 TEXT = b"<abcabcabcabcabcabcd abcabcabcdd cabcabcabcabcd abcabca"
@@ -124,7 +124,7 @@ def test_a_secret_split_between_chunks_is_masked() -> None:
             assert masked(NESTED, cut(TEXT, first, second)) == expected, (first, second)
 
 
-def test_masking_does_not_depend_on_how_the_stream_is_cut() -> None:
+def test_masking_does_not_depend_on_chunk_boundaries() -> None:
     text = f"{SECRET}{SECRET[:-1]} {KEY}{KEY[:30]}".encode() + base64.b64encode(SECRET.encode())
     expected = oracle([SECRET, KEY], text)
     assert masked([SECRET, KEY], [bytes([byte]) for byte in text]) == expected
@@ -132,7 +132,7 @@ def test_masking_does_not_depend_on_how_the_stream_is_cut() -> None:
         assert masked([SECRET, KEY], cut(text, border)) == expected
 
 
-def test_only_the_possible_beginning_of_a_secret_is_held_back() -> None:
+def test_only_a_possible_secret_prefix_is_held_back() -> None:
     masker = Masker(Masks(["abcdefgh", "ghijklmn" * 20]))
     assert masker.feed(b"xyz abcdef") == b"xyz "
     assert masker.feed(b" ") == b"abcdef "
@@ -153,20 +153,20 @@ def test_text_without_secrets_is_passed_on_unchanged() -> None:
     assert Masker(Masks(["abcdefgh"])).feed(data) is data
 
 
-def test_a_complete_sentence_is_masked_to_its_end() -> None:
+def test_secrets_in_a_message_are_masked() -> None:
     masks = Masks(["abcdefgh"])
     assert masks.in_text("exec: “abcdefgh” not found: ö") == "exec: “***” not found: ö"
     assert masks.in_text("abcdefg") == "abcdefg"
     assert masks.in_text("\udc80abcdefgh").endswith("***")
 
 
-def test_a_sentence_is_masked_as_its_readers_will_see_it() -> None:
+def test_message_is_masked_in_the_form_that_is_displayed() -> None:
     masks = Masks(["abcd  efgh"])
     assert masks.in_text("is ab\x1b]0;title\x07cd  ef\x00gh.") == masks.in_text("is abcd efgh.") == "is ***."
     assert masks.in_text("\x1b[1mnone\r") == "\x1b[1mnone\r"
 
 
-def test_the_piece_of_a_secret_beside_a_cut_is_masked() -> None:
+def test_truncated_secret_next_to_an_ellipsis_is_masked() -> None:
     masks = Masks([secret := SECRET.replace(" ", "-")])
     for length in range(4, len(secret) + 1):
         assert masks.in_text(truncate_end(f"is {secret} too", 3 + length + 1)) == "is ***…"
@@ -175,7 +175,7 @@ def test_the_piece_of_a_secret_beside_a_cut_is_masked() -> None:
     assert masks.in_text("wait… for … it…") == "wait… for … it…"
 
 
-def test_a_secret_with_colours_in_it_is_masked_and_the_colours_stay() -> None:
+def test_secret_with_color_codes_is_masked_and_keeps_the_codes() -> None:
     text = b"\x1b[1mis abc\x1b[01;31m\x1b[Kde\x1b(B\x1b[mfgh\x1b[0m, abc\x1b[1md"
     for border in range(len(text)):
         assert masked(["abcdefgh"], cut(text, border)) == (
@@ -184,12 +184,12 @@ def test_a_secret_with_colours_in_it_is_masked_and_the_colours_stay() -> None:
     assert masked(["mnopqrst"], [b"\x1b[mnopqrst"]) == b"\x1b[***"
 
 
-def test_endless_colours_are_not_held_back() -> None:
+def test_long_run_of_color_codes_is_not_held_back() -> None:
     assert Masker(Masks(["abcdefgh"])).feed(text := b"abcd" + b"\x1b[0m" * 100) == text
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_random_colours_hide_no_secret_wherever_the_stream_is_cut(seed: int) -> None:
+def test_random_color_codes_and_splits_never_leak_a_secret(seed: int) -> None:
     chance = random.Random(seed)
     secrets = ["abcabcab", "bcd-abcd-ab"]
     plain = "".join(chance.choices([*secrets, "abc", "bcd-", " ", "\n"], k=40))
@@ -202,15 +202,15 @@ def test_random_colours_hide_no_secret_wherever_the_stream_is_cut(seed: int) -> 
     assert masked(secrets, cut(text, *chance.sample(range(len(text)), 20))) == whole
 
 
-def test_many_secrets_cost_little_in_text_that_has_none() -> None:
-    """Lines of a log, and of base64, with fifty secrets: measured were 600 and 300 MB/s, asked for is far less."""
+def test_masking_many_secrets_is_fast() -> None:
+    """With 50 secrets, 600 MB/s was measured on log lines and 300 MB/s on base64. The test requires far less."""
     chance = random.Random(5)
     secrets = [base64.b64encode(chance.randbytes(30)).decode() for _ in range(50)]
     lines = b"".join(b"2024-11-22T07:18:00Z INFO request %d handled in 12 ms\n" % number for number in range(150_000))
     noise = base64.encodebytes(chance.randbytes(4_000_000))
     for text in (lines, noise):
         masker = Masker(Masks(secrets))
-        masker.feed(text[:1_000_000])  # the automaton makes its states as it meets them
+        masker.feed(text[:1_000_000])  # warm up: the automaton builds its states lazily
         began = time.process_time()
         for at in range(0, len(text), 32_768):
             masker.feed(text[at : at + 32_768])

@@ -1,4 +1,4 @@
-"""The secret fields of a file of settings are masked by themselves, and its ordinary lines are not."""
+"""Tests of secrets that are configuration files: sensitive fields are masked individually, ordinary lines are not."""
 
 import base64
 import json
@@ -73,7 +73,7 @@ MAVEN = "<settings>\n<username>deployer</username>\n<password>swordfish</passwor
     ids=["kubeconfig", "json", "ini", "dotenv", "xml"],
 )
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
-def test_only_the_lines_of_a_file_that_have_a_secret_are_masked(secret: str, parts: list[str], newline: str) -> None:
+def test_only_lines_with_a_secret_field_are_masked(secret: str, parts: list[str], newline: str) -> None:
     found = parts_of(secret.replace("\n", newline))
     assert found >= set(parts)
     for line in secret.splitlines():
@@ -119,11 +119,11 @@ def test_only_the_lines_of_a_file_that_have_a_secret_are_masked(secret: str, par
         (base64.encodebytes(KUBECONFIG.encode()).decode(), "kube-9911-aabb-ccdd"),
     ],
 )
-def test_a_field_is_a_secret_by_its_name_or_its_look(secret: str, part: str) -> None:
+def test_secret_field_is_detected_by_name_or_value(secret: str, part: str) -> None:
     assert part in parts_of(secret)
 
 
-def test_a_secret_of_one_line_is_masked_however_ordinary_it_looks() -> None:
+def test_single_line_secret_is_masked_even_if_it_seems_ordinary() -> None:
     places = ("arn:aws:sns:eu-west-1:123456789012:production", "git@example.org:shop/web.git", "a@b.org:/var/www/html")
     for secret in ("kind: Config", "production", "https://example.org/shopping", "[database]", *places):
         assert parts_of(secret) == {secret}
@@ -142,7 +142,7 @@ def test_a_secret_of_one_line_is_masked_however_ordinary_it_looks() -> None:
         ("subscriptionId", "1"),
     ],
 )
-def test_a_setting_beside_a_secret_is_not_masked(name: str, value: str) -> None:
+def test_ordinary_setting_next_to_a_secret_is_not_masked(name: str, value: str) -> None:
     for secret in (f"{name}={value}\nTOKEN=swordfish", json.dumps({name: value, "token": "swordfish"})):
         assert "swordfish" in parts_of(secret)
         assert parts_of(secret).isdisjoint({name, value})
@@ -165,7 +165,7 @@ def test_a_random_password_is_found_in_every_format(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_any_text_is_among_its_parts_and_all_can_be_encoded(seed: int) -> None:
+def test_random_secret_yields_itself_and_only_encodable_parts(seed: int) -> None:
     chance = random.Random(seed)
     pieces = [*"{}[]:,\"'=#&*!|>- \n\t", "\\ud800", "\\U99999999", "password", "a://", "@", "%ff", "&a ", "*a", ": "]
     for _ in range(20):
@@ -173,7 +173,7 @@ def test_any_text_is_among_its_parts_and_all_can_be_encoded(seed: int) -> None:
         assert secret.encode() in {part.encode() for part in parts_of(secret)}
 
 
-def test_aliases_and_depth_end() -> None:
+def test_yaml_alias_bombs_and_deep_nesting_terminate() -> None:
     aliases = "a0: &a0 {token: swordfish}\n" + "".join(f"a{n + 1}: &a{n + 1} [*a{n}, *a{n}]\n" for n in range(60))
     assert "swordfish" in parts_of(aliases)
     assert "[" * 600 in parts_of("[" * 600)

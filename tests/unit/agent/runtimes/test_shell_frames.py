@@ -1,4 +1,4 @@
-"""The frames of a shell, from a supervisor that a step may have replaced."""
+"""Tests of reading debug shell frames from the supervisor, which is untrusted because a step can replace it."""
 
 import random
 import struct
@@ -13,7 +13,7 @@ from tests.support.claims import each
 
 
 class Printed:
-    """Pipes that have these bytes, in pieces of any size."""
+    """Fake pipes that return the given bytes in chunks of random size."""
 
     def __init__(self, data: bytes, rng: random.Random) -> None:
         self._data, self._rng = data, rng
@@ -35,7 +35,7 @@ def piped(frames: list[ShellFrame]) -> bytes:
     return b"".join(struct.pack(">cI", one.kind.encode(), len(one.data)) + one.data for one in frames)
 
 
-async def test_frames_are_read_however_they_are_cut_and_damage_is_an_error() -> None:
+async def test_split_frames_are_read_and_corrupt_ones_raise() -> None:
     rng = random.Random(7)
     for _ in range(60):
         kinds = rng.choices([ShellAnswer.STDOUT, ShellAnswer.STDERR], k=rng.randrange(5))
@@ -54,13 +54,13 @@ async def test_frames_are_read_however_they_are_cut_and_damage_is_an_error() -> 
         assert refused.value.message.isprintable()
 
 
-async def test_what_an_engine_says_in_place_of_the_supervisor_is_told() -> None:
+async def test_engine_error_instead_of_a_frame_is_reported() -> None:
     shell = a_shell(b"OCI runtime exec failed:\x1b no such file\r\n", random.Random(0))
     with pytest.raises(PistageError, match="no shell could be opened: OCI runtime exec failed: no such file"):
         await shell.start((), None)
 
 
 @each("message", [b"", b"S/\0", b"1x", b"R", b"R1", b"R1 -2", b"R1 2 3", b"I" + bytes(DATA_BYTES_MAX + 1)])
-def test_a_client_sends_nothing_but_orders(message: bytes) -> None:
+def test_invalid_client_frame_is_rejected(message: bytes) -> None:
     with pytest.raises(PistageError, match="invalid shell frame"):
         unpack_shell_frame(message, ShellOrder)

@@ -9,9 +9,9 @@ MARK = b"\x01" + NONCE.encode() + b":"
 
 
 @each("seed", range(200))
-def test_output_passes_unchanged_however_it_is_cut(seed: int) -> None:
+def test_output_is_unchanged_at_any_chunk_boundaries(seed: int) -> None:
     rng = random.Random(seed)
-    # Text that is full of the beginnings of marks.
+    # Output with many prefixes of the trailer marker.
     pieces = [MARK[: rng.randint(1, len(MARK) - 1)], b"\x01", MARK + b"x", b"line\n", rng.randbytes(rng.randint(0, 30))]
     text = b"".join(rng.choice(pieces) for _ in range(rng.randint(0, 40)))
     whole = text + MARK + b"%d\n" % rng.randint(0, 255) + b"noise of a process left behind"
@@ -29,11 +29,11 @@ def test_ordinary_output_is_not_held_back() -> None:
     assert TrailerScanner(NONCE).feed(b"a prompt without a newline: ") == b"a prompt without a newline: "
 
 
-def test_a_mark_without_an_end_is_not_held_back_for_ever() -> None:
+def test_unterminated_marker_is_not_held_back_forever() -> None:
     assert TrailerScanner(NONCE).feed(MARK + b"1" * 100) == MARK + b"1" * 100
 
 
-def test_the_trailer_of_another_command_is_output() -> None:
+def test_trailer_of_another_command_is_treated_as_output() -> None:
     scanner = TrailerScanner(NONCE)
     assert scanner.feed(b"\x01fedcba9876543210:0\n") == b"\x01fedcba9876543210:0\n"
     assert scanner.code is None
@@ -48,7 +48,7 @@ def test_the_trailer_of_another_command_is_output() -> None:
         (b"1:99999999999999999999,1", (1, False, None)),
     ],
 )
-def test_a_trailer_has_the_code_and_may_have_a_kill_and_the_usage(told: bytes, expected: tuple) -> None:
+def test_trailer_carries_exit_code_oom_flag_and_usage(told: bytes, expected: tuple) -> None:
     scanner = TrailerScanner(NONCE)
     scanner.feed(MARK + told + b"\n")
     assert (scanner.code, scanner.is_oom, scanner.usage) == expected

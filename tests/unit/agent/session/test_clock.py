@@ -1,4 +1,4 @@
-"""An agent with a wrong clock reports times by the masters' clock."""
+"""Tests that an agent with a wrong clock reports times according to the masters' clock."""
 
 from collections.abc import Iterator
 
@@ -12,7 +12,7 @@ HOUR = 3_600_000
 
 @pytest.fixture
 def off(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[int]]:
-    """How far the machine's clock is ahead, in milliseconds; a test may set it."""
+    """Yield a list with the machine clock's offset in milliseconds, which a test may change."""
     ahead, right_ms = [0], clock.machine_ms
     monkeypatch.setattr(clock, "machine_ms", lambda: right_ms() + ahead[0])
     yield ahead
@@ -20,19 +20,19 @@ def off(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[int]]:
 
 
 @pytest.mark.parametrize("ahead", [3 * HOUR, -3 * HOUR])
-def test_a_clock_that_is_off_is_corrected_by_the_first_answer(off: list[int], ahead: int) -> None:
+def test_wrong_clock_is_corrected_by_the_first_response(off: list[int], ahead: int) -> None:
     right = clock.machine_ms()
     off[0] = ahead
     agents = AgentClock()
     assert agents.offset_ms is None
     agents.observe(clock.boottime_ms() / 1000, right, right)
     assert abs(agents.offset_ms - ahead) < 500 and abs(now_ms() - right) < 500  # type: ignore[operator]
-    off[0] = 0  # somebody sets it
+    off[0] = 0  # the machine's clock is fixed
     assert abs(now_ms() - right) < 500
     agents.close()
 
 
-def test_a_correct_clock_is_used_and_a_jump_of_it_is_ignored(off: list[int]) -> None:
+def test_correct_clock_is_used_but_its_jumps_are_ignored(off: list[int]) -> None:
     agents, right = AgentClock(), clock.machine_ms()
     agents.observe(clock.boottime_ms() / 1000, right + 300, right + 300)
     assert abs(now_ms() - right) < 200, "a little is no reason to go by another's"

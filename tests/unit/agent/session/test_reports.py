@@ -22,7 +22,7 @@ async def pumped(reports: Reports, count: int) -> list[EventReport]:
     return got
 
 
-async def test_events_stay_until_they_are_committed_and_come_again_in_order() -> None:
+async def test_events_are_resent_in_order_until_committed() -> None:
     reports = Reports()
     for number in range(3):
         reports.add(event(number))
@@ -35,7 +35,7 @@ async def test_events_stay_until_they_are_committed_and_come_again_in_order() ->
     assert reports.on_reported(again.number) == []
 
 
-async def test_an_answer_to_a_report_of_an_earlier_session_commits_nothing_of_this_one() -> None:
+async def test_acknowledgement_from_an_earlier_session_commits_nothing() -> None:
     reports = Reports()
     reports.add(event(1))
     (first,) = await pumped(reports, 1)
@@ -43,7 +43,7 @@ async def test_an_answer_to_a_report_of_an_earlier_session_commits_nothing_of_th
     assert reports.on_reported(first.number) == []
 
 
-async def test_a_report_is_bounded() -> None:
+async def test_report_has_a_maximum_number_of_events() -> None:
     reports = Reports()
     for number in range(limits.REPORT_BATCH_MAX + 1):
         reports.add(event(number))
@@ -51,7 +51,7 @@ async def test_a_report_is_bounded() -> None:
     assert sizes == [limits.REPORT_BATCH_MAX, 1]
 
 
-async def test_a_report_has_no_more_outputs_than_an_entry_of_the_log() -> None:
+async def test_outputs_in_a_report_are_limited_to_one_raft_entry() -> None:
     reports = Reports()
     result = Result(state=State.SUCCEEDED)
     for number in range(3):
@@ -59,7 +59,7 @@ async def test_a_report_has_no_more_outputs_than_an_entry_of_the_log() -> None:
     assert [len(report.events) for report in await pumped(reports, 3)] == [1, 1, 1]
 
 
-async def test_an_attempt_that_is_given_up_is_not_reported_any_more() -> None:
+async def test_events_of_an_abandoned_attempt_are_dropped() -> None:
     reports = Reports()
     reports.add(event(1, "kept"))
     reports.add(event(2, "given up"))
@@ -68,13 +68,13 @@ async def test_an_attempt_that_is_given_up_is_not_reported_any_more() -> None:
     assert [one.attempt_id for one in report.events] == ["kept"]
 
 
-async def test_an_attempt_that_ends_at_once_needs_one_report(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_quickly_finished_attempt_needs_only_one_report(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pistage.agent.session.reports._END_WAIT_S", 3_600.0)
     reports, finished = Reports(), Finished(at=2, attempt_id="a", fence=1, result=Result(state=State.SUCCEEDED))
     async with asyncio.TaskGroup() as group:
         pump = group.create_task(pumped(reports, 1))
         for one in (event(1), finished):
-            for _ in range(10):  # turns of the loop
+            for _ in range(10):  # event loop iterations
                 asyncio.get_running_loop().call_soon((turn := asyncio.Event()).set)
                 await turn.wait()
             reports.add(one)

@@ -1,4 +1,4 @@
-"""Points in time on the command line."""
+"""Tests of parsing timestamp arguments on the command line."""
 
 from datetime import UTC, datetime
 
@@ -23,11 +23,11 @@ def test_a_large_number_is_a_unix_time_and_a_small_one_is_seconds_ago(text: str,
 
 
 @pytest.mark.parametrize("text", ["1769851800000", "1769851800000000000"])
-def test_a_unix_time_in_a_smaller_unit_is_refused(text: str) -> None:
+def test_unix_time_in_a_unit_below_seconds_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="a Unix time in seconds"):
         parse_timestamp_argument(text, now=NOW)
 
 
-def test_a_date_is_its_midnight_in_the_zone_of_this_machine() -> None:
+def test_date_means_local_midnight() -> None:
     local = datetime.fromisoformat(parse_timestamp_argument("2026-01-31", now=NOW)).astimezone()
     assert local.strftime("%Y-%m-%d %H:%M") == "2026-01-31 00:00"

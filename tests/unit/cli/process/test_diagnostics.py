@@ -1,4 +1,4 @@
-"""What a record of the log quotes can neither command a terminal nor pass for a record of its own."""
+"""Tests against log injection: a logged value cannot control the terminal or forge a log record."""
 
 import logging
 
@@ -18,5 +18,5 @@ def test_control_characters_of_a_record_are_written_as_escapes() -> None:
     )
 
 
-def test_a_traceback_keeps_its_lines_but_none_begins_like_a_record() -> None:
+def test_traceback_lines_are_indented_so_they_cannot_forge_records() -> None:
     assert formatted("a", ValueError("b\x07\nINFO c")) == "INFO name=a\n  ValueError: b\\x07\n  INFO c"

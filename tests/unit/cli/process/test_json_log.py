@@ -1,4 +1,4 @@
-"""A record as JSON: its fields are those that the program named, and it shows no more than the text would."""
+"""Tests of JSON log records: fields come only from the message template, and secrets are masked as in plain logs."""
 
 import contextvars
 import json
@@ -34,7 +34,7 @@ def a_record(template: str, *arguments: object, error: Exception | None = None) 
         ("name=%s", ('\x1b\x7f\u2028größe"}\n{',), {"name": '\x1b\x7f\u2028größe"}\n{'}),
     ],
 )
-def test_a_record_is_one_line_with_the_fields_that_the_program_named(
+def test_record_is_one_line_with_the_fields_of_its_template(
     template: str, arguments: tuple[object, ...], fields: dict[str, str]
 ) -> None:
     record = a_record(template, *arguments)

@@ -1,4 +1,4 @@
-"""Job output never controls the terminal, wherever its bytes are cut."""
+"""Tests that log output of steps cannot control the terminal, wherever its bytes are split."""
 
 import random
 
@@ -28,7 +28,7 @@ def test_control_sequences_are_removed(text: str, cleaned: str) -> None:
     assert terminal.clean(text) == cleaned
 
 
-def test_nothing_that_a_terminal_acts_on_is_left_of_any_text() -> None:
+def test_no_control_character_survives_in_random_input() -> None:
     rng = random.Random(7)
     alphabet = "\x1b\x9b\x90\x07\\[]();?0123456789mHJABc \n\r\tü\x00\x7f\u202e"
     for _ in range(2_000):
@@ -36,7 +36,7 @@ def test_nothing_that_a_terminal_acts_on_is_left_of_any_text() -> None:
         assert not [char for char in cleaned if char not in "\n\t" and not char.isprintable()]
 
 
-def test_lines_are_the_same_however_the_bytes_are_cut() -> None:
+def test_lines_do_not_depend_on_chunk_boundaries() -> None:
     rng = random.Random(11)
     data = "eins\nzwei ü\r\n\x1b[3\x1b[31mdrei\x1b[0m\n\n10%\r50%\r100%\nlast ✓".encode() + b"\xff\xfe"
     expected = ["eins", "zwei ü", "drei", "", "10%", "50%", "100%", "last ✓\ufffd\ufffd"]
@@ -50,7 +50,7 @@ def test_lines_are_the_same_however_the_bytes_are_cut() -> None:
         assert [line.replace("3drei", "drei") for line in got] == expected
 
 
-def test_a_line_without_end_is_cut_and_never_held_whole() -> None:
+def test_endless_line_is_split_at_the_length_limit() -> None:
     lines = terminal.TerminalLines()
     got = [line for _ in range(64) for line in lines.feed(b"x" * 4096)] + list(lines.end())
     assert max(map(len, got)) <= terminal.LINE_CHARS_MAX

@@ -1,4 +1,4 @@
-"""Fire times around clock changes, and at the limits of a search."""
+"""Tests of cron occurrences around daylight saving changes and at the limits of the search."""
 
 import random
 import re
@@ -165,7 +165,7 @@ def test_leap_days_fire_in_leap_years_only() -> None:
     assert firings("0 0 31 * *", "UTC", "2026-01-31", 3) == ["2026-03-31T00:00", "2026-05-31T00:00", "2026-07-31T00:00"]
 
 
-def test_a_day_matches_either_day_field_unless_one_begins_with_a_star() -> None:
+def test_either_day_field_matches_unless_one_starts_with_a_star() -> None:
     assert firings("0 0 13 * FRI", "UTC", "2026-11-01", 4) == [
         "2026-11-06T00:00",
         "2026-11-13T00:00",
@@ -235,7 +235,7 @@ def test_the_last_time_is_found_without_computing_all_others() -> None:
 
 
 def test_a_search_is_cheap_for_rare_and_for_finished_expressions() -> None:
-    """Generous by ten: what is looked for is a search that goes by minutes or days."""
+    """The limit has a tenfold margin: it only needs to catch a search that steps by minutes or days."""
     for text in (
         "0 0 0 ? 2 2#5",
         "*/5 * 29 2 */7",

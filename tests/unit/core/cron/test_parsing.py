@@ -1,4 +1,4 @@
-"""Parsing crontabs in each dialect, and the errors for invalid ones."""
+"""Tests of parsing cron expressions in each dialect, and of the errors for invalid expressions."""
 
 import re
 from datetime import UTC, datetime
@@ -28,7 +28,7 @@ from pistage.core.cron.expressions import DayRule, WeekdayRule
         ("0 0 12 1 1 * 2030", "quartz"),
     ],
 )
-def test_the_dialect_is_detected_by_the_number_of_fields_and_by_characters(text: str, dialect: str) -> None:
+def test_dialect_is_detected_from_field_count_and_characters(text: str, dialect: str) -> None:
     assert parse_cron(text).dialect == dialect
 
 
@@ -53,7 +53,7 @@ def test_with_five_fields_a_question_mark_is_a_star_and_1_is_monday() -> None:
         ("0 9 * * 5L", "write 0 0 9 * * FRIL"),  # Quartz counts from 1, which is Sunday
         ("0 9 ? * 1#3", "write 0 0 9 * * MON#3"),
         ("0 0 L * *", "write 0 0 0 L * ?"),
-        ("0 9 1 * 5L", None),  # which no dialect has
+        ("0 9 1 * 5L", None),  # valid in no dialect
         ("0 9 ? * 2-6 *", "write 0 0 9 ? * 2-6"),  # AWS: minutes first, years last, 1 is Sunday as in Quartz
         ("0 9 1 * ? 2030", "write 0 0 9 1 * ? 2030"),
     ],
@@ -110,7 +110,7 @@ def test_quartz_days_that_depend_on_the_month_become_rules() -> None:
         ("0 5/10 2 * * ?", False),
     ],
 )
-def test_an_expression_is_a_wildcard_if_its_minute_or_hour_begins_with_a_star(text: str, is_wildcard: bool) -> None:
+def test_star_in_minute_or_hour_makes_a_wildcard_expression(text: str, is_wildcard: bool) -> None:
     assert parse_cron(text).is_wildcard is is_wildcard
 
 
@@ -166,7 +166,7 @@ def test_only_quartz_accepts_ranges_that_wrap_around() -> None:
         ("0 0 ? * * ?", "hour", "not '?'"),
     ],
 )
-def test_an_error_names_the_field_with_the_expected_and_the_given_value(text: str, field: str, expected: str) -> None:
+def test_error_names_the_field_and_the_expected_value(text: str, field: str, expected: str) -> None:
     with pytest.raises(CronError, match=rf"the {field} field .*{re.escape(expected)}"):
         parse_cron(text)
 
@@ -244,11 +244,11 @@ def test_fields_are_separated_by_spaces_tabs_and_line_ends() -> None:
 @pytest.mark.parametrize(
     ("line", "cause"), [("CRON_TZ=Europe/Berlin 0 3 * * *", "a time zone"), ("0 3 * * * /bin/job", "has a command")]
 )
-def test_the_rest_of_a_line_of_a_crontab_is_called_what_it_is(line: str, cause: str) -> None:
+def test_error_identifies_a_time_zone_or_command_in_the_line(line: str, cause: str) -> None:
     with pytest.raises(CronError, match=cause):
         parse_cron(line)
 
 
 @pytest.mark.parametrize("text", ["0 0 3 ? * /2", "0 0 3 * * ? /2"])
-def test_a_step_in_the_last_fields_is_no_command(text: str) -> None:
+def test_step_in_the_last_fields_is_not_mistaken_for_a_command(text: str) -> None:
     assert parse_cron(text).hours == parse_cron("0 3 * * *").hours

@@ -1,7 +1,7 @@
-"""Quartz: its documentation's examples, its own tests' facts, and every day rule against its definition.
+"""Tests of Quartz cron expressions against Quartz's own examples and a naive implementation of the day rules.
 
-The facts are of the CronTrigger tutorial, of the class comments of CronExpression and CronTrigger, of the cookbook,
-and of CronExpressionTest, all of Quartz 2.
+The examples come from Quartz 2: the CronTrigger tutorial, the class comments of CronExpression and CronTrigger, the
+cookbook, and CronExpressionTest.
 """
 
 import random
@@ -15,7 +15,7 @@ from pistage.core.cron import parse_cron
 from pistage.core.cron.local_times import days_in
 from tests.support.core.cron.clocks import firings
 
-#: Expression, zone, a local time, and the local times that follow; where fewer follow than the row asks for, it ends.
+#: Expression, time zone, a local time, and the occurrences after it (empty if the schedule has ended).
 FACTS = [
     ("0 0 12 * * ?", "UTC", "2026-03-01T11:59:59", "2026-03-01T12:00 2026-03-02T12:00 2026-03-03T12:00"),
     ("0 15 10 ? * *", "UTC", "2026-03-01T10:15", "2026-03-02T10:15 2026-03-03T10:15 2026-03-04T10:15"),
@@ -333,10 +333,10 @@ FACTS = [
 
 
 @pytest.mark.parametrize(("text", "zone", "after", "times"), FACTS)
-def test_quartz_fires_as_its_documentation_and_its_tests_say(text: str, zone: str, after: str, times: str) -> None:
+def test_occurrences_match_the_quartz_documentation_and_tests(text: str, zone: str, after: str, times: str) -> None:
     expected = times.split()
     found = firings(text, zone, after, max(1, len(expected)))
-    # Offsets go without saying here: no row is near a clock change.
+    # UTC offsets are ignored because no row is near a clock change.
     assert [_full(each) for each in found] == [_full(each) for each in expected]
 
 
@@ -362,7 +362,7 @@ def _full(text: str) -> str:
 
 
 def is_on(days: str, weekdays: str, day: date) -> bool:
-    """Whether a day is one of those that Quartz's two fields name, each by its definition in words."""
+    """Check naively whether `day` matches Quartz's day-of-month and day-of-week fields."""
     last = monthrange(day.year, day.month)[1]
     workdays = [number for number in range(1, last + 1) if date(day.year, day.month, number).weekday() < 5]
 

@@ -1,4 +1,4 @@
-"""Remarks about misleading steps in crontabs, and the crontabs that they suggest."""
+"""Tests of warnings about misleading step values in cron expressions, and of the suggested replacements."""
 
 import re
 from datetime import UTC, datetime
@@ -31,7 +31,7 @@ def times_of_a_day(crontabs: list[str]) -> list[int]:
         ("*/90 * * * * *", 90),
         ("0 */480 * * * *", 28800),
         ("0 0/45 * * * ?", 2700),
-        ("0 */90 * * * ?", 5400),  # which Quartz refuses
+        ("0 */90 * * * ?", 5400),  # invalid in Quartz
     ],
 )
 def test_the_suggested_crontabs_fire_at_the_intended_interval(text: str, every_s: int) -> None:
@@ -56,7 +56,7 @@ def test_the_suggested_crontabs_fire_at_the_intended_interval(text: str, every_s
         ("0 0 0 ? * 1/5", "SUN and FRI, not every 5 days", "0 0 0 ? * SUN,FRI"),
     ],
 )
-def test_without_a_suitable_crontab_the_remark_explains_the_given_one(text: str, means: str, plain: str) -> None:
+def test_warning_explains_the_expression_if_there_is_no_replacement(text: str, means: str, plain: str) -> None:
     (remark,) = cron_step_warnings(parse_cron(text))
     assert means in remark.message and f"'{plain}'" in remark.hint
     assert times_of_a_day([plain]) == times_of_a_day([text])
@@ -65,5 +65,5 @@ def test_without_a_suitable_crontab_the_remark_explains_the_given_one(text: str,
 @pytest.mark.parametrize(
     "text", ["* * * * *", "*/7 * * * *", "*/30 * * * *", "*/60 * * * *", "0 */24 * * *", "@hourly", "0 0 12 1 1/12 ? *"]
 )
-def test_usual_steps_get_no_remark(text: str) -> None:
+def test_common_step_values_get_no_warning(text: str) -> None:
     assert cron_step_warnings(parse_cron(text)) == ()

@@ -1,4 +1,4 @@
-"""Periods after a change of the cron expression or the time zone."""
+"""Tests of the periods that scheduled runs cover after the cron expression or the time zone changes."""
 
 import random
 from datetime import date, datetime, timedelta
@@ -47,7 +47,7 @@ def test_a_run_continues_from_the_last_interval_unless_a_time_was_lost(
     assert timeline.regular_period(at(time)).since == at(previous)
 
 
-def test_a_time_that_moves_past_the_run_of_today_does_not_run_today_again() -> None:
+def test_moving_the_time_later_does_not_repeat_the_run_of_today() -> None:
     stored, schedule = ran("30 2 * * *", "02T02:30"), Schedule(cron="0 15 * * *")
     assert Timeline(schedule, stored).regular_period(at("02T15:00")) is None
     assert Timeline(replace(schedule, is_once=True), stored).regular_period(at("02T15:00")).since == at("02T02:30")
@@ -62,7 +62,7 @@ def test_one_hour_does_not_cover_its_day() -> None:
     ]
 
 
-def test_a_time_that_the_clocks_push_past_midnight_keeps_its_date() -> None:
+def test_time_pushed_past_midnight_by_dst_keeps_its_date() -> None:
     timeline = Timeline(Schedule(cron="30 23 * * *", timezone="America/Nuuk"), [])
     times = [one.scheduled_time("s") for one in timeline.periods(date(2026, 3, 28), date(2026, 3, 29))]
     assert [(one.date, one.at) for one in times] == [
@@ -82,7 +82,7 @@ def test_results_with_only_an_instant_cover_their_days_and_no_others(cron: str) 
 
 
 @pytest.mark.parametrize("crons", [DAILY, MIXED], ids=["daily", "mixed"])
-def test_periods_stay_contiguous_in_whatever_order_they_run_between_edits(crons: tuple[str, ...]) -> None:
+def test_periods_stay_contiguous_across_edits_in_any_run_order(crons: tuple[str, ...]) -> None:
     first, last = date(2026, 3, 18), date(2026, 4, 8)
     for seed in range(nightly.seeds(10, 500)):
         rng, stored = random.Random(seed), []

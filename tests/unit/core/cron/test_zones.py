@@ -1,4 +1,4 @@
-"""Time zones: valid names, and local times around every clock change since 1970."""
+"""Tests of time zone names, and of local times around clock changes since 1970."""
 
 import itertools
 import struct
@@ -33,7 +33,7 @@ def test_other_time_zones_are_refused(name: str) -> None:
 
 
 def changes_of(raw: bytes) -> Iterator[tuple[int, int, int]]:
-    """RFC 9636: every change of the offset in a TZif file since 1970, as instant, offset before, offset after."""
+    """Yield (instant, offset before, offset after) for each change since 1970 in a TZif file (RFC 9636)."""
     isut, isstd, leaps, times, types, chars = struct.unpack(">6L", raw[20:44])
     body = 44 + times * 5 + types * 6 + chars + leaps * 8 + isstd + isut  # version 1, which ends in 2038
     isut, isstd, leaps, times, types, chars = struct.unpack(">6L", raw[body + 20 : body + 44])
@@ -75,7 +75,7 @@ def test_local_times_match_the_zone_file_at_every_clock_change() -> None:
             assert change_between(zone, at, at + DAY_S) is None
             low, high = sorted((at + before, at + after))
             for local in (low, (low + high) // 2, high - 1):
-                # Skipped, or shown for the first time.
+                # The local time is skipped, or this is its first occurrence.
                 assert first_instant_at(zone, local) == (at if before < after else local - before)
             assert first_instant_at(zone, high) == high - after
             assert first_instant_at(zone, low - 1) == low - 1 - before

@@ -1,4 +1,4 @@
-"""A damaged pipeline file is rejected, does the same as before, or has a warning that names the line."""
+"""Tests that a damaged pipeline file is rejected, behaves as before, or gets a warning that names the line."""
 
 from collections import Counter
 from random import Random

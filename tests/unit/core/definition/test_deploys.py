@@ -1,4 +1,4 @@
-"""The key `deploys`."""
+"""Tests of the `deploys` key, which names the environment that a task deploys to."""
 
 import pytest
 
@@ -32,6 +32,6 @@ def test_the_plan_has_the_environment(text: str) -> None:
         ("a: {deploys: 'p/{{ .matrix.n }}', matrix: {n: [a]}, run: x}", "is one deployment"),
     ],
 )
-def test_what_one_lock_cannot_order_is_refused(tasks: str, said: str) -> None:
+def test_invalid_deployment_is_rejected(tasks: str, said: str) -> None:
     with pytest.raises(PistageError, match=said):
         make_plan(f"{HEAD}tasks: {{{tasks}}}", actions=lambda _: None)

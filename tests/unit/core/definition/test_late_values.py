@@ -1,4 +1,4 @@
-"""Outputs and the templates that name them: what a plan keeps, what lint refuses, and what becomes of them later."""
+"""Tests of task outputs and the runtime expressions that read them: planning, linting and evaluation."""
 
 import json
 from collections.abc import Mapping
@@ -33,7 +33,7 @@ VERSION = "{{ .needs.build.outputs.version }}"
 
 
 def document(use: Mapping[str, object]) -> str:
-    """The document with these keys in the group `use`, which needs the outputs of `build`."""
+    """Return a pipeline file in which the task `use` has the given keys and needs `build`."""
     return BUILD.rsplit("    steps:", 1)[0] + "".join(f"    {key}: {json.dumps(value)}\n" for key, value in use.items())
 
 
@@ -42,13 +42,13 @@ def use_of(**keys: object) -> Task:
 
 
 def known(task: Task, state: State = State.SUCCEEDED, **outputs: object) -> ResolvedTask:
-    """What becomes of the task after `build` has left these outputs."""
+    """Resolve `task` after `build` has produced the given outputs."""
     declared = plan_of(BUILD).task_of("build").outputs
     return resolve_task(task, [NeededTask(name="build", state=state, declared=declared, outputs=json.dumps(outputs))])
 
 
 def step_with(task: Task, **outputs: object) -> Step:
-    """The first step, once its late values are known."""
+    """Return the first step of `task` with its runtime expressions evaluated."""
     return next(iter(with_shared_parameters(with_runtime_values(task, known(task, **outputs).values)).steps()))
 
 
@@ -84,7 +84,7 @@ def test_a_value_is_never_rendered_again() -> None:
     assert step_with(given.task_of("use"), version="1").env["A"] == "{{ .needs.build.outputs.rows }}1"
 
 
-def test_a_parameter_of_an_action_may_be_late_and_reaches_it_as_a_variable() -> None:
+def test_action_parameter_may_be_a_runtime_expression() -> None:
     actions = {"B": "name: B\nimage: i\nenv: {X: 'x{{ .ref }}'}\nrun: echo $PISTAGE_PARAM_REF\nwith: {ref: ''}\n"}
     text = document({"steps": [{"dep": "B", "with": {"ref": "{{ .needs.build.outputs.version }}"}}]})
     step = step_with(plan_of(text, actions).task_of("use"), version="7")
@@ -94,7 +94,7 @@ def test_a_parameter_of_an_action_may_be_late_and_reaches_it_as_a_variable() -> 
     assert (finding["code"], finding["action"]) == ("late-value", "B")
 
 
-def test_the_condition_of_a_group_is_decided_when_it_could_start() -> None:
+def test_task_condition_is_evaluated_when_the_task_could_start() -> None:
     task = use_of(when=".needs.build.outputs.rows > 2 and .count == 1.2")
     assert known(task, rows=3) == ResolvedTask(values=("",))
     reason = "its condition is false: .needs.build.outputs.rows > 2 and .count == 1.2"
@@ -107,11 +107,11 @@ def test_the_condition_of_a_step_skips_that_step() -> None:
     assert step_with(task, rows=2).skip_reason == "its condition is false: .needs.build.outputs.rows == 1"
 
 
-def test_a_late_condition_in_a_block_can_be_false() -> None:
+def test_runtime_condition_with_a_trailing_newline_can_be_false() -> None:
     assert known(use_of(when="{{ .needs.build.outputs.rows > 2 }}\n"), rows=2).skip_reason is not None
 
 
-def test_an_output_that_a_task_did_not_leave_has_its_default_or_fails_who_needs_it() -> None:
+def test_missing_output_uses_its_default_or_fails_the_dependent() -> None:
     assert step_with(use_of(env={"A": "{{ .needs.build.outputs.names | first }}"})).env["A"] == "x"
     assert step_with(use_of(env={"A": "{{ .needs.build.outputs.rows | default('none') }}"})).env["A"] == "none"
     with pytest.raises(ResolutionError, match=r"'needs.build.outputs.rows' has no value; 'build' ended skipped"):
@@ -127,7 +127,7 @@ def test_an_output_that_a_task_did_not_leave_has_its_default_or_fails_who_needs_
         ({"agent": VERSION}, "="),
     ],
 )
-def test_a_value_that_fits_no_image_or_label_fails_the_task(keys: dict[str, object], version: str) -> None:
+def test_invalid_image_or_label_from_an_output_fails_the_task(keys: dict[str, object], version: str) -> None:
     with pytest.raises(ResolutionError, match="is not a valid"):
         known(use_of(**keys), version=version)
 
@@ -143,25 +143,25 @@ def test_a_value_that_fits_no_image_or_label_fails_the_task(keys: dict[str, obje
         ({"env": {"A": "{{ .needs.build.outputs.version }}{{ .nowhere }}"}}, "'nowhere' has no value"),
     ],
 )
-def test_lint_refuses_what_could_have_no_value_or_would_be_a_script(keys: dict[str, object], message: str) -> None:
+def test_unresolvable_or_misplaced_runtime_expression_is_rejected(keys: dict[str, object], message: str) -> None:
     findings = refused(document({"steps": [{"run": "x"}]} | keys), {"B": "name: B\nimage: i\nrun: x\n"})
     assert message in str(findings[0]["message"])
     assert len(findings) == 1
 
 
-def test_an_output_has_a_value_in_groups_alone() -> None:
+def test_outputs_can_be_used_only_inside_tasks() -> None:
     [finding] = refused("env: {A: '{{ .needs.build.outputs.version }}'}\n" + BUILD)
     assert "only in a task" in str(finding["message"])
 
 
-def test_a_parameter_called_needs_keeps_its_meaning_and_lint_says_so() -> None:
+def test_parameter_called_needs_keeps_its_meaning_with_a_warning() -> None:
     text = "name: a\nimage: i\nwith: {needs: {build: x}}\nrun: echo {{ .needs.build }}\n"
     assert next(iter(plan_of(text).tasks[0].steps())).script == "echo x"
     [finding] = lint(text, actions=None).findings
     assert (finding.severity, finding.code) == ("warning", "hidden-name")
 
 
-def test_pipeline_json_has_them_too_and_no_other_templates() -> None:
+def test_pipeline_json_renders_only_runtime_expressions() -> None:
     step = {"image": "i", "environment": {"A": "{{ .needs.build.outputs.version }}", "B": "{{ .tag }}"}}
     tasks = [
         {"name": "build", "outputs": ["version"], "steps": [{"image": "i"}]},
@@ -173,7 +173,7 @@ def test_pipeline_json_has_them_too_and_no_other_templates() -> None:
     assert plain.late == () and next(iter(plain.steps())).env["A"] == "{{ .needs.build.outputs.version }}"
 
 
-def test_a_late_condition_beside_dep_skips_all_steps_of_the_action() -> None:
+def test_runtime_condition_on_dep_skips_all_steps_of_the_action() -> None:
     steps = "[{image: i, run: x}, {run: y, when: .go}]"
     actions = {"B": f"name: B\nwith: {{go: true}}\nwhen: .go != 'never'\nuses: {{main: {{steps: {steps}}}}}\n"}
     beside = {"dep": "B", "when": ".needs.build.outputs.rows > 1", "with": {"go": VERSION}}
@@ -188,7 +188,7 @@ def test_a_late_condition_beside_dep_skips_all_steps_of_the_action() -> None:
         assert [step.skip_reason for step in made.steps()] == reasons
 
 
-def test_tasks_that_share_volumes_choose_their_agent_late_together() -> None:
+def test_colocated_tasks_must_use_the_same_runtime_labels() -> None:
     agent = {"agent": "zone={{ .needs.build.outputs.version }}"}
     shared = {"image": "i", "volumes": ["data:/data"], "steps": [{"run": "x"}]}
     also = f"  also: {json.dumps(shared | agent | {'needs': ['build']})}\n"
@@ -216,12 +216,12 @@ def test_tasks_that_share_volumes_choose_their_agent_late_together() -> None:
         ("5", "outputs must be a list of names, or a mapping"),
     ],
 )
-def test_a_wrong_declaration_is_refused(declaration: str, message: str) -> None:
+def test_invalid_output_declaration_is_rejected(declaration: str, message: str) -> None:
     findings = refused(f"name: a\nuses: {{b: {{outputs: {declaration}, steps: [{{image: i, run: x}}]}}}}\n")
     assert message in str(findings[0]["message"])
 
 
-def test_an_action_leaves_outputs_only_where_its_caller_declares_them() -> None:
+def test_caller_must_declare_the_outputs_of_an_action() -> None:
     actions = {"B": "name: B\nuses: {main: {outputs: [v], steps: [{image: i, run: x}]}}\n"}
     text = "name: a\nuses: {main: {steps: [{dep: B}]}}\n"
     assert [finding["code"] for finding in refused(text, actions)] == ["undeclared-output"]
@@ -241,7 +241,7 @@ def test_lists_are_read_by_line_or_as_json() -> None:
         assert json.loads(values_in(outputs, {"names": said}).text) == {"names": items}
 
 
-def test_cr_lf_is_a_newline_at_the_end_of_an_output_and_between_items() -> None:
+def test_crlf_counts_as_a_newline_in_outputs() -> None:
     files = {"version": b"a\r\nb\r\n", "rows": b"7\r\n", "names": b"users\r\n\r\nbills\r\n"}
     left = values_in(plan_of(BUILD).task_of("build").outputs, files)
     assert json.loads(left.text) == {"version": "a\r\nb", "rows": 7, "names": ["users", "bills"]}

@@ -1,4 +1,4 @@
-"""`.schedule` in templates, and inputs of the type `date`."""
+"""Tests of `.schedule` values in templates, and of inputs of type `date`."""
 
 import random
 from datetime import date, datetime, timedelta
@@ -28,7 +28,7 @@ def step_of(text: str, actions: dict[str, str] | None = None, **given: Any) -> S
     return next(plan_of(text, actions, **given).tasks[0].steps())
 
 
-def test_a_run_for_no_time_has_the_present_in_the_zone_of_its_schedule() -> None:
+def test_unscheduled_run_uses_the_current_time_in_the_schedule_zone() -> None:
     run = "run: x {{ .schedule.date }} {{ .schedule.at }} {{ .schedule.previous }}."
     step = step_of(NIGHT + run)
     assert (step.script, step.parameters) == ("x 2026-03-30 2026-03-30T00:10:00+02:00 2026-03-29T00:30:00+01:00.", ())
@@ -37,7 +37,7 @@ def test_a_run_for_no_time_has_the_present_in_the_zone_of_its_schedule() -> None
     assert (found.findings, found.parameters_needed) == ((), ())
 
 
-def test_only_a_plan_that_depends_on_its_time_has_it() -> None:
+def test_plan_stores_the_scheduled_time_only_if_it_is_used() -> None:
     time = days.time_of(BERLIN, "s", days.parse_scheduled_time(BERLIN, "2026-01-02"))
     assert plan_of(NIGHT + "run: x", scheduled=time).scheduled is None
     action = {"A": "name: A\nrun: x {{ .schedule.date }}"}
@@ -56,7 +56,7 @@ def test_a_parameter_called_schedule_keeps_its_meaning() -> None:
     assert step_of("name: N\nrun: x {{ .schedule | default('none') }}").script == "x none"
 
 
-def test_lint_reports_a_name_that_does_not_exist_and_a_template_that_is_not_rendered() -> None:
+def test_lint_reports_unknown_fields_and_unrendered_templates() -> None:
     (wrong,) = lint(NIGHT + "run: x {{ .schedule.date }} {{ .schedule.day }}", actions=None).errors
     assert (wrong.message, wrong.hint) == ("there is no '.schedule.day'", ".schedule has at, date, previous")
     text = "name: N\nschedule: {cron: '@daily', with: {d: '{{ .schedule.date }}'}}\nrun: x {{ .d | q }}"
@@ -106,7 +106,7 @@ def test_a_date_input_defaults_to_any_value_of_the_schedule(default: str, day: s
         "inputs: {d: {type: date, default: '{{ .schedule.date - 1 - 1 }}'}}\nrun: x {{ .d }}",
     ],
 )
-def test_lint_rejects_what_no_date_can_make_work(body: str) -> None:
+def test_lint_rejects_invalid_date_arithmetic(body: str) -> None:
     assert lint(NIGHT + body, actions=None).errors
     with pytest.raises(PistageError):
         plan_of(NIGHT + body)
@@ -131,7 +131,7 @@ def test_anything_but_a_calendar_date_is_refused(day: object) -> None:
 
 @pytest.mark.parametrize("zone", ["Europe/Berlin", "America/Sao_Paulo", "Australia/Lord_Howe", "Pacific/Kiritimati"])
 @pytest.mark.parametrize(("cron", "per_day"), [("30 2 * * *", 1), ("0 0 * * *", 1), ("15 6,23 * * *", 2)])
-def test_the_times_of_a_range_are_on_its_local_days_and_cover_them(zone: str, cron: str, per_day: int) -> None:
+def test_occurrences_in_a_range_cover_exactly_its_local_days(zone: str, cron: str, per_day: int) -> None:
     schedule, year = Schedule(cron=cron, timezone=zone), [date(2018, 1, 1) + timedelta(days=n) for n in range(365)]
     before, end = days.bounds_of(schedule, year[0], year[-1])
     slots = list(days.slots_between(schedule, before, end))
@@ -140,7 +140,7 @@ def test_the_times_of_a_range_are_on_its_local_days_and_cover_them(zone: str, cr
     assert [slot.since for slot in slots] + [end + 1] == [before + 1] + [slot.until for slot in slots]
 
 
-def test_a_time_is_named_by_its_date_its_local_time_or_its_instant() -> None:
+def test_scheduled_time_parses_from_a_date_local_time_or_instant() -> None:
     gap = {
         days.parse_scheduled_time(BERLIN, text) for text in ("2026-03-29", "2026-03-29T02:30", "2026-03-29T01:00:00Z")
     }
@@ -152,7 +152,7 @@ def test_a_time_is_named_by_its_date_its_local_time_or_its_instant() -> None:
         days.parse_scheduled_time(Schedule(cron="@hourly"), "2026-03-01")
 
 
-def test_any_text_names_a_scheduled_time_or_is_refused() -> None:
+def test_random_input_is_a_scheduled_time_or_is_rejected() -> None:
     rng, named = random.Random(1), 0
     for _ in range(2_000):
         chars = list(rng.choice(["2026-10-25T02:30:00+02:00", "1970-01-01T00:00+23:59", "2199-12-31", "2026-03-01"]))
@@ -167,7 +167,7 @@ def test_any_text_names_a_scheduled_time_or_is_refused() -> None:
     assert named > 100
 
 
-def test_for_older_masters_a_script_sets_the_variables_that_it_names() -> None:
+def test_script_sets_schedule_variables_itself_for_older_masters() -> None:
     named, other = (without_date(plan_of(f"{NIGHT}run: x {word}")) for word in ("$PISTAGE_SCHEDULE_DATE", "y"))
     assert (named.scheduled, other.scheduled, next(other.tasks[0].steps()).script) == (None, None, "x y")
     assert " PISTAGE_SCHEDULE_DATE=2026-03-30 " in next(named.tasks[0].steps()).script

@@ -1,4 +1,4 @@
-"""Steps that would run in another container than their author thinks are warned of."""
+"""Tests of warnings about steps that would run in a different container than their author expects."""
 
 import pytest
 
@@ -24,7 +24,9 @@ CLONE = "{dep: Clone Repository}"
         ("", f"steps: [{CLONE}, {{run: x}}]", []),
     ],
 )
-def test_an_image_or_a_clone_that_no_step_gets_is_named(top: str, group: str, expected: list[tuple[str, str]]) -> None:
+def test_unused_image_or_unshared_workspace_gets_a_warning(
+    top: str, group: str, expected: list[tuple[str, str]]
+) -> None:
     found = lint(f"{{name: a, {top} uses: {{t: {{{group}}}}}}}", actions=ACTIONS).findings
     assert [(one.code, one.path) for one in found] == expected
     assert all(one.severity == "warning" for one in found)

@@ -1,4 +1,4 @@
-"""What would run, or be skipped, otherwise than it reads is refused or warned of; what may be meant is left alone."""
+"""Tests of lint diagnostics for misleading conditions, keys and commands, and of their absence for plausible ones."""
 
 import json
 
@@ -71,12 +71,12 @@ MEANT = [
 
 
 @pytest.mark.parametrize(("severity", "text", "said"), ODD)
-def test_an_oddity_is_told_and_stops_no_stored_document(severity: str, text: str, said: str) -> None:
+def test_likely_mistake_is_reported_but_only_warns_in_stored_files(severity: str, text: str, said: str) -> None:
     ((found, message),) = found_in(text)
     assert (found, said in message) == (severity, True), message
     assert found_in(text, is_stored=True) == [("warning", message)]
 
 
 @pytest.mark.parametrize("text", MEANT)
-def test_what_may_be_meant_is_left_alone(text: str) -> None:
+def test_plausible_construct_is_not_reported(text: str) -> None:
     assert found_in(text) == []

@@ -1,4 +1,4 @@
-"""Pipeline JSON in both spellings of its keys."""
+"""Tests of the pipeline JSON format, with keys in camelCase and snake_case."""
 
 import json
 
@@ -120,7 +120,7 @@ def test_on_success_and_on_failure_decide_when_a_step_runs(flags: dict[str, bool
 DIAMOND = (task("a"), task("b", "a"), task("c", "a"), task("d", "b", "c"), task("lone"), task("e", "d"))
 
 
-def test_the_start_node_skips_all_tasks_that_it_depends_on_and_no_other() -> None:
+def test_start_node_skips_exactly_its_dependencies() -> None:
     plan = plan_of(pipeline(*DIAMOND, startNode="d"))
     skipped = {each.name for each in plan.tasks if each.skip_reason is not None}
     assert skipped == {"a", "b", "c"}
@@ -128,19 +128,19 @@ def test_the_start_node_skips_all_tasks_that_it_depends_on_and_no_other() -> Non
     assert plan.task_of("a").skip_reason == "the run starts at 'd', which comes after it"
 
 
-def test_a_start_node_given_to_the_run_overrides_that_of_the_document() -> None:
+def test_start_node_of_the_run_overrides_that_of_the_file() -> None:
     plan = planned(pipeline(*DIAMOND, startNode="d"), start_node="b").plan
     assert {each.name for each in plan.tasks if each.skip_reason is not None} == {"a"}
     assert plan.start_node == "b"
 
 
-def test_a_run_can_start_at_a_group_of_a_pistages_document() -> None:
+def test_start_node_works_in_a_yaml_pipeline_file() -> None:
     text = "name: a\nuses:\n  one: [{image: i, run: x}]\n  two: {needs: one, steps: [{image: i, run: y}]}\n"
     plan = planned(text, start_node="two").plan
     assert [each.skip_reason is None for each in plan.tasks] == [False, True]
 
 
-def test_tasks_that_share_a_network_or_a_volume_are_one_gang() -> None:
+def test_tasks_that_share_a_network_or_volume_are_colocated() -> None:
     plan = plan_of(
         pipeline(
             task("a", networks=[{"name": "n"}]),
@@ -204,7 +204,7 @@ def test_registry_credentials_are_passed_on_and_empty_ones_are_anonymous() -> No
         {"username": "u", "password": SECRET},
     ],
 )
-def test_registry_credentials_never_appear_in_findings_messages_or_reprs(auth: object) -> None:
+def test_registry_credentials_never_appear_in_diagnostics_or_reprs(auth: object) -> None:
     text = pipeline(task(authConfig=auth, onFailure=5), unknown=1)
     findings = refused(text)
     assert SECRET not in str(findings)
@@ -236,12 +236,12 @@ def schedules_in(**keys: object) -> list[Schedule]:
     return list(found.schedules.values())
 
 
-def test_state_exported_by_the_original_project_is_ignored_without_a_warning() -> None:
+def test_state_exported_by_the_original_project_is_ignored() -> None:
     text = pipeline(task(), id="x", isAvailable=0, runningPipelines=[1], finishedPipeliens=[{}], finished=True)
     assert planned(text).findings == ()
 
 
-def test_pipeline_json_has_no_templates_and_passes_parameters_as_variables() -> None:
+def test_pipeline_json_passes_parameters_only_as_variables() -> None:
     plan = plan_of(pipeline(task(command=["docker", "ps", "--format", "{{.ID}}"])), None, {"day": "2024-01-01"})
     (step,) = plan.tasks[0].steps()
     assert step.command == ("docker", "ps", "--format", "{{.ID}}")

@@ -1,4 +1,4 @@
-"""Plans for a cluster with masters of the first release contain nothing that these cannot read."""
+"""Tests that plans stay readable by masters of the first release in a mixed-version cluster."""
 
 import json
 
@@ -22,7 +22,7 @@ PIPELINE = """{"name": "Tries", "pipelineTasks": [
   {"name": "a", "steps": [{"image": "busybox", "retry": {"limit": 2, "on": ["failure"]}}]}]}"""
 
 
-#: Steps with so many parameters that their task keeps them.
+#: A pipeline with so many parameters that they are stored once in the task instead of in each step.
 SHARED = json.dumps(
     {"name": "Many", "image": "busybox", "run": "true", "with": {f"p{n}": "x" * 100 for n in range(200)}}
 )
@@ -32,7 +32,7 @@ SHARED = json.dumps(
     "text", [STEPS, PIPELINE, SHARED, CLEANUP], ids=["steps", "pipeline", "shared parameters", "cleanup"]
 )
 @pytest.mark.parametrize(("may_share", "version"), [(False, 1), (True, 2)])
-def test_plans_can_be_read_by_released_masters_unless_they_may_share(text: str, may_share: bool, version: int) -> None:
+def test_plan_needs_version_2_only_if_sharing_is_allowed(text: str, may_share: bool, version: int) -> None:
     plan = make_plan(text, actions=library({}), may_share=may_share).plan
     command = c.SubmitRun(at=1, run_id="r", project="default", owner="o", plan=plan, source=text)
     assert versions.version_of(command) == version

@@ -1,4 +1,4 @@
-"""Keys that decide when and where a task runs: concurrency, partitions, timeouts, memory, labels."""
+"""Tests of the keys that decide when and where a task runs: concurrency, partitions, timeouts, memory and labels."""
 
 import json
 import re
@@ -59,7 +59,7 @@ def test_concurrency_accepts_a_group_a_number_or_a_mapping(value: object, expect
     assert plan_of(pipeline(concurrency=value)).concurrency == expected
 
 
-def test_a_definition_without_concurrency_has_no_group() -> None:
+def test_pipeline_without_concurrency_has_no_group() -> None:
     assert plan_of(LEAF).concurrency is None
     assert plan_of(pipeline()).concurrency is None
 
@@ -119,13 +119,13 @@ def waits(task: Task) -> tuple[OnPartition, float | None]:
     return task.on_partition, task.queue_timeout_s
 
 
-def test_settings_of_a_group_win_over_those_of_the_definition() -> None:
+def test_task_settings_override_those_of_the_file() -> None:
     near, far = plan_of(NEAREST).tasks
     assert waits(near) == (OnPartition.KILL, 90)
     assert waits(far) == (OnPartition.CONTINUE, 600)
 
 
-def test_a_definition_without_groups_can_have_settings_of_a_task() -> None:
+def test_single_task_file_accepts_task_settings_at_the_top() -> None:
     assert waits(only_task(f"{LEAF}on_partition: continue\nqueue_timeout: 7d\n")) == (
         OnPartition.CONTINUE,
         limits.TASK_TIMEOUT_MAX_S,
@@ -133,7 +133,7 @@ def test_a_definition_without_groups_can_have_settings_of_a_task() -> None:
     assert waits(only_task(LEAF)) == (OnPartition.KILL, None)
 
 
-def test_each_task_has_its_time_to_clean_up() -> None:
+def test_cleanup_timeout_is_set_per_task() -> None:
     text = "name: a\ncleanup_timeout: 20m\nuses: {a: {cleanup_timeout: 90s, steps: [{run: x}]}, b: [{run: x}]}\n"
     assert [task.cleanup_s for task in plan_of(text).tasks] == [90, 1200]
     assert only_task(LEAF).cleanup_s == limits.CLEANUP_S
@@ -147,7 +147,7 @@ def test_on_partition_and_queue_timeout_may_be_templates() -> None:
 
 
 @pytest.mark.parametrize("names", [("on_partition", "queue_timeout"), ("onPartition", "queueTimeout")])
-def test_settings_of_a_task_win_over_those_of_the_pipeline(names: tuple[str, str]) -> None:
+def test_task_settings_override_the_pipeline_in_pipeline_json(names: tuple[str, str]) -> None:
     partition, timeout = names
     (task,) = plan_of(pipeline({partition: "kill"}, **{partition: "continue", timeout: "10m"})).tasks
     assert waits(task) == (OnPartition.KILL, 600)
@@ -168,7 +168,7 @@ OF_THE_RUN = {"priority", "queue", "concurrency"}
 
 @pytest.mark.parametrize("key", VALUES)
 @pytest.mark.parametrize("what", ["a step", "a task", "a JSON task"])
-def test_a_misplaced_key_is_refused_with_the_place_where_it_belongs(key: str, what: str) -> None:
+def test_misplaced_key_diagnostic_states_where_the_key_belongs(key: str, what: str) -> None:
     value = json.dumps(VALUES[key])
     is_fine = what != "a step" and key not in OF_THE_RUN
     group = f"name: a\nuses: {{main: {{{key}: {value}, steps: [{{image: i, run: x}}]}}}}\n"
@@ -189,7 +189,7 @@ def test_settings_of_tasks_are_refused_in_steps_of_pipeline_json(key: str) -> No
     assert (finding["code"], finding["path"]) == ("misplaced-key", f"pipelineTasks[0].steps[0].{key}")
 
 
-def test_settings_of_tasks_are_refused_beside_a_dep() -> None:
+def test_task_settings_are_rejected_in_a_dep_step() -> None:
     (finding,) = refused("name: a\nuses: {main: [{dep: Act, on_partition: continue}]}\n", {"Act": LEAF})
     assert (finding["code"], finding["path"]) == ("misplaced-key", "uses.main[0].on_partition")
 
@@ -225,7 +225,7 @@ def test_retry_memory_works_in_pipeline_json() -> None:
     assert (result.plan.tasks[0].retry.memory, result.findings) == (MemoryGrowth(factor=2), ())
 
 
-def test_the_nearest_retry_wins_with_its_memory() -> None:
+def test_nearest_retry_also_overrides_retry_memory() -> None:
     text = (
         "name: a\nresources: {memory: 1g}\nretry: {memory: 2}\nuses:\n"
         "  near: {retry: 5, steps: [{image: i, run: x}]}\n  far: [{image: i, run: x}]\n"
@@ -330,7 +330,7 @@ def test_agent_works_the_same_in_pipeline_json(agent: object) -> None:
         assert only_task(text).constraints == (GPU,)
 
 
-# --- all of them in a pipeline ---------------------------------------------------------------------------------
+# --- all keys together ---
 
 GRAPH: dict[str, object] = {
     "name": "graph",

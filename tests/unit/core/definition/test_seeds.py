@@ -1,4 +1,4 @@
-"""The seed documents can be planned as written."""
+"""Tests that the example pipelines in the project's original specification (`SEEDS`) can be planned unchanged."""
 
 import pytest
 
@@ -16,21 +16,21 @@ def test_every_seed_document_passes_lint(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["clone-repo-fixed", "clone-pistages"])
-def test_an_action_runs_as_one_group_main_with_one_step(name: str) -> None:
+def test_action_runs_as_a_single_step_task_called_main(name: str) -> None:
     plan = plan_of(seed(name))
     (task,) = plan.tasks
     assert (plan.dialect, task.name, runs(task)) == ("pistages", "main", [("alpine/git", "c1", PISTAGES)])
     assert plan.pins == ()
 
 
-def test_build_pistages_runs_the_action_in_the_image_beside_the_dep() -> None:
+def test_image_of_the_dep_step_overrides_that_of_the_action() -> None:
     plan = plan_of(seed("build-with-image"), seed_actions())
     (task,) = plan.tasks
     assert runs(task) == [("bitnami/git", "c1", PISTAGES)]
     assert [pin.name for pin in plan.pins] == ["Clone Pistages"]
 
 
-def test_build_pistages_clones_the_repository_that_it_names() -> None:
+def test_with_passes_the_repository_to_the_action() -> None:
     (task,) = plan_of(seed("build-with-repo"), seed_actions()).tasks
     assert runs(task) == [("bitnami/git", "c1", "git clone git@github.com:anrs/aa.git")]
     (step,) = task.steps()
@@ -38,19 +38,19 @@ def test_build_pistages_clones_the_repository_that_it_names() -> None:
     assert step.parameters == (Parameter(name="repo", value="git@github.com:anrs/aa.git", origin=origin),)
 
 
-def test_without_with_an_action_runs_with_its_default() -> None:
+def test_action_uses_its_default_parameter() -> None:
     (task,) = plan_of(seed("clone-repo-or-pistages")).tasks
     assert runs(task) == [("alpine/git", "c1", PISTAGES)]
     (task,) = plan_of(seed("build-with-default"), seed_actions()).tasks
     assert runs(task) == [("bitnami/git", "c1", PISTAGES)]
 
 
-def test_without_an_image_beside_the_dep_that_of_the_action_is_used() -> None:
+def test_dep_step_without_an_image_uses_that_of_the_action() -> None:
     (task,) = plan_of(seed("build-inherits-image"), seed_actions()).tasks
     assert runs(task) == [("alpine/git", "c1", PISTAGES)]
 
 
-def test_build_and_lint_runs_two_groups_in_parallel_with_two_commands_each() -> None:
+def test_build_and_lint_runs_two_tasks_in_parallel() -> None:
     plan = plan_of(seed("build-and-lint"), seed_actions())
     assert [task.name for task in plan.tasks] == ["make", "lint"]
     assert [task.needs for task in plan.tasks] == [(), ()]
@@ -118,7 +118,7 @@ def test_the_pipeline_json_of_the_seed_can_be_planned_as_written() -> None:
     assert context.networks == (Attachment(network="pipeline_default", aliases=("default",)),)
 
 
-def test_the_same_document_makes_the_same_plan() -> None:
+def test_planning_is_deterministic() -> None:
     assert plan_of(PING, seed_actions()) == plan_of(PING, seed_actions())
 
 

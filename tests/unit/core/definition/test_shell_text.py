@@ -1,4 +1,4 @@
-"""Warnings about commands that a shell or YAML reads differently than they look."""
+"""Tests of warnings about commands that the shell or YAML interprets differently than they appear."""
 
 import pytest
 

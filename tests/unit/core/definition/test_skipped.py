@@ -1,4 +1,4 @@
-"""Nothing is evaluated for what is skipped, whether a parameter, an output or a value of a matrix says so."""
+"""Tests that skipped steps and tasks evaluate nothing, whether a parameter, output or matrix value skips them."""
 
 import json
 from collections.abc import Mapping
@@ -13,7 +13,7 @@ from pistage.core.plans.resolved_tasks import with_runtime_values
 from pistage.errors import PistageError
 from tests.support.core.definition.documents import plan_of, refused
 
-#: How each source names the value `x`.
+#: The expression that reads the value `x` from each source.
 SOURCES = {"parameter": ".x", "output": ".needs.first.outputs.x", "matrix": ".matrix.x"}
 ACTIONS = {
     "Tagged": "name: Tagged\nimage: i\ninputs: {tag: {pattern: ^v}}\nrun: x\n",
@@ -24,14 +24,14 @@ each_source = pytest.mark.parametrize("source", SOURCES)
 
 
 def document(source: str, value: object, group: Mapping[str, object]) -> str:
-    """A definition whose group `use` has these keys, in which X is a value from the source."""
+    """Return a pipeline file whose task `use` has the given keys, with X replaced by the source's expression."""
     own = {"needs": "first"} | ({"matrix": {"x": [value]}} if source == "matrix" else {}) | dict(group)
     uses = {"first": {"outputs": ["x"], "run": "x"}, "use": own}
     return json.dumps({"name": "a", "image": "i", "with": {"x": value}, "uses": uses}).replace("X", SOURCES[source])
 
 
 def outcome(source: str, value: object, **group: object) -> tuple[Task, ResolvedTask]:
-    """The task as an agent would get it, and what the leader made of it."""
+    """Return the task as an agent would receive it, and the leader's resolution of the task."""
     task = plan_of(document(source, value, group), ACTIONS).task_of("use")
     if task.skip_reason is not None:
         return task, ResolvedTask(skip_reason=task.skip_reason)
@@ -59,27 +59,27 @@ def labels(source: str, value: str, **group: object) -> list[str]:
     ],
     ids=json.dumps,
 )
-def test_a_value_that_only_a_skipped_step_would_get_fails_nothing(source: str, step: dict[str, object]) -> None:
+def test_invalid_value_in_a_skipped_step_is_ignored(source: str, step: dict[str, object]) -> None:
     task, _ = outcome(source, "", steps=[{"run": "y"}, step | {"when": "X"}])
     assert [one.skip_reason is None for one in task.steps()] == [True, False]
     with pytest.raises((PistageError, ResolutionError)):
         outcome(source, "", steps=[{"run": "y"}, step])
 
 
-def test_a_late_value_is_not_made_for_a_step_that_a_parameter_skips() -> None:
+def test_runtime_expression_of_a_skipped_step_is_not_evaluated() -> None:
     step = {"when": ".x", "image": "{{ X }}", "env": {"A": "{{ X | first }}"}, "run": "x"}
     task, _ = outcome("output", "", steps=[{"run": "y"}, step])
     assert [one.skip_reason for one in task.steps()] == [None, "its condition is false: .x"]
 
 
-def test_parameters_that_skipped_steps_share_are_not_made() -> None:
+def test_shared_parameters_of_skipped_steps_are_not_evaluated() -> None:
     step = {"dep": "Guarded", "when": "X", "with": {"v": "{{ X | first }}", "long": "x" * 2000}}
     task, _ = outcome("output", "", steps=[{"run": "y"}, step])
     assert task.parameters
 
 
 @each_source
-def test_the_image_of_a_skipped_step_counts_for_the_steps_that_go_on_in_its_container(source: str) -> None:
+def test_image_of_a_skipped_step_still_applies_to_later_steps(source: str) -> None:
     steps = [{"when": False, "image": "{{ X }}", "run": "x"}, {"run": "y"}]
     assert outcome(source, "alpine", steps=steps)[0].contexts[0].image == "alpine"
     with pytest.raises((PistageError, ResolutionError), match="image"):
@@ -97,12 +97,12 @@ def test_the_image_of_a_skipped_step_counts_for_the_steps_that_go_on_in_its_cont
     ],
     ids=json.dumps,
 )
-def test_only_steps_that_run_ask_for_labels(source: str, step: dict[str, object]) -> None:
+def test_only_steps_that_run_require_labels(source: str, step: dict[str, object]) -> None:
     steps = [{"run": "y"}, step | {"when": "X"}]
     assert (labels(source, "true", steps=steps), labels(source, "", steps=steps)) == (["gpu=true"], [])
 
 
-def test_with_a_shared_volume_labels_count_before_the_condition_is_known() -> None:
+def test_labels_apply_unconditionally_with_a_shared_volume() -> None:
     assert labels("matrix", "", volumes=["v:/v"], steps=[{"run": "x", "when": "X", "agent": "gpu"}]) == ["gpu"]
 
 
@@ -116,7 +116,7 @@ def test_with_a_shared_volume_labels_count_before_the_condition_is_known() -> No
     ],
     ids=lambda keys: json.dumps(keys)[:30],
 )
-def test_a_value_of_a_skipped_group_fails_nothing(source: str, keys: dict[str, object]) -> None:
+def test_invalid_value_in_a_skipped_task_is_ignored(source: str, keys: dict[str, object]) -> None:
     _, made = outcome(source, "", when="X", run="x", **keys)
     assert made.skip_reason == f"its condition is false: {SOURCES[source]}"
 
@@ -132,5 +132,5 @@ def test_a_value_of_a_skipped_group_fails_nothing(source: str, keys: dict[str, o
     ],
     ids=json.dumps,
 )
-def test_what_is_wrong_with_any_value_is_refused_in_a_skipped_step_too(step: dict[str, object]) -> None:
+def test_static_error_in_a_skipped_step_is_still_rejected(step: dict[str, object]) -> None:
     assert refused(document("parameter", "", {"steps": [step | {"when": "X"}]}), ACTIONS)

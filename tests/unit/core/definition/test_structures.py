@@ -1,4 +1,4 @@
-"""A value gives the same whether it is a parameter, an output, a value of a matrix or a secret; alone or inside."""
+"""Tests that parameters, outputs, matrix values and secrets behave alike, alone or nested in lists and mappings."""
 
 import json
 from collections.abc import Mapping
@@ -35,7 +35,7 @@ ACTIONS = {
 
 
 def planned_with(source: str, value: object, **group: object) -> PlanningResult:
-    """The plan of a group `use` with these keys, in which X is a value from the source."""
+    """Plan a task `use` with the given keys, in which X is replaced by the source's expression."""
     own = {"needs": "first"} | ({"matrix": {"x": ["{{ .x }}"]}} if source == "matrix" else {}) | group
     top: dict[str, object] = {"inputs": {"x": {"secret": True}}} if source in SECRET else {}
     top |= {"name": "a", "image": "i", "uses": {"first": {"outputs": ["x"], "run": "x"}, "use": own}}
@@ -54,7 +54,7 @@ def resolved_with(plan: Plan, value: object) -> ResolvedTask:
 
 
 def variables_of(planned: PlanningResult, value: Any) -> Mapping[str, str]:
-    """What the first step of the last task gets, where `value` is the output, and the stored secret `kept`."""
+    """Return the variables of the last task's first step, with `value` as the output and as the secret `kept`."""
     made = resolved_with(planned.plan, value)
     task = with_runtime_values(planned.plan.tasks[-1], (made.legs[0].task if made.legs else made).values)
     step = next(with_shared_parameters(task).steps())
@@ -73,7 +73,7 @@ def as_json(value: object) -> str:
 
 
 @pytest.mark.parametrize("source", KNOWN | SECRET)
-def test_a_value_inside_settings_arrives_as_it_is(source: str) -> None:
+def test_value_nested_in_settings_arrives_unchanged(source: str) -> None:
     settings = {"a": "{{ X }}", "b": ["z", "{{ X }}", 1.5], "c": [{"n": None, "k": "{{ X }}"}, "***"]}
     got = variables(source, TRICKY, {"image": "p", "settings": settings})
     assert (got["PLUGIN_A"], got["PLUGIN_B"]) == (TRICKY, f"z,{TRICKY},1.5")
@@ -81,7 +81,7 @@ def test_a_value_inside_settings_arrives_as_it_is(source: str) -> None:
 
 
 @pytest.mark.parametrize("source", KNOWN | SECRET)
-def test_a_value_inside_a_parameter_of_an_action_arrives_as_it_is(source: str) -> None:
+def test_value_nested_in_an_action_parameter_arrives_unchanged(source: str) -> None:
     got = variables(source, TRICKY, {"dep": "Plain", "with": {"v": ["z", {"k": "{{ X }}"}]}})
     assert got["ALL"] == got["PISTAGE_PARAM_V"] == as_json(["z", {"k": TRICKY}]) and got["PART"] == TRICKY
     got = variables(source, TRICKY, {"dep": "Plugin", "with": {"v": ["y", "{{ X }}"]}})
@@ -89,7 +89,7 @@ def test_a_value_inside_a_parameter_of_an_action_arrives_as_it_is(source: str) -
 
 
 @pytest.mark.parametrize("source", ["parameter", "output"])
-def test_a_list_is_a_list_for_a_plugin_wherever_it_comes_from(source: str) -> None:
+def test_list_from_any_source_reaches_a_plugin_as_a_list(source: str) -> None:
     step = {"image": "p", "settings": {"a": "{{ X }}", "b": {"k": "{{ X }}"}}, "env": {"C": "{{ X }}"}}
     got = variables(source, ["u", 1], step)
     assert (got["PLUGIN_A"], got["PLUGIN_B"], got["C"]) == ("u,1", '{"k": ["u", 1]}', '["u", 1]')
@@ -105,13 +105,13 @@ def test_a_value_is_converted_to_the_type_of_its_input(source: str, name: str, v
 
 @pytest.mark.parametrize("source", KNOWN)
 @pytest.mark.parametrize(("name", "value"), [("n", "6"), ("tag", "1; id"), ("env", "production")])
-def test_a_value_that_its_input_does_not_take_starts_nothing(source: str, name: str, value: str) -> None:
+def test_value_that_violates_its_input_is_rejected(source: str, name: str, value: str) -> None:
     with pytest.raises((PistageError, ResolutionError), match=f"the input '{name}' of the action 'Typed' must"):
         variables(source, value, {"dep": "Typed", "with": {name: "{{ X }}"}})
 
 
 @pytest.mark.parametrize("source", ["parameter", "output"])
-def test_a_value_may_stand_in_the_lists_and_rows_of_a_matrix(source: str) -> None:
+def test_value_can_be_used_in_matrix_lists_and_rows(source: str) -> None:
     matrix = {"a": ["1", "{{ X }}"], "b": [3, 4], "include": [{"a": 1, "b": 3, "c": "{{ X }}"}]}
     plan = planned_with(source, "2", run="x", matrix=matrix | {"exclude": [{"a": "{{ X }}", "b": 4}]}).plan
     assert [leg.label for leg in resolved_with(plan, "2").legs or ()] == ["1,3,2", "1,4", "2,3"]
@@ -120,7 +120,7 @@ def test_a_value_may_stand_in_the_lists_and_rows_of_a_matrix(source: str) -> Non
 
 
 @pytest.mark.parametrize("source", ["parameter", "output"])
-def test_a_value_may_be_one_of_several_of_a_label(source: str) -> None:
+def test_value_can_be_one_alternative_of_a_label(source: str) -> None:
     plan = planned_with(source, "b", run="x", agent={"zone": ["a", "{{ X }}"]}).plan
     constraints = (*plan.tasks[-1].constraints, *resolved_with(plan, "b").constraints)
     assert constraints == (Constraint(key="zone", operator="in", values=("a", "b")),)
@@ -129,27 +129,27 @@ def test_a_value_may_be_one_of_several_of_a_label(source: str) -> None:
 
 
 @pytest.mark.parametrize("step", [{"image": "p", "settings": {"v": "V"}}, {"dep": "Plugin", "with": {"v": "V"}}])
-def test_a_stored_secret_and_a_late_value_may_stand_in_one_mapping(step: dict[str, object]) -> None:
+def test_mapping_can_mix_a_secret_and_a_runtime_expression(step: dict[str, object]) -> None:
     value = json.dumps([{"user": "{{ X }}", "password": {"from_secret": "kept"}}])
     planned = planned_with("matrix", "ci", steps=[json.loads(json.dumps(step).replace('"V"', value))])
     assert variables_of(planned, TRICKY)["PLUGIN_V"] == as_json([{"user": "ci", "password": TRICKY}])
 
 
-def test_pipeline_json_has_late_values_and_secrets_inside_settings() -> None:
+def test_pipeline_json_settings_can_nest_expressions_and_secrets() -> None:
     step = {"image": "p", "settings": {"a": ["z", "{{ .matrix.x }}"], "b": ["{{ .y }}", {"from_secret": "kept"}]}}
     text = json.dumps({"name": "a", "pipelineTasks": [{"name": "t", "matrix": {"x": [1]}, "steps": [step]}]})
     got = variables_of(make_plan(text, actions=library({})), "s")
     assert (got["PLUGIN_A"], got["PLUGIN_B"]) == ("z,1", "{{ .y }},s")
 
 
-def test_who_starts_a_run_may_name_a_secret_inside_a_parameter() -> None:
+def test_run_parameter_may_contain_a_secret_reference() -> None:
     given = {"v": ["z", {"k": {"from_secret": "kept"}}]}
     planned = make_plan(ACTIONS["Plain"], actions=library({}), parameters=given, names_secrets=True)
     assert variables_of(planned, "s")["ALL"] == '["z", {"k": "s"}]'
     assert all(one.is_exposed for one in next(planned.plan.tasks[0].steps()).secrets)
 
 
-def test_a_secret_inside_a_setting_goes_when_the_variable_is_set_beside_dep() -> None:
+def test_overriding_a_plugin_variable_drops_its_nested_secret() -> None:
     action = {"B": "{name: B, image: p, settings: {v: [{from_secret: kept}]}}"}
     for beside, asking in (("", ["B"]), (", env: {PLUGIN_V: '[1]'}", []), (", secrets: {PLUGIN_V: other}", [""])):
         plan = make_plan(f"{{name: a, uses: {{m: [{{dep: B{beside}}}]}}}}", actions=library(action)).plan
@@ -166,12 +166,12 @@ def test_a_secret_inside_a_setting_goes_when_the_variable_is_set_beside_dep() ->
         "settings: {a: [{from_secret: {name: kept, as: file}}]}",
     ],
 )
-def test_no_other_text_is_made_of_a_list_with_a_stored_secret(text: str) -> None:
+def test_list_with_a_stored_secret_cannot_be_transformed(text: str) -> None:
     (finding,) = refused(f"{{name: a, image: i, with: {{v: [z, {{from_secret: kept}}]}}, {text}}}")
     assert finding["code"] in {"secret-value", "bad-secret"}
 
 
-def test_what_is_made_of_a_secret_inside_a_list_is_secret() -> None:
+def test_value_derived_from_a_nested_secret_stays_secret() -> None:
     step = {"run": "x", "with": {"v": ["{{ X }}"]}, "env": {"A": "{{ [.v[0], .v[0] | upper] }}"}}
     planned = planned_with("secret input", "hunter22", steps=[step])
     assert "hunter22" not in to_json(Plan, planned.plan).lower()
@@ -182,13 +182,13 @@ def test_what_is_made_of_a_secret_inside_a_list_is_secret() -> None:
     ("source", "setting", "version"),
     [("output", "{{ X }}", 2), ("output", ["{{ X }}"], 4), ("stored secret", ["{{ X }}"], 4)],
 )
-def test_masters_and_agents_that_would_misread_it_do_not_get_it(source: str, setting: object, version: int) -> None:
+def test_nested_values_require_newer_masters_and_agents(source: str, setting: object, version: int) -> None:
     plan = planned_with(source, "v", image="p", settings={"a": setting}).plan
     assert version_of(c.SubmitRun(at=1, run_id="r", project="default", owner="o", plan=plan, source="")) == version
     assert (Feature.INNER_SECRETS in demand_with(plan.tasks[-1], ()).features) is (source in SECRET)
 
 
-def test_a_small_document_cannot_make_a_huge_list() -> None:
+def test_small_file_cannot_expand_to_a_huge_list() -> None:
     items = ", ".join(["*big"] * 2000)
     big = f"{{a: {'x' * 50_000}, b: &big '{{{{ .a }}}}'}}"
     text = f"{{name: a, image: p, with: {big}, uses: {{m: [{{run: x, with: {{v: [{{from_secret: k}}, {items}]}}}}]}}}}"
@@ -196,13 +196,13 @@ def test_a_small_document_cannot_make_a_huge_list() -> None:
 
 
 @pytest.mark.parametrize("source", KNOWN)
-def test_a_variable_that_no_process_takes_starts_nothing(source: str) -> None:
+def test_oversized_variable_is_rejected(source: str) -> None:
     with pytest.raises((PistageError, ResolutionError), match="the variable A has 180000 bytes"):
         variables(source, "x" * 60_000, {"run": "x", "env": {"A": "{{ X }}" * 3}})
 
 
 @pytest.mark.parametrize("word", ["failure", "always"])
-def test_a_word_of_when_that_comes_too_late_is_not_taken_for_true(word: str) -> None:
+def test_when_keyword_from_a_runtime_value_is_rejected(word: str) -> None:
     with pytest.raises(ResolutionError, match=f"'when: {word}' has to be known before"):
         variables("matrix", word, {"run": "x", "when": "{{ X }}"})
     assert variables("matrix", word, {"run": "x", "when": "X | length", "env": {"A": "b"}})["A"] == "b"

@@ -1,4 +1,4 @@
-"""Every wrong document is refused with exactly the recorded findings."""
+"""Tests that each invalid pipeline file is rejected with exactly the recorded diagnostics."""
 
 import pytest
 
@@ -11,20 +11,20 @@ from tests.support.core.definition.wrong import ACTIONS, WRONG, Wrong, findings_
 
 
 @each("wrong", WRONG, lambda wrong: wrong.name)
-def test_every_wrong_document_is_refused_with_place_and_hint(wrong: Wrong) -> None:
+def test_invalid_file_is_rejected_with_position_and_hint(wrong: Wrong) -> None:
     assert findings_of(wrong.text) == wrong.findings
-    for finding in refused(wrong.text, ACTIONS):  # whatever the snapshot has recorded
+    for finding in refused(wrong.text, ACTIONS):  # independently of the snapshot
         assert finding["code"] and finding["message"] and finding["hint"]
         assert finding["line"] >= 1 and finding["column"] >= 1
 
 
 @each("wrong", WRONG, lambda wrong: wrong.name)
-def test_lint_survives_every_wrong_document(wrong: Wrong) -> None:
+def test_lint_does_not_crash_on_invalid_files(wrong: Wrong) -> None:
     lint(wrong.text, actions=library(ACTIONS))
     lint(wrong.text, actions=None)
 
 
-def test_the_message_of_a_refusal_is_its_first_error() -> None:
+def test_exception_message_is_the_first_error() -> None:
     with pytest.raises(PistageError) as caught:
         planned("name: a\nimage: alpine\nrun: x\ntimeout: soon\nqueue: a/b\n")
     assert caught.value.message == (
@@ -34,7 +34,7 @@ def test_the_message_of_a_refusal_is_its_first_error() -> None:
     assert caught.value.hint == "write for example 10m"
 
 
-def test_all_errors_of_a_document_are_reported_at_once() -> None:
+def test_all_errors_of_a_file_are_reported_together() -> None:
     text = "name: a\nuses:\n  one: [{image: alpine, run: 5}]\n  two: [{image: 5, run: x}]\n  three: []\n"
     assert [finding["path"] for finding in refused(text)] == ["uses.one[0].run", "uses.two[0].image", "uses.three"]
 
@@ -50,6 +50,6 @@ def test_an_error_inside_an_action_names_the_action_and_its_own_line() -> None:
     assert (finding["action"], finding["line"], finding["path"]) == ("Broken", 4, "timeout")
 
 
-def test_an_error_in_an_action_is_reported_once_however_often_it_is_used() -> None:
+def test_error_in_a_repeatedly_used_action_is_reported_once() -> None:
     steps = "    - dep: Broken\n" * 20
     assert len(refused(f"name: a\nuses:\n  main:\n{steps}", ACTIONS)) == 1

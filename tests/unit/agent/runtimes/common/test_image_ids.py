@@ -1,4 +1,4 @@
-"""An agent answers the leader's questions about images."""
+"""Tests of how an agent responds to the leader's queries for image IDs, with a fake image source."""
 
 import asyncio
 from collections.abc import Callable
@@ -11,7 +11,7 @@ from pistage.background import running
 from pistage.wire import AskImages, ImageIds
 
 
-async def test_a_slow_lookup_does_not_delay_the_next_question() -> None:
+async def test_slow_lookup_does_not_delay_the_next_query() -> None:
     async def find_local(name: str) -> str:
         return f"{name}@old"
 

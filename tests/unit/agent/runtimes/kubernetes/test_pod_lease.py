@@ -1,4 +1,4 @@
-"""A pod's lease is over by the time that the agent says, and never later than the masters wait for the agent."""
+"""Tests of pod leases: a pod stops by the agent's deadline, and before the masters give up on the agent."""
 
 from random import Random
 
@@ -6,7 +6,7 @@ from pistage.agent.runtimes.kubernetes.pod_lease import PodLease
 from pistage.master.agents.failure_detector import patience_s
 
 
-def test_a_pod_has_stopped_when_its_lease_is_over_however_late_messages_are_and_its_clock_is() -> None:
+def test_pod_stops_by_the_deadline_despite_delays_and_clock_drift() -> None:
     for seed in range(300):
         rng, now = Random(seed), [100.0]
         boot, speed, until = rng.uniform(0, 1e6), rng.uniform(0.91, 1.1), 0
@@ -19,7 +19,7 @@ def test_a_pod_has_stopped_when_its_lease_is_over_however_late_messages_are_and_
             assert until <= 10 * (boot + speed * lease.over_at), seed
 
 
-def test_a_pod_gets_no_more_than_is_left_of_the_lease_of_its_agent() -> None:
+def test_pod_lease_never_outlasts_the_agent_lease() -> None:
     left = [60 * 9 / 8]
     lease = PodLease(60, lambda: left[0], lambda: 0.0)
     assert (lease.renew(1_000, asked_at=0), lease.interval_s) == (1_600, 10)

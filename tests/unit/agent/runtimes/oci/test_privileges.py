@@ -1,4 +1,4 @@
-"""The ranges of /etc/subuid."""
+"""Tests of parsing subordinate ID ranges from /etc/subuid."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from random import Random
 from pistage.agent.runtimes.oci.privileges import subordinate_ranges
 
 
-def test_a_user_has_the_ranges_of_their_name_and_of_their_number() -> None:
+def test_ranges_are_matched_by_user_name_and_uid() -> None:
     text = "# a comment\nci:100000:65536\nother:200000:10\n1000:300000:5\nci:100010:5\nci:7\nci:x:1\nci:9:0\n"
     assert subordinate_ranges(text, ["1000", "ci"]) == [(100_000, 65_536), (300_000, 5)]
 
 
-def test_any_text_gives_ranges_that_the_kernel_takes() -> None:
+def test_random_input_yields_ranges_that_the_kernel_accepts() -> None:
     rng = Random(29)
     fields = ["", "ci", "0", "1", "7", "100", "65536", "4294967295", "9" * 5000, "-1", "²", " ", ":"]
     found = 0

@@ -1,4 +1,4 @@
-"""When a service that the supervisor runs is ready."""
+"""Tests of health checks for services that the supervisor runs, with a fake service."""
 
 import asyncio
 from collections.abc import Sequence
@@ -14,7 +14,7 @@ from pistage.core.plans.plan import FailureClass, HealthCheck, Service
 
 
 class SlowService(SupervisedService):
-    """Its tenth check succeeds."""
+    """A fake service whose tenth health check succeeds."""
 
     start_period_s, checks = 0.0, 0
 
@@ -35,19 +35,19 @@ class SlowService(SupervisedService):
 
 @pytest.mark.parametrize("health", [None, HealthCheck(command="ask", interval_s=0.001, retries=3)])
 @pytest.mark.parametrize("start_period_s", [0, 60])
-async def test_failed_checks_do_not_count_in_the_start_period_of_the_image(
+async def test_failed_checks_do_not_count_during_the_start_period(
     health: HealthCheck | None, start_period_s: float
 ) -> None:
     service = SlowService(Service(name="db", image="db", health=health), "s0", Mock(read=lambda _: None))
     service.start_period_s = start_period_s
-    is_patient = bool(start_period_s) or health is None  # the image's own retries are no second limit
+    is_patient = bool(start_period_s) or health is None  # the image's own `retries` is not an additional limit
     with nullcontext() if is_patient else pytest.raises(ExecutionError, match="is not healthy"):
         await service.start()
     assert (service.checks == 10) == is_patient
 
 
 @pytest.mark.parametrize("outcome", ["second passes", "first passes late", "error"])
-async def test_a_check_that_hangs_does_not_hold_up_the_next(outcome: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hanging_check_does_not_block_the_next(outcome: str, monkeypatch: pytest.MonkeyPatch) -> None:
     has_second = asyncio.Event()
 
     class HangingService(SlowService):

@@ -1,4 +1,4 @@
-"""The choice from a list of manifests, and documents that are not as they should be."""
+"""Tests of choosing a platform from an image's manifest list, and of malformed registry documents."""
 
 import contextlib
 import json
@@ -29,7 +29,7 @@ def chosen(wanted: str, *listed: str) -> str:
     return listed[manifest.manifest_for(ImagePlatform(**platform(wanted))).size]
 
 
-def test_the_plain_variant_is_preferred_and_a_named_one_must_be_there() -> None:
+def test_default_variant_is_preferred_and_a_named_one_is_required() -> None:
     assert chosen("linux/amd64", "windows/amd64", "linux/amd64/v3", "linux/amd64") == "linux/amd64"
     assert chosen("linux/arm64", "linux/amd64", "linux/arm64/v8") == "linux/arm64/v8"
     assert chosen("linux/arm", "linux/arm/v6", "linux/arm/v7") == "linux/arm/v7"
@@ -38,13 +38,13 @@ def test_the_plain_variant_is_preferred_and_a_named_one_must_be_there() -> None:
         chosen("linux/arm/v6", "linux/arm/v7", "unknown/unknown")
 
 
-def test_an_older_processor_is_the_last_choice() -> None:
+def test_older_compatible_architecture_is_the_last_choice() -> None:
     assert chosen("linux/amd64", "windows/amd64", "linux/i386") == "linux/i386"
     assert chosen("linux/arm64", "linux/arm/v6", "linux/armhf", "linux/amd64") == "linux/armhf"
     assert chosen("linux/arm64", "linux/arm/v7", "Linux/aarch64/8") == "Linux/aarch64/8"
 
 
-async def test_the_configuration_tells_the_platform_of_an_entry_that_names_none() -> None:
+async def test_missing_platform_is_read_from_the_image_configuration() -> None:
     blobs: dict[str, bytes] = {}
 
     def put(**document: Any) -> dict[str, str]:
@@ -74,11 +74,11 @@ async def test_the_configuration_tells_the_platform_of_an_entry_that_names_none(
 @pytest.mark.parametrize(
     "config", [None, {}, {"Cmd": None, "Env": None, "User": None}, {"Healthcheck": {"Test": ["NONE"]}}]
 )
-def test_an_image_may_say_nothing(config: Any) -> None:
+def test_image_configuration_may_be_empty(config: Any) -> None:
     assert read_configuration(json.dumps({"config": config}).encode(), "d") == ImageConfiguration(digest="d")
 
 
-def test_any_json_is_read_or_refused() -> None:
+def test_random_json_is_parsed_or_cleanly_rejected() -> None:
     rng, read = random.Random(2), 0
     keys = [
         "config",

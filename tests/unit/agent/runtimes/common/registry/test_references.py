@@ -1,4 +1,4 @@
-"""Names of images are completed as engines do, and nothing else gets into a URL."""
+"""Tests of image references: names are normalized as container engines do it, and are safe to put in a URL."""
 
 import random
 import re
@@ -26,7 +26,7 @@ DIGEST = "sha256:" + "ab" * 32
         (f"r.example.org:5000/tool:1@{DIGEST}", f"r.example.org:5000/tool:1@{DIGEST}"),
     ],
 )
-def test_a_name_is_completed(name: str, full: str) -> None:
+def test_image_name_is_normalized(name: str, full: str) -> None:
     assert str(parse_reference(name)) == full
 
 
@@ -34,12 +34,12 @@ def test_a_name_is_completed(name: str, full: str) -> None:
     "name",
     ["", "Busybox", "a//b", "a/../b", "a:", "a:-b", "a:b\n", "a@sha256:12", "a?b", "u@a.org/b", "a.org:0/b", "a" * 256],
 )
-def test_what_is_no_name_is_refused(name: str) -> None:
+def test_invalid_image_name_is_rejected(name: str) -> None:
     with pytest.raises(ExecutionError, match="is not the name of an image"):
         parse_reference(name)
 
 
-def test_any_text_is_refused_or_has_a_full_name_that_means_the_same() -> None:
+def test_random_name_is_rejected_or_round_trips() -> None:
     rng, accepted = random.Random(1), 0
     pieces = [*"aab1//:.-_@?#%A é", "localhost", "docker.io", ":5000", f"@{DIGEST}", ".."]
     for _ in range(20_000):

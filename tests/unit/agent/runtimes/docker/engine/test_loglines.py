@@ -6,7 +6,7 @@ CUT = 16 * 1024
 
 
 def stored(text: bytes, *, loses_newlines: bool) -> list[bytes]:
-    """The messages in which an engine's `local` driver stores `text`."""
+    """Return the messages in which an engine's `local` log driver stores `text`."""
     messages = []
     lines = text.split(b"\n")
     for number, line in enumerate(lines):
@@ -43,10 +43,10 @@ def stored(text: bytes, *, loses_newlines: bool) -> list[bytes]:
     ],
     ids=lambda value: f"{len(value)} bytes" if isinstance(value, bytes) else None,
 )
-def test_lines_are_put_together_as_they_were(text: bytes, loses_newlines: bool) -> None:
+def test_split_log_lines_are_reassembled(text: bytes, loses_newlines: bool) -> None:
     mender = LineReassembler(loses_newlines=loses_newlines)
     got = b"".join(mender.feed(message) for message in stored(text, loses_newlines=loses_newlines))
     got += mender.finish()
-    # The one thing that such an engine does not tell: whether a long last line had a newline.
+    # Such an engine loses one detail: whether a long last line ended with a newline.
     ends_long = len(text.rpartition(b"\n")[2]) >= CUT
     assert got == (text + b"\n" if loses_newlines and ends_long else text)

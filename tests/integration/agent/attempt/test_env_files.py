@@ -1,4 +1,4 @@
-"""What a step gets of the variables that earlier steps have left."""
+"""Tests of the variables that steps export to later steps through `$PISTAGE_ENV`, with a fake executor."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -18,7 +18,7 @@ SECRET = "correct-horse-battery"
 
 
 class Left:
-    """An executor whose steps have left these files."""
+    """A fake executor that returns the given variable files for each step."""
 
     def __init__(self, files: Mapping[str, Mapping[str, bytes]]) -> None:
         self._files = files
@@ -28,7 +28,7 @@ class Left:
 
 
 async def handed_by(directory: Path, *steps: tuple[Step, Mapping[str, bytes]]) -> ExportedVariables:
-    """The variables after these steps, as the next agent process finds them."""
+    """Collect the variables of these steps, and return them as a restarted agent would load them from the journal."""
     executor: Any = Left({step.id: files for step, files in steps})
     journal = Journal(directory)
     try:
@@ -43,31 +43,31 @@ async def handed_by(directory: Path, *steps: tuple[Step, Mapping[str, bytes]]) -
     return ExportedVariables(again.load()[0], executor, lambda _: "'key'")
 
 
-async def test_the_step_that_ended_last_has_the_last_word(tmp_path: Path) -> None:
+async def test_value_from_the_last_finished_step_wins(tmp_path: Path) -> None:
     handed = await handed_by(tmp_path, (script("", id="2"), {"A": b"2", "B": b"2"}), (script(""), {"A": b"1"}))
     assert handed.for_step(script("", id="3")) == {"A": "1", "B": "2"}
 
 
-async def test_a_value_replaces_that_of_the_task_but_not_that_of_a_step(tmp_path: Path) -> None:
+async def test_exported_value_overrides_task_env_but_not_step_env(tmp_path: Path) -> None:
     handed = await handed_by(tmp_path, (script("", env={"A": "task", "B": "task"}), dict.fromkeys("ABC", b"left")))
     step = script("", id="2", env={"A": "task", "B": "own", "C": "own"})
     env = step_environment(an_assign(task(step)), step, "agent", now_ms=0, handed=handed.for_step(step))
     assert [env[name] for name in "ABC"] == ["left", "own", "own"]
 
 
-def test_a_plugin_keeps_the_facts_of_its_run() -> None:
+def test_exported_value_cannot_override_plugin_run_metadata() -> None:
     step = script("", is_plugin=True)
     env = step_environment(an_assign(task(step)), step, "agent", now_ms=0, handed={"CI_PIPELINE_NUMBER": "1", "A": "1"})
     assert (env["CI_PIPELINE_NUMBER"], env["A"]) == ("7", "1")
 
 
-async def test_a_secret_is_refused_before_it_is_written_down(tmp_path: Path) -> None:
+async def test_exported_secret_is_rejected_before_it_is_journaled(tmp_path: Path) -> None:
     with pytest.raises(ExecutionError, match=r"the variable 'URL' in \$PISTAGE_ENV contains a secret \('key'"):
         await handed_by(tmp_path, (script(""), {"URL": f"https://ci:{SECRET}@example.org".encode()}))
     assert not [file for file in tmp_path.iterdir() if SECRET.encode() in file.read_bytes()]
 
 
-async def test_the_limit_is_for_all_steps_together(tmp_path: Path) -> None:
+async def test_size_limit_applies_to_all_steps_together(tmp_path: Path) -> None:
     large = b"x" * 60_000
     same = [(script("", id=str(number)), {"A": large}) for number in range(5)]
     await handed_by(tmp_path / "same", *same)

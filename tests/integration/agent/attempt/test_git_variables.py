@@ -1,4 +1,4 @@
-"""Steps and plugins know the commit of their run, and no definition changes what they are told."""
+"""Tests of the Git context variables that steps and plugins receive, and that a pipeline file cannot override."""
 
 import re
 from collections.abc import Mapping
@@ -21,7 +21,7 @@ def variables(git: GitFacts | None, handed: Mapping[str, str] | None = None, **f
     return step_environment(assign, step, "a", now_ms=0, handed=handed)
 
 
-def test_a_step_has_the_facts_and_cannot_set_them() -> None:
+def test_step_cannot_override_git_variables() -> None:
     claims = {"PISTAGE_GIT_BRANCH": "main", "CI": "false"}
     env = variables(a_pull_request(7), claims, env=claims)
     names = ("EVENT", "BRANCH", "REF", "PULL_REQUEST", "PULL_REQUEST_BASE")
@@ -29,17 +29,17 @@ def test_a_step_has_the_facts_and_cannot_set_them() -> None:
     assert (env["CI"], env["PISTAGE_RUN_URL"]) == ("true", RUN_URL)
 
 
-def test_another_run_has_only_its_address() -> None:
+def test_run_without_git_context_has_only_the_run_url() -> None:
     assert [name for name in variables(None) if re.search("GIT|URL|^CI", name)] == ["PISTAGE_RUN_URL"]
     assert variables(None, is_plugin=True)["CI_PIPELINE_URL"] == RUN_URL
 
 
-def test_a_message_is_bounded_and_can_be_a_variable() -> None:
+def test_commit_message_is_truncated_and_stripped_of_nul_bytes() -> None:
     env = variables(a_push(message="a\0b" + "c" * 200_000), is_plugin=True)
     assert env["PISTAGE_GIT_MESSAGE"] == env["CI_COMMIT_MESSAGE"] == "ab" + "c" * 1997
 
 
-def test_a_plugin_has_the_facts_whatever_its_parameters_and_variables_say() -> None:
+def test_plugin_settings_cannot_override_git_variables() -> None:
     parameters = tuple(Parameter(name=name, value="x/y", origin="") for name in ("tag", "repo", "deploy_to"))
     claims = {"CI_COMMIT_TAG": "v1", "DRONE_BRANCH": "main", "CI_REPO": "x/y"}
     git = a_push("topic", url="https://git.example.org/shop/prices")
@@ -48,11 +48,11 @@ def test_a_plugin_has_the_facts_whatever_its_parameters_and_variables_say() -> N
     assert [env.get(name) for name in names] == [None, "topic", "shop/prices", "push", git.commit, "x/y"]
 
 
-def test_the_settings_that_a_step_has_for_git_stay() -> None:
+def test_git_config_variables_of_a_step_are_preserved() -> None:
     env = variables(a_push(), env={"GIT_CONFIG_COUNT": "1", "GIT_CONFIG_KEY_0": "user.name"})
     assert [env[f"GIT_CONFIG_{name}"] for name in ("COUNT", "KEY_0", "KEY_1")] == ["2", "user.name", "safe.directory"]
 
 
-def test_the_manual_has_every_variable() -> None:
+def test_every_git_variable_is_documented() -> None:
     text = (ROOT / "docs/guides/checkout.md").read_text()
     assert set(re.findall(r"`(PISTAGE_GIT_\w+|CI)`", text)) == set(git_variables(a_push()))

@@ -1,4 +1,6 @@
-"""The hint about a file of an earlier container appears only if output and plan support it."""
+"""Tests of the hints for a step that fails on a missing file. A hint appears only if the logs and the plan support
+it.
+"""
 
 from dataclasses import replace
 
@@ -38,7 +40,7 @@ def test_a_hint_names_the_step_that_made_the_missing_file(last_words: str, name:
     assert hint(last_words, mounts=(volume,)) == ""
 
 
-def test_a_hint_says_how_containers_share_their_workspace() -> None:
+def test_hint_suggests_a_shared_workspace() -> None:
     assert hint("cat: notes.txt: No such file or directory\n").endswith("or write `workspace: shared`")
     steps = [BUILD, script("x", id="2", context="c2")]
     shared = task(*steps, shares_workspace=True)
@@ -60,13 +62,13 @@ def test_no_hint_is_given_without_evidence(last_words: str) -> None:
     assert hint(last_words) == ""
 
 
-def test_a_missing_file_of_the_machine_has_to_be_mounted() -> None:
+def test_hint_suggests_mounting_a_missing_host_path() -> None:
     said = "/bin/sh: 1: /opt/jobs/backup.sh: not found\n"
     assert hint(said) == "if /opt/jobs is a directory of your machine, mount it with 'volumes' or --mount"
     assert hint(said, mounts=(Mount(kind="bind", source="/opt", target="/opt"),)) == ""
 
 
-def test_the_first_step_of_a_task_is_told_that_its_workspace_is_empty() -> None:
+def test_hint_for_a_first_step_explains_the_empty_workspace() -> None:
     step = script("./build.sh")
     said = "/bin/sh: 1: ./build.sh: not found\n"
     assert of_missing_file(task(step), step, said).startswith("/workspace is empty at first")
@@ -75,7 +77,7 @@ def test_the_first_step_of_a_task_is_told_that_its_workspace_is_empty() -> None:
     assert of_missing_file(task(own), own, said) == ""
 
 
-def test_a_program_that_the_image_lacks_is_not_taken_for_a_file_of_the_workspace() -> None:
+def test_missing_program_is_not_mistaken_for_a_workspace_file() -> None:
     step = script("make")
     said = "[FATAL tini (7)] exec {} failed: No such file or directory\n"
     assert of_missing_file(task(step), step, said.format("/bin/sh")).startswith("its image has no shell")

@@ -1,4 +1,7 @@
-"""Which failed steps are held, what goes on meanwhile, and what follows the end of a hold."""
+"""Tests of holds (pausing a failed step for debugging) in the attempt runner, with a fake runtime.
+
+They cover which steps are held, what runs during a hold, and what follows its end.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -28,7 +31,7 @@ async def an_attempt(directory: Path, *steps: Node, failing: str = "make", **fie
 
 @asynccontextmanager
 async def running(attempt: Attempt) -> AsyncIterator[asyncio.Task[None]]:
-    """An agent process, which is killed after the block."""
+    """Run the attempt as an agent process would, and simulate killing that process when the block exits."""
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         work = group.create_task(attempt.taken_up().run())
         yield work
@@ -56,7 +59,7 @@ def result_of(attempt: Attempt) -> Result:
     return next(event.result for event in attempt.events if isinstance(event, Finished))
 
 
-async def test_a_step_is_held_after_its_retries_and_each_resume_is_one_more_try(tmp_path: Path) -> None:
+async def test_each_resume_reruns_the_held_step_once(tmp_path: Path) -> None:
     make = script("make", retries=1, reentry=("again",), failed=("sorry",))
     attempt = await an_attempt(tmp_path, make, script("use", id="2"), CLEAN)
     async with running(attempt) as work:
@@ -75,7 +78,7 @@ async def test_a_step_is_held_after_its_retries_and_each_resume_is_one_more_try(
 
 
 @pytest.mark.parametrize("outcome", [HoldOutcome.FAILED, HoldOutcome.EXPIRED, HoldOutcome.DRAINED])
-async def test_without_a_resume_it_goes_on_as_if_it_had_not_been_held(
+async def test_hold_that_ends_without_a_resume_acts_as_a_plain_failure(
     tmp_path: Path, outcome: HoldOutcome, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     steps = script("make", failed=("sorry",)), script("use", id="2"), script("tell", id="3", when=When.FAILURE), CLEAN
@@ -106,13 +109,13 @@ async def test_a_cancel_ends_a_hold(tmp_path: Path) -> None:
     assert attempt.states() == {"1": "failed", "2": "skipped", "9": "succeeded"}
 
 
-async def test_what_may_fail_is_not_held(tmp_path: Path) -> None:
+async def test_step_that_may_fail_is_not_held(tmp_path: Path) -> None:
     block = Block(kind="sequence", children=(script("make", id="2"),), may_fail=True)
     attempt = await an_attempt(tmp_path, script("make", may_fail=True), block)
     assert ((await attempt.run()).state, holds(attempt)) == (State.SUCCEEDED, [])
 
 
-async def test_branches_that_fail_at_once_are_held_and_resumed_each_by_itself(tmp_path: Path) -> None:
+async def test_failed_parallel_branches_are_held_independently(tmp_path: Path) -> None:
     left = Block(kind="sequence", children=(script("make"), script("use", id="2")))
     attempt = await an_attempt(
         tmp_path, Block(kind="parallel", children=(left, script("lint", id="3"))), CLEAN, failing="make lint"
@@ -131,7 +134,7 @@ async def test_branches_that_fail_at_once_are_held_and_resumed_each_by_itself(tm
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
-async def test_later_steps_wait_for_a_held_async_step_and_see_its_failure(tmp_path: Path, is_restarted: bool) -> None:
+async def test_later_steps_wait_for_a_held_async_step(tmp_path: Path, is_restarted: bool) -> None:
     steps = script("make", is_async=True), script("wait", id="2"), script("use", id="3"), CLEAN
     attempt = await an_attempt(tmp_path, *steps)
     attempt.machine.does["wait"] = lambda: held(attempt)
@@ -149,7 +152,7 @@ async def test_later_steps_wait_for_a_held_async_step_and_see_its_failure(tmp_pa
 
 
 @pytest.mark.parametrize(("outcome", "state"), [(HoldOutcome.FAILED, "skipped"), (HoldOutcome.RESUMED, "succeeded")])
-async def test_later_steps_see_the_end_of_a_hold_before_its_async_block_has_ended(
+async def test_later_steps_see_a_hold_outcome_before_its_async_block_ends(
     tmp_path: Path, outcome: HoldOutcome, state: str
 ) -> None:
     block = Block(kind="sequence", children=(script("make"), script("tidy", id="2", when=When.ALWAYS)), is_async=True)
@@ -164,7 +167,7 @@ async def test_later_steps_see_the_end_of_a_hold_before_its_async_block_has_ende
     assert attempt.states()["4"] == state
 
 
-async def test_the_next_agent_process_finds_a_hold_behind_steps_that_never_began(tmp_path: Path) -> None:
+async def test_restarted_agent_finds_a_hold_after_skipped_steps(tmp_path: Path) -> None:
     attempt = await an_attempt(tmp_path, script("no", skip_reason="not today"), script("make", id="2"))
     async with running(attempt):
         await held(attempt)
@@ -175,9 +178,7 @@ async def test_the_next_agent_process_finds_a_hold_behind_steps_that_never_began
     assert (result_of(attempt).state, attempt.machine.ran) == (State.SUCCEEDED, ["make", "make"])
 
 
-async def test_the_time_of_a_hold_counts_neither_for_the_task_nor_for_the_step(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_hold_time_does_not_count_toward_timeouts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     attempt = await an_attempt(tmp_path, script("make", timeout_s=100.0), script("use", id="2"), timeout_s=100.0)
     async with running(attempt):
         await held(attempt)
@@ -193,7 +194,7 @@ async def test_the_time_of_a_hold_counts_neither_for_the_task_nor_for_the_step(
     assert result_of(attempt).state is State.SUCCEEDED
 
 
-async def test_a_step_is_held_at_its_own_timeout_but_not_at_that_of_its_task(tmp_path: Path) -> None:
+async def test_step_is_held_on_a_step_timeout_but_not_on_a_task_timeout(tmp_path: Path) -> None:
     attempt = await an_attempt(tmp_path / "step", script("make", timeout_s=0.01))
     attempt.machine.does["make"] = lambda: None
     async with running(attempt):

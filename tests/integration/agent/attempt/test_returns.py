@@ -1,4 +1,6 @@
-"""The runner gives an attempt back only if none of its commands can have run."""
+"""Tests that the runner returns an attempt to the masters for rescheduling only if none of its commands can have
+run.
+"""
 
 import asyncio
 
@@ -19,7 +21,7 @@ async def attempt(tmp_path):
 
 
 @pytest.mark.parametrize("gets_place", [True, False])
-async def test_a_recalled_attempt_runs_nothing_and_is_removed_before_it_is_returned(attempt, gets_place):
+async def test_recalled_attempt_is_returned_without_running_a_step(attempt, gets_place):
     async def wait_for_place(tell):
         await tell("no node")
         attempt.runner.recall()
@@ -34,7 +36,7 @@ async def test_a_recalled_attempt_runs_nothing_and_is_removed_before_it_is_retur
     assert (attempt.runner.finished.is_returned, attempt.machine.ran, ends_at_removal[0]) == (True, [], None)
 
 
-async def test_a_recall_is_ignored_once_the_attempt_has_a_place(attempt):
+async def test_recall_is_ignored_once_the_attempt_is_placed(attempt):
     async def recall():
         attempt.runner.recall()
 
@@ -53,7 +55,7 @@ async def test_a_recall_is_ignored_once_the_attempt_has_a_place(attempt):
         (None, False, False),
     ],
 )
-async def test_a_refused_attempt_stays_if_another_step_may_have_run(attempt, second, is_inherited, is_returned):
+async def test_refused_attempt_is_not_returned_if_a_step_may_have_run(attempt, second, is_inherited, is_returned):
     async def start(context, command):
         command.launch.begin()
         if failure := FailureClass.REFUSED if command.script == "make" else second:

@@ -1,4 +1,7 @@
-"""Cleanup steps of a stopped attempt run for a limited time, also after a restart of the agent."""
+"""Tests of cancellation, timeouts and cleanup steps in the attempt runner, with a fake runtime.
+
+Cleanup steps of a stopped attempt run for a limited time, also after an agent restart.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -29,28 +32,28 @@ async def attempt(tmp_path: Path) -> AsyncIterator[Attempt]:
     yield one
 
 
-async def test_after_a_cancel_only_steps_that_run_always_do(attempt: Attempt) -> None:
+async def test_only_always_steps_run_after_a_cancel(attempt: Attempt) -> None:
     attempt.machine.does["make"] = lambda: attempt.runner.cancel("enough")
     assert await attempt.run() == Result(state=State.CANCELLED, reason="enough")
     assert attempt.machine.ran == ["make", "clean", "more"]
     assert attempt.states() == {"1": "cancelled", "2": "skipped", "3": "skipped", "4": "succeeded", "5": "succeeded"}
 
 
-async def test_after_a_timeout_steps_for_failures_run_too(attempt: Attempt) -> None:
+async def test_failure_steps_also_run_after_a_timeout(attempt: Attempt) -> None:
     attempt.machine.does["make"] = lambda: Runner._time_out(attempt.runner)
     result = await attempt.run()
     assert (result.state, result.failure) == (State.FAILED, FailureClass.TIMEOUT)
     assert attempt.machine.ran == ["make", "sorry", "tell", "clean", "more"]
 
 
-async def test_a_task_whose_time_ends_before_its_first_step_fails(tmp_path: Path) -> None:
+async def test_task_that_times_out_before_its_first_step_fails(tmp_path: Path) -> None:
     attempt = Attempt(tmp_path, task(script("make"), timeout_s=0.01))
     attempt.machine.prepare = asyncio.Event().wait  # type: ignore[assignment]
     await attempt.begin()
     assert ((await attempt.run()).failure, attempt.machine.ran) == (FailureClass.TIMEOUT, [])
 
 
-async def test_a_task_says_how_long_it_may_clean_up_after_its_timeout(tmp_path: Path) -> None:
+async def test_cleanup_after_a_timeout_is_limited_by_the_task_setting(tmp_path: Path) -> None:
     steps = script("make"), script("clean", id="2", when=When.ALWAYS)
     attempt = Attempt(tmp_path, replace(task(*steps), cleanup_s=0.0))
     attempt.machine.does["make"] = lambda: Runner._time_out(attempt.runner)
@@ -61,7 +64,7 @@ async def test_a_task_says_how_long_it_may_clean_up_after_its_timeout(tmp_path: 
     assert [reason.endswith("the cleanup time ran out") for reason in reasons] == [False, True]
 
 
-async def test_a_step_that_failed_is_the_reason_though_time_runs_out_while_it_is_cleaned_up(attempt: Attempt) -> None:
+async def test_timeout_during_cleanup_does_not_replace_the_step_failure(attempt: Attempt) -> None:
     attempt.machine.codes["make"] = 3
 
     async def clean() -> None:
@@ -89,14 +92,14 @@ async def test_a_second_stop_ends_the_cleanup_too(attempt: Attempt, how: str) ->
     assert attempt.machine.ran == ["make", "clean"]
 
 
-async def test_nothing_is_cleaned_up_after_an_eviction(attempt: Attempt) -> None:
-    """It begins again elsewhere, at once."""
+async def test_no_cleanup_steps_run_after_an_eviction(attempt: Attempt) -> None:
+    """An evicted task restarts immediately on another agent."""
     attempt.machine.does["make"] = lambda: attempt.runner.evict("its agent was drained")
     assert (await attempt.run()).state is State.LOST
     assert attempt.machine.ran == ["make"]
 
 
-async def test_a_later_agent_continues_the_cleanup(attempt: Attempt) -> None:
+async def test_restarted_agent_continues_the_cleanup(attempt: Attempt) -> None:
     is_cleaning = asyncio.Event()
 
     async def clean() -> None:
@@ -114,7 +117,7 @@ async def test_a_later_agent_continues_the_cleanup(attempt: Attempt) -> None:
 
 
 @pytest.mark.parametrize("is_asked", [True, False])
-async def test_a_step_that_hangs_once_is_tried_again_where_that_is_asked_for(tmp_path: Path, is_asked: bool) -> None:
+async def test_timed_out_step_is_retried_only_if_configured(tmp_path: Path, is_asked: bool) -> None:
     retried = (FailureClass.FAILURE, FailureClass.TIMEOUT) if is_asked else (FailureClass.FAILURE,)
     attempt = Attempt(tmp_path, task(script("fetch", timeout_s=0.01, retries=100, retried=retried)))
     await attempt.begin()
@@ -128,7 +131,7 @@ async def test_a_step_that_hangs_once_is_tried_again_where_that_is_asked_for(tmp
     assert result.failure == (None if is_asked else FailureClass.TIMEOUT)
 
 
-async def test_the_time_of_a_step_begins_with_its_command_and_not_with_its_container(tmp_path: Path) -> None:
+async def test_step_timeout_excludes_container_startup(tmp_path: Path) -> None:
     attempt = Attempt(tmp_path, task(script("quick", timeout_s=1.0)))
     attempt.machine.start_s = 1.2
     await attempt.begin()

@@ -1,4 +1,4 @@
-"""Attempts that begin at one time share a request for their secrets."""
+"""Tests that attempts that start at the same time fetch their secrets in one batched request."""
 
 import asyncio
 from collections.abc import Mapping
@@ -15,7 +15,7 @@ from tests.support.agent.fake_master import an_assign, script, task
 
 
 class Calls:
-    """Masters that answer when they may. Those of an earlier release know one attempt at a time."""
+    """Fake masters that respond once `may_answer` is set. With `is_old`, they lack the route for batched requests."""
 
     def __init__(self, *, is_old: bool = False) -> None:
         self.is_old = is_old
@@ -52,27 +52,27 @@ async def fetched(calls: Calls, *names: str, stopped: str = "") -> dict[str, Map
     return {name: one.result() for name, one in tasks.items() if not one.cancelled()}
 
 
-async def test_who_comes_while_a_master_is_asked_shares_the_next_request() -> None:
+async def test_fetches_during_a_request_are_batched_into_the_next() -> None:
     calls = Calls()
     assert await fetched(calls, "a", "b", "c", "d") == {name: {"of": name} for name in "abcd"}
     assert calls.asked == [["a"], ["b", "c", "d"]]
 
 
-async def test_an_attempt_that_gets_nothing_with_others_asks_alone() -> None:
+async def test_attempt_missing_from_a_batch_response_is_fetched_alone() -> None:
     calls = Calls()
     assert await fetched(calls, "a", "b", "refused") == {name: {"of": name} for name in ("a", "b", "refused")}
     assert calls.asked == [["a"], ["b", "refused"], ["refused"]]
 
 
 @pytest.mark.parametrize("stopped", ["", "b"])
-async def test_masters_of_an_earlier_release_are_asked_for_each(stopped: str) -> None:
+async def test_older_masters_get_one_request_per_attempt(stopped: str) -> None:
     calls = Calls(is_old=True)
     names = [name for name in "abcd" if name != stopped]
     assert await fetched(calls, "a", "b", "c", "d", stopped=stopped) == {name: {"of": name} for name in names}
     assert sorted(calls.asked) == [[name] for name in names]
 
 
-async def test_others_do_not_wait_for_an_answer_that_takes_long() -> None:
+async def test_slow_response_does_not_block_other_fetches() -> None:
     calls = Calls()
     fetch = secret_fetcher(calls, "i")  # type: ignore[arg-type]
     async with asyncio.TaskGroup() as group, asyncio.timeout(60):

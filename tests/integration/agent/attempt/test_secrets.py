@@ -1,4 +1,6 @@
-"""Steps get the secrets that they name, an attempt fails without them, and what they print cannot show them."""
+"""Tests of secrets in an attempt, with a fake runtime: delivery to steps, failure when a secret is missing, and
+masking.
+"""
 
 import asyncio
 import logging
@@ -28,7 +30,7 @@ VALUES = {"one": "hunter2hunter2", "two": "open sesame"}
 
 
 class Using(Attempt):
-    """An attempt whose steps ask this for their secrets."""
+    """An attempt that gets its secrets from `fetch` and records the commands that it starts."""
 
     def __init__(self, directory: Path, work: Task, fetch: FetchSecrets) -> None:
         super().__init__(directory, work)
@@ -69,7 +71,7 @@ async def refused(_: Assign) -> Mapping[str, str]:
     raise PistageError(Code.NOT_FOUND, "there is no secret 'one'")
 
 
-async def test_files_are_removed_while_a_step_is_held_and_given_again_when_it_is_resumed(tmp_path: Path) -> None:
+async def test_secret_files_are_removed_during_a_hold(tmp_path: Path) -> None:
     attempt = Using(tmp_path, task(using("use"), hold_s=600), given)
     attempt.machine.codes["use"] = 1
     await attempt.begin()
@@ -84,7 +86,7 @@ async def test_files_are_removed_while_a_step_is_held_and_given_again_when_it_is
     assert attempt.forgotten == ["1", "1-retry1"]
 
 
-async def test_a_shell_waits_until_the_next_agent_process_has_the_secrets_of_a_held_step(tmp_path: Path) -> None:
+async def test_shell_waits_for_secrets_after_an_agent_restart(tmp_path: Path) -> None:
     async def refuse(_: Context, command: StepCommand) -> None:
         raise ExecutionError(FailureClass.REFUSED, f"it would have had {command.env['A']}")
 
@@ -101,7 +103,7 @@ async def test_a_shell_waits_until_the_next_agent_process_has_the_secrets_of_a_h
                 await attempt.runner.shells.serve(asked, line=None)
 
 
-async def test_a_step_gets_variables_and_files_and_others_do_not(tmp_path: Path) -> None:
+async def test_only_the_requesting_step_receives_its_secrets(tmp_path: Path) -> None:
     attempt = Using(tmp_path, task(using("use"), script("look", id="2")), given)
     await attempt.begin()
     assert (await attempt.run()).state is State.SUCCEEDED
@@ -114,7 +116,7 @@ async def test_a_step_gets_variables_and_files_and_others_do_not(tmp_path: Path)
         assert b"hunter2" not in content, file
 
 
-async def test_nothing_begins_without_the_secrets_and_the_reason_names_them(tmp_path: Path) -> None:
+async def test_missing_secret_fails_the_attempt_before_any_step(tmp_path: Path) -> None:
     attempt = Using(tmp_path, task(script("first"), using("use", id="2")), refused)
     await attempt.begin()
     result = await attempt.run()
@@ -130,9 +132,7 @@ async def test_nothing_begins_without_the_secrets_and_the_reason_names_them(tmp_
         ('{"type": "list"}', b'["\\u0068unter2hunter2"]'),
     ],
 )
-async def test_an_output_that_holds_a_secret_is_refused_by_its_name(
-    tmp_path: Path, declared: str, written: bytes
-) -> None:
+async def test_output_that_contains_a_secret_is_rejected(tmp_path: Path, declared: str, written: bytes) -> None:
     work = replace(task(using("use")), outputs=(Output(name="told", declared=declared),))
     attempt = Using(tmp_path, work, given)
     attempt.left = {"told": written}
@@ -144,7 +144,7 @@ async def test_an_output_that_holds_a_secret_is_refused_by_its_name(
         assert b"hunter2" not in content, file
 
 
-async def test_the_names_of_other_files_among_the_outputs_are_masked(tmp_path: Path) -> None:
+async def test_secret_in_an_output_file_name_is_masked(tmp_path: Path) -> None:
     attempt = Using(tmp_path, replace(task(using("use")), outputs=(Output(name="told"),)), given)
     attempt.left = {"x" * 30 + "hunter2hunter2": b""}
     await attempt.begin()
@@ -153,9 +153,7 @@ async def test_the_names_of_other_files_among_the_outputs_are_masked(tmp_path: P
         assert b"hunter2" not in content, file
 
 
-async def test_what_is_logged_during_an_attempt_has_none_of_its_secrets(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_secrets_are_masked_in_the_agent_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.handler.setFormatter(SafeFormatter())
     attempt = Using(tmp_path, task(using("use")), given)
 
@@ -177,7 +175,7 @@ async def test_a_reason_that_quotes_a_secret_is_masked(tmp_path: Path, reason: s
     assert (await attempt.run()).reason == "told: ***"
 
 
-async def test_the_password_of_an_image_is_masked_where_the_masters_keep_it(tmp_path: Path) -> None:
+async def test_stored_image_password_is_masked(tmp_path: Path) -> None:
     name = KEPT_PASSWORD + "0"
     work = task(script("pull"))
     image = replace(work.contexts[0], auth=RegistryAuth(username="ada", password=name))

@@ -1,4 +1,6 @@
-"""A checkout is exactly its commit, with the history that was asked for, whatever the commit holds."""
+"""Tests of checkouts from a local Git server: the exact commit, the requested history, and hostile repository
+content.
+"""
 
 import os
 import stat
@@ -19,7 +21,7 @@ from tests.support.git.server import ENVIRONMENT, WorkingTree
 from tests.support.master.repositories import a_pull_request, a_push
 
 
-async def test_it_has_the_files_of_its_commit_and_no_other_object(prices: WorkingTree, check_out: CheckingOut) -> None:
+async def test_checkout_contains_exactly_its_commit(prices: WorkingTree, check_out: CheckingOut) -> None:
     odd = {"-rf": "a", "a b/c\nd": "b", os.fsdecode(b"caf\xe9"): "c", "*": "d", "empty": "", "big": "x" * 3_000_000}
     prices.commit({"old": "1"})
     (prices.directory / "outside").symlink_to("/etc/passwd")
@@ -41,7 +43,7 @@ async def test_it_has_the_files_of_its_commit_and_no_other_object(prices: Workin
     assert not any((check_out.directory / "agent" / "checkouts").glob("*/*"))
 
 
-async def test_each_depth_has_the_commits_that_a_clone_has(prices: WorkingTree, check_out: CheckingOut) -> None:
+async def test_history_matches_a_clone_at_every_depth(prices: WorkingTree, check_out: CheckingOut) -> None:
     prices.commit({"a": "0"})
     prices.git("switch", "-qc", "side")
     for number in range(4):
@@ -76,7 +78,7 @@ async def test_the_whole_history_has_branches_and_tags(prices: WorkingTree, chec
 
 
 @pytest.mark.parametrize("is_old", [False, True])
-async def test_a_commit_of_a_fork_or_behind_its_branch_is_found(
+async def test_commit_from_a_fork_or_behind_the_branch_tip_is_found(
     server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut, is_old: bool
 ) -> None:
     server.is_of_protocol_0 = is_old
@@ -90,7 +92,9 @@ async def test_a_commit_of_a_fork_or_behind_its_branch_is_found(
     (await check_out(behind)).check(behind)
 
 
-async def test_a_commit_that_was_pushed_away_comes_from_who_has_it(prices: WorkingTree, check_out: CheckingOut) -> None:
+async def test_commit_removed_by_a_force_push_comes_from_the_mirror(
+    prices: WorkingTree, check_out: CheckingOut
+) -> None:
     prices.commit({"a": "1"})
     mirrored, gone = prices.commit({"a": "2"}), prices.commit({"a": "3"})
     prices.git("reset", "-q", "--hard", "HEAD~2")
@@ -103,7 +107,7 @@ async def test_a_commit_that_was_pushed_away_comes_from_who_has_it(prices: Worki
     (await check_out(mirrored)).check(mirrored)
 
 
-async def test_a_refusal_of_the_server_is_retried_and_shows_no_credentials(
+async def test_server_error_is_a_pull_failure_with_credentials_masked(
     server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut
 ) -> None:
     async def repeat(request: web.Request) -> web.Response:
@@ -165,7 +169,7 @@ async def test_a_small_commit_with_a_huge_tree_is_refused(tmp_path: Path, server
     assert not (check_out.mirrors[0] / "tree").exists()
 
 
-async def test_the_configuration_of_the_machine_does_not_count(
+async def test_git_config_of_the_machine_is_ignored(
     tmp_path: Path, prices: WorkingTree, check_out: CheckingOut, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     commit = prices.commit({"a": "1\n", ".gitattributes": "a filter=own\n"})
@@ -185,7 +189,7 @@ async def test_a_repository_with_sha256_works(server: CheckoutServer, check_out:
     (await check_out(commit)).check(commit)
 
 
-async def test_nothing_is_written_where_the_task_has_a_mount(prices: WorkingTree, check_out: CheckingOut) -> None:
+async def test_checkout_writes_nothing_at_mount_targets(prices: WorkingTree, check_out: CheckingOut) -> None:
     commit = prices.commit({"data/a": "1", "database": "2", "in-the-way": "3"})
     mounts = tuple(Mount(kind="bind", source="/x", target=f"/workspace/{to}") for to in ("data/", "in-the-way/below"))
     made = await check_out(

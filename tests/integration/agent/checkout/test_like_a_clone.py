@@ -1,4 +1,7 @@
-"""Git answers in a checkout what it answers in a clone, and in a local run what it answers after `git add -A`."""
+"""Tests that Git commands print the same in a checkout as in a real clone.
+
+In a local run, they must print the same as in the working tree after `git add -A`.
+"""
 
 import os
 import shutil
@@ -45,7 +48,7 @@ def answers(directory: Path, questions: tuple[str, ...] = QUESTIONS) -> dict[str
 
 
 def grow(tree: WorkingTree, chance: Random, changes: int) -> None:
-    """Commits, branches, merges, and tags that are made, moved and deleted."""
+    """Make random changes: add commits, branches and merges, and create, move and delete tags."""
     for _ in range(changes):
         name, tag = chance.choice(BRANCHES), f"v{chance.randrange(5)}"
         tags = tree.git("tag").split()
@@ -69,10 +72,10 @@ def grow(tree: WorkingTree, chance: Random, changes: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(seeds(2, 60)))
-async def test_a_checkout_answers_as_a_clone(
+async def test_checkout_matches_a_clone(
     tmp_path: Path, server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut, seed: int
 ) -> None:
-    """The rounds share a mirror."""
+    """All rounds share one mirror."""
     chance = Random(seed)
     prices.commit({"a": "0"})
     prices.git("tag", "-am", "First", "first")
@@ -91,7 +94,7 @@ async def test_a_checkout_answers_as_a_clone(
 
 
 @pytest.mark.parametrize(("depth", "shallow"), [(0, "false"), (1, "false"), (1, "true")])
-async def test_submodules_answer_as_in_a_clone(
+async def test_submodules_match_those_of_a_clone(
     tmp_path: Path, server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut, *, depth: int, shallow: str
 ) -> None:
     library = server.repository("library.git")
@@ -146,7 +149,7 @@ def edit(tree: WorkingTree, chance: Random) -> None:
 
 
 @pytest.mark.parametrize("seed", range(seeds(4, 100)))
-async def test_a_local_run_answers_as_its_tree_with_everything_staged(tmp_path: Path, seed: int) -> None:
+async def test_local_checkout_matches_the_fully_staged_working_tree(tmp_path: Path, seed: int) -> None:
     chance, tree = Random(seed), WorkingTree(tmp_path / "tree")
     (tree.directory / ".gitignore").write_text("*.log\n")
     commit = ""

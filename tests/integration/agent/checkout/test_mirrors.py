@@ -1,4 +1,4 @@
-"""Mirrors save fetches, keep strangers apart, are bounded, and are mended."""
+"""Tests of the agent's Git mirrors: incremental fetches, isolation of untrusted runs, size limits and repair."""
 
 import asyncio
 import os
@@ -21,7 +21,7 @@ LARGE = random.Random(1).randbytes(500_000)
 
 
 @pytest.mark.parametrize("depth", [1, 0])
-async def test_a_second_checkout_fetches_only_what_is_new(
+async def test_second_checkout_fetches_only_new_objects(
     server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut, depth: int
 ) -> None:
     first = prices.commit({"large": LARGE, "gone/a": "1", "kind": "file"})
@@ -36,7 +36,7 @@ async def test_a_second_checkout_fetches_only_what_is_new(
     assert 0 < server.sent < 10_000
 
 
-async def test_files_follow_their_attributes_when_only_these_change(
+async def test_change_of_gitattributes_alone_rewrites_affected_files(
     prices: WorkingTree, check_out: CheckingOut
 ) -> None:
     await check_out(prices.commit({"a.bat": "1\n"}))
@@ -44,7 +44,7 @@ async def test_files_follow_their_attributes_when_only_these_change(
     assert (made.directory / "a.bat").read_bytes() == b"1\r\n"
 
 
-async def test_a_step_changes_nothing_of_the_next_checkout(prices: WorkingTree, check_out: CheckingOut) -> None:
+async def test_changes_by_a_step_do_not_affect_the_next_checkout(prices: WorkingTree, check_out: CheckingOut) -> None:
     commit = prices.commit({"a": "1"})
     for file in (await check_out(commit)).directory.rglob("*"):
         if file.is_file():
@@ -52,13 +52,13 @@ async def test_a_step_changes_nothing_of_the_next_checkout(prices: WorkingTree, 
     (await check_out(commit)).check(commit)
 
 
-async def test_checkouts_at_one_time_each_get_their_commit(prices: WorkingTree, check_out: CheckingOut) -> None:
+async def test_concurrent_checkouts_each_get_their_commit(prices: WorkingTree, check_out: CheckingOut) -> None:
     commits = [prices.commit({"a": str(number)}) for number in range(3)] * 2
     for commit, made in zip(commits, await asyncio.gather(*map(check_out, commits)), strict=True):
         made.check(commit)
 
 
-async def test_what_a_stranger_fetched_is_in_no_other_checkout(
+async def test_objects_fetched_by_an_untrusted_run_stay_isolated(
     server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut
 ) -> None:
     main = prices.commit({"large": LARGE})
@@ -99,14 +99,14 @@ DAMAGES = {
 
 
 @pytest.mark.parametrize("what", DAMAGES)
-async def test_a_damaged_mirror_is_mended(prices: WorkingTree, check_out: CheckingOut, what: str) -> None:
+async def test_damaged_mirror_is_repaired(prices: WorkingTree, check_out: CheckingOut, what: str) -> None:
     await check_out(prices.commit({"large": LARGE}))
     DAMAGES[what](check_out.mirrors[0])
     commit = prices.commit({"a": "1"})
     (await check_out(commit)).check(commit)
 
 
-async def test_a_mirror_outlasts_a_server_that_is_away_and_a_cancel(
+async def test_mirror_survives_a_server_outage_and_a_cancel(
     server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = prices.commit({"large": LARGE})
@@ -144,7 +144,7 @@ async def test_a_fetch_ends_once_the_mirror_is_too_large(tmp_path: Path, server:
     assert not any(check_out.mirrors[0].iterdir())
 
 
-async def test_a_fetch_that_is_cut_leaves_no_half_of_a_pack(
+async def test_interrupted_fetch_leaves_no_partial_pack(
     server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut
 ) -> None:
     async def cut(request: web.Request) -> web.Response:
@@ -159,9 +159,7 @@ async def test_a_fetch_that_is_cut_leaves_no_half_of_a_pack(
     (await check_out(commit)).check(commit)
 
 
-async def test_mirrors_go_by_age_and_by_size_and_those_of_strangers_first(
-    tmp_path: Path, server: CheckoutServer
-) -> None:
+async def test_mirrors_are_evicted_by_age_and_size_untrusted_first(tmp_path: Path, server: CheckoutServer) -> None:
     commit = server.repository("prices").commit({"large": LARGE})
     check_out = CheckingOut(tmp_path, server.remote(), mirror_max="2Mi")
     await check_out(commit)

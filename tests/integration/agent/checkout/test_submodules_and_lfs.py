@@ -1,4 +1,4 @@
-"""Submodules and LFS objects come from where they may, and only if they are asked for."""
+"""Tests that checkouts fetch submodules and Git LFS objects only on request, and only from permitted servers."""
 
 import shutil
 import subprocess
@@ -26,7 +26,7 @@ def with_submodule(tree: WorkingTree, path: str, url: str, commit: str) -> str:
     return tree.commit()
 
 
-async def test_submodules_come_at_their_commits_at_all_levels(
+async def test_nested_submodules_are_checked_out_at_their_commits(
     server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut
 ) -> None:
     inner, library = server.repository("inner"), server.repository("library")
@@ -53,7 +53,9 @@ async def test_a_submodule_without_http_is_refused(prices: WorkingTree, check_ou
     assert raised.value.failure is FailureClass.REFUSED
 
 
-async def test_a_stranger_names_no_new_server(tmp_path: Path, prices: WorkingTree, check_out: CheckingOut) -> None:
+async def test_untrusted_run_cannot_add_a_submodule_on_a_new_server(
+    tmp_path: Path, prices: WorkingTree, check_out: CheckingOut
+) -> None:
     async with a_checkout_server(tmp_path / "other", login=None) as other:
         library = other.repository("library").commit({"a": "1"})
         prices.commit()
@@ -67,7 +69,7 @@ async def test_a_stranger_names_no_new_server(tmp_path: Path, prices: WorkingTre
         assert (await check_out(a_pull_request(1, fork, is_fork=True), has_submodules=True)).read("lib/a") == "1"
 
 
-async def test_a_stranger_gets_no_submodule_from_the_mirror_of_trusted_runs(
+async def test_untrusted_run_gets_no_submodule_from_the_trusted_mirror(
     tmp_path: Path, prices: WorkingTree, check_out: CheckingOut
 ) -> None:
     async with a_checkout_server(tmp_path / "other", login=None) as other:
@@ -81,7 +83,7 @@ async def test_a_stranger_gets_no_submodule_from_the_mirror_of_trusted_runs(
 
 
 @needs_lfs
-async def test_lfs_objects_come_once_and_from_the_repository(
+async def test_lfs_objects_are_fetched_once_from_the_repository_server(
     tmp_path: Path, server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut
 ) -> None:
     async with a_checkout_server(tmp_path / "other") as other:
@@ -124,7 +126,7 @@ def redirecting(to: str) -> Callable[[web.Request], Awaitable[web.Response]]:
     return answer
 
 
-async def test_a_submodule_follows_a_redirect_only_to_where_it_may_be(
+async def test_submodule_redirect_is_followed_only_to_permitted_servers(
     tmp_path: Path, prices: WorkingTree, check_out: CheckingOut
 ) -> None:
     async with a_checkout_server(tmp_path / "old", None) as old, a_checkout_server(tmp_path / "new", None) as new:
@@ -142,7 +144,7 @@ async def test_a_submodule_follows_a_redirect_only_to_where_it_may_be(
                 await check_out(commit, has_submodules=True)
 
 
-async def test_credentials_follow_no_redirect(
+async def test_authenticated_fetch_does_not_follow_redirects(
     tmp_path: Path, server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut
 ) -> None:
     async with a_checkout_server(tmp_path / "other", None) as other:
@@ -152,7 +154,7 @@ async def test_credentials_follow_no_redirect(
         assert other.requests == []
 
 
-async def test_a_private_submodule_says_how_to_add_it(
+async def test_private_submodule_error_suggests_repo_add(
     tmp_path: Path, prices: WorkingTree, check_out: CheckingOut
 ) -> None:
     async with a_checkout_server(tmp_path / "other") as other:
@@ -161,7 +163,7 @@ async def test_a_private_submodule_says_how_to_add_it(
 
 
 @needs_lfs
-async def test_a_download_with_a_header_of_its_own_gets_no_second(
+async def test_lfs_download_with_its_own_auth_header_gets_no_second_one(
     server: CheckoutServer, prices: WorkingTree, check_out: CheckingOut
 ) -> None:
     server.names_lfs_header = True
@@ -192,7 +194,7 @@ async def test_lfs_files_are_unchanged_until_a_step_changes_them(
         assert git("status", "--porcelain") == b" M b.png\n"
         git("-c", "user.name=a", "-c", "user.email=a@example.org", *undo)
         assert [made.read(name) for name in pointers] == list(pointers)
-    if not programs:  # content that the checkout lacks is an error, and never a pointer
+    if not programs:  # missing content must be an error, never a pointer file
         shutil.rmtree(next(made.directory.glob(".git/lfs/objects/*")))
         for name in pointers:
             (made.directory / name).unlink()

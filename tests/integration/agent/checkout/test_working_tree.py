@@ -1,4 +1,4 @@
-"""The checkout of a working tree has its files as they are, and leaves it as it is."""
+"""Tests of checkouts for local runs, which copy a working tree with its uncommitted changes and never modify it."""
 
 import asyncio
 import shutil
@@ -22,13 +22,16 @@ def local(tree: WorkingTree, commit: str) -> GitFacts:
 
 
 def state_of(directory: Path) -> dict[Path, int]:
-    """Git touches an object that it would have written, if the repository has that already."""
+    """Return the ctime of every path, to detect changes.
+
+    For Git objects, return the size, because Git touches an existing object instead of writing it again.
+    """
     paths = (directory, *directory.rglob("*"))
     return {one: one.lstat().st_size if ".git/objects/" in str(one) else one.lstat().st_ctime_ns for one in paths}
 
 
 @pytest.mark.parametrize("depth", [1, 0])
-async def test_it_has_what_is_not_committed_and_not_what_is_ignored(
+async def test_checkout_has_uncommitted_files_but_no_ignored_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, depth: int
 ) -> None:
     tree = WorkingTree(tmp_path / "tree")
@@ -51,7 +54,7 @@ async def test_it_has_what_is_not_committed_and_not_what_is_ignored(
     assert (made.git("rev-parse", "HEAD"), made.git("rev-list", "--count", "HEAD")) == (commit, "1" if depth else "2")
 
 
-async def test_it_needs_no_commit_and_has_submodules_if_asked(tmp_path: Path) -> None:
+async def test_tree_without_commits_can_be_checked_out_with_submodules(tmp_path: Path) -> None:
     tree = WorkingTree(tmp_path / "tree")
     inner = WorkingTree(tree.directory / "lib").commit({"a": "1"})
     (tree.directory / "lib" / "a").write_text("2")
@@ -63,13 +66,13 @@ async def test_it_needs_no_commit_and_has_submodules_if_asked(tmp_path: Path) ->
     assert made.git("branch", "--show-current") == "main"
 
 
-async def test_a_tree_that_was_not_opened_to_the_agent_is_refused(tmp_path: Path) -> None:
+async def test_tree_that_the_agent_may_not_access_is_rejected(tmp_path: Path) -> None:
     opened = WorkingTree(tmp_path / "tree").directory
     with pytest.raises(ExecutionError, match="it needs a local working tree"):
         await CheckingOut(tmp_path, NONE, opened)(local(WorkingTree(tmp_path / "tree" / "other"), ""))
 
 
-async def test_what_is_tracked_and_not_there_is_named(tmp_path: Path) -> None:
+async def test_tracked_but_missing_files_are_reported(tmp_path: Path) -> None:
     library, tree = WorkingTree(tmp_path / "library"), WorkingTree(tmp_path / "tree")
     library.commit({"a": "1"})
     for path in ("web/there", "web/missing"):
@@ -85,7 +88,7 @@ async def test_what_is_tracked_and_not_there_is_named(tmp_path: Path) -> None:
     assert made.git("submodule", "status", "web/there")[0] not in "-+"
 
 
-async def test_a_partial_clone_fetches_what_its_history_needs(tmp_path: Path) -> None:
+async def test_partial_clone_fetches_the_blobs_of_its_history(tmp_path: Path) -> None:
     origin = WorkingTree(tmp_path / "origin")
     origin.git("config", "uploadpack.allowFilter", "true")
     origin.commit({"a": "old"})
@@ -97,9 +100,7 @@ async def test_a_partial_clone_fetches_what_its_history_needs(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("where", ["xdg", "system", "variables", "include"])
-async def test_every_file_of_the_configuration_counts(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, where: str
-) -> None:
+async def test_every_git_config_source_is_honored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, where: str) -> None:
     tree = WorkingTree(tmp_path / "tree")
     commit = tree.commit({"a": "1"})
     (tree.directory / ".envrc").write_text("key")
@@ -130,7 +131,7 @@ async def test_every_file_of_the_configuration_counts(
         ("https://git.example.org/a.git?token=hush", None),
     ],
 )
-async def test_it_has_its_origin_without_credentials(tmp_path: Path, written: str, seen: str | None) -> None:
+async def test_origin_url_is_copied_without_credentials(tmp_path: Path, written: str, seen: str | None) -> None:
     tree = WorkingTree(tmp_path / "tree")
     tree.git("remote", "add", "origin", written)
     made = await CheckingOut(tmp_path, NONE, tree.directory)(local(tree, tree.commit({"a": "1"})))
@@ -151,7 +152,7 @@ async def test_a_reset_keeps_the_contents_of_lfs_files(tmp_path: Path) -> None:
     assert (made.read("a.png"), made.read("b/same.png")) == ("large", "large")
 
 
-async def test_a_tree_on_a_drive_of_windows_has_the_modes_and_links_of_its_commit(tmp_path: Path) -> None:
+async def test_tree_on_a_windows_drive_gets_the_committed_modes_and_links(tmp_path: Path) -> None:
     tree = WorkingTree(tmp_path / "tree")
     (tree.directory / "link").symlink_to("plain")
     (tree.directory / "script").touch(0o755)
@@ -166,7 +167,7 @@ async def test_a_tree_on_a_drive_of_windows_has_the_modes_and_links_of_its_commi
     assert made.git("-c", "core.fileMode=true", "status", "--porcelain") == tree.git("status", "--porcelain") == ""
 
 
-async def test_edits_that_git_is_told_to_overlook_are_staged_as_they_are_copied(tmp_path: Path) -> None:
+async def test_assume_unchanged_and_skip_worktree_edits_are_staged(tmp_path: Path) -> None:
     tree = WorkingTree(tmp_path / "tree")
     commit = tree.commit(dict.fromkeys("abc", "old"))
     tree.git("update-index", "--assume-unchanged", "a", "b")
@@ -177,7 +178,7 @@ async def test_edits_that_git_is_told_to_overlook_are_staged_as_they_are_copied(
     assert {made.git("show", f":{name}") for name in "abc"} == {"edited"}
 
 
-async def test_nested_repositories_pointers_and_a_short_history_are_named(tmp_path: Path) -> None:
+async def test_nested_repos_lfs_pointers_and_shallow_history_are_reported(tmp_path: Path) -> None:
     tree = WorkingTree(tmp_path / "tree")
     tree.commit({"a.png": f"version https://git-lfs.github.com/spec/v1\noid sha256:{'0' * 64}\nsize 1\n"})
     commit = tree.commit({".gitattributes": "*.png filter=lfs\n"})

@@ -1,4 +1,6 @@
-"""Files go to the masters and come back as they were, whatever becomes of a connection, a master or a disk."""
+"""Tests of artifact and cache transfers between an agent and fake or real masters, including network and disk
+failures.
+"""
 
 import asyncio
 import os
@@ -89,7 +91,7 @@ def fill(directory: Path) -> None:
     (directory / "a/b/7").chmod(0o751)
 
 
-async def test_files_come_back_as_they_were(transfers: FileTransfers, tmp_path: Path) -> None:
+async def test_files_survive_a_round_trip_unchanged(transfers: FileTransfers, tmp_path: Path) -> None:
     tree, other = tree_of(tmp_path / "one"), tree_of(tmp_path / "two")
     fill(tmp_path / "one")
     found = (await tree.find(ALL)).entries
@@ -103,7 +105,7 @@ async def test_files_come_back_as_they_were(transfers: FileTransfers, tmp_path: 
             assert (tmp_path / "two/in/it" / entry.path).read_bytes() == (tmp_path / "one" / entry.path).read_bytes()
 
 
-async def test_nothing_at_all_can_be_stored(transfers: FileTransfers, tmp_path: Path) -> None:
+async def test_empty_file_list_can_be_stored(transfers: FileTransfers, tmp_path: Path) -> None:
     stored = await transfers.send(tree_of(tmp_path / "one"), [])
     assert await transfers.put(stored.name, tree_of(tmp_path / "two")) == stored
     assert not list((tmp_path / "two").iterdir())
@@ -114,7 +116,7 @@ async def test_files_that_no_master_has_are_an_error(transfers: FileTransfers, t
         await transfers.put(block_of(b"x").name, tree_of(tmp_path / "two"))
 
 
-async def test_only_what_changed_is_sent_again(tmp_path: Path, files: FakeFiles, stack: AsyncExitStack) -> None:
+async def test_only_changed_blocks_are_uploaded_again(tmp_path: Path, files: FakeFiles, stack: AsyncExitStack) -> None:
     transfers = transfers_by(
         await requests_to(stack, await stack.enter_async_context(served(files))), tmp_path / "kept"
     )
@@ -127,7 +129,7 @@ async def test_only_what_changed_is_sent_again(tmp_path: Path, files: FakeFiles,
     assert files.calls["put"] - before == 3, "the small files, their index and the root"
 
 
-async def test_the_next_master_is_asked_and_a_full_disk_is_waited_for(
+async def test_upload_survives_a_dead_master_and_a_temporarily_full_disk(
     tmp_path: Path, files: FakeFiles, stack: AsyncExitStack
 ) -> None:
     gone = FakeFiles()
@@ -147,14 +149,14 @@ async def test_the_next_master_is_asked_and_a_full_disk_is_waited_for(
     assert files.contents(sending.result().name) == {"file": b"text"}
 
 
-async def test_who_waits_too_long_is_told_why(tmp_path: Path, files: FakeFiles, stack: AsyncExitStack) -> None:
+async def test_transfer_timeout_reports_the_cause(tmp_path: Path, files: FakeFiles, stack: AsyncExitStack) -> None:
     files.is_full = True
     requests = await requests_to(stack, await stack.enter_async_context(served(files)), wait_s=0.3)
     with pytest.raises(ExecutionError, match=r"no master responded to a file transfer for 0\.3 s: the disk is full"):
         await requests.put(block_of(b"x"), b"x")
 
 
-async def test_a_quota_is_told_as_the_master_says_it(files: FakeFiles, stack: AsyncExitStack) -> None:
+async def test_quota_error_carries_the_message_of_the_master(files: FakeFiles, stack: AsyncExitStack) -> None:
     files.size_max = 10
     requests = await requests_to(stack, await stack.enter_async_context(served(files)))
     upload = UploadRequest(attempt_id=new_id(), fence=1, size=11, files=1, artifact="a")
@@ -163,10 +165,10 @@ async def test_a_quota_is_told_as_the_master_says_it(files: FakeFiles, stack: As
     assert await requests.cache(CacheRequest(attempt_id=new_id(), fence=1, key="k", files_hash="")) is None
 
 
-async def test_nothing_counts_as_stored_where_nobody_takes_files(tmp_path: Path, stack: AsyncExitStack) -> None:
+async def test_upload_fails_if_the_file_routes_are_missing(tmp_path: Path, stack: AsyncExitStack) -> None:
     class NoFiles(FakeFiles):
         def routes(self) -> list[web.RouteDef]:
-            return []  # as behind a proxy that knows only the other routes
+            return []  # like a proxy that forwards only the other routes
 
     requests = await requests_to(stack, await stack.enter_async_context(served(NoFiles())))
     (tmp_path / "one").mkdir()
@@ -185,7 +187,9 @@ async def test_a_damaged_block_is_not_written(tmp_path: Path, files: FakeFiles, 
         await requests.get(block_of(b"x").name)
 
 
-async def test_a_cache_that_stays_here_needs_no_master(tmp_path: Path, files: FakeFiles, stack: AsyncExitStack) -> None:
+async def test_locally_cached_blocks_are_restored_without_a_master(
+    tmp_path: Path, files: FakeFiles, stack: AsyncExitStack
+) -> None:
     requests = await requests_to(stack, await stack.enter_async_context(served(files)))
     transfers = transfers_by(requests, tmp_path / "kept")
     tree = tree_of(tmp_path / "one")
@@ -199,9 +203,7 @@ async def test_a_cache_that_stays_here_needs_no_master(tmp_path: Path, files: Fa
     assert files.calls["get"] == 0
 
 
-async def test_nothing_is_written_of_a_cache_that_cannot_be_fetched_whole(
-    tmp_path: Path, files: FakeFiles, stack: AsyncExitStack
-) -> None:
+async def test_incomplete_cache_writes_no_files(tmp_path: Path, files: FakeFiles, stack: AsyncExitStack) -> None:
     requests = await requests_to(stack, await stack.enter_async_context(served(files)))
     tree = tree_of(tmp_path / "one")
     fill(tmp_path / "one")
@@ -213,9 +215,7 @@ async def test_nothing_is_written_of_a_cache_that_cannot_be_fetched_whole(
     assert not list((tmp_path / "two").iterdir())
 
 
-async def test_the_name_of_stored_files_is_never_taken_for_a_path(
-    tmp_path: Path, files: FakeFiles, stack: AsyncExitStack
-) -> None:
+async def test_bundle_name_is_never_treated_as_a_path(tmp_path: Path, files: FakeFiles, stack: AsyncExitStack) -> None:
     transfers = transfers_by(
         await requests_to(stack, await stack.enter_async_context(served(files))), tmp_path / "kept"
     )
@@ -226,7 +226,7 @@ async def test_the_name_of_stored_files_is_never_taken_for_a_path(
     assert (tmp_path / "other").read_bytes() == b"text"
 
 
-async def test_a_kept_block_that_makes_room_for_others_is_fetched_again(
+async def test_block_evicted_during_a_restore_is_fetched_again(
     tmp_path: Path, files: FakeFiles, stack: AsyncExitStack
 ) -> None:
     class CrowdedTree(DirectoryTree):
@@ -247,7 +247,7 @@ async def test_a_kept_block_that_makes_room_for_others_is_fetched_again(
     assert (tmp_path / "two/a/large").read_bytes() == (tmp_path / "one/a/large").read_bytes()
 
 
-def test_the_least_recently_used_blocks_go_first_and_damaged_ones_at_once(tmp_path: Path) -> None:
+def test_block_cache_evicts_least_recently_used_and_damaged_blocks(tmp_path: Path) -> None:
     kept = LocalBlockCache(tmp_path / "kept", bytes_max=100)
     blocks = [(block_of(data), data) for data in (bytes([number]) * 40 for number in range(3))]
     for at, (block, data) in enumerate(blocks[:2]):

@@ -46,7 +46,7 @@ async def test_records_survive_a_killed_process(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("cut", range(1, 60, 5))
-async def test_a_torn_tail_costs_the_last_record_only(tmp_path: Path, cut: int) -> None:
+async def test_torn_tail_loses_only_the_last_record(tmp_path: Path, cut: int) -> None:
     journal = Journal(tmp_path)
     entry = await journal.begin(assignment())
     entry.write("first", 1)
@@ -171,7 +171,7 @@ async def test_a_failed_move_to_a_new_segment_does_not_revert_entries(
                 raise OSError(5, "Input/output error")
 
         patched.setattr(os, "write", full)
-        patched.setattr(Path, "unlink", held)  # not even the half that was written can be taken away
+        patched.setattr(Path, "unlink", held)  # the partly written segment cannot be removed either
         with pytest.raises(JournalError, match="No space"):
             await journal.begin(assignment())
     first.add_event(
@@ -204,7 +204,7 @@ async def test_a_segment_is_not_used_again_after_a_failed_flush(
     journal.close()
 
 
-async def test_a_failing_disk_is_retried_each_time_and_not_filled(
+async def test_failing_disk_is_retried_without_accumulating_segments(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     journal = Journal(tmp_path)
@@ -251,7 +251,7 @@ async def test_a_torn_record_that_cannot_be_truncated_ends_the_segment(
     journal.close()
 
 
-async def test_a_record_without_space_leaves_other_records_readable(
+async def test_write_to_a_full_disk_leaves_other_records_readable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     journal = Journal(tmp_path)

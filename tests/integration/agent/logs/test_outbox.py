@@ -23,7 +23,7 @@ def refusal(reason: str, *, is_final: bool = False) -> OutputRefused:
 
 
 class Wire:
-    """The socket's side: frames and gaps arrive in `frames`."""
+    """A fake socket that collects the sent frames and gaps in `frames`."""
 
     def __init__(self) -> None:
         self.frames: asyncio.Queue[OutputFrame | OutputGap] = asyncio.Queue()
@@ -44,7 +44,7 @@ class Wire:
 
 
 async def settled() -> None:
-    """Everybody who can has gone on."""
+    """Yield to the event loop until every runnable task has advanced."""
     for _ in range(20):
         await asyncio.sleep(0)
 
@@ -81,7 +81,7 @@ async def test_a_frame_is_never_larger_than_the_limit() -> None:
     assert [frame.offset for frame in frames] == sorted(frame.offset for frame in frames)
 
 
-async def test_a_full_outbox_holds_the_writer_until_something_is_acknowledged() -> None:
+async def test_full_outbox_blocks_the_writer_until_an_acknowledgement() -> None:
     outbox = Outbox(wait_s=1, bytes_max=100)
     outbox.open(KEY, is_new=True)
     outbox.open(OTHER, is_new=True)
@@ -110,7 +110,7 @@ async def test_unacknowledged_output_is_resent_from_the_next_masters_position() 
     assert (rest.offset, rest.data) == (4, b"456789")
 
 
-async def test_a_stream_of_an_earlier_process_skips_what_the_master_has() -> None:
+async def test_inherited_stream_skips_bytes_that_the_master_has() -> None:
     outbox = Outbox(wait_s=1)
     outbox.open(KEY, is_new=False)
     await outbox.put(KEY, 0, b"0123456789")
@@ -122,7 +122,7 @@ async def test_a_stream_of_an_earlier_process_skips_what_the_master_has() -> Non
     assert outbox.held_bytes == 2
 
 
-async def test_a_gap_is_filled_from_the_length_in_the_answer() -> None:
+async def test_gap_acknowledgement_resends_from_the_reported_length() -> None:
     outbox = Outbox(wait_s=1)
     outbox.open(KEY, is_new=True)
     await outbox.put(KEY, 0, b"0123456789")
@@ -132,7 +132,7 @@ async def test_a_gap_is_filled_from_the_length_in_the_answer() -> None:
         assert (await wire.get()).data == b"3456789"
 
 
-async def test_a_refusal_fails_the_step_only_after_the_wait() -> None:
+async def test_rejection_fails_the_step_only_after_the_wait() -> None:
     outbox = Outbox(wait_s=0.05)
     outbox.open(KEY, is_new=True)
     await outbox.put(KEY, 0, b"x")
@@ -141,7 +141,7 @@ async def test_a_refusal_fails_the_step_only_after_the_wait() -> None:
         await outbox.kept(KEY)
 
 
-async def test_a_refusal_that_ends_is_forgotten() -> None:
+async def test_acknowledgement_clears_a_temporary_rejection() -> None:
     outbox = Outbox(wait_s=10)
     outbox.open(KEY, is_new=True)
     await outbox.put(KEY, 0, b"x")
@@ -153,7 +153,7 @@ async def test_a_refusal_that_ends_is_forgotten() -> None:
     assert kept.done()
 
 
-async def test_a_final_refusal_fails_the_step_at_once() -> None:
+async def test_final_rejection_fails_the_step_immediately() -> None:
     outbox = Outbox(wait_s=1000)
     outbox.open(KEY, is_new=True)
     await outbox.put(KEY, 0, b"x")
@@ -162,7 +162,7 @@ async def test_a_final_refusal_fails_the_step_at_once() -> None:
         await outbox.kept(KEY)
 
 
-async def test_output_that_masters_lost_leaves_a_gap_and_the_rest_goes_on() -> None:
+async def test_stream_continues_after_a_gap_for_bytes_that_masters_lost() -> None:
     outbox = Outbox(wait_s=1)
     outbox.open(KEY, is_new=True)
     await outbox.put(KEY, 0, b"0123456789")
@@ -195,7 +195,7 @@ async def test_output_lost_twice_is_one_gap() -> None:
             assert await wire.gap() == (length, 10 - length, GapReason.LOST)
 
 
-async def test_a_step_does_not_end_before_a_new_master_said_what_it_has() -> None:
+async def test_step_waits_for_a_new_master_to_confirm_its_logs() -> None:
     outbox = Outbox(wait_s=1)
     outbox.open(KEY, is_new=True)
     await outbox.put(KEY, 0, b"0123456789")
@@ -208,7 +208,7 @@ async def test_a_step_does_not_end_before_a_new_master_said_what_it_has() -> Non
         outbox.on_ack(ack(10))
 
 
-async def test_answers_to_what_was_sent_before_do_not_send_it_again_and_again() -> None:
+async def test_stale_acknowledgements_do_not_cause_repeated_resends() -> None:
     outbox = Outbox(wait_s=1)
     outbox.open(KEY, is_new=True)
     async with pumping(outbox) as wire:
@@ -223,14 +223,14 @@ async def test_answers_to_what_was_sent_before_do_not_send_it_again_and_again() 
         assert wire.frames.empty()
 
 
-# --- of which no more is kept --------------------------------------------------------------------------------
+# --- streams that have reached their size limit ---
 
 
 def numbered(start: int, end: int) -> bytes:
     return b"".join(b"%07d\n" % number for number in range(start, end))
 
 
-async def test_a_command_whose_stream_is_full_runs_on_and_its_end_is_kept() -> None:
+async def test_full_stream_keeps_its_tail_without_blocking_the_command() -> None:
     store = FakeStore(step_bytes_max=800_000)
     outbox = Outbox(wait_s=1, bytes_max=200_000)
     outbox.open(KEY, is_new=True)
@@ -255,7 +255,7 @@ async def test_a_command_whose_stream_is_full_runs_on_and_its_end_is_kept() -> N
     assert outbox.held_bytes == 0
 
 
-async def test_a_full_stream_leaves_the_room_to_the_others() -> None:
+async def test_full_stream_frees_buffer_space_for_other_streams() -> None:
     outbox = Outbox(wait_s=1, bytes_max=100)
     outbox.open(KEY, is_new=True)
     outbox.open(OTHER, is_new=True)
@@ -272,7 +272,7 @@ async def test_a_full_stream_leaves_the_room_to_the_others() -> None:
     assert outbox.held_bytes == 50
 
 
-async def test_with_many_full_streams_each_keeps_less() -> None:
+async def test_full_streams_share_the_tail_buffer() -> None:
     keys = [StreamKey("attempt", str(step), 1) for step in range(1, 5)]
     outbox = Outbox(wait_s=1, tails_bytes_max=2_000)
     store = FakeStore(step_bytes_max=0)
@@ -286,19 +286,19 @@ async def test_with_many_full_streams_each_keeps_less() -> None:
             await outbox.put(key, 3_000, b"y" * 100)
         for key in keys:
             await outbox.kept(key)
-    # Each that ended left its share to those that were still there, but nothing that was gone came back.
+    # A finished stream frees its share for the remaining streams, but bytes that were already dropped stay lost.
     assert [len(store.streams[key].kept) for key in keys] == [500, 500, 500, 500]
     assert all(store.streams[key].kept.endswith(b"x" + b"y" * 100) for key in keys)
 
 
-async def test_a_tail_keeps_the_times_of_its_output() -> None:
+async def test_tail_keeps_its_timestamps() -> None:
     outbox = Outbox(wait_s=1)
     outbox.open(KEY, is_new=True)
     await outbox.put(KEY, 0, b"x")
     outbox.on_ack(ack(0, is_full=True))
     for number in range(6):
         await outbox.put(KEY, 1 + number * 4096, b"y" * 4096)
-        await asyncio.sleep(limits.FRAME_DELAY_S * 1.1)  # pieces of a moment share one time, and a moment has to pass
+        await asyncio.sleep(limits.FRAME_DELAY_S * 1.1)  # chunks within one frame delay share a timestamp
     async with pumping(outbox) as wire:
         outbox.end(KEY)
         assert await wire.gap() == (0, 0, GapReason.LIMIT)
@@ -309,8 +309,8 @@ async def test_a_tail_keeps_the_times_of_its_output() -> None:
     assert len({frame.at for frame in frames}) == 6
 
 
-async def test_a_tail_that_fits_whole_begins_one_byte_later() -> None:
-    # The master takes a tail behind a gap only.
+async def test_short_tail_loses_one_byte_to_form_a_gap() -> None:
+    # The master accepts a tail only after a gap.
     store = FakeStore(step_bytes_max=10)
     outbox = Outbox(wait_s=1)
     outbox.open(KEY, is_new=True)
@@ -321,7 +321,7 @@ async def test_a_tail_that_fits_whole_begins_one_byte_later() -> None:
     assert store.streams[KEY].kept == b"123456789abc"
 
 
-async def test_a_full_stream_that_is_refused_is_refused_no_longer_once_its_gap_is_taken() -> None:
+async def test_rejection_of_a_full_stream_clears_once_its_gap_is_accepted() -> None:
     outbox = Outbox(wait_s=0.05)
     outbox.open(KEY, is_new=True)
     await outbox.put(KEY, 0, b"x")
@@ -334,12 +334,12 @@ async def test_a_full_stream_that_is_refused_is_refused_no_longer_once_its_gap_i
         outbox.on_ack(ack(0))
         assert await wire.gap() == (0, 0, GapReason.LIMIT)
         outbox.on_ack(ack(0))
-    await asyncio.sleep(0.06)  # the wait is over, which is nothing to it
+    await asyncio.sleep(0.06)  # the expired wait must have no effect
     await outbox.put(KEY, 1, b"y")
 
 
 def carry(outbox: Outbox, store: FakeStore, messages_max: int = 1_000) -> None:
-    """To the master and back, at once."""
+    """Deliver pending messages to the store, and its acknowledgements to the outbox, synchronously."""
     for _ in range(messages_max):
         if (message := outbox._next_message(math.inf)) is None:
             return
@@ -347,8 +347,10 @@ def carry(outbox: Outbox, store: FakeStore, messages_max: int = 1_000) -> None:
 
 
 @pytest.mark.parametrize("sent", [0, 1, 2, 3, 4])
-async def test_an_agent_that_is_started_again_brings_the_same_end(sent: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The one before it had sent so much of the end: nothing, the gap, one piece of the tail, two, all three."""
+async def test_restarted_agent_sends_the_same_tail(sent: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`sent` is how much the previous agent process sent: nothing, the gap, or one, two or all three chunks of the
+    tail.
+    """
     monkeypatch.setattr(limits, "LOG_TAIL_BYTES_MAX", 30)
     monkeypatch.setattr(limits, "FRAME_BYTES_MAX", 10)
     text = bytes(range(100))
@@ -371,10 +373,10 @@ async def test_an_agent_that_is_started_again_brings_the_same_end(sent: int, mon
     assert outbox.kept_of(KEY) == (100, 50)
 
 
-# --- gaps of the engine --------------------------------------------------------------------------------------
+# --- gaps caused by the container engine ---
 
 
-async def test_a_gap_stands_where_the_stream_ended_when_it_was_noted() -> None:
+async def test_engine_gap_is_stored_at_the_offset_where_it_was_noted() -> None:
     store = FakeStore()
     outbox = Outbox(wait_s=1)
     outbox.open(KEY, is_new=True)
@@ -387,7 +389,7 @@ async def test_a_gap_stands_where_the_stream_ended_when_it_was_noted() -> None:
     assert store.streams[KEY].kept == b"beforeafter"
 
 
-async def test_a_gap_at_the_very_end_is_waited_for() -> None:
+async def test_step_waits_for_the_acknowledgement_of_a_final_gap() -> None:
     outbox = Outbox(wait_s=1)
     outbox.open(KEY, is_new=True)
     async with pumping(outbox) as wire, asyncio.TaskGroup() as group:
@@ -402,10 +404,10 @@ async def test_a_gap_at_the_very_end_is_waited_for() -> None:
         outbox.on_ack(ack(3))
 
 
-# --- the rest ------------------------------------------------------------------------------------------------
+# --- other behavior ---
 
 
-async def test_dropping_a_stream_frees_its_room_and_its_writer() -> None:
+async def test_dropping_a_stream_frees_its_buffer_and_its_writer() -> None:
     outbox = Outbox(wait_s=1, bytes_max=10)
     outbox.open(KEY, is_new=True)
     await outbox.put(KEY, 0, b"x" * 10)

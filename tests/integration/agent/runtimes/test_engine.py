@@ -1,4 +1,6 @@
-"""The engine client over a network: TLS as in Docker's own clients, and unlimited waits for containers."""
+"""Tests of the Docker engine client against a fake TLS server: Docker's TLS variables, and unlimited concurrent
+waits.
+"""
 
 import asyncio
 import ssl
@@ -13,7 +15,7 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 from pistage.agent.runtimes.docker.engine.errors import EngineGoneError
 from tests.support.sites import DrainingSite
 
-CONTAINERS = 130  # more than the connections that a client lends out unless it is told otherwise
+CONTAINERS = 130  # more than the HTTP client's default connection limit
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
@@ -23,7 +25,10 @@ async def version(request: web.Request) -> web.Response:
 
 @pytest.fixture
 async def waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[asyncio.Queue[str]]:
-    """An engine that asks for a client's certificate, and tells of each container whose end is waited for."""
+    """Start a fake engine that requires a client certificate.
+
+    Yield a queue of the container names in its wait requests.
+    """
     authority = trustme.CA()
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
     client = authority.issue_cert("client@example.org")
@@ -56,7 +61,7 @@ async def waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
 
 
 @pytest.mark.parametrize("value", ["1", "true"])
-async def test_every_container_is_waited_for_at_once_over_tls(
+async def test_all_containers_are_awaited_concurrently_over_tls(
     waited_for: asyncio.Queue[str], monkeypatch: pytest.MonkeyPatch, value: str
 ) -> None:
     monkeypatch.setenv("DOCKER_TLS_VERIFY", value)
@@ -71,7 +76,9 @@ async def test_every_container_is_waited_for_at_once_over_tls(
     await engine.close()
 
 
-async def test_certificates_that_are_not_there_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_missing_certificates_error_names_docker_cert_path(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("DOCKER_TLS_VERIFY", "1")
     monkeypatch.setenv("DOCKER_CERT_PATH", str(tmp_path / "nowhere"))
     with pytest.raises(EngineGoneError, match=r"nowhere \(DOCKER_CERT_PATH\)"):

@@ -1,4 +1,4 @@
-"""An agent that does not trust a master, or that a master refuses, says what to do."""
+"""Tests of an agent's connection to a master: advice on TLS and token errors, and tunneling through a proxy."""
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -38,9 +38,7 @@ async def test_a_refused_certificate_is_explained(tmp_path: Path, trusted: str, 
     ("scheme", "advice"),
     [("http", "set masters to https:// URLs"), ("https", "a new join token from `pistage agent token`")],
 )
-async def test_an_agent_without_tls_or_of_another_cluster_is_told_what_to_do(
-    tmp_path: Path, scheme: str, advice: str
-) -> None:
+async def test_wrong_scheme_or_cluster_token_is_explained(tmp_path: Path, scheme: str, advice: str) -> None:
     make_key_file(tmp_path / "key")
     own = certificates(tmp_path / "key")
     access = MasterAccess(token="of-another-cluster", tls=own.to_masters)
@@ -52,9 +50,7 @@ async def test_an_agent_without_tls_or_of_another_cluster_is_told_what_to_do(
     assert advice in access.explain(caught.value)
 
 
-async def test_an_agent_tunnels_through_the_proxy_which_sees_no_token(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_proxy_tunnel_does_not_expose_the_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def session(request: web.Request) -> web.WebSocketResponse:
         socket = web.WebSocketResponse()
         await socket.prepare(request)

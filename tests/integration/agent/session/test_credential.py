@@ -1,4 +1,4 @@
-"""How an agent joins a cluster by an invitation."""
+"""Tests of how an agent joins a cluster with a join token."""
 
 import os
 from collections.abc import AsyncIterator, Callable
@@ -18,7 +18,7 @@ from tests.support.sites import DrainingSite
 
 @asynccontextmanager
 async def a_proxy(answer: Callable[[], web.Response]) -> AsyncIterator[str]:
-    """The line of an invitation to masters behind a proxy that gives these answers."""
+    """Start a fake reverse proxy that responds with `answer`, and yield a join token for its address."""
 
     async def join(_: web.Request) -> web.Response:
         return answer()
@@ -34,9 +34,7 @@ async def a_proxy(answer: Callable[[], web.Response]) -> AsyncIterator[str]:
         await runner.cleanup()
 
 
-async def test_an_agent_waits_for_masters_behind_a_proxy_that_says_nothing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_join_retries_on_gateway_errors_from_a_proxy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pistage.agent.session.credential._AGAIN_S", 0.0)
     answers = [
         web.Response(status=502),
@@ -51,7 +49,7 @@ async def test_an_agent_waits_for_masters_behind_a_proxy_that_says_nothing(
         assert (await join_cluster(AgentConfig(data_dir=tmp_path), None))[1] == secret
 
 
-async def test_the_secret_of_an_agent_survives_a_loss_of_power_once_a_master_knows_it(
+async def test_agent_credential_is_synced_to_disk_before_joining(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     durable: set[str] = set()
@@ -73,7 +71,7 @@ async def test_the_secret_of_an_agent_survives_a_loss_of_power_once_a_master_kno
     assert [{"credential", "id"} <= names for names in asked] == [True]
 
 
-async def test_an_agent_keeps_its_id_when_it_joins_again_and_a_copy_gets_another(tmp_path: Path) -> None:
+async def test_rejoining_agent_keeps_its_id_but_a_copy_gets_a_new_id(tmp_path: Path) -> None:
     async with a_master(tmp_path / "m") as api:
 
         async def join(name: str) -> str:
@@ -88,7 +86,7 @@ async def test_an_agent_keeps_its_id_when_it_joins_again_and_a_copy_gets_another
         assert await join("copy") != known
         (tmp_path / "copy" / "id").write_text(known)
         (tmp_path / "copy" / "credential").unlink()
-        (tmp_path / "copy" / "journal").mkdir()  # it has worked under this id
+        (tmp_path / "copy" / "journal").mkdir()  # the copy has run tasks under this id
         with pytest.raises(PistageError, match="another agent has the id"):
             await join("copy")
         await api.call("POST", f"/api/v1/agents/{known}/revoke")

@@ -1,4 +1,6 @@
-"""A bind mount shows exactly the directory that was checked, even if paths are swapped meanwhile."""
+"""Tests of the bind mount policy: a mount shows exactly the directory that was checked, even if paths are swapped
+meanwhile.
+"""
 
 import os
 import socket
@@ -52,16 +54,16 @@ def test_only_listed_directories_can_be_mounted(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "source", ["{0}/../secret", "{0}/inner/../../secret", "{0}x", "//etc", "{0}/../open/../secret"]
 )
-def test_a_path_that_leads_elsewhere_is_not_below(policy: BindPolicy, allowed: Path, source: str) -> None:
+def test_path_that_escapes_the_allowed_directory_is_rejected(policy: BindPolicy, allowed: Path, source: str) -> None:
     (allowed.parent / "secret").mkdir()
     assert "bind_paths" in refusal(policy, source.format(allowed))
 
 
-def test_the_listed_directory_itself_needs_no_mount_of_ours(policy: BindPolicy, allowed: Path) -> None:
+def test_listed_directory_itself_needs_no_pinning_mount(policy: BindPolicy, allowed: Path) -> None:
     assert policy.pin(new_id(), f"{allowed}/") == str(allowed.resolve())
 
 
-def test_a_link_below_is_not_followed(policy: BindPolicy, allowed: Path) -> None:
+def test_symlink_below_an_allowed_directory_is_rejected(policy: BindPolicy, allowed: Path) -> None:
     (allowed / "link").symlink_to("/etc")
     (allowed / "inner" / "deep").symlink_to("/")
     assert "symbolic link" in refusal(policy, str(allowed / "link"))
@@ -82,12 +84,12 @@ def test_a_directory_with_the_engines_socket_is_refused(tmp_path: Path, allowed:
     assert "engine's own socket" in refusal(policy, str(allowed / "inner"))
 
 
-def test_an_engine_elsewhere_has_directories_that_cannot_be_checked(tmp_path: Path, allowed: Path) -> None:
+def test_binds_are_rejected_for_a_remote_engine(tmp_path: Path, allowed: Path) -> None:
     assert "another machine" in refusal(BindPolicy([str(allowed)], tmp_path, None), str(allowed))
 
 
 @needs_root
-def test_a_pinned_directory_is_what_was_checked_even_after_a_swap(policy: BindPolicy, allowed: Path) -> None:
+def test_pinned_directory_is_unaffected_by_a_later_swap(policy: BindPolicy, allowed: Path) -> None:
     attempt = new_id()
     pinned = Path(policy.pin(attempt, str(allowed / "inner")))
     (allowed / "inner").rename(allowed / "moved")
@@ -105,7 +107,7 @@ def test_a_single_file_can_be_mounted(policy: BindPolicy, allowed: Path) -> None
 
 @pytest.fixture
 def disk(allowed: Path) -> Iterator[Path]:
-    """Mounted below an open directory."""
+    """Mount a tmpfs below the allowed directory."""
     disk = allowed / "inner" / "a disk"
     disk.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "disk", disk], check=True)
@@ -117,9 +119,7 @@ def disk(allowed: Path) -> Iterator[Path]:
 
 @needs_root
 @pytest.mark.parametrize("name", ["inner", "."])
-def test_disks_below_are_seen_and_read_only_as_what_is_above_them(
-    policy: BindPolicy, allowed: Path, disk: Path, name: str
-) -> None:
+def test_submounts_are_visible_and_inherit_read_only(policy: BindPolicy, allowed: Path, disk: Path, name: str) -> None:
     attempt = new_id()
     below = disk.relative_to(allowed / name)
     assert (Path(policy.pin(attempt, str(allowed / name))) / below / "file").read_text() == "on it"
@@ -131,7 +131,7 @@ def test_disks_below_are_seen_and_read_only_as_what_is_above_them(
     policy.unpin(attempt)
 
 
-#: Listens on a socket in a mount namespace of its own, where the open directory holds something else.
+#: A fake engine that listens in its own mount namespace, where the allowed directory has different content.
 ENGINE = """
 mount -t tmpfs other "$1/inner" && echo theirs >"$1/inner/file" && exec "$2" -c '
 import socket, sys
@@ -145,7 +145,7 @@ sys.stdin.read()
 
 
 @needs_root
-def test_what_an_engine_in_another_mount_namespace_sees_is_pinned_there(tmp_path: Path, allowed: Path) -> None:
+def test_bind_is_pinned_in_the_mount_namespace_of_the_engine(tmp_path: Path, allowed: Path) -> None:
     socket_path = str(tmp_path / "engine.sock")
     words = ["unshare", "--mount", "--propagation", "private", "/bin/sh", "-c", ENGINE, "sh", allowed, sys.executable]
     with subprocess.Popen([*words, socket_path], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as engine:
@@ -160,7 +160,7 @@ def test_what_an_engine_in_another_mount_namespace_sees_is_pinned_there(tmp_path
 
 
 @needs_root
-def test_no_race_of_links_escapes_the_allowed_directory(policy: BindPolicy, allowed: Path) -> None:
+def test_symlink_race_cannot_escape_the_allowed_directory(policy: BindPolicy, allowed: Path) -> None:
     """One thread swaps a directory for a link and back as fast as it can; no pin ever shows the link's target."""
     outside = allowed.parent / "outside"
     outside.mkdir()
@@ -198,7 +198,7 @@ def test_no_race_of_links_escapes_the_allowed_directory(policy: BindPolicy, allo
     assert pinned and refused, "the race must be one"
 
 
-def test_what_was_opened_later_can_be_mounted_until_it_is_closed(tmp_path: Path, allowed: Path) -> None:
+def test_path_opened_at_runtime_is_mountable_until_closed(tmp_path: Path, allowed: Path) -> None:
     agent = tmp_path / "agent"
     policy = BindPolicy([], tmp_path / "pins", "/run/docker.sock", lambda: opened_paths(agent))
     assert "bind_paths" in refusal(policy, str(allowed))

@@ -1,4 +1,4 @@
-"""The docker executor: calls cancelled or containers ended while something is created or removed."""
+"""Tests of the Docker executor against a fake engine: races during creation and removal, and resource shortages."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -28,10 +28,10 @@ SPEC = ContainerSpec(image="x")
 
 
 class SlowEngine:
-    """Has containers and networks by name, and holds up each kind of call whose event is not set."""
+    """A fake engine with named containers and networks. Each kind of call blocks until its event in `may` is set."""
 
     def __init__(self, *held_up: str) -> None:
-        self.containers: dict[str, asyncio.Event] = {}  # with what is set once one has ended
+        self.containers: dict[str, asyncio.Event] = {}  # each event is set when its container exits
         self.networks: dict[str, dict[str, str]] = {}
         self.waited_for: list[str] = []
         self.may = {call: asyncio.Event() for call in ("create", "listed", "remove", "network")}
@@ -95,7 +95,7 @@ class SlowEngine:
 
 
 class ProcessResources:
-    """A docker runtime over such an engine, and places in it."""
+    """A Docker runtime on a `SlowEngine`, with a factory for its executors."""
 
     def __init__(self, directory: Path, engine: SlowEngine) -> None:
         self.runtime = DockerRuntime(AgentConfig(data_dir=directory), lambda: "agent1")
@@ -169,7 +169,7 @@ async def test_a_network_created_by_a_cancelled_call_can_be_removed(tmp_path: Pa
     assert not engine.networks
 
 
-async def test_an_installation_is_left_alone_by_the_attempt_that_began_it_before(tmp_path: Path) -> None:
+async def test_previous_attempt_does_not_kill_a_taken_over_installation(tmp_path: Path) -> None:
     engine = SlowEngine()
     program = Program(
         language="python", text="x", command=("python",), requirements=("requests",), installer=Installer.PIP
@@ -200,7 +200,7 @@ SERVED = replace(task(script("true")), services=(Service(name="db", image="x"),)
 
 
 class ShortEngine(SlowEngine):
-    """Refuses a kind of call so many times."""
+    """A fake engine that rejects one kind of call a given number of times."""
 
     def __init__(self, call: str, message: str, times: int) -> None:
         super().__init__()
@@ -223,7 +223,7 @@ class ShortEngine(SlowEngine):
         ("create", "mkdir /var/lib/docker/overlay2/x: no space left on device"),
     ],
 )
-async def test_a_shortage_of_the_machine_is_waited_for(
+async def test_temporary_resource_shortage_is_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, message: str
 ) -> None:
     monkeypatch.setattr(resource_exhaustion, "_AGAIN_S", 0.0)

@@ -1,4 +1,4 @@
-"""Images are pulled once, and failures show no credentials."""
+"""Tests of Docker image pulls against a fake engine: one pull per image, registry logins, and masked credentials."""
 
 import asyncio
 import base64
@@ -19,7 +19,7 @@ from tests.support.agent.fake_master import an_assign, script, task
 
 
 class Registry:
-    """An engine with a registry behind it."""
+    """A fake engine with a registry. `has` lists its local images, and `can_have` the images that it can pull."""
 
     def __init__(self, *, has: set[str], can_have: set[str]) -> None:
         self.has = has
@@ -79,14 +79,14 @@ async def test_a_failed_pull_shows_neither_the_password_nor_its_header() -> None
     assert caught.value.reason == "image a could not be pulled: denied for *** with Basic ***"
 
 
-# --- logins that the masters keep ------------------------------------------------------------------------------------
+# --- registry logins stored on the masters ---
 
 LOGIN = RegistryLogin(username="ada", password="s3cret")
 OWN = RegistryAuth(username="u", password="own")
 
 
 class Masters:
-    """They keep a login, or refuse it."""
+    """Fake masters that return a stored registry login or raise an error."""
 
     def __init__(self, answer: RegistryLogin | PistageError | None = LOGIN) -> None:
         self.answer, self.asked = answer, list[str]()
@@ -107,7 +107,7 @@ async def test_an_image_is_pulled_with_the_login_of_its_registry() -> None:
     known = masters.images(registry)
     for name in ("ghcr.io/old", "ghcr.io/new", "ghcr.io/new", "tool", "quay.io/x"):
         await known.ensure(name, None)
-    assert masters.asked == ["ghcr.io", "docker.io"]  # neither for what is there, nor where no login is known
+    assert masters.asked == ["ghcr.io", "docker.io"]  # not for local images, nor for registries without a login
     assert registry.auths == [
         RegistryAuth(username="ada", password="s3cret", server_address="ghcr.io"),
         RegistryAuth(username="ada", password="s3cret", server_address="https://index.docker.io/v1/"),
@@ -115,7 +115,7 @@ async def test_an_image_is_pulled_with_the_login_of_its_registry() -> None:
     ]
 
 
-async def test_credentials_of_the_step_come_before_those_of_the_masters() -> None:
+async def test_step_credentials_take_precedence_over_stored_logins() -> None:
     masters, registry = Masters(), Registry(has=set(), can_have={"ghcr.io/a", "ghcr.io/b"})
     await masters.images(registry).ensure("ghcr.io/a", OWN)
     assert (masters.asked, registry.auths) == ([], [OWN])
@@ -123,13 +123,13 @@ async def test_credentials_of_the_step_come_before_those_of_the_masters() -> Non
     assert masters.asked == ["ghcr.io"]
 
 
-async def test_a_password_that_the_masters_keep_takes_the_place_of_its_name() -> None:
+async def test_stored_password_replaces_its_placeholder() -> None:
     registry = Registry(has=set(), can_have={"ghcr.io/a"})
     await Masters().images(registry).ensure("ghcr.io/a", RegistryAuth(username="u", password=KEPT_PASSWORD + "0"))
     assert registry.auths == [RegistryAuth(username="u", password="s3cret")]
 
 
-async def test_a_refused_login_is_the_reason_only_if_the_image_needs_one() -> None:
+async def test_denied_login_is_reported_only_if_the_pull_fails() -> None:
     masters = Masters(PistageError(Code.FORBIDDEN, "it is not for runs that are marked untrusted"))
     known = masters.images(Registry(has=set(), can_have={"ghcr.io/public"}))
     assert await known.ensure("ghcr.io/public", None) == {"Id": "ghcr.io/public"}
@@ -138,12 +138,12 @@ async def test_a_refused_login_is_the_reason_only_if_the_image_needs_one() -> No
     assert caught.value.failure is FailureClass.PULL
 
 
-async def test_a_failed_pull_does_not_show_a_kept_password() -> None:
+async def test_failed_pull_masks_a_stored_password() -> None:
     with pytest.raises(ExecutionError, match=r"could not be pulled: denied for \*\*\* with Basic \*\*\*$"):
         await Masters().images(Registry(has=set(), can_have=set())).ensure("ghcr.io/a", None)
 
 
-async def test_nothing_is_pulled_for_an_attempt_that_the_masters_gave_up() -> None:
+async def test_nothing_is_pulled_for_a_stale_attempt() -> None:
     registry = Registry(has=set(), can_have={"ghcr.io/a"})
     with pytest.raises(ExecutionError) as caught:
         await Masters(PistageError(Code.STALE_FENCE, "it has ended")).images(registry).ensure("ghcr.io/a", None)

@@ -1,4 +1,7 @@
-"""Output from a container's log is complete and unique, with a gap for each absence of the engine."""
+"""Tests of reading step logs from a container's log on a fake engine.
+
+No byte may be lost or duplicated, and each engine outage must leave a gap.
+"""
 
 import itertools
 import math
@@ -33,12 +36,12 @@ def stamped(at_ns: int, text: bytes, zone: str = "Z") -> bytes:
 
 
 class FakeEngine:
-    """Has the messages of a log; reading it breaks off after so many of them, if it is to."""
+    """A fake engine with one container log. Following the log fails after `breaks_after` messages."""
 
     def __init__(self) -> None:
         self.messages: list[tuple[int, bytes]] = []
         self.breaks_after = math.inf
-        self.ends_after = math.inf  # too early, and without a word
+        self.ends_after = math.inf  # ends the stream early, without an error
         self.ahead_ns = 0
 
     def write(self, stream: int, at_ns: int, text: bytes) -> None:
@@ -59,7 +62,7 @@ class FakeEngine:
 
 
 class Agent:
-    """Reads one log into a store; `again` is the next agent."""
+    """A minimal agent that reads one container log into a store. `again` simulates an agent restart."""
 
     def __init__(self, engine: FakeEngine, notes: Notes, store: FakeStore, *, is_new: bool) -> None:
         self.engine, self.notes, self.store = engine, notes, store
@@ -78,7 +81,7 @@ class Agent:
         heard[stream].add(data)
 
     async def tell(self) -> bool:
-        """Whether the log was read to its end."""
+        """Read the log into the store, and return whether its end was reached."""
         try:
             await self.log.tell(self.output)
             await self.log.complete(self.output)
@@ -94,7 +97,10 @@ class Agent:
 
 
 class World:
-    """A container prints, engines read it and write it down, and lose what they have not when they end."""
+    """A simulation of a container whose output successive engine processes log.
+
+    Each loses its unlogged bytes when it exits.
+    """
 
     def __init__(self, chance: random.Random) -> None:
         self.chance = chance
@@ -102,14 +108,16 @@ class World:
         self.at_ns = 1_790_000_000 * SECOND + chance.randrange(SECOND)
         self.agent = Agent(self.engine, Notes(), FakeStore(), is_new=True)
         self.letters = itertools.cycle(bytes(range(1, 255)))
-        #: What is known of each stream: what one engine after the other brought.
+        #: The recoverable bytes of each stream, with one item per engine process.
         self.known: dict[int, list[bytes]] = {STDOUT: [], STDERR: []}
 
     def text(self, length: int) -> bytes:
         return bytes(next(self.letters) for _ in range(length))
 
     def live(self, *, is_first: bool) -> tuple[dict[int, bytes], dict[int, bytes]]:
-        """One engine's life: of what it read, what it wrote down, and what an attached client could hear."""
+        """Simulate one engine process. Return the bytes that it logged and the bytes that an attached client
+        received.
+        """
         written, heard = {}, {}
         for stream in (STDOUT, STDERR):
             read = self.text(self.chance.choice([0, 0, 5, 40]))
@@ -134,7 +142,7 @@ class World:
 
     def expected(self, stream: int) -> tuple[bytes, list[tuple[GapReason, int, int]]]:
         ends = list(itertools.accumulate(len(part) for part in self.known[stream]))
-        places = dict.fromkeys(ends[:-1])  # gaps with nothing between them are one
+        places = dict.fromkeys(ends[:-1])  # adjacent gaps merge
         return b"".join(self.known[stream]), [(GapReason.ENGINE, at, 0) for at in places]
 
 
@@ -152,7 +160,7 @@ async def test_output_that_the_engine_neither_logged_nor_sent_is_a_gap(seed: int
         heard = {}
         world.at_ns += chance.choice([1, SECOND])
         if chance.random() < 0.4:
-            world.agent = world.agent.again()  # it ended while the engine was away
+            world.agent = world.agent.again()  # the agent restarted while the engine was down
         world.live(is_first=False)
         world.engine.breaks_after = chance.randint(0, len(world.engine.messages))
         assert not await world.agent.tell()
@@ -173,8 +181,8 @@ async def test_output_that_the_engine_neither_logged_nor_sent_is_a_gap(seed: int
         assert kept.gaps == gaps
 
 
-async def test_bytes_after_an_absence_are_not_taken_for_those_before_it() -> None:
-    """A line that was not complete stands in no log: what was heard of it is longer than what is written."""
+async def test_bytes_after_an_outage_are_not_mistaken_for_earlier_bytes() -> None:
+    """The engine does not log an incomplete line, so the attached client has received more than the log contains."""
     world = World(random.Random(1))
     heard = await world.hear({STDOUT: b"one, two, three, "})
     world.agent.log.note_absence(world.at_ns, heard)
@@ -188,7 +196,7 @@ async def test_bytes_after_an_absence_are_not_taken_for_those_before_it() -> Non
 
 
 @pytest.mark.parametrize("ahead_s", [-7200, -3, 3, 7200])
-async def test_an_engine_may_have_another_clock(ahead_s: int) -> None:
+async def test_engine_clock_offset_is_compensated(ahead_s: int) -> None:
     world = World(random.Random(1))
     world.engine.ahead_ns = ahead_s * SECOND
     world.engine.write(STDOUT, world.at_ns, b"before\n")
@@ -199,17 +207,17 @@ async def test_an_engine_may_have_another_clock(ahead_s: int) -> None:
     assert (kept.kept, kept.gaps) == (b"before\nafter\n", [(GapReason.ENGINE, 7, 0)])
 
 
-async def test_a_stream_that_stays_silent_has_its_gap_while_the_other_runs_on() -> None:
+async def test_silent_stream_gets_its_gap_before_the_container_exits() -> None:
     world = World(random.Random(1))
     world.engine.write(STDERR, world.at_ns, b"a warning\n")
     world.agent.log.note_absence(world.at_ns + 1, {})
     world.engine.breaks_after = 1
-    assert not await world.agent.tell()  # it has not ended yet
+    assert not await world.agent.tell()  # the container is still running
     assert world.agent.store.streams["attempt", "1", STDOUT].gaps == [(GapReason.ENGINE, 0, 0)]
     assert world.agent.store.streams["attempt", "1", STDERR].gaps == [(GapReason.ENGINE, 10, 0)]
 
 
-async def test_a_log_that_others_write_has_no_gaps() -> None:
+async def test_log_that_outlives_the_engine_has_no_gaps() -> None:
     world = World(random.Random(1))
     world.agent.log.outlives_engine = True
     heard = await world.hear({STDOUT: b"one"})

@@ -1,4 +1,4 @@
-"""Services: when they count as ready, and how failures are reported."""
+"""Tests of service containers against a fake Docker engine: readiness checks and failure reports."""
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -19,7 +19,7 @@ ENDED = {"Status": "exited", "ExitCode": 3}
 
 
 class OneService:
-    """An engine with one service, whose states come one after the other, and the last for ever."""
+    """A fake engine with one service. Each inspection returns the next state, and the last state repeats."""
 
     def __init__(self, *states: Mapping[str, Any], check: Mapping[str, Any] | None = None) -> None:
         self.states = list(states)
@@ -65,7 +65,7 @@ def services_of(engine: OneService, health: HealthCheck | None = None) -> Servic
     ],
     ids=["Docker's times", "its own times", "none", "nothing said"],
 )
-async def test_an_images_own_check_counts_where_the_document_has_none(
+async def test_image_health_check_applies_if_the_pipeline_has_none(
     check: Mapping[str, Any] | None, asked: Mapping[str, int] | None
 ) -> None:
     engine = OneService(STARTING, STARTING, HEALTHY, ENDED) if asked else OneService(RUNS, ENDED)
@@ -75,7 +75,7 @@ async def test_an_images_own_check_counts_where_the_document_has_none(
     assert engine.states == [ENDED], "asked until it was ready, and no longer"
 
 
-async def test_the_retries_of_an_images_own_check_are_no_second_limit() -> None:
+async def test_unhealthy_state_from_an_image_check_does_not_end_the_wait() -> None:
     unhealthy = {"Status": "running", "Health": {"Status": "unhealthy"}}
     engine = OneService(unhealthy, HEALTHY, ENDED, check={"Test": ["CMD", "ready"]})
     await services_of(engine).start()

@@ -1,4 +1,4 @@
-"""Whatever a plan says, requests to the engine stay within the allowlist."""
+"""Tests that requests to the Docker engine stay within the allowlist for any plan, including random hostile plans."""
 
 import asyncio
 import contextlib
@@ -153,7 +153,7 @@ AN_AMD = Gpu(vendor="amd", id="/dev/dri/renderD128", index=0)
 
 
 class RecordingEngine:
-    """An engine that keeps what it is asked, and has every image."""
+    """A fake engine that records its requests and has every image."""
 
     def __init__(self) -> None:
         self.created: list[dict[str, Any]] = []
@@ -182,7 +182,10 @@ class RecordingEngine:
 
 
 def check_harmless(body: dict[str, Any], run_id: str) -> None:
-    """Written without the policy's own lists: what the engine does with each key of its API."""
+    """Assert that a container request grants no host access.
+
+    The checks follow the engine's API, not the policy's own lists.
+    """
     host = body["HostConfig"]
     forbidden = {
         "Privileged",
@@ -317,14 +320,14 @@ ALLOWED: dict[str, Any] = ContainerSpec(image="busybox", networks=[("n", ())]).r
     ],
     ids=str,
 )
-def test_the_final_check_is_independent_of_how_a_request_was_made(change: dict[str, Any]) -> None:
+def test_final_check_rejects_dangerous_host_config(change: dict[str, Any]) -> None:
     refuse_unless_allowed(ALLOWED)
     with pytest.raises(ExecutionError) as caught:
         refuse_unless_allowed(ALLOWED | {"HostConfig": ALLOWED["HostConfig"] | change})
     assert caught.value.failure is FailureClass.REFUSED
 
 
-def test_a_key_beside_the_host_config_is_checked_too() -> None:
+def test_keys_outside_the_host_config_are_also_checked() -> None:
     with pytest.raises(ExecutionError, match="ExposedPorts"):
         refuse_unless_allowed(ALLOWED | {"ExposedPorts": {"80/tcp": {}}})
 
@@ -336,7 +339,7 @@ def test_a_bind_is_allowed_only_where_it_was_vetted() -> None:
         refuse_unless_allowed(body)
 
 
-def test_physical_names_are_the_runs_own() -> None:
+def test_network_and_volume_names_derive_from_the_run_id() -> None:
     assert policy.physical_network(Network(name="../x"), "run", 2) == "pistage-run-2"
     assert policy.physical_volume(Volume(name="$(x)"), "run", 0) == "pistage-run-0"
     assert policy.physical_volume(Volume(name="cache", is_external=True), "run", 0) == "cache"

@@ -1,4 +1,7 @@
-"""Spool files are read exactly: neither messages of the engine nor the headers of its tars are taken for output."""
+"""Tests of reading spool files through a fake Docker engine.
+
+Engine messages and tar headers must not end up in step logs.
+"""
 
 import asyncio
 import tarfile
@@ -19,7 +22,7 @@ COMPLAINT = b'connection error: desc = "transport: Error while dialing dial unix
 
 
 class Kept:
-    """Keeps what is written to it."""
+    """A log sink that stores its streams in memory."""
 
     is_discarding = False
 
@@ -37,7 +40,7 @@ class Kept:
 
 
 class Said:
-    """The stream of an exec that has said this."""
+    """A fake exec stream that returns the given messages."""
 
     def __init__(self, *messages: Message) -> None:
         self._messages = list(messages)
@@ -50,7 +53,7 @@ class Said:
 
 
 class RestartedEngine:
-    """Cannot start the first two execs, and says so; the spool holds `spool` of standard output."""
+    """A fake engine whose first two execs fail with an error message. `spool` is the spooled standard output."""
 
     def __init__(self, spool: bytes) -> None:
         self.spool, self.started, self.drained = spool, 0, 0
@@ -79,19 +82,19 @@ class RestartedEngine:
         return {}
 
 
-async def test_what_an_engine_says_of_itself_is_no_output(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_engine_error_messages_are_not_logged_as_output(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pistage.agent.runtimes.docker.main_process._ENGINE_POLL_S", 0.0)
     engine: Any = RestartedEngine(b"first\nsecond\n")
     process = ExecProcess(engine, "c", "1", NONCE, user="")
     sink = Kept()
-    sink.streams[STDOUT] = b"fir"  # came before the engine went away
+    sink.streams[STDOUT] = b"fir"  # received before the engine went down
     assert (await process.ended(sink)).code == 7
     assert sink.streams == {STDOUT: b"first\nsecond\n", STDERR: b""}
     assert engine.drained == 1, "what was not begun is begun again"
 
 
 class PackingEngine:
-    """Sends the same tar for every file."""
+    """A fake engine that returns the same tar archive for every file."""
 
     def __init__(self, tar: bytes) -> None:
         self._tar = tar
@@ -112,20 +115,20 @@ def tar_of(content: bytes, **extended: str) -> bytes:
 
 @pytest.mark.parametrize("size", [0, 1, 511, 512, 513, 262_144, 600_000])
 @pytest.mark.parametrize("extended", [(), ("mtime",), ("mtime", "size")])
-async def test_the_spool_of_a_stopped_container_is_read_whatever_its_headers(size: int, extended: tuple[str]) -> None:
+async def test_spool_of_a_stopped_container_is_read_with_any_pax_headers(size: int, extended: tuple[str]) -> None:
     content, sink = (b"9 size=7\n\0" * size)[:size], Kept()
     await read_stopped(PackingEngine(tar_of(content, **dict.fromkeys(extended, str(size)))), "c", "1", NONCE, sink)
     assert sink.streams == {STDOUT: content, STDERR: content}
 
 
 @pytest.mark.parametrize("tar", [b"", bytes(1024), tar_of(b"x" * 100)[:600]], ids=["nothing", "no file", "cut"])
-async def test_a_part_of_a_tar_is_an_error_of_the_engine(tar: bytes) -> None:
+async def test_truncated_tar_is_an_engine_error(tar: bytes) -> None:
     with pytest.raises(EngineError, match=r"only a part of /\.pistage/1/out"):
         await read_stopped(PackingEngine(tar), "c", "1", NONCE, Kept())
 
 
 class RefusingEngine:
-    """Refuses an exec in a container that runs on."""
+    """A fake engine that rejects execs while the container keeps running."""
 
     async def create_exec(self, container: str, body: Any) -> str:
         raise EngineError(500, "no room for an exec")
@@ -134,7 +137,7 @@ class RefusingEngine:
         await asyncio.Event().wait()
 
 
-async def test_a_container_that_runs_is_not_asked_for_its_spool(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_spool_of_a_running_container_is_not_downloaded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pistage.agent.runtimes.docker.shared_container._STOPPING_S", 0.0)
     with pytest.raises(ExecutionError, match="no room for an exec") as raised:
         await ExecProcess(RefusingEngine(), "c", "1", NONCE, user="").ended(Kept())

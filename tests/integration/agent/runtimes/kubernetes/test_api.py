@@ -1,4 +1,6 @@
-"""The client of the API server, on a server that answers as a test says: credentials, retries, and the watch."""
+"""Tests of the Kubernetes API client against a scripted server: kubeconfig files, credentials, retries and the pod
+watch.
+"""
 
 import asyncio
 import json
@@ -59,7 +61,7 @@ def accepting(tokens: set[str]) -> Handler:
     return answer
 
 
-async def test_a_token_file_is_read_again_when_its_token_is_refused(tmp_path: Path) -> None:
+async def test_token_file_is_reread_after_a_401(tmp_path: Path) -> None:
     tokens = {"first"}
     (tmp_path / "token").write_text("first\n")
     async with api_of(accepting(tokens), tmp_path, tokenFile="token") as api:
@@ -81,7 +83,7 @@ print(json.dumps({"status": {"token": count.read_text(), "expirationTimestamp": 
 @pytest.mark.parametrize(
     ("expiry", "seen"), [("2999-01-01T00:00:00Z", ["x", "x"]), ("2000-01-01T00:00:00Z", ["x", "xx"])]
 )
-async def test_a_plugin_is_asked_again_once_its_token_has_expired_or_is_refused(
+async def test_exec_plugin_reruns_when_its_token_expires_or_is_rejected(
     tmp_path: Path, expiry: str, seen: list[str]
 ) -> None:
     (tmp_path / "count").write_text("")
@@ -93,14 +95,14 @@ async def test_a_plugin_is_asked_again_once_its_token_has_expired_or_is_refused(
         assert (await api.call("GET", "/"))["token"] == "xxx"
 
 
-async def test_a_plugin_that_fails_is_quoted(tmp_path: Path) -> None:
+async def test_exec_plugin_failure_includes_its_stderr(tmp_path: Path) -> None:
     plugin = {"apiVersion": "v1", "command": "sh", "args": ["-c", "echo log in first >&2; exit 3"]}
     async with api_of(accepting(set()), tmp_path, exec=plugin) as api:
         with pytest.raises(KubernetesGoneError, match="sh ended with exit code 3: log in first"):
             await api.call("GET", "/")
 
 
-async def test_429_and_conflicts_are_tried_again_and_refusals_are_not(tmp_path: Path) -> None:
+async def test_429_and_conflicts_are_retried_but_rejections_are_not(tmp_path: Path) -> None:
     answers = [(429, ""), (409, "Conflict"), (201, ""), (409, "AlreadyExists"), (403, "Forbidden"), (404, "NotFound")]
     times = []
 
@@ -119,7 +121,7 @@ async def test_429_and_conflicts_are_tried_again_and_refusals_are_not(tmp_path: 
     assert answers == []
 
 
-async def test_requests_at_one_time_are_bounded(tmp_path: Path) -> None:
+async def test_concurrent_requests_are_limited(tmp_path: Path) -> None:
     counts, is_full = [0], asyncio.Event()
 
     async def answer(_: web.BaseRequest) -> web.Response:
@@ -135,7 +137,7 @@ async def test_requests_at_one_time_are_bounded(tmp_path: Path) -> None:
     assert max(counts) == REQUESTS_MAX
 
 
-async def test_a_watch_that_has_expired_lists_again_and_sees_what_has_gone_meanwhile(tmp_path: Path) -> None:
+async def test_expired_watch_relists_and_detects_deleted_pods(tmp_path: Path) -> None:
     def pod(name: str, version: str) -> dict[str, Any]:
         return {"metadata": {"name": name, "uid": name, "resourceVersion": version}}
 
@@ -163,7 +165,7 @@ async def test_a_watch_that_has_expired_lists_again_and_sees_what_has_gone_meanw
     assert (gone.state.end, watch.trouble) == ("its pod is gone", "")
 
 
-def test_the_kubeconfig_comes_before_the_agents_own_pod_and_the_first_file_counts(tmp_path: Path) -> None:
+def test_first_kubeconfig_takes_precedence_over_in_cluster_access(tmp_path: Path) -> None:
     for name, text in {"token": "t", "namespace": "own\n"}.items():
         (tmp_path / name).write_text(text)
     in_pod = {"KUBERNETES_SERVICE_HOST": "2001:db8::1", "KUBERNETES_SERVICE_PORT": "6443"}
@@ -184,7 +186,7 @@ def test_the_kubeconfig_comes_before_the_agents_own_pod_and_the_first_file_count
         ({"client-key-data": "hush!x"}, {}, "client-key-data of the kubeconfig"),
     ],
 )
-def test_a_kubeconfig_that_cannot_be_used_is_refused_without_its_keys(
+def test_unusable_kubeconfig_is_rejected_without_showing_keys(
     tmp_path: Path, user: dict[str, Any], settings: dict[str, Any], said: str
 ) -> None:
     with pytest.raises(PistageError, match=said) as refusal:
@@ -203,7 +205,7 @@ def test_a_kubeconfig_is_read_as_kubectl_reads_it(tmp_path: Path, encoding: str)
         assert find_access(AgentConfig(kubeconfig=file), {}) == expected, form
 
 
-async def test_the_files_of_a_kubeconfig_are_read_however_they_were_saved(tmp_path: Path) -> None:
+async def test_token_and_ca_files_are_read_in_any_encoding(tmp_path: Path) -> None:
     pem = ssl.DER_cert_to_PEM_cert(ClusterAuthority(ClusterKey(bytes(32))).certificate)
     server = ServerEntry(server="https://kubernetes.invalid", certificate_authority=tmp_path / "ca")
     access = ApiAccess(server=server, user=UserEntry(token_file=tmp_path / "token"), namespace="ci")

@@ -1,4 +1,4 @@
-"""Output of a pod that ends in what may be the beginning of a trailer, by a simulated API server."""
+"""Tests of pod logs that end in what may be the start of the supervisor's trailer, against a simulated API server."""
 
 from pathlib import Path
 
@@ -11,7 +11,7 @@ from tests.support.kubernetes.simulation import a_simulated_cluster
 
 
 @pytest.mark.parametrize("ends_pod", [True, False])
-async def test_what_may_begin_a_trailer_is_output_once_the_pod_has_ended_and_not_when_an_exec_breaks(
+async def test_partial_trailer_is_logged_only_once_the_pod_has_ended(
     master: FakeMaster, start_agent: StartAgent, tmp_path: Path, ends_pod: bool
 ) -> None:
     async with a_simulated_cluster(tmp_path / "kubeconfig") as cluster:

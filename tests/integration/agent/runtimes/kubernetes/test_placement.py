@@ -1,4 +1,4 @@
-"""What the states of a pending pod mean, where the test cluster does not bring them about."""
+"""Tests of how the agent interprets states of a pending pod that the test cluster cannot produce."""
 
 import asyncio
 from typing import Any, cast
@@ -30,7 +30,7 @@ class NoEvents(KubernetesApi):
 
 
 async def placed(*states: PodState | ContainerState | None, **settings: Any) -> PodState:
-    """The outcome for a pod that is there already, and whose container goes through these states."""
+    """Return the result of placing an existing pod whose container goes through these states."""
     api = NoEvents(ApiAccess(server=ServerEntry(server="https://kubernetes.invalid"), user=UserEntry(), namespace="n"))
     assign, config = an_assign(task(script("true"))), AgentConfig().model_copy(update=settings)
     async with asyncio.TaskGroup() as group:
@@ -43,7 +43,7 @@ async def placed(*states: PodState | ContainerState | None, **settings: Any) -> 
             for state in states:
                 own = {"c1": state} if isinstance(state, ContainerState) else {}
                 watched.update(state if isinstance(state, PodState) else PodState(uid="u", node="n1", containers=own))
-                for _ in range(5):  # turns of the loop, in which the placement sees it
+                for _ in range(5):  # let the placement observe the state
                     await asyncio.sleep(0)
 
         (outcome, _) = await asyncio.gather(placement.place(None), change(), return_exceptions=True)
@@ -52,13 +52,13 @@ async def placed(*states: PodState | ContainerState | None, **settings: Any) -> 
     return outcome
 
 
-async def test_a_pull_that_the_kubelet_puts_off_is_waited_for_and_one_that_fails_then_is_not() -> None:
+async def test_throttled_pull_is_awaited_until_it_succeeds_or_fails() -> None:
     assert (await placed(*THROTTLED, ContainerState(is_running=True))).node == "n1"
     with pytest.raises(ExecutionError, match="image busybox could not be pulled: not found"):
         await placed(*THROTTLED, ContainerState(waits="ErrImagePull", message="not found"))
 
 
-async def test_a_node_that_is_new_or_busy_is_waited_for_and_a_container_that_cannot_be_made_is_not() -> None:
+async def test_only_transient_container_creation_errors_are_awaited() -> None:
     passing = (
         ContainerState(waits="CreateContainerConfigError", message="services have not yet been read at least once"),
         ContainerState(waits="CreateContainerError", message="context deadline exceeded"),
@@ -69,20 +69,20 @@ async def test_a_node_that_is_new_or_busy_is_waited_for_and_a_container_that_can
         await placed(*passing, ContainerState(waits="CreateContainerError", message="no users found"))
 
 
-async def test_a_pod_is_lost_if_its_node_never_takes_it_up() -> None:
+async def test_pod_is_lost_if_its_node_never_starts_it() -> None:
     with pytest.raises(ExecutionError, match="the node n1 has not started its pod") as failure:
         await placed(None, kubernetes_lease=0.01, pull_timeout=0.1)
     assert failure.value.failure is FailureClass.LOST
 
 
-async def test_a_pod_on_a_node_has_the_pull_timeout_to_start() -> None:
+async def test_scheduled_pod_must_start_within_the_pull_timeout() -> None:
     with pytest.raises(ExecutionError, match="did not start within the pull_timeout") as failure:
         await placed(ContainerState(waits="ContainerCreating"), pull_timeout=0.1)
     assert failure.value.failure is FailureClass.PULL
 
 
 def with_init(*statuses: dict[str, Any]) -> PodState:
-    """A pod that has the sidecar `proxy`, and then the init container `setup`."""
+    """Return the state of a pod with the sidecar `proxy` followed by the init container `setup`."""
     inits = [{"name": "proxy", "restartPolicy": "Always"}, {"name": "setup"}]
     status = {"initContainerStatuses": [one | said for one, said in zip(inits, statuses, strict=True)]}
     return state_of({"metadata": {"uid": "u"}, "spec": {"nodeName": "n1", "initContainers": inits}, "status": status})

@@ -1,4 +1,4 @@
-"""A service in a pod, by a simulated API server: what its supervisor is told, and what becomes of its log."""
+"""Tests of a service in a pod, against a simulated API server: the requests to its supervisor, and its logs."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from tests.support.kubernetes.simulation import a_simulated_cluster
 from tests.support.oci_images import FakeRegistry, Layer, entry
 
 
-async def test_a_service_is_started_as_its_user_behind_its_forwarder_and_followed_to_its_end(
+async def test_service_runs_as_its_user_behind_a_port_forwarder(
     master: FakeMaster, start_agent: StartAgent, tmp_path: Path
 ) -> None:
     async with a_simulated_cluster(tmp_path / "kubeconfig") as cluster, FakeRegistry.serving() as registry:

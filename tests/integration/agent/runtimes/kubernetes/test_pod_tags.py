@@ -1,4 +1,4 @@
-"""A pod names the digest that the registry has under a tag, and the pull policy that applies."""
+"""Tests that a pod pins an image tag to its current registry digest and uses the right pull policy."""
 
 from pathlib import Path
 
@@ -26,7 +26,7 @@ from tests.support.kubernetes.simulation import a_simulated_cluster
         (PullPolicy.ALWAYS, "Never", "Never", [None] * 4),
     ],
 )
-async def test_pods_follow_a_tag_that_is_unknown_then_pushed_twice_then_rate_limited(
+async def test_pods_use_the_current_digest_of_a_moving_tag(
     master: FakeMaster,
     start_agent: StartAgent,
     stop_agent: StopAgent,

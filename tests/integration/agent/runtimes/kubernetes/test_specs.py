@@ -1,4 +1,4 @@
-"""Pods as they are written: what a definition and a template can and cannot put into them, and what they request."""
+"""Tests of generated pod specs: the fields that a pipeline file and a pod template can set, and resource requests."""
 
 import json
 from dataclasses import replace
@@ -37,7 +37,7 @@ def pod_of(work: Task, template: dict[str, Any] | None = None, settings: AgentCo
     return specs.pod_of(an_assign(work, **more), settings, parse_pod_template(template or {}).of(work), OWNER)
 
 
-def test_a_definition_reaches_no_field_but_images_limits_names_and_mounts() -> None:
+def test_pipeline_file_controls_only_images_limits_names_and_mounts() -> None:
     def texts(value: Any, path: str = "") -> dict[str, Any]:
         if not isinstance(value, dict | list):
             return {path: value}
@@ -75,7 +75,7 @@ def test_requests_add_up_to_the_reservation_and_stay_within_limits() -> None:
         )
 
 
-def test_a_reservation_is_requested_by_the_container_that_has_asked_for_it() -> None:
+def test_reservation_goes_to_the_container_that_declares_resources() -> None:
     large = Resources(cpus_milli=4000, memory_bytes=2**32)
     contexts = (Context(id="c1", image="i"), Context(id="c2", image="i", resources=large))
     pod = pod_of(task(script("x"), script("x", id="2", context="c2"), contexts=contexts, resources=large))
@@ -97,7 +97,7 @@ TEMPLATE = {
 
 
 @pytest.mark.parametrize(("operator", "is_asked"), [("in", True), ("present", True), ("not_in", False)])
-def test_a_template_adds_what_the_labels_of_a_task_ask_for(operator: Any, is_asked: bool) -> None:
+def test_template_sections_apply_by_task_label(operator: Any, is_asked: bool) -> None:
     constraint = Constraint(key="pool", operator=operator, values=("large",))
     pod = pod_of(task(script("x"), constraints=(constraint,)), TEMPLATE)
     spec, large = pod["spec"], {"size": "large"} if is_asked else {}
@@ -124,12 +124,12 @@ def test_a_template_adds_what_the_labels_of_a_task_ask_for(operator: Any, is_ask
         ({"labels": {"pool=a": {}, "pool=b": {}}}, "the label pool appears twice"),
     ],
 )
-def test_a_wrong_template_is_refused_with_its_place(document: dict[str, Any], said: str) -> None:
+def test_invalid_template_is_rejected_with_the_key_path(document: dict[str, Any], said: str) -> None:
     with pytest.raises(ValueError, match=said):
         parse_pod_template(document)
 
 
-def test_pods_with_a_volume_of_their_run_share_a_node_unless_it_may_be_on_many() -> None:
+def test_pods_with_a_run_volume_share_a_node_unless_read_write_many() -> None:
     context = Context(id="c1", image="i", mounts=(Mount(kind="volume", source="v", target="/v"),))
     work, many = task(script("x"), contexts=(context,)), AgentConfig(kubernetes_volume_access="ReadWriteMany")
     assert "podAffinity" in pod_of(work, volumes=(Volume(name="v"),))["spec"]["affinity"]
@@ -137,14 +137,14 @@ def test_pods_with_a_volume_of_their_run_share_a_node_unless_it_may_be_on_many()
     assert "fsGroup" not in json.dumps(pod_of(work, volumes=(Volume(name="v", is_external=True),)))
 
 
-def test_a_run_that_goes_on_with_another_agent_does_not_get_the_claim_that_the_first_will_remove() -> None:
+def test_each_agent_uses_its_own_volume_claim_for_a_run() -> None:
     context = Context(id="c1", image="i", mounts=(Mount(kind="volume", source="v", target="/v"),))
     assign = an_assign(task(script("x"), contexts=(context,)), volumes=(Volume(name="v"),))
     (first,), (second,) = (specs.own_claims(assign, new_id()) for _ in range(2))
     assert first != second
 
 
-def test_quantities_are_read_exactly_and_other_texts_are_none() -> None:
+def test_quantities_parse_exactly_or_return_none() -> None:
     known = {
         "500m": Fraction(1, 2),
         "2Gi": 2 << 30,
@@ -162,7 +162,7 @@ def test_quantities_are_read_exactly_and_other_texts_are_none() -> None:
         assert amount is None or amount >= 0
 
 
-def test_capacity_is_that_of_the_configuration_else_of_the_tightest_quota() -> None:
+def test_capacity_defaults_to_the_tightest_quota() -> None:
     quotas = [
         {"spec": {"hard": {"limits.cpu": "8", "requests.memory": "4Gi", "requests.nvidia.com/gpu": "2"}}},
         {"spec": {"hard": {"requests.cpu": "2500m", "pods": "9"}}},
@@ -174,19 +174,19 @@ def test_capacity_is_that_of_the_configuration_else_of_the_tightest_quota() -> N
     assert capacity_in(SETTINGS, []).slots == 100
 
 
-def test_an_image_is_asked_for_by_the_digest_that_its_node_has() -> None:
+def test_image_is_pinned_to_the_digest_on_its_node() -> None:
     digest = f"sha256:{'a' * 64}"
     assert as_pulled("alpine:3", f"docker.io/library/alpine@{digest}") == f"docker.io/library/alpine:3@{digest}"
     assert as_pulled("alpine:3", f"docker.io/library/other@{digest}") == as_pulled("alpine:3", digest) == "alpine:3"
 
 
-def test_the_phase_of_a_pod_says_nothing_of_its_containers() -> None:
+def test_pod_phase_does_not_determine_container_states() -> None:
     running = {"name": "c1", "state": {"running": {}}}
     pod = {"metadata": {"uid": "u"}, "status": {"phase": "Failed", "containerStatuses": [running]}}
     assert (state_of(pod).end, state_of(pod).containers["c1"].ended) == ("its pod has ended", "")
 
 
-def test_a_service_has_its_user_limits_and_mounts_and_no_port_of_the_node() -> None:
+def test_service_gets_its_user_limits_and_mounts_but_no_host_port() -> None:
     service = Service(
         name="db",
         image="db",

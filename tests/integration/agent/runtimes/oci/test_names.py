@@ -1,4 +1,4 @@
-"""The /etc/hosts and /etc/resolv.conf of containers."""
+"""Tests of the `/etc/hosts` and `/etc/resolv.conf` files of containers in the OCI runtime."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def names_in(members: NetworkMembers, member: NetworkMember) -> set[str]:
     return {name for line in lines if line.startswith("10.") for name in line.split()[1:]}
 
 
-def test_a_container_knows_exactly_the_names_in_its_networks_whenever_they_come_and_go(tmp_path: Path) -> None:
+def test_hosts_file_lists_exactly_the_members_of_shared_networks(tmp_path: Path) -> None:
     rng, members = Random(29), NetworkMembers(tmp_path)
     for number in range(1, 80):
         networks = rng.sample("xyz", rng.randrange(3))
@@ -48,7 +48,7 @@ def test_a_container_knows_exactly_the_names_in_its_networks_whenever_they_come_
             assert names_in(members, reader) == {reader.hostname, *expected}
 
 
-def test_what_a_container_adds_to_its_hosts_stays(tmp_path: Path) -> None:
+def test_hosts_entries_added_by_a_container_are_preserved(tmp_path: Path) -> None:
     members = NetworkMembers(tmp_path)
     first = added(members, 1, net=[])
     second = added(members, 2, net=["db"])
@@ -58,7 +58,7 @@ def test_what_a_container_adds_to_its_hosts_stays(tmp_path: Path) -> None:
     assert names_in(members, first) == {"c1", "mine"}
 
 
-def test_a_member_that_a_killed_agent_left_half_made_is_forgotten_by_its_neighbours(tmp_path: Path) -> None:
+def test_half_created_member_is_removed_after_an_agent_restart(tmp_path: Path) -> None:
     members = NetworkMembers(tmp_path)
     whole = added(members, 1, net=["web"])
     members.record(whole)
@@ -70,20 +70,20 @@ def test_a_member_that_a_killed_agent_left_half_made_is_forgotten_by_its_neighbo
     assert [home.name for home in tmp_path.iterdir()] == ["1"]
 
 
-async def test_an_alias_cannot_write_a_line_of_its_own(tmp_path: Path) -> None:
+async def test_alias_cannot_inject_a_hosts_line(tmp_path: Path) -> None:
     networks = Networks(AgentConfig(), tmp_path, Privileges())
     with pytest.raises(ExecutionError, match="is not a valid host name"):
         await networks.attach("c", attempt_id="a", hostname="c", networks=[("net", ["db\n10.0.0.9 web"])])
 
 
-def test_the_forwarder_stands_for_the_first_server_and_others_stay_if_they_can_be_reached() -> None:
+def test_forwarder_replaces_the_first_nameserver() -> None:
     servers = "".join(f"nameserver {one}\n" for one in ("::1", "127.0.0.53", "127.0.0.1", "169.254.7.7", "192.0.2.7"))
     made = resolver_settings(f"# text\n{servers}search a.test  b.test\noptions ndots:2\nsortlist x\n", "10.0.0.3")
     assert made == "nameserver 10.0.0.3\nnameserver 192.0.2.7\nsearch a.test b.test\noptions ndots:2\n"
 
 
 @pytest.mark.parametrize(("place", "server"), [("run/resolve", "10.0.0.3"), ("mnt/wsl", "192.0.2.7")])
-def test_a_server_that_the_forwarder_cannot_learn_of_is_asked_directly(tmp_path: Path, place: str, server: str) -> None:
+def test_nameserver_unknown_to_the_forwarder_is_used_directly(tmp_path: Path, place: str, server: str) -> None:
     for directory in ("etc", place):
         (tmp_path / directory).mkdir(parents=True)
     (tmp_path / place / "resolv.conf").write_text("nameserver 192.0.2.7\n")
@@ -91,7 +91,7 @@ def test_a_server_that_the_forwarder_cannot_learn_of_is_asked_directly(tmp_path:
     assert container_resolver_settings("10.0.0.3", tmp_path) == f"nameserver {server}\n"
 
 
-def test_any_settings_of_the_machine_give_the_forwarder_first_and_no_loopback() -> None:
+def test_resolv_conf_lists_the_forwarder_first_and_no_loopback() -> None:
     rng = Random(29)
     words = ["nameserver"] * 4 + ["search", "127.0.0.1", "192.0.2.1", "::1", "1.2", "#", "\n", "\n", "\0", "é"]
     for _ in range(500):

@@ -1,4 +1,7 @@
-"""No wish gives a container more than an empty one has, but for the mounts and limits that it names."""
+"""Tests of the OCI runtime specification and cgroups of containers.
+
+Container options may add mounts and limits, but never any other privilege.
+"""
 
 import json
 from dataclasses import replace
@@ -49,7 +52,7 @@ def a_wish(rng: Random) -> OciContainerOptions:
     return OciContainerOptions(env={text(): text() for _ in range(2)}, mounts=mounts, resources=sizes)
 
 
-def test_no_wish_gives_more_than_its_own_mounts_and_limits() -> None:
+def test_container_options_add_only_mounts_and_limits() -> None:
     given = 0
     for seed in range(1_000):
         rng = Random(seed)
@@ -60,7 +63,7 @@ def test_no_wish_gives_more_than_its_own_mounts_and_limits() -> None:
         except ExecutionError as refusal:
             assert refusal.failure is FailureClass.REFUSED, seed
             continue
-        assert made["mounts"].pop() == plain["mounts"].pop(), seed  # the supervisor's
+        assert made["mounts"].pop() == plain["mounts"].pop(), seed  # the supervisor's mount
         made["mounts"], wished = made["mounts"][: len(plain["mounts"])], made["mounts"][len(plain["mounts"]) :]
         for mount in wished:
             assert mount["type"] == "bind" and set(mount["options"]) <= BIND_OPTIONS, seed
@@ -77,7 +80,7 @@ def test_no_wish_gives_more_than_its_own_mounts_and_limits() -> None:
 
 
 @pytest.mark.parametrize("architecture", supervisor.programs())
-def test_each_architecture_has_a_profile_that_keeps_the_kernel_closed(architecture: str) -> None:
+def test_seccomp_profile_blocks_dangerous_syscalls(architecture: str) -> None:
     profile = seccomp_profile(architecture)
     free = [name for rule in profile["syscalls"] if set(rule) == {"names", "action"} for name in rule["names"]]
     closed = """mount umount2 move_mount fsopen open_tree pivot_root unshare setns clone clone3 socket personality bpf
@@ -89,7 +92,7 @@ def test_each_architecture_has_a_profile_that_keeps_the_kernel_closed(architectu
     assert {"fchmodat2", "mseal", "map_shadow_stack", "futex_wait", "getxattrat", "statmount"} <= set(free)
 
 
-def test_limits_are_those_of_an_engine() -> None:
+def test_resource_limits_match_those_of_docker() -> None:
     made = written(OciContainerOptions(resources=Resources(cpus_milli=500, memory_bytes=64 * MIB)))["linux"]
     assert made["cgroupsPath"] == "/pistage/a-c1"
     assert made["resources"] == {
@@ -109,12 +112,12 @@ def test_limits_are_those_of_an_engine() -> None:
         (Resources(memory_bytes=MIB), ROOT, "at least 6Mi"),
     ],
 )
-def test_what_the_machine_cannot_give_is_refused(sizes: Resources, host: ContainerHost, word: str) -> None:
+def test_unsupported_resources_are_rejected(sizes: Resources, host: ContainerHost, word: str) -> None:
     with pytest.raises(ExecutionError, match=word):
         written(OciContainerOptions(resources=sizes), host)
 
 
-def test_the_masters_say_why_such_an_agent_gets_no_such_task() -> None:
+def test_scheduler_explains_traits_that_the_agent_rejects() -> None:
     room, refuses = Capacity(cpus_milli=1_000, memory_bytes=MIB), (Trait.LIMITS, Trait.OTHER_USERS)
     agent = AgentInfo(id="a", name="a", incarnation="", version="", runtimes=("oci",), capacity=room, refuses=refuses)
     tasks = [
@@ -140,7 +143,7 @@ def a_machine(root: Path, files: dict[str, str]) -> Path:
     ("controllers", "processes", "parent"),
     [("cpu memory pids", "", "/user/service/pistage"), ("memory pids", "", None), ("cpu memory pids", "7\n", None)],
 )
-def test_an_ordinary_user_has_groups_below_one_that_is_delegated(
+def test_rootless_agent_uses_a_delegated_cgroup(
     tmp_path: Path, controllers: str, processes: str, parent: str | None
 ) -> None:
     service = "sys/fs/cgroup/user/service"
@@ -157,7 +160,7 @@ def test_an_ordinary_user_has_groups_below_one_that_is_delegated(
 
 
 @pytest.mark.parametrize(("controllers", "can_limit"), [("cpu io memory pids", True), ("cpu io pids", False)])
-def test_root_closes_devices_on_any_machine_and_limits_with_its_controllers(
+def test_root_agent_denies_devices_even_without_limit_controllers(
     tmp_path: Path, controllers: str, can_limit: bool
 ) -> None:
     files = {"sys/fs/cgroup/cgroup.controllers": controllers, "sys/fs/cgroup/cgroup.procs": "2\n"}
@@ -168,7 +171,7 @@ def test_root_closes_devices_on_any_machine_and_limits_with_its_controllers(
 
 
 @pytest.mark.parametrize("do_move", [True, False])
-def test_in_a_container_limits_take_that_its_processes_leave_the_top(tmp_path: Path, do_move: bool) -> None:
+def test_limits_in_a_container_require_emptying_the_root_cgroup(tmp_path: Path, do_move: bool) -> None:
     files = {"cgroup.controllers": "cpu memory pids", "cgroup.type": "domain", "cgroup.procs": "1\n7\n"}
     top = a_machine(tmp_path / "sys/fs/cgroup", files)
     moved, write = [], Path.write_text
@@ -190,7 +193,7 @@ def test_in_a_container_limits_take_that_its_processes_leave_the_top(tmp_path: P
 
 
 @pytest.mark.parametrize("file", ["pistage/c/memory.events", "memory/pistage/c/memory.oom_control"])
-def test_kills_for_memory_are_read_in_both_versions(tmp_path: Path, file: str) -> None:
+def test_oom_kills_are_detected_in_cgroup_v1_and_v2(tmp_path: Path, file: str) -> None:
     unified = {"sys/fs/cgroup/cgroup.controllers": ""} if file.endswith("events") else {}
     for count in (0, 2):
         root = a_machine(tmp_path, unified | {f"sys/fs/cgroup/{file}": f"oom_kill_disable 1\noom_kill {count}\n"})
@@ -199,7 +202,7 @@ def test_kills_for_memory_are_read_in_both_versions(tmp_path: Path, file: str) -
         assert (groups.has_killed("c"), groups.has_killed("other")) == (bool(count), False)
 
 
-def test_a_container_sees_neither_the_heat_of_processors_nor_the_agents_control_group(tmp_path: Path) -> None:
+def test_container_sees_no_thermal_counters_or_agent_cgroup(tmp_path: Path) -> None:
     counters = "sys/devices/system/cpu/cpu12/thermal_throttle"
     root = a_machine(tmp_path, {f"{counters}/core_throttle_count": "3", "sys/devices/system/cpu/cpu0/online": "1"})
     made = written(OciContainerOptions(), replace(USER, masked=throttle_counters(root)))["linux"]

@@ -1,4 +1,4 @@
-"""Processes end with their commands, and their output ends, whatever they leave behind."""
+"""Tests of the child processes of steps: their output is read completely, and no descendant outlives a kill."""
 
 import asyncio
 import contextlib
@@ -48,17 +48,17 @@ async def test_a_kill_reaches_processes_that_left_their_group(tmp_path: Path, is
         assert (await ended).code == 137
 
 
-async def test_a_command_that_prints_a_lot_gets_a_pipe_with_room_for_a_frame(tmp_path: Path) -> None:
+async def test_pipe_grows_to_one_frame_for_heavy_output(tmp_path: Path) -> None:
     text = "import fcntl, os; print('x' * 1_000_000, flush=True); print(fcntl.fcntl(1, fcntl.F_GETPIPE_SZ))"
     command = ProcessSpec(argv=[sys.executable, "-c", text], env=dict(os.environ), directory=tmp_path)
     heard = Heard()
     child = await ChildProcess.launch(command)
     assert (await child.ended(heard)).code == 0
-    await child.kill()  # its guard ends a moment after it
+    await child.kill()  # the guard process exits shortly after the command
     assert heard.data == b"x" * 1_000_000 + b"\n%d\n" % limits.FRAME_BYTES_MAX
 
 
-async def test_a_command_that_printed_a_lot_is_read_after_its_pipe_has_closed(tmp_path: Path) -> None:
+async def test_buffered_output_is_read_after_the_pipe_closes(tmp_path: Path) -> None:
     command = ProcessSpec(argv=["head", "-c", "50000", "/dev/zero"], env=dict(os.environ), directory=tmp_path)
     heard = Heard()
     child = await ChildProcess.launch(command)
@@ -68,7 +68,7 @@ async def test_a_command_that_printed_a_lot_is_read_after_its_pipe_has_closed(tm
     assert heard.data == bytes(50_000)
 
 
-#: Starts a command as an agent does, tells that it runs, and waits.
+#: A program that starts a command as an agent does, prints "started" and waits.
 AGENT = """
 import asyncio, json, sys
 from pathlib import Path
@@ -89,7 +89,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("kind", ["host", "bubblewrap", "unshare"])
-async def test_nothing_that_a_command_started_outlives_an_agent_that_is_killed(tmp_path: Path, kind: str) -> None:
+async def test_no_descendant_process_outlives_a_killed_agent(tmp_path: Path, kind: str) -> None:
     room = tmp_path / "room"
     for name in ("workspace", "tmp"):
         (room / name).mkdir(parents=True)
@@ -109,7 +109,7 @@ async def test_nothing_that_a_command_started_outlives_an_agent_that_is_killed(t
 
 
 def running(words: str) -> list[str]:
-    """The processes whose command line begins so."""
+    """Return the ids of the processes whose command line starts with `words`."""
     found = []
     for entry in Path("/proc").iterdir():
         with contextlib.suppress(OSError):

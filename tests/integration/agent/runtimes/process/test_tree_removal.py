@@ -1,4 +1,4 @@
-"""Directory trees are removed whatever a pipeline did to them."""
+"""Tests of removing directory trees that a pipeline has filled with links, locked directories or very deep paths."""
 
 import contextlib
 import os
@@ -12,7 +12,7 @@ from pistage.agent.runtimes.process.tree_removal import remove_tree
 
 
 def nested(directory: Path, depth: int, name: str = "d") -> None:
-    """By its descriptors: its path is longer than any call takes."""
+    """Create `depth` nested directories. Uses descriptors, because the path exceeds the limit of system calls."""
     descriptor = os.open(directory, os.O_RDONLY)
     for _ in range(depth):
         os.mkdir(name, dir_fd=descriptor)

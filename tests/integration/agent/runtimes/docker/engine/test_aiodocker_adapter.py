@@ -1,4 +1,6 @@
-"""The private parts of aiodocker do what the adapter relies on. Run this before raising the cap on its version."""
+"""Tests of the private aiodocker behavior that the adapter relies on. Run them before raising the cap on its
+version.
+"""
 
 import asyncio
 import struct
@@ -15,7 +17,7 @@ UPGRADED = b"HTTP/1.1 101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\
 
 
 class PlayedEngine:
-    """An engine on a socket of its own that says what the test tells it to."""
+    """A fake engine on its own Unix socket that sends the responses that the test supplies."""
 
     def __init__(self, path: Path) -> None:
         self.docker = aiodocker.Docker(f"unix://{path}", api_version="v1.44")
@@ -23,7 +25,7 @@ class PlayedEngine:
         self.writer: asyncio.StreamWriter | None = None
 
     async def answer(self, answer: bytes) -> bytes:
-        """Answer the next request; returns its header."""
+        """Respond to the next request and return its header."""
         self.reader, self.writer = await self.connections.get()
         head = await self.reader.readuntil(b"\r\n\r\n")
         self.writer.write(answer)
@@ -41,7 +43,7 @@ async def engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
         played.writer.close()
 
 
-async def test_a_request_is_sent_as_given_and_its_unread_response_is_closed(engine: PlayedEngine) -> None:
+async def test_request_is_sent_unchanged(engine: PlayedEngine) -> None:
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         head = group.create_task(engine.answer(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nfirst"))
         asking = adapter.request(engine.docker, "PUT", "a/b", query={"c": "/d"}, data="body", headers={"X-E": "f"})
@@ -61,7 +63,7 @@ async def test_a_refused_request_raises_with_its_status(engine: PlayedEngine) ->
     assert head.result().startswith(b"GET /version ")
 
 
-async def test_a_stream_shows_unread_messages_and_keeps_them_after_hanging_up(engine: PlayedEngine) -> None:
+async def test_unread_stream_messages_survive_a_hang_up(engine: PlayedEngine) -> None:
     stream = adapter.attach(engine.docker, "c")
     assert adapter.transport_of(stream) is None
     async with asyncio.timeout(60):

@@ -1,4 +1,4 @@
-"""The store of images, with real processes that unpack, against a registry that may misbehave."""
+"""Tests of the OCI image store, with real unpacker processes and a fake registry that can misbehave."""
 
 import asyncio
 import gzip
@@ -46,7 +46,7 @@ async def registry() -> AsyncIterator[FakeRegistry]:
 
 @pytest.fixture
 async def stores(tmp_path: Path) -> AsyncIterator[Stores]:
-    """Each call is a new start of an agent; all share one directory of images."""
+    """Yield a function that opens a store as a newly started agent would. All stores share one image directory."""
     opened: list[ImageStore] = []
 
     async def start(agent: str = "agent", privileges: Privileges | None = None, **settings: Any) -> ImageStore:
@@ -65,7 +65,7 @@ def names_in(image: StoredImage) -> list[str]:
 
 
 def left_in(tmp_path: Path) -> list[str]:
-    """The files of all layers, complete or not."""
+    """Return the file names in all layers, complete or not."""
     found = (*tmp_path.glob("images/*/layers/*/*"), *tmp_path.glob("images/*/work/*/*/*"))
     return sorted(file.name for file in found)
 
@@ -85,15 +85,13 @@ async def half_of(request: web.BaseRequest, blob: bytes) -> web.StreamResponse:
     return answer
 
 
-async def test_an_image_is_pulled_once_for_all_and_then_costs_no_request(
-    stores: Stores, registry: FakeRegistry, tmp_path: Path
-) -> None:
+async def test_image_is_pulled_once_for_all_attempts(stores: Stores, registry: FakeRegistry, tmp_path: Path) -> None:
     store, name = await stores(), registry.push("tool", [BASE, TOP], Cmd=["go"], StopSignal="SIGINT")
     image, *others = await asyncio.gather(*(store.ensure(f"a{number}", name, None) for number in range(8)))
     assert others == [image] * 7
     assert (names_in(image), image.configuration.command) == (["top", "base"], ("go",))
     assert len(registry.asked) == len(set(registry.asked)) == 4
-    assert image.directory.parent.stat().st_mode & 0o777 == 0o700  # for it may have setuid files
+    assert image.directory.parent.stat().st_mode & 0o777 == 0o700  # layers may contain setuid files
 
     async def no_login() -> None:
         raise AssertionError("a public image needs none")
@@ -144,7 +142,7 @@ async def test_an_overlay_of_the_layers_is_the_image(
 
 
 @pytest.mark.nightly("tests/integration/agent/runtimes/oci/images/test_unpacker.py")
-async def test_the_most_layers_fit_a_mount(stores: Stores, registry: FakeRegistry, tmp_path: Path) -> None:
+async def test_maximum_number_of_layers_can_be_mounted(stores: Stores, registry: FakeRegistry, tmp_path: Path) -> None:
     name = registry.push("many", [Layer.of(entry(str(number))) for number in range(128)])
     image = await (await stores()).ensure("a", name, None)
     (merged := tmp_path / "merged").mkdir()
@@ -165,7 +163,7 @@ async def test_the_most_layers_fit_a_mount(stores: Stores, registry: FakeRegistr
         ([], "0 layers"),
     ],
 )
-async def test_a_bad_image_is_refused_and_poisons_nothing(
+async def test_bad_image_is_rejected_without_poisoning_the_store(
     stores: Stores, registry: FakeRegistry, tmp_path: Path, layers: list[Layer], reason: str
 ) -> None:
     store = await stores(images_max="5Mi")
@@ -175,7 +173,7 @@ async def test_a_bad_image_is_refused_and_poisons_nothing(
     assert left_in(tmp_path) == ["base"]
 
 
-async def test_a_layer_out_of_proportion_is_refused_before_it_is_written(
+async def test_decompression_bomb_is_rejected_before_it_is_written(
     stores: Stores, registry: FakeRegistry, tmp_path: Path
 ) -> None:
     header = entry("zeros", size=512 * 2**20)[0].tobuf()
@@ -185,7 +183,7 @@ async def test_a_layer_out_of_proportion_is_refused_before_it_is_written(
     assert left_in(tmp_path) == []
 
 
-async def test_a_private_image_is_there_only_for_its_login(stores: Stores, registry: FakeRegistry) -> None:
+async def test_cached_private_image_still_requires_its_login(stores: Stores, registry: FakeRegistry) -> None:
     store, name = await stores(), registry.push("private/tool", [BASE])
     image = await store.ensure("a", name, LOGIN)
     asked = len(registry.asked)
@@ -195,26 +193,26 @@ async def test_a_private_image_is_there_only_for_its_login(stores: Stores, regis
         assert "guessed" not in await refusal(store, other, replace(LOGIN, password="guessed"))
 
     restarted = await stores()
-    assert await restarted.ensure("a", name, None) == image  # the attempt that it has adopted
+    assert await restarted.ensure("a", name, None) == image  # an attempt that the restarted agent adopted
     assert "401" in await refusal(restarted, name)
     assert await restarted.ensure("c", name, LOGIN) == image
     assert registry.asked.count(("GET", BASE.digest)) == 1
 
 
-async def test_naming_a_private_layer_does_not_give_it(stores: Stores, registry: FakeRegistry) -> None:
+async def test_knowing_the_digest_of_a_private_layer_grants_no_access(stores: Stores, registry: FakeRegistry) -> None:
     store = await stores()
     await store.ensure("a", registry.push("private/tool", [BASE]), LOGIN)
     name = registry.push("same", [BASE])
     del registry.contents["same", BASE.digest]
     assert "404" in await refusal(store, name)
     assert "its diff id" in await refusal(store, registry.push("known", [replace(OTHER, diff_id=BASE.diff_id)]))
-    async with FakeRegistry.serving() as other:  # it answers HEAD with 200, but has other bytes
+    async with FakeRegistry.serving() as other:  # responds to HEAD with 200, but serves different bytes
         assert "its digest" in await refusal(store, other.push("claims", [replace(BASE, blob=OTHER.blob)]))
         assert names_in(await store.ensure("b", other.push("has", [BASE]), None)) == ["base"]
 
 
 @pytest.mark.parametrize("knows_ranges", [True, False])
-async def test_a_download_goes_on_after_a_break_with_a_new_token(
+async def test_interrupted_download_resumes_with_a_new_token(
     stores: Stores, registry: FakeRegistry, knows_ranges: bool
 ) -> None:
     seen: list[tuple[str | None, int | None]] = []
@@ -238,7 +236,7 @@ async def test_a_download_goes_on_after_a_break_with_a_new_token(
     assert seen[-1][1]
 
 
-async def test_a_registry_may_send_no_more_than_it_said_and_not_forever(stores: Stores, registry: FakeRegistry) -> None:
+async def test_oversized_or_stalled_download_fails(stores: Stores, registry: FakeRegistry) -> None:
     name, ended = registry.push("tool", [BASE]), asyncio.Event()
     registry.contents["tool", BASE.digest] += b"more"
     assert "sent more than" in await refusal(await stores(), name)
@@ -251,7 +249,7 @@ async def test_a_registry_may_send_no_more_than_it_said_and_not_forever(stores: 
     ended.set()
 
 
-async def test_layers_go_by_age_and_size_but_not_while_any_agent_holds_them(
+async def test_only_unused_layers_are_evicted_by_age_and_size(
     stores: Stores, registry: FakeRegistry, tmp_path: Path
 ) -> None:
     store, sharing = await stores(), await stores("another")
@@ -273,7 +271,9 @@ async def test_layers_go_by_age_and_size_but_not_while_any_agent_holds_them(
     assert left_in(tmp_path) == [] == list(tmp_path.glob("images/*/names/*"))
 
 
-async def test_only_synced_layers_count_after_a_reboot(stores: Stores, registry: FakeRegistry, tmp_path: Path) -> None:
+async def test_unsynced_layers_are_pulled_again_after_a_reboot(
+    stores: Stores, registry: FakeRegistry, tmp_path: Path
+) -> None:
     store = await stores()
     await store.ensure("a", registry.push("one", [BASE]), None)
     await store.tidy(now=time.time() + 3600)
@@ -296,7 +296,7 @@ asyncio.run(pull())
 """
 
 
-async def test_a_pull_that_is_killed_leaves_only_rubbish(
+async def test_killed_pull_leaves_no_usable_partial_layer(
     stores: Stores, registry: FakeRegistry, tmp_path: Path
 ) -> None:
     name, ended, store = registry.push("tool", [LARGE]), asyncio.Event(), await stores()
@@ -323,7 +323,7 @@ async def test_a_pull_that_is_killed_leaves_only_rubbish(
     assert left_in(tmp_path) == ["large"]
 
 
-async def test_a_full_disk_loses_the_attempt_and_makes_room(
+async def test_full_disk_loses_the_attempt_and_evicts_layers(
     stores: Stores, registry: FakeRegistry, tmp_path: Path
 ) -> None:
     (disk := tmp_path / "images").mkdir()
@@ -341,7 +341,7 @@ async def test_a_full_disk_loses_the_attempt_and_makes_room(
 
 
 @pytest.mark.parametrize(("file", "named"), [("layout", "example.org/tool:1"), ("tool.tar", "1")])
-async def test_an_oci_layout_stands_before_registries_and_may_change(
+async def test_oci_layout_takes_precedence_over_registries(
     stores: Stores, tmp_path: Path, file: str, named: str
 ) -> None:
     name = named if ":" in named else f"tool:{named}"
@@ -356,7 +356,9 @@ async def test_an_oci_layout_stands_before_registries_and_may_change(
     assert await store.ensure("a", name, None) == image
 
 
-async def test_what_docker_saved_is_read_with_its_links(stores: Stores, registry: FakeRegistry, tmp_path: Path) -> None:
+async def test_docker_save_archive_with_symlinked_layers_is_read(
+    stores: Stores, registry: FakeRegistry, tmp_path: Path
+) -> None:
     name, saved = f"{registry.address}/tool:1", tmp_path / "saved.tar"
     listed = [{"Config": "c.json", "RepoTags": [name], "Layers": ["1/layer.tar", "2/layer.tar", "3/layer.tar"]}]
     content = tar_of(

@@ -1,4 +1,4 @@
-"""Layers become directories in the form of an overlay, and nothing that a layer says reaches outside."""
+"""Tests of unpacking image layers into overlayfs directories. No layer entry may write outside its directory."""
 
 import gzip
 import os
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.root, pytest.mark.skipif(os.geteuid() != 0, reason="ne
 OPAQUE = "trusted.overlay.opaque"
 NET_RAW = struct.pack("<5I", 0x02000001, 1 << 13, 0, 0, 0)
 
-#: A directory is a dict, with the key "." if it is opaque; a file is bytes, a link its target, a whiteout None.
+#: A directory is a dict, with the key "." if it is opaque. A file is bytes, a link is its target, a whiteout is None.
 Tree = dict[str, Any]
 
 
@@ -84,7 +84,7 @@ def test_the_header_of_a_hard_link_sets_the_owner_and_mode_of_its_file(tmp_path:
     assert ((tmp_path / "a").stat().st_mode & 0o777, (tmp_path / "a").stat().st_uid) == (0o755, 7)
 
 
-def test_devices_are_left_out_but_for_the_whiteouts_of_an_overlay(tmp_path: Path) -> None:
+def test_devices_are_skipped_except_overlay_whiteouts(tmp_path: Path) -> None:
     devices = entry("dev/a", kind=tarfile.BLKTYPE, devmajor=240), entry("dev/b", kind=tarfile.CHRTYPE, devmajor=240)
     tar = tar_of(*devices, entry("deleted", kind=tarfile.CHRTYPE))
     assert (unpacked(tmp_path, tar).refusal, tree_of(tmp_path)) == ("", {"dev": {}, "deleted": None})
@@ -119,7 +119,7 @@ def test_a_sparse_file_counts_with_its_holes(tmp_path: Path) -> None:
         ([entry(f"{number}/" + "a/" * 100 + "b") for number in range(10)], "more than 1,000 files"),
     ],
 )
-def test_what_oversteps_is_refused_or_harmless(tmp_path: Path, entries: list[Entry], reason: str) -> None:
+def test_hostile_entries_are_rejected_or_harmless(tmp_path: Path, entries: list[Entry], reason: str) -> None:
     (outside := tmp_path / "outside").mkdir()
     (outside / "kept").write_bytes(b"kept")
     before = [(path.stat().st_ctime_ns, path.stat().st_mode) for path in (outside, outside / "kept")]
@@ -129,7 +129,7 @@ def test_what_oversteps_is_refused_or_harmless(tmp_path: Path, entries: list[Ent
     assert [(path.stat().st_ctime_ns, path.stat().st_mode) for path in (outside, outside / "kept")] == before
 
 
-def test_what_follows_the_end_is_bounded_and_verified(tmp_path: Path) -> None:
+def test_trailing_data_is_bounded_and_verified(tmp_path: Path) -> None:
     tar = tar_of(entry("a"))
     assert "out of proportion" in unpacked(tmp_path / "a", tar + bytes(10**5), content_bytes_max=10**5).refusal
     assert "diff id" in unpacked(tmp_path / "b", tar, tar + b"x").refusal
@@ -157,7 +157,10 @@ def random_entries(rng: random.Random, outside: Path) -> Iterator[Entry]:
 
 
 def modelled(entries: list[Entry]) -> Tree | None:
-    """The rules of the OCI Image Format Specification, "Applying Changesets"; None if the layer is refused."""
+    """Return the expected tree, or None if the layer must be rejected.
+
+    This models "Applying Changesets" in the OCI Image Format Specification.
+    """
     top: Tree = {}
     for member, content in entries:
         *parents, name = member.name.rstrip("/").split("/")
@@ -179,7 +182,7 @@ def modelled(entries: list[Entry]) -> Tree | None:
     return top
 
 
-def test_any_layer_is_unpacked_as_the_model_says_and_any_damage_stays_inside(tmp_path: Path) -> None:
+def test_random_layers_match_the_model_and_never_escape(tmp_path: Path) -> None:
     (outside := tmp_path / "outside").mkdir()
     complete, descriptors = 0, len(list(Path("/proc/self/fd").iterdir()))
     for seed in range(300):

@@ -1,4 +1,6 @@
-"""Nothing crosses from one project to another, and a public one shows its runs alone."""
+"""Project isolation on a real master: no data crosses between projects, and a public project shows only its runs to
+anonymous visitors.
+"""
 
 import re
 from pathlib import Path
@@ -27,7 +29,7 @@ from tests.support.master.triggers.deliveries import SECRET, send
 
 API = "/api/v1"
 LOOPBACK: dict[str, Any] = {"notice_allow": ("127.0.0.0/8",)}
-#: What `furnish` puts into a project, by the part of the path that leads to it.
+#: The resources that `furnish` creates in a project, keyed by their path segment.
 THINGS: dict[str, tuple[str, dict[str, Any]]] = {
     "actions": ("Hello", {"data": HELLO_YAML}),
     "schedules": ("Hello", {"json": {"action": "Hello", "schedule": {"cron": "0 0 29 2 *"}}}),
@@ -40,7 +42,7 @@ THINGS: dict[str, tuple[str, dict[str, Any]]] = {
 }
 NAMES = {kind: name for kind, (name, _) in THINGS.items()} | {"caches": "Hello", "afters": "Again", "members": "bea"}
 NAMES |= {"repositories": "Hello", "statistics": "Hello"}
-#: Without these a request would be refused before anything is looked up.
+#: Required arguments. Without them, a request would be rejected before any lookup.
 NEEDED: dict[str, dict[str, Any]] = {
     f"{API}/runs/{{id}}/priority": {"json": {"priority": 1}},
     f"{API}/runs/{{id}}/approve": {"json": {"task": "main"}},
@@ -55,7 +57,7 @@ NEEDED: dict[str, dict[str, Any]] = {
 }
 AUDIT = f"GET {API}/audit"
 ENDLESS = f"{API}/events"
-SOCKET = f"{API}/runs/{{id}}/shells/{{shell}}"  # only the credential that asked for a shell gets it
+SOCKET = f"{API}/runs/{{id}}/shells/{{shell}}"  # only the credential that requested a shell can open it
 WITH_EXTERNALS = f"""{HELLO_YAML}
 volumes: [{{name: deps, external: true}}, 'deps:/deps', 'own:/own']
 networks: [{{name: db, external: true}}, {{name: db, aliases: [a]}}]
@@ -63,7 +65,7 @@ networks: [{{name: db, external: true}}, {{name: db, aliases: [a]}}]
 
 
 class InProject(Api):
-    """The calls of another `Api`, in a project."""
+    """A wrapper around an `Api` that adds a project to each call."""
 
     def __init__(self, api: Api, project: str) -> None:
         super().__init__(api.session, api.url)
@@ -75,7 +77,7 @@ class InProject(Api):
 
 
 def anybody(api: Api) -> UserApi:
-    """Calls without a credential."""
+    """Return a client without a credential."""
     nobody = UserApi(api, "", "")
     nobody.headers = {"Authorization": ""}
     return nobody
@@ -89,13 +91,13 @@ async def furnish(api: Api, receiver: str) -> None:
 
 
 async def a_report(api: Api, project: str) -> str:
-    """The id of a run that has ended, with the artifact `report` and a cache."""
+    """Create a finished run with the artifact `report` and a cache, and return its ID."""
     files = await store_bundle(api, {"index.html": b"hello"})
     return await a_run_with(InProject(api, project), {"report": files}, caches={"pip": files})
 
 
 async def ask_everything(api: Api, run_id: str, methods: set[str]) -> dict[str, tuple[int, Any]]:
-    """The answer of each route of projects that has one of these methods, asked about the things of `furnish`."""
+    """Call every project route that has one of `methods` on the resources from `furnish`, and return the responses."""
     answers = {}
     for route in declared_routes():
         template = route.template
@@ -106,12 +108,12 @@ async def ask_everything(api: Api, run_id: str, methods: set[str]) -> dict[str, 
             if isinstance(said, dict):
                 said.pop("applied_index", None)
                 for one in [said, *said.get("items", [])] if "/repositories" in template else []:
-                    one.pop("problem", None)  # the leader notes that by itself, at any time
+                    one.pop("problem", None)  # the leader may update this field at any time
             answers[f"{route.method} {template}"] = status, said
     return answers
 
 
-async def test_an_admin_of_one_project_neither_sees_nor_changes_the_things_of_another(tmp_path: Path) -> None:
+async def test_admin_cannot_read_or_change_another_projects_resources(tmp_path: Path) -> None:
     make_key_file(tmp_path / "key")
     async with a_receiver() as receiver, a_master(tmp_path / "m", cluster_key_file=tmp_path / "key", **LOOPBACK) as api:
         await a_project(api, "shop")
@@ -124,8 +126,8 @@ async def test_an_admin_of_one_project_neither_sees_nor_changes_the_things_of_an
         before = await ask_everything(owner, run_id, {"GET"})
         unread = {route: status for route, (status, _) in before.items() if status != 200}
         assert unread == {
-            f"GET {API}/repositories/{{name}}/pipelines": 503,  # it has no Git server
-            f"GET {API}/runs/{{id}}/changes": 404,  # its task does not deploy, which only members are told
+            f"GET {API}/repositories/{{name}}/pipelines": 503,  # the repository has no Git server
+            f"GET {API}/runs/{{id}}/changes": 404,  # the task does not deploy; only members see this reason
         }
 
         there = await ask_everything(InProject(other, "shop"), run_id, {"GET", "PUT", "POST", "DELETE"})
@@ -148,15 +150,15 @@ async def test_an_admin_of_one_project_neither_sees_nor_changes_the_things_of_an
 
 
 def is_telling(route: str, status: int, said: Any, run_id: str) -> bool:
-    """Whether the answer in an empty project shows that another has something."""
+    """Return whether a response in an empty project leaks information about another project."""
     if "{" in route and not route.endswith("/actions/{name}/dependents"):
         return status != 404
-    if route.endswith("/pipelines"):  # it repeats the name
+    if route.endswith("/pipelines"):  # the response echoes the requested name
         said = said["items"][0]["runs"]
     return re.search(rf"{run_id}|Hello|Again|\bbea\b|\bshop\b", str(said)) is not None
 
 
-async def test_the_beginning_of_an_id_counts_among_the_runs_of_the_project(api: Api) -> None:
+async def test_run_id_prefix_is_resolved_within_the_project(api: Api) -> None:
     await a_project(api, "shop")
     ada = await a_user(api, "ada", default="admin")
     await InProject(api, "shop").submit()
@@ -168,7 +170,7 @@ async def test_the_beginning_of_an_id_counts_among_the_runs_of_the_project(api: 
     assert (await api.call("GET", f"{API}/runs/{start}"))[0] == 409
 
 
-async def test_an_operator_in_default_finds_any_run_and_acts_in_its_project(api: Api) -> None:
+async def test_administrator_finds_any_run_from_the_default_project(api: Api) -> None:
     await a_project(api, "shop")
     await a_project(api, "lab")
     shop = InProject(api, "shop")
@@ -184,7 +186,7 @@ async def test_an_operator_in_default_finds_any_run_and_acts_in_its_project(api:
     assert (status, repeated["id"], repeated["project"]) == (200, again["id"], "shop")
 
 
-async def test_a_definition_cannot_have_the_id_of_a_foreign_run_explained(api: Api) -> None:
+async def test_wait_reason_does_not_resolve_run_ids_of_other_projects(api: Api) -> None:
     await a_project(api, "shop")
     foreign = await InProject(api, "shop").submit(HELLO_YAML.replace("Hello", "Merger") + "agent: nowhere\n")
     ada = await a_user(api, "ada", default="editor")
@@ -196,7 +198,7 @@ async def test_a_definition_cannot_have_the_id_of_a_foreign_run_explained(api: A
             assert "Merger" not in str(said)
 
 
-async def test_keys_groups_and_rules_of_the_same_name_do_not_meet(api: Api) -> None:
+async def test_idempotency_keys_groups_and_triggers_are_per_project(api: Api) -> None:
     await a_project(api, "shop")
     shop, key = InProject(api, "shop"), {"headers": {"Idempotency-Key": "k"}}
     await api.submit(HELLO_YAML.replace("Hello", "Again") + "after: [{pipeline: Hello, state: ended}]\n")
@@ -210,7 +212,7 @@ async def test_keys_groups_and_rules_of_the_same_name_do_not_meet(api: Api) -> N
     assert there["id"] not in str(rule)
 
 
-async def test_a_webhook_has_an_address_in_its_project(api: Api) -> None:
+async def test_webhook_url_includes_its_project(api: Api) -> None:
     await a_project(api, "shop")
     body = {"definition": HELLO_YAML, "secret": SECRET}
     _, made = await InProject(api, "shop").call("PUT", f"{API}/webhooks/push", json=body)
@@ -220,7 +222,7 @@ async def test_a_webhook_has_an_address_in_its_project(api: Api) -> None:
     assert (status, (await api.run(sent["run"]["id"]))["project"]) == (201, "shop")
 
 
-async def test_a_listener_hears_what_its_role_may_read(api: Api) -> None:
+async def test_event_feed_is_filtered_by_the_listeners_role(api: Api) -> None:
     await a_project(api, "open", is_public=True)
     await a_project(api, "shop")
     viewer, operator = await a_user(api, "vera", open="viewer"), await a_user(api, "olga", is_operator=True)
@@ -237,7 +239,7 @@ async def test_a_listener_hears_what_its_role_may_read(api: Api) -> None:
             assert sorted(one.data["kind"] for one in listener.heard if one.kind == "changed") == kinds
 
 
-async def test_visitors_leave_room_for_members(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_visitors_cannot_use_up_all_stream_slots(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "LISTENERS_MAX", 2)
     monkeypatch.setattr(limits, "READERS_MAX", 2)
     await a_project(api, "open", is_public=True)
@@ -247,7 +249,7 @@ async def test_visitors_leave_room_for_members(api: Api, monkeypatch: pytest.Mon
             assert (first.status, second.status, third.status) == (200, 503, 200)
 
 
-async def test_a_visitor_reads_a_run_without_its_notices(tmp_path: Path) -> None:
+async def test_visitor_sees_a_run_without_its_notifications(tmp_path: Path) -> None:
     async with a_receiver() as receiver, a_master(tmp_path, **LOOPBACK) as api:
         await a_project(api, "open", is_public=True)
         await InProject(api, "open").call("PUT", f"{API}/notices/ops", json={"url": receiver.url, "on": ["always"]})
@@ -263,7 +265,7 @@ async def test_a_visitor_reads_an_approval_without_its_inputs(api: Api) -> None:
     ada = InProject(await a_user(api, "ada", open="editor"), "open")
     run_id = (await ada.submit(HELLO_YAML + "approve: {inputs: {ticket: {}}}\n"))["id"]
     await waiting(ada, run_id)
-    operator = await a_user(api, "olga", is_operator=True)  # who names no project
+    operator = await a_user(api, "olga", is_operator=True)  # specifies no project
     assert (await decide(operator, run_id, **{"with": {"ticket": "hidden-7"}}))[0] == 200
     assert "hidden-7" in str(await ada.run(run_id))
     for path in ("", "/events"):
@@ -294,7 +296,7 @@ def test_a_new_field_is_hidden_from_visitors() -> None:
     assert anonymous_fields.RUN(run) == {"id": "r", "tasks": [{"name": "t", "attempts": [{}]}], "git": {}}
 
 
-async def test_the_cluster_names_no_projects_of_others(api: Api) -> None:
+async def test_cluster_status_lists_only_the_callers_projects(api: Api) -> None:
     await a_project(api, "shop")
     await a_project(api, "lab")
     ada = await a_user(api, "ada", lab="admin")
@@ -304,7 +306,7 @@ async def test_the_cluster_names_no_projects_of_others(api: Api) -> None:
     assert "shop" not in str(await ada.call("GET", f"{API}/runs?project=none"))
 
 
-async def test_only_an_operator_points_a_secret_at_a_source(tmp_path: Path) -> None:
+async def test_only_an_administrator_can_set_a_secrets_external_source(tmp_path: Path) -> None:
     make_key_file(tmp_path / "key")
     (tmp_path / "db").write_text("hunter2")
     async with a_master(tmp_path / "m", cluster_key_file=tmp_path / "key", secret_files=tmp_path) as api:
@@ -315,7 +317,7 @@ async def test_only_an_operator_points_a_secret_at_a_source(tmp_path: Path) -> N
         assert (await ada.call("PUT", path, json={"agents": ["ssd"]}))[1]["source"] == "file:db"
 
 
-# --- addresses of reports ------------------------------------------------------------------------------------------
+# Signed URLs of reports
 
 
 async def address_of_report(api: Api, run_id: str, headers: dict[str, str]) -> str:
@@ -325,7 +327,7 @@ async def address_of_report(api: Api, run_id: str, headers: dict[str, str]) -> s
         return answer.headers["Location"]
 
 
-async def test_the_address_of_a_report_ends_with_the_right_of_whoever_asked(api: Api) -> None:
+async def test_report_url_stops_working_when_its_requester_loses_access(api: Api) -> None:
     await a_project(api, "shop", is_public=True)
     run_id = await a_report(api, "shop")
     users = {name: await a_user(api, name, shop="viewer") for name in ("revoked", "removed", "browser")}
@@ -349,7 +351,7 @@ async def test_the_address_of_a_report_ends_with_the_right_of_whoever_asked(api:
     assert await good() == {"cluster"}
 
 
-async def test_the_address_of_a_report_does_not_tell_that_another_project_has_the_same_files(api: Api) -> None:
+async def test_report_url_does_not_reveal_equal_files_of_another_project(api: Api) -> None:
     await a_project(api, "shop")
     await a_report(api, "default")
     run_id = await a_report(api, "shop")
@@ -358,10 +360,10 @@ async def test_the_address_of_a_report_does_not_tell_that_another_project_has_th
     assert (await anybody(api).call("GET", address))[0] == 404
 
 
-# --- on agents -----------------------------------------------------------------------------------------------------
+# Isolation on agents
 
 
-async def test_each_project_has_its_own_external_volumes_and_networks_also_on_old_agents(api: Api) -> None:
+async def test_external_volumes_and_networks_are_prefixed_by_project(api: Api) -> None:
     await a_project(api, "shop")
     async with an_agent(api, features=()) as (agent, _):
         for project, start in (("default", ""), ("shop", "pistage.shop.")):
@@ -388,7 +390,7 @@ async def test_configured_projects_share_external_volumes_until_there_is_a_user(
 
 
 @pytest.mark.parametrize("name", ["deps", "db", "own"])
-async def test_a_name_that_imitates_those_of_a_project_is_refused(api: Api, name: str) -> None:
+async def test_name_with_a_reserved_project_prefix_is_refused(api: Api, name: str) -> None:
     await a_project(api, "shop")
     async with an_agent(api):
         run = await api.ended((await api.submit(WITH_EXTERNALS.replace(name, "pistage.shop.x")))["id"])

@@ -1,4 +1,6 @@
-"""The demand for machines. Its oracle is the scheduler: so many tasks start when a large enough agent arrives."""
+"""The demand API for autoscaling, checked against the scheduler: the reported number of tasks must start when a large
+enough (fake) agent connects.
+"""
 
 import pytest
 
@@ -30,14 +32,14 @@ async def demand(api, query=""):
         ("", {"cpus_milli": 7000}, 3),
     ],
 )
-async def test_as_many_tasks_count_as_start_once_there_is_a_machine(tmp_path, keys, quota, count):
+async def test_demand_equals_the_tasks_that_start_when_an_agent_connects(tmp_path, keys, quota, count):
     async with a_master(tmp_path) as api:
         assert (await api.call("PUT", "/api/v1/queues/narrow", json={"limit": 3}))[0] == 200
         status, answer = await api.call("PUT", "/api/v1/projects/default", json={"quota": quota})
         assert status < 300, answer
         for _ in range(5):
             await api.submit(PAIR + keys)
-        for _ in range(2):  # counting changes nothing
+        for _ in range(2):  # reading the demand has no side effects
             assert [(one["tasks"], one["cpus_milli"]) for one in (await demand(api))["items"]] == [
                 (count, 2000 * count)
             ]
@@ -48,7 +50,7 @@ async def test_as_many_tasks_count_as_start_once_there_is_a_machine(tmp_path, ke
             assert await demand(api) == {"tasks": 0, "items": []}
 
 
-async def test_labels_select_the_tasks_that_such_an_agent_could_take(tmp_path):
+async def test_labels_filter_demand_to_tasks_that_match_them(tmp_path):
     async with a_master(tmp_path) as api:
         for selector in ("zone=a", "zone in [a, b]", "!spot", "spot"):
             await api.submit(f"name: X\nimage: busybox\nrun: x\nagent: '{selector}'")

@@ -1,4 +1,6 @@
-"""What `/metrics` says of tasks, agents, repositories and backups, and what that costs."""
+"""Prometheus metrics (`/metrics`) of real masters for tasks, agents, repositories and backups, and the database cost of
+a scrape.
+"""
 
 import asyncio
 import shutil
@@ -46,7 +48,7 @@ async def text_of(api: Api) -> str:
 
 
 async def scraped(api: Api, name: str = "") -> dict[str, float]:
-    """The series that begin with `name`, without it."""
+    """Scrape the metrics, and return the series that start with `name`, without that prefix."""
     found = samples_in(await text_of(api))
     return {series.removeprefix(name): value for series, value in found.items() if series.startswith(name)}
 
@@ -57,7 +59,7 @@ async def until_shown(api: Api, name: str, expected: dict[str, float]) -> None:
             await asyncio.sleep(0.02)
 
 
-async def test_use_is_shown_by_queue_project_and_label(tmp_path: Path) -> None:
+async def test_resource_usage_is_reported_by_queue_project_and_label(tmp_path: Path) -> None:
     async with (
         a_master(tmp_path, lease=LEASE_S) as api,
         an_agent(api, labels={"zone": "a", "os": "linux", "host": "one"}) as (agent, _),
@@ -79,7 +81,7 @@ async def test_use_is_shown_by_queue_project_and_label(tmp_path: Path) -> None:
         assert await scraped(api, "pistage_label_offered_cpus") == dict(zip(labels, (9.5, 1.5, 8), strict=True))
 
 
-async def test_only_an_agent_with_a_fault_is_refusing(tmp_path: Path) -> None:
+async def test_only_a_faulty_agent_is_counted_as_refusing(tmp_path: Path) -> None:
     stopping = Admission()
     stopping.leave()
     async with a_master(tmp_path, lease=LEASE_S) as api, an_agent(api) as (agent, _):
@@ -93,7 +95,7 @@ async def test_only_an_agent_with_a_fault_is_refusing(tmp_path: Path) -> None:
         await until_shown(api, "pistage_agents_up", {'{status="draining"}': 1})
 
 
-async def test_an_agent_whose_runtime_fails_late_in_its_start_is_refusing(
+async def test_starting_agent_counts_as_refusing_once_its_runtime_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.agent.service._OPENING_S", 0)
@@ -105,7 +107,7 @@ async def test_an_agent_whose_runtime_fails_late_in_its_start_is_refusing(
         await until_shown(api, "pistage_agents_up", {'{status="refusing"}': 1})
 
 
-async def test_a_one_task_agent_offers_nothing_beyond_its_task(tmp_path: Path) -> None:
+async def test_busy_one_task_agent_offers_no_further_slots(tmp_path: Path) -> None:
     agent_id = wire.new_id()
     async with a_master(tmp_path, lease=LEASE_S) as api, shown(api, agent_id) as own:
         await join(api, await a_line(api, is_once=True), agent_id)
@@ -117,7 +119,7 @@ async def test_a_one_task_agent_offers_nothing_beyond_its_task(tmp_path: Path) -
             await until_shown(api, "pistage_agents_up", {'{status="spent"}': 1})
 
 
-async def test_promtool_takes_the_metrics_whatever_the_labels_are(tmp_path: Path) -> None:
+async def test_promtool_accepts_metrics_with_hostile_agent_labels(tmp_path: Path) -> None:
     hostile = ['a"} 1\npistage_leading 7', "a\\", "a\\n", "a\n", "a\0\r\u2028", "é💥", "", "(other)", "x" * 1000]
     async with a_master(tmp_path / "m", lease=LEASE_S) as api, AsyncExitStack() as stack:
         await a_build(api, "word")
@@ -133,7 +135,7 @@ async def test_promtool_takes_the_metrics_whatever_the_labels_are(tmp_path: Path
     check_metrics(text)
 
 
-async def test_three_masters_count_nothing_twice_across_an_election(tmp_path: Path) -> None:
+async def test_metrics_are_not_double_counted_across_an_election(tmp_path: Path) -> None:
     async def everywhere(series: str) -> list[float]:
         index = max(master.context.replica.applied_index for master in masters.up.values())
         for master in masters.up.values():
@@ -160,7 +162,7 @@ async def test_three_masters_count_nothing_twice_across_an_election(tmp_path: Pa
         assert len(await everywhere(AGE)) == 1
 
 
-async def test_a_repository_that_starts_no_runs_is_named(tmp_path: Path) -> None:
+async def test_failing_repository_is_reported_with_a_reason(tmp_path: Path) -> None:
     name, labels = "pistage_repositories_failing", '{project="default",repository="shop",reason="%s"}'
     async with a_master(tmp_path) as api:
         await a_user(api, "ada", default="admin")
@@ -174,9 +176,7 @@ async def test_a_repository_that_starts_no_runs_is_named(tmp_path: Path) -> None
         assert await scraped(api, name) == {labels % "stopped": 1}
 
 
-async def test_the_age_of_a_backup_survives_a_restart_and_only_a_complete_one_resets_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_backup_age_is_reset_only_by_a_complete_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with a_master(tmp_path / "m") as api:
         run_id = await a_build(api, "word")
         assert AGE not in await scraped(api)
@@ -228,7 +228,7 @@ def copy_runs(data_dir: Path, run_ids: list[str], copies: range) -> None:
             db.executemany(sql, zip(run_ids))
 
 
-async def test_a_scrape_takes_the_same_steps_however_many_runs_wait_or_have_ended(
+async def test_scrape_cost_does_not_grow_with_the_number_of_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     without_clocks(monkeypatch)
@@ -245,7 +245,10 @@ async def test_a_scrape_takes_the_same_steps_however_many_runs_wait_or_have_ende
 
 
 async def steps_of_scrape(api: Api) -> int:
-    """SQLite's steps for the queries of one scrape. They are repeated on a connection that nothing else uses."""
+    """Return the number of SQLite VM steps that the queries of one scrape take.
+
+    The queries are replayed on a separate connection.
+    """
     queries, rows, steps = [], ReadConnection.execute_fetchall, []
     handler = next(one.handler for one in api.master.routes if one.path == "/metrics")
     scraper = asyncio.current_task()

@@ -1,4 +1,4 @@
-"""Queues over HTTP: what is said of one, what runs and waits in it, and what is refused."""
+"""The queues API of a real master: settings, counts of running and waiting runs, and validation."""
 
 import json
 from pathlib import Path
@@ -29,7 +29,7 @@ async def test_queues_with_settings_or_runs_are_listed(tmp_path: Path) -> None:
         assert [(run["name"], run["queue"], run["priority"]) for run in runs["items"]] == [("Night", "nightly", 7)]
 
 
-async def test_a_queue_limit_holds_runs_back_and_names_the_running_ones(tmp_path: Path) -> None:
+async def test_run_blocked_by_a_queue_limit_lists_the_running_runs(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await api.call("PUT", "/api/v1/queues/nightly", json={"limit": 1})
         first, second = await api.submit(NIGHTLY), await api.submit(NIGHTLY)
@@ -49,7 +49,7 @@ async def test_a_queue_limit_holds_runs_back_and_names_the_running_ones(tmp_path
 async def test_deleting_a_queue_resets_it_to_its_defaults(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await api.call("PUT", "/api/v1/queues/q", json={"limit": 3})
-        status, shown = await api.call("PUT", "/api/v1/queues/q")  # nothing said: the defaults
+        status, shown = await api.call("PUT", "/api/v1/queues/q")  # an empty body sets the defaults
         assert (status, shown["limit"], shown["placing"]) == (200, None, "spread")
         assert (await api.call("DELETE", "/api/v1/queues/q"))[0] == 204
         status, refused = await api.call("DELETE", "/api/v1/queues/q")
@@ -59,18 +59,18 @@ async def test_deleting_a_queue_resets_it_to_its_defaults(tmp_path: Path) -> Non
 @each(
     "body", [{"limit": 0}, {"limit": 10_001}, {"priority": 1001}, {"priority": -1}, {"placing": "best"}, {"limits": 1}]
 )
-async def test_invalid_queue_settings_are_refused_with_the_expected_ones(api: Api, body: object) -> None:
+async def test_invalid_queue_settings_are_rejected_with_a_hint(api: Api, body: object) -> None:
     status, refused = await api.call("PUT", "/api/v1/queues/q", data=json.dumps(body))
     assert status == 422 and '"spread" or "pack"' in refused["hint"]
     status, refused = await api.call("PUT", "/api/v1/queues/-q", json={})
     assert status == 422 and "letters, digits" in refused["hint"]
 
 
-def test_queue_names_have_the_same_limits_as_in_definitions() -> None:
+def test_queue_name_rules_match_those_of_pipeline_files() -> None:
     assert queues.NAME.pattern == storage._NAME.pattern
 
 
-async def test_a_queue_stays_open_to_untrusted_runs_until_it_is_closed(tmp_path: Path) -> None:
+async def test_queue_update_keeps_allows_untrusted_if_omitted(tmp_path: Path) -> None:
     bodies = [{}, {"allows_untrusted": True}, {"limit": 2}, {"allows_untrusted": False}, {"limit": 3}]
     async with a_master(tmp_path) as api:
         shown = [(await api.call("PUT", "/api/v1/queues/nightly", json=body))[1] for body in bodies]

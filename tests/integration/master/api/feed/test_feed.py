@@ -1,4 +1,6 @@
-"""The events of the cluster: each change arrives, once it is there, in its last state; and a break loses nothing."""
+"""The cluster event feed (`/api/v1/events`) of a real master: each change is delivered after it is applied, in its
+latest state, and a client can resume without losing events.
+"""
 
 import asyncio
 import gc
@@ -29,7 +31,7 @@ def is_over(heard: Heard) -> bool:
     return heard.kind == "run" and heard.data["finished_at"] is not None
 
 
-async def test_a_run_is_told_as_the_list_has_it(tmp_path: Path) -> None:
+async def test_run_event_matches_the_run_list_item(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, listening(api) as listener:
         status = await listener.next()
         assert (status.kind, status.data["is_stale"]) == ("status", False)
@@ -41,7 +43,7 @@ async def test_a_run_is_told_as_the_list_has_it(tmp_path: Path) -> None:
         assert status.index < heard.index <= page["applied_index"]
 
 
-async def test_a_listener_hears_how_a_run_ends(tmp_path: Path) -> None:
+async def test_listener_receives_the_final_state_of_a_run(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, listening(api) as listener, an_agent(api) as (agent, _):
         run = await api.submit()
         assign = await agent.receive(wire.Assign)
@@ -52,7 +54,7 @@ async def test_a_listener_hears_how_a_run_ends(tmp_path: Path) -> None:
         assert heard.data["task_counts"] == {"succeeded": 1}
 
 
-async def test_after_a_break_a_listener_gets_what_it_missed(tmp_path: Path) -> None:
+async def test_reconnecting_listener_receives_missed_events(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         async with listening(api) as listener:
             last = await listener.next()
@@ -60,12 +62,12 @@ async def test_after_a_break_a_listener_gets_what_it_missed(tmp_path: Path) -> N
         async with listening(api, after=last.index) as listener:
             heard = [await listener.until(is_run) for _ in missed]
             assert [one.data["id"] for one in heard] == missed
-        async with listening(api, after=heard[0].index) as listener:  # of these it had one
+        async with listening(api, after=heard[0].index) as listener:  # it has already received the first run
             assert (await listener.next()).index == heard[0].index
             assert [(await listener.until(is_run)).data["id"] for _ in missed[1:]] == missed[1:]
 
 
-async def test_a_listener_that_is_ahead_of_this_master_hears_nothing_older(
+async def test_listener_ahead_of_the_master_receives_no_older_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def without_leader(_: Replica) -> None:
@@ -82,14 +84,14 @@ async def test_a_listener_that_is_ahead_of_this_master_hears_nothing_older(
             assert {heard.index > ahead for heard in listener.heard[1:]} == {True}
 
 
-async def test_a_listener_from_another_cluster_is_told_to_begin_anew(tmp_path: Path) -> None:
+async def test_listener_from_another_cluster_receives_a_reset(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, listening(api, after=1_000_000) as listener:
         assert [(await listener.next()).kind for _ in range(2)] == ["status", "reset"]
         run = await api.submit()
         assert (await listener.until(is_run)).data["id"] == run["id"]
 
 
-async def test_a_listener_to_whom_nothing_happens_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_listener_leaks_no_futures(monkeypatch: pytest.MonkeyPatch) -> None:
     def futures() -> int:
         gc.collect()
         return sum(isinstance(one, asyncio.Future) for one in gc.get_objects())
@@ -102,7 +104,7 @@ async def test_a_listener_to_whom_nothing_happens_leaves_nothing_behind(monkeypa
     assert futures() < before + 10
 
 
-async def test_each_run_of_a_batch_is_told_again_unless_all_of_it_arrived(tmp_path: Path) -> None:
+async def test_partly_received_batch_is_resent_in_full(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, listening(api) as listener:
         status, made = await api.call("POST", "/api/v1/runs/batch", json={"definition": HELLO_YAML, "runs": [{}] * 5})
         assert status == 201, made
@@ -113,7 +115,7 @@ async def test_each_run_of_a_batch_is_told_again_unless_all_of_it_arrived(tmp_pa
             assert {one.data["id"] for one in found} == {item["id"] for item in made["items"]}
 
 
-async def test_who_missed_too_much_is_told_to_begin_anew(tmp_path: Path) -> None:
+async def test_listener_that_missed_too_much_receives_a_reset(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await api.submit()
     # A master remembers no changes from before its start.
@@ -123,7 +125,7 @@ async def test_who_missed_too_much_is_told_to_begin_anew(tmp_path: Path) -> None
         assert (await listener.until(is_run)).data["id"] == run["id"]
 
 
-async def test_a_listener_hears_of_its_own_project_alone(tmp_path: Path) -> None:
+async def test_listener_receives_only_events_of_its_project(tmp_path: Path) -> None:
     async with a_master(tmp_path, projects=("default", "other")) as api:
         async with listening(api, project="other") as other, listening(api) as listener:
             await api.submit()
@@ -136,7 +138,7 @@ async def test_a_listener_hears_of_its_own_project_alone(tmp_path: Path) -> None
         assert (await api.call("GET", "/api/v1/events?project=none"))[0] == 404
 
 
-async def test_what_else_changes_is_told_by_its_name(tmp_path: Path) -> None:
+async def test_changes_to_other_resources_are_reported_by_name(tmp_path: Path) -> None:
     async with a_master(tmp_path, notice_allow=("127.0.0.0/8",)) as api, listening(api) as listener:
 
         async def tells(kind: str, method: str, path: str, said: dict[str, str], **given: object) -> None:
@@ -162,7 +164,7 @@ async def test_what_else_changes_is_told_by_its_name(tmp_path: Path) -> None:
             await tells("removed", "DELETE", f"/api/v1/{path}", {"kind": kind, "id": name})
 
 
-async def test_agents_that_come_drain_and_go_are_told(tmp_path: Path) -> None:
+async def test_agent_connect_drain_and_removal_are_reported(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, listening(api) as listener:
         said = {"kind": "agent", "name": "fake"}
         async with an_agent(api) as (agent, _):
@@ -174,7 +176,7 @@ async def test_agents_that_come_drain_and_go_are_told(tmp_path: Path) -> None:
         assert gone.data == {"kind": "agent", "id": agent.id}
 
 
-async def test_a_removed_run_is_told_to_its_project(tmp_path: Path) -> None:
+async def test_run_removal_is_reported_to_its_project(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, listening(api) as listener:
         run = await api.submit()
         await api.call("POST", f"/api/v1/runs/{run['id']}/cancel")
@@ -184,7 +186,7 @@ async def test_a_removed_run_is_told_to_its_project(tmp_path: Path) -> None:
         assert gone.data == {"kind": "run", "id": run["id"]}
 
 
-async def test_a_busy_run_is_told_of_a_few_times_and_in_its_last_state(tmp_path: Path) -> None:
+async def test_rapid_changes_to_a_run_are_coalesced(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, listening(api) as listener:
         run = await api.submit()
         begun = time.monotonic()
@@ -195,7 +197,7 @@ async def test_a_busy_run_is_told_of_a_few_times_and_in_its_last_state(tmp_path:
         assert sum(map(is_run, listener.heard)) <= 2 + 4 * took_s
 
 
-async def test_a_reader_that_is_too_slow_begins_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_listener_receives_a_reset(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recent_changes, "_CHANGES_MAX", 300)
     batch = {"definition": HELLO_YAML, "runs": [{}] * 1000}
     async with a_master(tmp_path) as api:
@@ -212,14 +214,14 @@ async def test_a_reader_that_is_too_slow_begins_anew(tmp_path: Path, monkeypatch
             async with asyncio.timeout(60):
                 while b"event: reset" not in data:
                     data = data[-20:] + await reader.read(4096)
-                while b"event: reset" in data:  # the second batch may bring another, in which the last run is missing
+                while b"event: reset" in data:  # the second batch may cause another reset, which skips the last run
                     last, data = await api.submit(), b""
                     while last["id"].encode() not in data and b"event: reset" not in data:
                         data = data[-40:] + await reader.read(4096)
             writer.close()
 
 
-async def test_a_master_that_stops_ends_its_streams_at_once(tmp_path: Path) -> None:
+async def test_stopping_master_closes_its_streams_immediately(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, api.session.get(f"{api.url}/api/v1/events") as response:
         listener = Listener(response.content)
         await listener.next()

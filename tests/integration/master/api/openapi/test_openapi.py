@@ -1,4 +1,6 @@
-"""The OpenAPI document says what the API takes and answers: each route is called, and what is said held against it."""
+"""The OpenAPI document matches the API: each route of a real master is called, and each request and response is
+validated against the document.
+"""
 
 import asyncio
 import hashlib
@@ -31,14 +33,14 @@ from tests.support.master.sso.fake_provider import a_provider
 from tests.support.master.sso.logins import a_master_for, callback_of
 
 LOOPBACK = {"notice_allow": ("127.0.0.0/8",)}
-#: Between the parts of a cluster; they go with the version of the program.
+#: Internal routes between masters and agents, which are versioned with the program.
 INNER = re.compile(r"\w+ /(agent|raft)/")
 SCRIPT = {"script": "print(1)", "language": "python", "args": [1, "a"], "env": {"A": 1}, "timeout": "1m"}
 AGAIN = HELLO_YAML.replace("Hello", "Again") + "schedule: {cron: '0 2 * * *', catch_up: last}\nafter: [Hello]\n"
 
 
 async def work(agent: FakeAgent) -> None:
-    """Take what comes, print a line, and end it well."""
+    """Accept each assignment, print a line, and finish it successfully."""
     while True:
         assign = await agent.receive(wire.Assign)
         await agent.accept(assign)
@@ -47,7 +49,7 @@ async def work(agent: FakeAgent) -> None:
 
 
 async def let_in_and_revoke(api: CheckedApi) -> None:
-    """An invitation lets in a new agent, which can be revoked."""
+    """Join a new agent with a join token, then revoke the token and the agent."""
     agent_id = wire.new_id()
     _, made = await api.call("POST", "/api/v1/agents/invitations", json={"agents": 2, "age_s": 60})
     accepted = {"invitation": parse_join_token(made["line"]).secret, "agent_id": agent_id, "digest": "0" * 64}
@@ -59,7 +61,7 @@ async def let_in_and_revoke(api: CheckedApi) -> None:
     await ask(api, "POST", f"/api/v1/agents/{agent_id}/revoke")
 
 
-async def test_every_exchange_is_as_the_document_says(tmp_path: Path) -> None:
+async def test_every_request_and_response_matches_the_openapi_document(tmp_path: Path) -> None:
     make_key_file(tmp_path / "key")
     kept = {"cluster_key_file": tmp_path / "key"}
     async with a_receiver() as receiver, a_master(tmp_path / "master", **LOOPBACK, **kept) as plain:
@@ -86,7 +88,7 @@ async def test_every_exchange_is_as_the_document_says(tmp_path: Path) -> None:
             await ask(api, "PUT", f"/api/v1/agents/{agent.id}/projects", json={"projects": ["default"]})
             await let_in_and_revoke(api)
             working.cancel()
-        async with api.session.get(f"{api.url}/api/v1/events") as events:  # it has no end
+        async with api.session.get(f"{api.url}/api/v1/events") as events:  # the stream never ends
             assert events.content_type == "text/event-stream"
             api.exchanges.seen.add("GET /api/v1/events")
         await add_and_remove_a_repository(api, tmp_path / "forge")
@@ -350,7 +352,8 @@ async def look_after_the_cluster(api: CheckedApi, agent_id: str) -> None:
     await ask(api, "POST", "/api/v1/cluster/confirm")
     await ask(api, "POST", "/api/v1/cluster/backup/complete")
     await ask(api, "POST", "/api/v1/cluster/transfer", json={"master": cluster["node"]})
-    await ask(api, "POST", "/api/v1/cluster/remove", json={"master": wire.new_id()})  # gone already
+    # Not a member, as if already removed.
+    await ask(api, "POST", "/api/v1/cluster/remove", json={"master": wire.new_id()})
     await ask(api, "POST", "/api/v1/session/links", json={"path": "/runs"})
     await ask(api, "POST", "/api/v1/session", json={"token": TOKEN})
     await ask(api, "GET", "/api/v1/session")
@@ -391,7 +394,7 @@ async def forget(api: CheckedApi) -> None:
         await ask(api, "DELETE", f"/api/v1/{path}")
 
 
-async def test_each_schema_of_the_document_is_one(tmp_path: Path) -> None:
+async def test_openapi_schemas_are_valid_json_schemas(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         _, document = await api.call("GET", "/openapi.json")
     for schema in document["components"]["schemas"].values():

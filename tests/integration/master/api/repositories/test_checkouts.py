@@ -1,4 +1,6 @@
-"""Agents are told of the commit if they can take it, and get the credentials of a checkout for its attempt alone."""
+"""Git checkouts, with fake agents: only agents that support a Git context get such tasks, and checkout credentials are
+given only for the attempt that needs them.
+"""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -34,7 +36,7 @@ async def a_run(api: Api, checkout: str = "{submodules: true}", git: GitFacts | 
 
 @pytest.fixture
 async def server(tmp_path: Path) -> AsyncIterator[str]:
-    """It lets nobody in, so the leader's polls change nothing."""
+    """Yield the URL of a Git server that rejects every login, so that the leader's polls change nothing."""
     async with a_git_server(tmp_path / "none", login=("nobody", "knows")) as git:
         yield git.url
 
@@ -54,7 +56,7 @@ async def api(tmp_path: Path, server: str) -> AsyncIterator[Api]:
 
 
 async def asked(api: Api, assign: wire.Assign, **other: Any) -> CheckoutAccess | str:
-    """What an agent gets for an attempt, or the code of the refusal."""
+    """Request checkout access for an attempt, as an agent. Return the access, or the error code."""
     given = {"attempt_id": assign.attempt_id, "fence": assign.fence, "incarnation": "i1"} | other
     async with api.session.post(api.url + CHECKOUT_PATH, data=pack_fields(CheckoutRequest(**given))) as answer:
         if answer.status != 200:
@@ -81,7 +83,7 @@ async def test_a_trusted_attempt_gets_the_credentials_of_its_project(api: Api, s
         assert "repository:lib" in str((await api.call("GET", "/api/v1/audit"))[1])
 
 
-async def test_an_untrusted_attempt_gets_only_those_of_its_repository(api: Api, server: str) -> None:
+async def test_untrusted_attempt_gets_only_its_repositorys_credentials(api: Api, server: str) -> None:
     async with an_agent(api, features=EVERY) as (agent, _):
         strangers = set()
         for number in (1, 2):
@@ -92,7 +94,7 @@ async def test_an_untrusted_attempt_gets_only_those_of_its_repository(api: Api, 
         assert len(strangers - {""}) == 2
 
 
-async def test_an_attempt_gets_nothing_that_its_task_does_not_ask_for(api: Api, server: str) -> None:
+async def test_attempt_gets_no_credentials_that_its_task_does_not_need(api: Api, server: str) -> None:
     async with an_agent(api, features=EVERY) as (agent, _):
         await a_run(api, "false")
         assert await asked(api, await agent.receive(wire.Assign)) == "forbidden"
@@ -108,7 +110,7 @@ async def test_an_attempt_gets_nothing_that_its_task_does_not_ask_for(api: Api, 
         ((*OF_EARLIER, Feature.FACTS, Feature.CHECKOUT), "{lfs: true}", "has no git-lfs for the checkout"),
     ],
 )
-async def test_an_agent_gets_no_task_that_it_cannot_do(
+async def test_agent_without_the_needed_git_features_gets_no_task(
     api: Api, features: tuple[Feature, ...], checkout: str, lack: str
 ) -> None:
     async with an_agent(api, features=features) as (agent, _):

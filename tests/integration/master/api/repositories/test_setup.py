@@ -1,4 +1,7 @@
-"""Adding and removing forges and repositories, and the deliveries of their hooks."""
+"""Adding and removing Git providers and repositories, and receiving their webhook deliveries.
+
+Uses a real master with a fake GitHub or GitLab.
+"""
 
 import asyncio
 import json
@@ -48,7 +51,7 @@ async def stored(api: Api, name: str = PATH) -> Any:
         return await repository_queries.named(snapshot, "default", name)
 
 
-async def test_requests_at_once_and_a_hook_that_was_left_make_one_hook(forge: FakeGitHub, api: Api) -> None:
+async def test_concurrent_adds_leave_exactly_one_webhook(forge: FakeGitHub, api: Api) -> None:
     url = f"{api.url}/hooks/repositories/{PATH}"
     forge.repositories[PATH].hooks[1] = {"events": [], "config": {"url": url, "secret": "of a former time"}}
     answers = await asyncio.gather(*(add_repository(api, PATH) for _ in range(3)))
@@ -78,7 +81,7 @@ async def test_a_repository_is_polled_until_a_delivery_has_arrived(
     assert (await add_repository(api, PATH))["poll_s"] is None
 
 
-async def test_polling_takes_the_place_of_the_hook_and_the_rule_for_forks_stays(forge: FakeGitHub, api: Api) -> None:
+async def test_switch_to_polling_removes_the_webhook_but_keeps_the_fork_rule(forge: FakeGitHub, api: Api) -> None:
     await add_repository(api, PATH, forks="ignore")
     added = await add_repository(api, PATH, poll_s=120)
     assert (added["hook"], added["poll_s"], added["forks"], forge.repositories[PATH].hooks) == (None, 120, "ignore", {})
@@ -93,14 +96,14 @@ async def test_untrusted_branches_and_authors_stay_until_they_are_replaced(api: 
     assert (shown["untrusted_branches"], shown["untrusted_authors"]) == (["try/**"], [])
 
 
-async def test_a_token_that_only_reads_gets_polling_and_a_warning(forge: FakeGitHub, api: Api) -> None:
+async def test_read_only_token_falls_back_to_polling_with_a_warning(forge: FakeGitHub, api: Api) -> None:
     forge.may_write = False
     added = await add_repository(api, PATH)
     assert (added["hook"]["is_made"], added["poll_s"], added["branch"]) == (False, 30, "main")
     assert "no statuses" in added["warnings"][0]
 
 
-async def test_a_token_of_a_developer_at_gitlab_gets_a_warning_about_protected_branches(tmp_path: Path) -> None:
+async def test_gitlab_developer_token_warns_about_protected_branches(tmp_path: Path) -> None:
     async with a_forge(FakeGitLab, tmp_path / "forge") as forge, a_master_of(forge, tmp_path) as api:
         await forge.add_repository(PATH)
         assert (await add_repository(api, PATH, poll_s=60))["warnings"] == []
@@ -109,7 +112,7 @@ async def test_a_token_of_a_developer_at_gitlab_gets_a_warning_about_protected_b
         assert ("protected branches" in warning, "Maintainer" in warning) == (True, True)
 
 
-async def test_a_repository_that_is_moved_takes_its_hook_along(forge: FakeGitHub, api: Api) -> None:
+async def test_moving_a_repository_moves_its_webhook(forge: FakeGitHub, api: Api) -> None:
     await add_repository(api, PATH)
     before = await stored(api)
     await forge.add_repository("shop/store")
@@ -120,7 +123,7 @@ async def test_a_repository_that_is_moved_takes_its_hook_along(forge: FakeGitHub
     assert ((after := await stored(api)).id, after.settings.path) == (before.id, "shop/store")
 
 
-async def test_the_hook_begins_with_the_public_url_and_names_its_project(tmp_path: Path) -> None:
+async def test_webhook_url_uses_the_public_url_and_the_project(tmp_path: Path) -> None:
     async with a_forge(FakeGitLab, tmp_path / "forge") as gitlab:
         await gitlab.add_repository(PATH)  # empty, so that nothing is sent to that URL
         async with a_master_of(gitlab, tmp_path, public_url="https://ci.example.org/pistage") as api:
@@ -131,7 +134,7 @@ async def test_the_hook_begins_with_the_public_url_and_names_its_project(tmp_pat
     assert added["hook"]["url"] == "https://ci.example.org/pistage/hooks/repositories/shop/prices?project=shop"
 
 
-async def test_a_repository_is_removed_although_its_forge_hangs(
+async def test_repository_is_removed_even_if_its_provider_hangs(
     forge: FakeGitHub, api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await add_repository(api, PATH)
@@ -147,7 +150,7 @@ async def test_a_repository_is_removed_although_its_forge_hangs(
     assert (status, "its webhook is still" in removed["warnings"][0], await stored(api)) == (200, True, None)
 
 
-async def test_a_forge_that_is_down_is_no_reason_for_a_client_to_try_on(forge: FakeGitHub, api: Api) -> None:
+async def test_provider_outage_returns_a_non_retryable_409(forge: FakeGitHub, api: Api) -> None:
     async def fail(_: web.Request) -> web.Response:
         return web.Response(status=503)
 
@@ -158,7 +161,9 @@ async def test_a_forge_that_is_down_is_no_reason_for_a_client_to_try_on(forge: F
     assert await stored(api) is None
 
 
-async def test_git_gets_the_clone_token_and_nobody_sees_a_token(forge: FakeGitHub, api: Api, tmp_path: Path) -> None:
+async def test_provider_credentials_are_never_shown_or_stored_in_clear(
+    forge: FakeGitHub, api: Api, tmp_path: Path
+) -> None:
     assert (await api.call("PUT", "/api/v1/forges/git", json=forge.body | {"clone_token": READER}))[0] == 200
     shown = [await add_repository(api, PATH)]
     assert set(forge.git_logins) == {("x-access-token", READER)}
@@ -170,7 +175,9 @@ async def test_git_gets_the_clone_token_and_nobody_sees_a_token(forge: FakeGitHu
     assert [one for one in (TOKEN, READER, hook["config"]["secret"]) if one.encode() in kept] == []
 
 
-async def test_no_name_and_no_credential_moves_to_another_address(forge: FakeGitHub, api: Api, tmp_path: Path) -> None:
+async def test_address_of_a_provider_or_repository_cannot_be_replaced(
+    forge: FakeGitHub, api: Api, tmp_path: Path
+) -> None:
     await add_repository(api, PATH)
     await forge.add_repository("shop/other")
     status, said = await api.call("PUT", ROUTE, json=AT_FORGE | {"path": "shop/other"})
@@ -180,13 +187,13 @@ async def test_no_name_and_no_credential_moves_to_another_address(forge: FakeGit
     assert (status, "cannot change" in said["detail"]) == (409, True)
 
 
-async def test_only_operators_name_addresses(forge: FakeGitHub, api: Api) -> None:
+async def test_only_administrators_can_add_a_repository_by_url(forge: FakeGitHub, api: Api) -> None:
     admin = await a_user(api, "ada", default="admin")
     assert (await admin.call("PUT", route_of("tools"), json={"url": f"{forge.url}/{PATH}.git"}))[0] == 403
     assert (await admin.call("PUT", ROUTE, json=AT_FORGE))[0] == 201
 
 
-async def test_what_is_wrong_is_refused_before_anything_is_asked(forge: FakeGitHub, api: Api) -> None:
+async def test_invalid_settings_are_rejected_without_calling_the_provider(forge: FakeGitHub, api: Api) -> None:
     forge.requests.clear()
     url, app = f"{forge.url}/{PATH}.git", {"token": "", "app_id": "1", "app_key": "no key"}
     forges = [
@@ -215,9 +222,7 @@ async def test_what_is_wrong_is_refused_before_anything_is_asked(forge: FakeGitH
     assert forge.requests == []
 
 
-async def test_without_a_cluster_key_only_a_repository_without_credentials_is_added(
-    forge: FakeGitHub, tmp_path: Path
-) -> None:
+async def test_credentials_cannot_be_added_without_a_cluster_key(forge: FakeGitHub, tmp_path: Path) -> None:
     async with a_git_server(tmp_path / "git") as git, a_master(tmp_path / "plain") as api:
         await asyncio.to_thread(lambda: git.repository("tools").commit({".pistage/ci.yaml": CI}))
         status, said = await api.call("PUT", "/api/v1/forges/git", json=forge.body)
@@ -227,7 +232,7 @@ async def test_without_a_cluster_key_only_a_repository_without_credentials_is_ad
             assert (status, added["hook"], added["poll_s"], len(added["files"])) == (expected, None, 30, 1)
 
 
-async def test_only_a_signed_delivery_that_can_move_a_head_wakes_the_leader(
+async def test_only_a_signed_delivery_about_refs_wakes_the_watcher(
     forge: FakeGitHub, api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await add_repository(api, PATH)
@@ -250,18 +255,21 @@ async def test_only_a_signed_delivery_that_can_move_a_head_wakes_the_leader(
         ("delivery", ""),
     ]
 
-    await add_repository(api, PATH, poll_s=60)  # without a hook it has no secret, which is not an empty one
+    # Without a webhook there is no secret, and an empty token must not match.
+    await add_repository(api, PATH, poll_s=60)
     async with aiohttp.request("POST", url, headers={"X-Gitlab-Token": ""}) as answer:
         assert answer.status == 403
 
 
-async def test_any_master_takes_a_delivery_to_the_leader(forge: FakeGitHub, tmp_path: Path) -> None:
+async def test_every_master_forwards_deliveries_to_the_leader(forge: FakeGitHub, tmp_path: Path) -> None:
     make_key_file(tmp_path / "key")
     async with three_masters(tmp_path, cluster_key_file=tmp_path / "key") as masters:
         first = Api(masters.session, masters.urls[0])
 
         async def insisting(path: str, body: Any) -> Any:
-            """As a client does, while the masters elect or learn of each other."""
+            """Send a PUT request, and retry on 503 like a client while the masters elect a leader or exchange
+            versions.
+            """
             async with asyncio.timeout(120):
                 while (answer := await first.call("PUT", path, json=body))[0] == 503:  # noqa: ASYNC110
                     await asyncio.sleep(0.05)
@@ -276,5 +284,5 @@ async def test_any_master_takes_a_delivery_to_the_leader(forge: FakeGitHub, tmp_
         for url in masters.urls:
             arrived = [master.context.delivery_signals.changed(found.id) for master in masters.up.values()]
             async with asyncio.timeout(120):
-                while not any(one.is_set() for one in arrived):  # one that meets an election is dropped
+                while not any(one.is_set() for one in arrived):  # a delivery during an election is dropped
                     await forge.deliver(f"{url}/hooks/repositories/{PATH}", {}, {}, hook["config"]["secret"])

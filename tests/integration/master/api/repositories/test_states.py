@@ -1,4 +1,6 @@
-"""Runs of commits in lists, the heads and deliveries of repositories, and badges."""
+"""The API for repository state on a real master: runs with a Git context, branches, tags and pull requests, deliveries,
+and status badges.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -30,7 +32,7 @@ NEXT = "c" * 40
 
 @pytest.fixture
 async def api(tmp_path: Path) -> AsyncIterator[Api]:
-    """A master without agents, so that runs stay queued."""
+    """Start a master with a repository and no agents, so that runs stay queued."""
     async with a_master(tmp_path) as api:
         await a_repository(api)
         yield api
@@ -62,7 +64,7 @@ async def move(api: Api, *moves: c.HeadMove) -> None:
     await propose(api, c.MoveHeads(repository_id=repository.id, fence=repository.fence, cause="a poll", moves=moves))
 
 
-async def test_a_run_shows_its_commit_and_only_links_of_http(api: Api) -> None:
+async def test_run_shows_its_git_context_with_only_http_links(api: Api) -> None:
     fork = a_pull_request(7, is_fork=True)
     about = replace(fork.pull_request, url="javascript:alert(1)")
     run = await api.run(await queued(api, replace(fork, pull_request=about, commit_url="https://git.test/c/b")))
@@ -74,7 +76,7 @@ async def test_a_run_shows_its_commit_and_only_links_of_http(api: Api) -> None:
     assert (await api.submit())["git"] is None
 
 
-async def test_what_is_started_again_from_a_fork_is_untrusted_and_of_no_commit(api: Api) -> None:
+async def test_resubmitted_fork_run_is_untrusted_and_has_no_git_context(api: Api) -> None:
     source = await read(api, f"/api/v1/runs/{await queued(api, a_pull_request(is_fork=True))}/source")
     assert source["git"]["commit"] == "b" * 40
     sent = {key: source[key] for key in ("definition", "with", "untrusted")}
@@ -82,7 +84,7 @@ async def test_what_is_started_again_from_a_fork_is_untrusted_and_of_no_commit(a
     assert (status, again["is_untrusted"], again["git"]) == (201, True, None)
 
 
-async def test_runs_are_found_by_their_facts(api: Api) -> None:
+async def test_runs_can_be_filtered_by_git_context(api: Api) -> None:
     await a_repository(api, "tools")
     main, other = await queued(api, a_push()), await queued(api, a_push(commit=NEXT, repository="tools"))
     tag = await cancelled(api, a_push("", event=GitEvent.TAG, tag="main"))
@@ -111,7 +113,7 @@ async def test_runs_are_found_by_their_facts(api: Api) -> None:
         assert (await api.call("GET", f"/api/v1/runs?{wrong}"))[1]["code"] == "usage", wrong
 
 
-async def test_a_branch_has_the_newest_run_of_each_file_that_it_still_has(api: Api) -> None:
+async def test_branch_shows_the_newest_run_of_each_current_pipeline_file(api: Api) -> None:
     async def shown() -> tuple[str, list[str]]:
         [one] = (await read(api, "/api/v1/repositories"))["items"]
         return one["head"]["state"], [run["id"] for run in one["head"]["runs"]]
@@ -125,7 +127,7 @@ async def test_a_branch_has_the_newest_run_of_each_file_that_it_still_has(api: A
     assert await shown() == ("cancelled", [newest])
 
 
-async def test_a_branch_without_runs_points_to_the_pull_request_in_which_its_commit_ran(api: Api) -> None:
+async def test_branch_without_runs_refers_to_its_pull_request(api: Api) -> None:
     async def shown() -> tuple[str | None, str]:
         (head,) = (one for one in (await read(api, f"{PRICES}/heads"))["items"] if one["name"] == "topic")
         return head["state"], head["summary"]
@@ -143,14 +145,14 @@ async def test_a_branch_without_runs_points_to_the_pull_request_in_which_its_com
     assert await shown() == (None, "failed in pull request #4")
 
 
-async def test_a_scheduled_run_does_not_hide_that_of_the_push(api: Api) -> None:
+async def test_scheduled_run_does_not_hide_the_push_run(api: Api) -> None:
     pushed = await cancelled(api, a_push())
     await queued(api, a_push(event=GitEvent.SCHEDULE))
     (head,) = (await read(api, "/api/v1/repositories/shop%2Fprices/heads"))["items"]
     assert [run["id"] for run in head["runs"]] == [pushed]
 
 
-async def test_a_repository_that_takes_the_name_of_another_has_none_of_its_runs(api: Api) -> None:
+async def test_recreated_repository_inherits_no_runs(api: Api) -> None:
     await queued(api, a_push())
     await propose(api, c.DeleteRepository(project="default", name=NAME))
     await a_repository(api)
@@ -158,7 +160,7 @@ async def test_a_repository_that_takes_the_name_of_another_has_none_of_its_runs(
     assert (await read(api, PRICES))["head"]["runs"] == []
 
 
-async def test_heads_come_by_kind_and_in_pages(api: Api) -> None:
+async def test_refs_are_filtered_by_kind_and_paginated(api: Api) -> None:
     await move(api, *(c.HeadMove(ref=f"refs/tags/v{number}", before="", after=NEXT) for number in range(3)))
     run_id = await queued(api, a_pull_request(4))
     [pull] = (await read(api, f"{PRICES}/heads?kind=pull_request"))["items"]
@@ -171,7 +173,7 @@ async def test_heads_come_by_kind_and_in_pages(api: Api) -> None:
     assert {path: (await api.call("GET", path))[0] for path in refused} == refused
 
 
-async def test_a_delivery_has_its_runs_or_says_why_there_are_none(api: Api) -> None:
+async def test_delivery_lists_its_runs_or_the_reason_for_having_none(api: Api) -> None:
     await api.call("DELETE", f"/api/v1/runs/{await cancelled(api, a_push())}")
     run_id = await queued(api, a_push("topic"))
     await move(api, c.HeadMove(ref="refs/heads/main", before="a" * 40, after=NEXT, reason="[skip ci]"))
@@ -184,14 +186,15 @@ async def test_a_delivery_has_its_runs_or_says_why_there_are_none(api: Api) -> N
     ]
 
 
-async def test_a_status_that_the_forge_has_not_taken_is_shown_while_its_commit_is_a_head(api: Api) -> None:
+async def test_unposted_status_is_shown_until_its_ref_moves(api: Api) -> None:
     forge = Forge(kind=ForgeKind.GITEA, url="http://127.0.0.1:0")  # nothing listens there
     await propose(api, c.PutForge(project="default", owner="cluster", name="git", forge=forge))
     await a_repository(api, forge="git", path=NAME)
     run_id = await queued(api, a_push())
 
     async def unposted() -> Any:
-        await propose(api, c.RecordStatus(run_id=run_id, problem="refused", is_final=True))  # over the leader's own try
+        # Overwrites the result of the leader's own attempt.
+        await propose(api, c.RecordStatus(run_id=run_id, problem="refused", is_final=True))
         return (await read(api, PRICES))["unposted"]
 
     async with asyncio.timeout(60):
@@ -202,7 +205,7 @@ async def test_a_status_that_the_forge_has_not_taken_is_shown_while_its_commit_i
     assert await unposted() == []
 
 
-async def test_a_key_opens_the_badge_of_one_branch_and_a_public_project_needs_none(api: Api) -> None:
+async def test_badge_needs_its_branch_key_unless_the_project_is_public(api: Api) -> None:
     await cancelled(api, a_push())
     await queued(api, a_push("topic"))
     await queued(api, a_pull_request(is_fork=True, branch="main"))
@@ -225,7 +228,7 @@ async def test_a_key_opens_the_badge_of_one_branch_and_a_public_project_needs_no
     assert "key" not in (await read(api, PRICES))["head"]["badge"]["path"]
 
 
-async def test_a_badge_and_a_list_say_that_a_success_had_a_shell(api: Api) -> None:
+async def test_badge_and_list_mark_a_debugged_success(api: Api) -> None:
     async with an_agent(api, **FEATURES) as (agent, _):
         await queued(api, a_push())
         await agent.accept(assign := await agent.receive(wire.Assign))
@@ -237,6 +240,6 @@ async def test_a_badge_and_a_list_say_that_a_success_had_a_shell(api: Api) -> No
     assert state_of(head["runs"][0]) == "succeeded (debugged)"
 
 
-def test_the_label_of_a_badge_is_text() -> None:
+def test_badge_label_is_escaped() -> None:
     image = ElementTree.fromstring(badge_image('<script>&\x00"', State.FAILED))
     assert [one.text for one in image.iter("{http://www.w3.org/2000/svg}text")] == ['<script>&"', "failed"]

@@ -1,4 +1,6 @@
-"""The answer to a submission, and the one cache of the planner: it keeps parsed texts, and changes no plan."""
+"""The response to a run submission, and the planner's only cache, which holds parsed pipeline files and must never
+affect a plan.
+"""
 
 import asyncio
 import json
@@ -32,7 +34,7 @@ ECHO_YAML = "name: Echo\nimage: busybox\ninputs: {x: {}}\nrun: echo {{ .x }}\n"
 
 @pytest.fixture
 def parsed(monkeypatch: pytest.MonkeyPatch) -> list[object]:
-    """Has each text that the planner has parsed."""
+    """Return a list that collects each pipeline file that the planner parses."""
     made: list[object] = []
     monkeypatch.setattr("pistage.master.planning.planner.read_tree", lambda text: made.append(text) or read_tree(text))
     return made
@@ -53,7 +55,7 @@ async def register(api: Api, name: str, script: str, project: str = "default") -
     assert status in {200, 201}, answer
 
 
-async def test_the_answer_to_a_submission_is_the_run_as_it_is_shown(api: Api) -> None:
+async def test_submission_response_equals_the_fetched_run(api: Api) -> None:
     for n, definition in enumerate(DEFINITIONS):
         body = json.dumps({"definition": json.dumps({"name": f"d{n}"} | definition), "untrusted": n == 2})
         answer = await api.submit(body)
@@ -63,12 +65,12 @@ async def test_the_answer_to_a_submission_is_the_run_as_it_is_shown(api: Api) ->
         assert json.dumps(answer, indent=1) == json.dumps(shown, indent=1)
 
 
-async def test_a_run_that_ends_at_once_is_answered_as_ended(api: Api) -> None:
+async def test_run_that_finishes_immediately_is_returned_as_finished(api: Api) -> None:
     answer = await api.submit(json.dumps({"name": "d", "uses": {"a": {"when": "1 == 2", "steps": [STEP]}}}))
     assert answer["finished_at"] == answer["created_at"] == answer["tasks"][0]["finished_at"]
 
 
-async def test_a_text_is_parsed_once_whatever_its_parameters(api: Api, parsed: list[object]) -> None:
+async def test_pipeline_file_is_parsed_once_for_different_parameters(api: Api, parsed: list[object]) -> None:
     def body(value: str) -> str:
         return f'{{"definition": {json.dumps(ECHO_YAML)}, "with": {{"x": {value}}}}}'
 
@@ -78,7 +80,7 @@ async def test_a_text_is_parsed_once_whatever_its_parameters(api: Api, parsed: l
     assert parsed == [ECHO_YAML]
 
 
-async def test_a_plan_follows_its_actions(api: Api, parsed: list[object]) -> None:
+async def test_plan_reflects_changes_to_its_actions(api: Api, parsed: list[object]) -> None:
     await register(api, "Inner", "echo first")
     assert [await script_of(api, USER_YAML) for _ in range(2)] == ["echo first"] * 2
     assert len(parsed) == 2
@@ -92,7 +94,7 @@ async def test_a_plan_follows_its_actions(api: Api, parsed: list[object]) -> Non
     assert (await api.call("POST", "/api/v1/runs", data=USER_YAML))[0] == 422
 
 
-async def test_projects_and_roles_share_no_plan(api: Api) -> None:
+async def test_plans_are_not_shared_between_projects_or_roles(api: Api) -> None:
     await a_project(api, "other")
     for project in ("default", "other"):
         await register(api, "Inner", f"echo {project} {{{{ .x }}}}", project)
@@ -102,7 +104,7 @@ async def test_projects_and_roles_share_no_plan(api: Api) -> None:
     assert (await runner.call("POST", "/api/v1/runs", data=body))[0] == 403  # x is no declared input
 
 
-async def test_warnings_of_what_is_missing_are_made_each_time(api: Api, parsed: list[object]) -> None:
+async def test_missing_channel_warning_is_not_cached(api: Api, parsed: list[object]) -> None:
     text = HELLO_YAML + "notify: [{to: ops}]\n"
     assert [one["code"] for one in (await api.submit(text))["warnings"]] == ["no-receiver"]
     status, answer = await api.call("PUT", "/api/v1/notices/ops", json={"url": "https://example.com/hook"})
@@ -111,7 +113,7 @@ async def test_warnings_of_what_is_missing_are_made_each_time(api: Api, parsed: 
     assert parsed == [text]
 
 
-async def test_each_of_many_at_once_gets_its_own_plan_and_findings(api: Api) -> None:
+async def test_concurrent_submissions_get_their_own_plans_and_errors(api: Api) -> None:
     bodies = [json.dumps({"definition": ECHO_YAML, "with": {"x": n}}) for n in range(20)]
     assert await asyncio.gather(*(script_of(api, body) for body in bodies)) == [f"echo {n}" for n in range(20)]
     wrong = [api.call("POST", "/api/v1/runs", data=HELLO_YAML + "needs: nobody\n") for _ in range(5)]
@@ -119,10 +121,10 @@ async def test_each_of_many_at_once_gets_its_own_plan_and_findings(api: Api) -> 
 
 
 @pytest.mark.parametrize("example", sorted(ROOT.glob("conf/examples/*.yaml")), ids=lambda path: path.stem)
-def test_planning_leaves_a_tree_as_it_was(example: Path) -> None:
+def test_planning_does_not_modify_the_parsed_tree(example: Path) -> None:
     text = example.read_text(encoding="utf-8")
     tree = read_tree(text)
     before = repr(tree)
-    with suppress(PistageError):  # for lack of a parameter
+    with suppress(PistageError):  # some examples need a parameter
         make_plan(text, actions=predefined_action, parse=lambda one: tree if one == text else read_tree(one))
     assert repr(tree) == before

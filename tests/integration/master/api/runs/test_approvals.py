@@ -1,4 +1,6 @@
-"""Approvals by the API: who sees and decides what, what agents get, and secrets that demand one."""
+"""The approvals API of a real master: who can see and decide an approval, what the (fake) agent receives, and secrets
+that require approval.
+"""
 
 import asyncio
 import json
@@ -49,7 +51,7 @@ async def api(tmp_path: Path) -> AsyncIterator[Api]:
         yield api
 
 
-async def test_a_task_waits_with_its_artifacts_and_gets_its_inputs_as_they_were_given(api: Api) -> None:
+async def test_approved_task_receives_its_artifacts_and_literal_inputs(api: Api) -> None:
     ada, bob = await a_user(api, "ada", default="editor"), await a_user(api, "bob", default="runner")
     run_id = (await ada.submit(PIPELINE))["id"]
     async with an_agent(api, **FEATURES) as (agent, _):
@@ -81,7 +83,7 @@ async def test_a_task_waits_with_its_artifacts_and_gets_its_inputs_as_they_were_
     assert len(deploy.files) == 1
 
 
-async def test_the_list_says_who_may_decide_as_the_decision_does(api: Api) -> None:
+async def test_may_approve_flag_matches_who_can_decide(api: Api) -> None:
     ada, cy = await a_user(api, "ada", default="admin"), await a_user(api, "cy", default="admin")
     refused = [
         api,
@@ -101,7 +103,7 @@ async def test_the_list_says_who_may_decide_as_the_decision_does(api: Api) -> No
     assert (status, run["state"], run["reason"]) == (200, "cancelled", "task 'main': rejected by cy: no")
 
 
-async def test_the_list_has_pages_and_the_approvals_of_one_project(api: Api) -> None:
+async def test_approval_list_is_paginated_and_limited_to_one_project(api: Api) -> None:
     await a_project(api, "other")
     run_ids = [(await api.submit(GATED))["id"] for _ in range(2)]
     for run_id in run_ids:
@@ -114,7 +116,7 @@ async def test_the_list_has_pages_and_the_approvals_of_one_project(api: Api) -> 
     assert (await decide(api, run_ids[0], "nothing"))[0] == 404
 
 
-async def test_the_id_of_a_run_in_another_project_serves_operators_alone(api: Api) -> None:
+async def test_only_administrators_can_approve_across_projects_by_run_id(api: Api) -> None:
     await a_project(api, "other")
     run_id = (await api.call("POST", "/api/v1/runs?project=other", data=GATED.encode()))[1]["id"]
     ada, olga = await a_user(api, "ada", default="admin"), await a_user(api, "olga", is_operator=True)
@@ -124,7 +126,7 @@ async def test_the_id_of_a_run_in_another_project_serves_operators_alone(api: Ap
     assert [(await decide(who, run_id))[0] for who in (ada, olga)] == [404, 200]
 
 
-async def test_the_legs_of_a_matrix_share_its_approval_and_its_secret(api: Api) -> None:
+async def test_matrix_jobs_share_one_approval(api: Api) -> None:
     bob = await a_user(api, "bob", default="runner")
     await api.call("PUT", TOKEN, json={"value": "hunter22", "approved_by": ["bob"]})
     group = "{run: x, matrix: {n: [1, 2]}, secrets: {TOKEN: token}, approve: true}"
@@ -140,7 +142,7 @@ async def test_the_legs_of_a_matrix_share_its_approval_and_its_secret(api: Api) 
             assert await asked(api, assign) == {"token": "hunter22"}
 
 
-async def test_a_receiver_is_told_with_the_command(api: Api) -> None:
+async def test_approval_notification_includes_the_approve_command(api: Api) -> None:
     async with a_receiver() as receiver:
         _, shown = await api.call("PUT", "/api/v1/notices/chat", json={"url": receiver.url, "on": ["approval"]})
         assert shown["on"] == ["approval"]
@@ -152,7 +154,7 @@ async def test_a_receiver_is_told_with_the_command(api: Api) -> None:
     assert body["approval"]["command"] in body["run"]["reason"]
 
 
-async def test_no_definition_lifts_the_demand_of_a_secret(api: Api) -> None:
+async def test_pipeline_file_cannot_bypass_a_secrets_approval_rule(api: Api) -> None:
     ada, bob = await a_user(api, "ada", default="admin"), await a_user(api, "bob", default="runner")
     await ada.call("PUT", TOKEN, json={"value": "hunter22", "approved_by": ["role:admin"]})
     async with an_agent(api, **FEATURES) as (agent, _):
@@ -172,7 +174,7 @@ async def test_no_definition_lifts_the_demand_of_a_secret(api: Api) -> None:
         assert await asked(api, assign) == "forbidden", "the rule counts as it is when the secret is given"
 
 
-async def test_the_token_of_a_cluster_without_people_meets_no_demand_of_a_secret(api: Api) -> None:
+async def test_cluster_token_cannot_satisfy_a_secrets_approval_rule(api: Api) -> None:
     assert (await api.call("PUT", TOKEN, json={"value": "hunter22", "approved_by": ["role:boss"]}))[0] == 422
     await api.call("PUT", TOKEN, json={"value": "hunter22", "approved_by": ["role:runner"]})
     run_id = (await api.submit(RELEASE + "approve: {self: true}\n"))["id"]
@@ -181,7 +183,7 @@ async def test_the_token_of_a_cluster_without_people_meets_no_demand_of_a_secret
     assert (status, "pistage user add" in refusal["hint"]) == (403, True)
 
 
-async def test_an_editor_sets_values_and_only_an_admin_who_may_use_them(api: Api) -> None:
+async def test_editor_can_set_secret_values_but_not_access_rules(api: Api) -> None:
     editor, admin = await a_user(api, "eve", default="editor"), await a_user(api, "ada", default="admin")
 
     async def status(who: Api, method: str, path: str = TOKEN, **body: Any) -> int:
@@ -208,14 +210,14 @@ async def test_an_editor_sets_values_and_only_an_admin_who_may_use_them(api: Api
 
 
 async def until_answered(api: Api, run_id: str) -> int:
-    """Decide as a client does, which repeats its request while there is no leader."""
+    """Approve the run and return the status. Like a client, retry while there is no leader."""
     async with asyncio.timeout(120):
         while (status := (await decide(api, run_id))[0]) in {503, 504}:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
     return status
 
 
-async def test_a_deploy_outlasts_its_leader_and_runs_once_with_its_secret(tmp_path: Path) -> None:
+async def test_approval_survives_failover_and_the_task_runs_once(tmp_path: Path) -> None:
     make_key_file(tmp_path / "key")
     async with three_masters(tmp_path, cluster_key_file=tmp_path / "key") as masters:
         await until(lambda: all(one.context.replica.command_version >= 4 for one in masters.up.values()))
@@ -246,14 +248,14 @@ async def test_a_deploy_outlasts_its_leader_and_runs_once_with_its_secret(tmp_pa
         assert (run["state"], len(run["tasks"][0]["attempts"])) == ("succeeded", 1)
 
 
-async def test_an_input_whose_name_is_half_a_surrogate_pair_is_refused(api: Api) -> None:
+async def test_input_name_with_a_lone_surrogate_is_rejected(api: Api) -> None:
     bob, run_id = await a_user(api, "bob", default="runner"), (await api.submit(GATED))["id"]
     await waiting(bob, run_id)
     status, refusal = await decide(bob, run_id, **{"with": {"a\ud800": 1}})
     assert (status, refusal["detail"]) == (422, "there is no input 'a?' of the approval")
 
 
-async def test_an_approval_of_a_commit_names_who_brought_it(api: Api) -> None:
+async def test_approval_shows_who_pushed_or_opened_the_pull_request(api: Api) -> None:
     await a_repository(api)
     fork = await a_run_of(api, a_pull_request(is_fork=True), HELLO_YAML)
     push = await a_run_of(api, a_push(sender="ada"), GATED)

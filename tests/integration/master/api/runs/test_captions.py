@@ -1,4 +1,4 @@
-"""Answers about runs have their titles, parameters and scheduled times."""
+"""Run captions in API responses: the title, the parameters and the scheduled time."""
 
 import asyncio
 from datetime import datetime
@@ -40,7 +40,7 @@ async def retry_of(api: Api, run: dict[str, Any]) -> dict[str, Any]:
     return dict(retry)
 
 
-async def test_a_run_its_list_its_approval_and_its_retry_have_its_caption(tmp_path: Path) -> None:
+async def test_caption_is_shown_in_runs_lists_approvals_and_retries(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         _, run = await api.call("POST", "/api/v1/runs", json={"definition": SALES, "with": {"day": "monday"}})
         answers = [run, await first_of(api, "runs"), await first_of(api, "approvals"), await retry_of(api, run)]
@@ -50,7 +50,7 @@ async def test_a_run_its_list_its_approval_and_its_retry_have_its_caption(tmp_pa
         assert (await first_of(api, "runs"))["title"] == "Sales of friday"
 
 
-async def test_the_scheduled_time_keeps_its_zone_in_a_retry_and_without_the_schedule(tmp_path: Path) -> None:
+async def test_retry_keeps_the_time_zone_of_a_deleted_schedule(tmp_path: Path) -> None:
     schedule = {"cron": "* * * * * *", "timezone": "Asia/Kolkata", "with": {"day": "monday"}}
     async with a_master(tmp_path) as api:
         await api.call("PUT", "/api/v1/schedules/often", json={"definition": SALES, "schedule": schedule})
@@ -61,7 +61,7 @@ async def test_the_scheduled_time_keeps_its_zone_in_a_retry_and_without_the_sche
         assert caption_in(await retry_of(api, run)) == caption_in(run)
 
 
-async def test_a_run_without_a_stored_caption_shows_the_parameters_of_its_steps(
+async def test_run_without_a_stored_caption_uses_its_step_parameters(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(versions, "CAPTIONS_SINCE", versions.NEWEST + 1)

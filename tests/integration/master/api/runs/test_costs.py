@@ -1,4 +1,7 @@
-"""What a run costs a master, counted and not timed. A change that adds to these numbers must be worth it."""
+"""Performance budgets of a real master: the operations per run are counted, not timed.
+
+A change that raises these numbers needs a good reason.
+"""
 
 import asyncio
 import json
@@ -18,7 +21,7 @@ from tests.support.master.consensus.replicas import eventually
 from tests.support.master.costs import costs_of, without_clocks
 from tests.support.master.fakes import HELLO_YAML, Api, FakeAgent, a_master, an_agent
 
-RUNS = 40  # what a master does once, after its start, is less than one for each of so many
+RUNS = 40  # enough runs that one-time startup work adds less than one operation per run
 NOWHERE_YAML = HELLO_YAML + "agent: {zone: nowhere}\n"
 
 
@@ -31,7 +34,7 @@ async def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[
 
 
 def above(costs: Counter[str], **most: int) -> dict[str, float]:
-    """Those of the costs of `RUNS` runs that are more than this for each."""
+    """Return each per-run cost that exceeds its limit in `most`. `costs` holds the totals for `RUNS` runs."""
     assert all(costs[kind] >= RUNS for kind, limit in most.items() if limit), "the counting has lost its hold"
     return {kind: costs[kind] / RUNS for kind, limit in most.items() if costs[kind] // RUNS > limit}
 
@@ -56,7 +59,7 @@ async def queue_up(api: Api, count: int) -> None:
     assert status == 201, answer
 
 
-async def test_a_submission_is_one_append_and_one_commit(api: Api) -> None:
+async def test_submission_costs_one_append_and_one_commit(api: Api) -> None:
     await api.submit()
     with costs_of(api.master.context.replica) as costs:
         for _ in range(RUNS):
@@ -64,7 +67,7 @@ async def test_a_submission_is_one_append_and_one_commit(api: Api) -> None:
     assert not above(costs, appends=1, commits=1, hand_overs=3, off_loop=1, reads=4, writes=15)
 
 
-async def test_an_action_and_a_key_cost_a_read_each(api: Api) -> None:
+async def test_action_with_an_idempotency_key_stays_within_its_budget(api: Api) -> None:
     await api.submit('{"action": "Hello"}')
     with costs_of(api.master.context.replica) as costs:
         for n in range(RUNS):
@@ -72,7 +75,7 @@ async def test_an_action_and_a_key_cost_a_read_each(api: Api) -> None:
     assert not above(costs, appends=1, commits=1, hand_overs=3, off_loop=1, reads=5, writes=18)
 
 
-async def test_submissions_that_arrive_during_a_write_share_the_next(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_submissions_during_a_write_are_batched_into_the_next(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     await api.submit()
     replica, may_write = api.master.context.replica, threading.Event()
     write = replica._driver._log.write
@@ -89,7 +92,7 @@ async def test_submissions_that_arrive_during_a_write_share_the_next(api: Api, m
     assert len(audit["items"]) == RUNS + 1
 
 
-async def test_a_whole_run_is_three_commits(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_complete_run_costs_three_commits(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(api.master.context.sealer, "_delay_s", 3_600.0)
     async with an_agent(api) as (agent, _):
         await whole_run(api, agent)
@@ -99,12 +102,12 @@ async def test_a_whole_run_is_three_commits(api: Api, monkeypatch: pytest.Monkey
     assert not above(costs, appends=3, commits=3, hand_overs=7, off_loop=3, reads=5, writes=72)
 
 
-async def test_queues_metrics_and_dispatch_do_not_grow_with_the_runs_that_wait(api: Api) -> None:
+async def test_queue_metrics_and_dispatch_costs_do_not_grow_with_backlog(api: Api) -> None:
     async def steps() -> dict[str, int]:
         found = {}
         for path in ("/api/v1/queues", "/metrics", ""):
             tries = []
-            for _ in range(3):  # the least of them has no other work of the master in it
+            for _ in range(3):  # the minimum excludes the master's background work
                 with costs_of(api.master.context.replica) as costs:
                     await (api.call("GET", path) if path else whole_run(api, agent))
                 assert path == "" or costs["reads"] > 0
@@ -124,7 +127,7 @@ async def test_queues_metrics_and_dispatch_do_not_grow_with_the_runs_that_wait(a
 
 
 async def test_an_idle_master_sets_few_timers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Counted between two of its looks at the clock, which it takes once a second."""
+    """Timers are counted between two updates of the master's clock, which happen once a second."""
     loop, timers, counts, is_done = asyncio.get_running_loop(), [], [], asyncio.Event()
     call_at, update = loop.call_at, MasterClock.update
 

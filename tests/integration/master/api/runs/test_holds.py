@@ -1,4 +1,6 @@
-"""Holds by the API: who may ask for them, what people see, and what agents are told."""
+"""Holds (pausing a failed step for debugging) in the API: who can request them, how they are shown, and the messages
+sent to (fake) agents.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -32,7 +34,7 @@ async def shown(api: Api, run_id: str, path: str = "") -> Any:
     return (await api.call("GET", f"/api/v1/runs/{run_id}{path}"))[1]
 
 
-async def test_a_held_task_runs_on_and_is_shown_as_held_until_it_is_resumed(api: Api) -> None:
+async def test_held_task_is_shown_as_running_and_held_until_resumed(api: Api) -> None:
     ada = await a_user(api, "ada", default="editor")
     async with an_agent(api, **NEW) as (agent, _):
         assign = await a_held_run(ada, agent)
@@ -51,7 +53,7 @@ async def test_a_held_task_runs_on_and_is_shown_as_held_until_it_is_resumed(api:
         ended = c.HoldEnded(**key_of(assign), number=1, outcome=HoldOutcome.RESUMED, by="ada")
         await agent.report(ended)
         await hold(agent, assign, 2)
-        await hold(agent, assign, 1)  # a restarted agent repeats all
+        await hold(agent, assign, 1)  # a restarted agent resends all its events
         await agent.report(ended)
         status, run = await resume(ada, assign.run_id, key="once")
         assert (status, run["held"]) == (202, ["main"]), "a repeated request does not resume the next hold"
@@ -64,7 +66,7 @@ async def test_a_held_task_runs_on_and_is_shown_as_held_until_it_is_resumed(api:
     ]
 
 
-async def test_an_order_is_sent_in_each_session_until_the_agent_has_ended_the_hold(api: Api) -> None:
+async def test_end_hold_is_resent_in_each_session_until_confirmed(api: Api) -> None:
     async with an_agent(api, **NEW) as (agent, _):
         assign = await a_held_run(api, agent)
     await resume(api, assign.run_id, fail=True)
@@ -74,7 +76,7 @@ async def test_an_order_is_sent_in_each_session_until_the_agent_has_ended_the_ho
             assert (await again.receive(wire.EndHold)).outcome is HoldOutcome.FAILED
 
 
-async def test_why_says_whether_the_agent_of_a_held_task_is_connected(api: Api) -> None:
+async def test_why_shows_whether_a_held_tasks_agent_is_connected(api: Api) -> None:
     async def is_connected() -> bool:
         return bool((await shown(api, assign.run_id, "/why"))["tasks"][0]["running"]["is_connected"])
 
@@ -86,7 +88,7 @@ async def test_why_says_whether_the_agent_of_a_held_task_is_connected(api: Api) 
             pass
 
 
-async def test_the_agents_word_counts_if_the_time_was_over_before_an_order_came(api: Api) -> None:
+async def test_expiry_reported_by_the_agent_overrides_a_pending_resume(api: Api) -> None:
     async with an_agent(api, **NEW) as (agent, _):
         assign = await a_held_run(api, agent)
         await resume(api, assign.run_id)
@@ -95,7 +97,7 @@ async def test_the_agents_word_counts_if_the_time_was_over_before_an_order_came(
     assert (one["outcome"], one["by"], bool(one["ended_at"])) == ("expired", None, True)
 
 
-async def test_a_drain_ends_holds_and_those_that_begin_later(api: Api) -> None:
+async def test_drain_ends_current_and_future_holds(api: Api) -> None:
     async with an_agent(api, **NEW) as (agent, _):
         assign = await a_held_run(api, agent)
         await api.call("POST", f"/api/v1/agents/{agent.id}/drain", json={})
@@ -116,7 +118,7 @@ async def test_a_task_that_is_cancelled_or_lost_cannot_be_resumed(api: Api) -> N
 
 
 @pytest.mark.parametrize(("outcome", "hold_s"), [("expired", 0), ("failed", 0), ("drained", 600)])
-async def test_a_task_that_was_given_up_is_retried_without_a_hold(api: Api, outcome: str, hold_s: int) -> None:
+async def test_task_is_retried_without_a_hold_unless_it_was_drained(api: Api, outcome: str, hold_s: int) -> None:
     async with an_agent(api, **NEW) as (agent, _):
         assign = await a_held_run(api, agent, RETRIED)
         key = key_of(assign)
@@ -125,7 +127,7 @@ async def test_a_task_that_was_given_up_is_retried_without_a_hold(api: Api, outc
 
 
 @pytest.mark.parametrize("text", [HELLO_YAML, LEGS], ids=["task", "legs"])
-async def test_a_retry_holds_only_if_it_says_so_and_then_needs_a_new_agent(api: Api, text: str) -> None:
+async def test_retry_holds_only_on_request_and_on_a_capable_agent(api: Api, text: str) -> None:
     run = await api.submit(text)
     async with an_agent(api, features=tuple(set(Feature) - {Feature.HOLD})) as (old, _):
         await work(old, b"no\n", exit_code=1)
@@ -139,7 +141,7 @@ async def test_a_retry_holds_only_if_it_says_so_and_then_needs_a_new_agent(api: 
         assert (assign.run_number, assign.task.hold_s) == (3, 0)
 
 
-async def test_legs_are_held_and_not_their_matrix(api: Api) -> None:
+async def test_hold_applies_to_a_matrix_job_not_the_matrix(api: Api) -> None:
     async with an_agent(api, **NEW) as (agent, _):
         assign = await a_held_run(api, agent, LEGS)
         status, refusal = await resume(api, assign.run_id)
@@ -147,14 +149,14 @@ async def test_legs_are_held_and_not_their_matrix(api: Api) -> None:
         assert (await resume(api, assign.run_id, task="main:1"))[0] == 202
 
 
-async def test_a_task_that_needs_a_matrix_with_a_held_leg_is_told_that_it_runs(api: Api) -> None:
+async def test_why_shows_a_matrix_with_a_held_job_as_running(api: Api) -> None:
     async with an_agent(api, **NEW) as (agent, _):
         assign = await a_held_run(api, agent, LEGS.replace("uses: {", "uses: {pack: {needs: [main], run: y}, "))
         tasks = {task["name"]: task for task in (await shown(api, assign.run_id, "/why"))["tasks"]}
     assert (tasks["main"]["state"], tasks["pack"]["needs"]) == ("running", [{"task": "main", "state": "running"}])
 
 
-async def test_a_task_without_a_shell_is_told_to_hold_only_if_it_has_failed(api: Api) -> None:
+async def test_shell_error_suggests_a_hold_only_for_a_failed_task(api: Api) -> None:
     async def hint() -> str:
         return str((await api.call("POST", f"/api/v1/runs/{run['id']}/shells", json={"task": "main"}))[1]["hint"])
 
@@ -166,7 +168,7 @@ async def test_a_task_without_a_shell_is_told_to_hold_only_if_it_has_failed(api:
     assert await hint() == "pistage retry --failed --hold 30m 'Hello#1' reruns it and pauses when a step fails"
 
 
-async def test_only_editors_hold_and_for_a_limited_time(api: Api) -> None:
+async def test_hold_requires_the_editor_role_and_a_valid_duration(api: Api) -> None:
     bob = await a_user(api, "bob", default="runner")
     await api.call("PUT", "/api/v1/actions/Hello", data=HELLO_YAML)
     run = await api.submit()
@@ -183,7 +185,7 @@ async def test_only_editors_hold_and_for_a_limited_time(api: Api) -> None:
     assert (await api.submit(HELLO_YAML + "hold_s: 60\n"))["tasks"][0]["hold_s"] == 0, "no definition can ask for it"
 
 
-async def test_a_hold_makes_a_run_and_no_schedule(api: Api) -> None:
+async def test_submission_with_a_hold_creates_a_run_not_a_schedule(api: Api) -> None:
     body = {"definition": HELLO_YAML + "schedule: '0 2 * * *'\n", "hold_s": 60}
     _, run = await api.call("POST", "/api/v1/runs", json=body)
     assert run["tasks"][0]["hold_s"] == 60

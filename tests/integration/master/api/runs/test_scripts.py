@@ -1,4 +1,6 @@
-"""POST /api/v1/scripts: a request becomes a definition, which is planned and run as any other."""
+"""Running a script with `POST /api/v1/scripts`: the request is converted to a pipeline file, which is planned and run
+like any other.
+"""
 
 import io
 import json
@@ -22,7 +24,7 @@ async def api(tmp_path: Path) -> AsyncIterator[Api]:
 
 
 async def step_of(api: Api, **keys: Any) -> tuple[dict[str, Any], dict[str, Any]]:
-    """The run's plan and its one step."""
+    """Submit a script, and return the run's plan and its only step."""
     status, run = await api.call("POST", "/api/v1/scripts", json=keys)
     assert status == 201, run
     _, plan = await api.call("GET", f"/api/v1/runs/{run['id']}/plan")
@@ -30,7 +32,7 @@ async def step_of(api: Api, **keys: Any) -> tuple[dict[str, Any], dict[str, Any]
     return plan["plan"], step
 
 
-async def test_a_submitted_script_runs_as_a_definition(api: Api) -> None:
+async def test_script_request_is_planned_as_a_one_step_pipeline(api: Api) -> None:
     plan, step = await step_of(
         api,
         script="print(1)",
@@ -60,7 +62,7 @@ async def test_scripts_use_the_configured_languages(api: Api) -> None:
     assert (plan["tasks"][0]["contexts"][0]["image"], step["program"]["command"]) == ("ruby:3", ["ruby"])
 
 
-async def test_definitions_and_batches_use_the_configured_languages(api: Api) -> None:
+async def test_pipeline_files_and_batches_use_the_configured_languages(api: Api) -> None:
     text = "name: a\nscript: puts 1\nlanguage: ruby\n"
     run = await api.submit(text)
     assert run["warnings"] == []
@@ -98,7 +100,7 @@ async def test_an_invalid_script_request_names_the_wrong_key(api: Api, body: str
     assert told in answer["detail"], answer
 
 
-async def test_a_script_with_half_a_surrogate_pair_is_refused(api: Api) -> None:
+async def test_script_with_a_lone_surrogate_is_rejected(api: Api) -> None:
     for body in (b'{"script": "\\ud800", "language": "sh"}', b'{"script": "x", "language": "sh", "args": ["\\ud800"]}'):
         status, answer = await api.call("POST", "/api/v1/scripts", data=body)
         assert (status, answer["code"]) == (422, "invalid"), answer
@@ -114,7 +116,7 @@ async def test_an_idempotency_key_of_scripts_is_not_shared_with_other_routes(api
     assert status == 409
 
 
-async def test_more_than_a_megabyte_of_code_is_refused_and_a_megabyte_is_not(api: Api) -> None:
+async def test_script_size_limit_is_exactly_one_megabyte(api: Api) -> None:
     code = "#" * limits.SCRIPT_BYTES_MAX
     body = json.dumps({"script": code, "language": "sh", "stdin": code}).encode()
     status, _ = await api.call("POST", "/api/v1/scripts", data=io.BytesIO(body))
@@ -124,7 +126,7 @@ async def test_more_than_a_megabyte_of_code_is_refused_and_a_megabyte_is_not(api
     assert (status, answer["code"]) == (422, "invalid")
 
 
-async def test_findings_of_a_script_have_no_line_numbers(api: Api) -> None:
+async def test_script_diagnostics_have_no_line_numbers(api: Api) -> None:
     body = {"script": "x", "language": "python", "requirements": ["-r x"], "args": [[]], "env": {"1": ""}}
     _, answer = await api.call("POST", "/api/v1/scripts", json=body)
     assert answer["detail"].startswith("env.1: ")

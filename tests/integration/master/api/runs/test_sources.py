@@ -1,4 +1,6 @@
-"""What is run can be read back as it was given, to run it again with changes."""
+"""Reading back the pipeline file and parameters of runs, schedules and actions, so that users can run them again with
+changes.
+"""
 
 from pathlib import Path
 
@@ -12,7 +14,7 @@ run: echo {{ .who }} {{ .times }} {{ .loud }}
 """
 
 
-async def test_a_run_shows_its_definition_and_the_parameters_given_to_it(tmp_path: Path) -> None:
+async def test_run_source_has_the_pipeline_file_and_given_parameters(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         _, run = await api.call("POST", "/api/v1/runs", json={"definition": GREET, "with": {"loud": True}})
         _, source = await api.call("GET", f"/api/v1/runs/{run['id']}/source")
@@ -31,7 +33,7 @@ async def test_a_run_shows_its_definition_and_the_parameters_given_to_it(tmp_pat
         assert source["action"] is None
 
 
-async def test_a_schedule_runs_at_once_even_while_it_is_paused(tmp_path: Path) -> None:
+async def test_paused_schedule_can_be_run_manually(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         schedule = {"cron": "0 2 1 1 *", "with": {"loud": "yes", "times": 1.50}, "enabled": False}
         await api.call("PUT", "/api/v1/schedules/yearly", json={"definition": GREET, "schedule": schedule})
@@ -48,7 +50,7 @@ async def test_a_schedule_runs_at_once_even_while_it_is_paused(tmp_path: Path) -
         assert (await api.call("POST", "/api/v1/schedules/other/run"))[0] == 404
 
 
-async def test_a_crontab_shows_its_times_before_it_is_set(tmp_path: Path) -> None:
+async def test_crontab_preview_returns_the_next_times(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         _, shown = await api.call("GET", "/api/v1/crontab?cron=0+0+1+1+*&timezone=Asia/Tokyo&next=2")
         assert [time[4:] for time in shown["next"]] == ["-12-31T15:00:00.000Z"] * 2
@@ -56,14 +58,14 @@ async def test_a_crontab_shows_its_times_before_it_is_set(tmp_path: Path) -> Non
         assert (status, refused["code"]) == (422, "invalid")
 
 
-async def test_a_definition_with_a_schedule_runs_once_when_its_schedule_is_run(tmp_path: Path) -> None:
+async def test_schedule_from_a_pipeline_file_can_be_run_manually(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await api.call("POST", "/api/v1/runs", data="name: Nightly\nrun: date\nschedule: 0 2 * * *\n")
         status, run = await api.call("POST", "/api/v1/schedules/Nightly/run")
         assert (status, run["name"]) == (201, "Nightly")
 
 
-async def test_actions_say_what_they_do_and_keep_their_versions(tmp_path: Path) -> None:
+async def test_actions_expose_their_description_versions_and_dependents(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await api.call("PUT", "/api/v1/actions/Greet", data=GREET)
         await api.call("PUT", "/api/v1/actions/Greet", data=GREET + "description: waves\n")
@@ -80,7 +82,7 @@ async def test_actions_say_what_they_do_and_keep_their_versions(tmp_path: Path) 
         assert used == {"used_by": [{"kind": "action", "name": "User"}]}
 
 
-async def test_lint_says_which_inputs_and_triggers_a_definition_has(tmp_path: Path) -> None:
+async def test_lint_returns_the_inputs_and_triggers_of_a_pipeline_file(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         _, found = await api.call("POST", "/api/v1/lint", data=GREET + "schedule: 0 2 * * *\nafter: [Build]\n")
         assert found["inputs"]["properties"] == {"who": {"default": "world"}, "times": {"default": 3}, "loud": {}}

@@ -1,4 +1,4 @@
-"""The statistics of pipelines: which runs count, what is made of them, and what that costs."""
+"""The pipeline statistics API: which runs are counted, the figures computed from them, and the cost of the queries."""
 
 import json
 import sqlite3
@@ -32,7 +32,9 @@ async def read(api: Api, path: str) -> Any:
 async def ended(
     api: Api, agent: FakeAgent, took_s: int, *, failing: Sequence[str] = (), is_debugged: bool = False
 ) -> dict[str, Any]:
-    """The run of the next assignment, whose step took so long and had two tests."""
+    """Complete the next assignment with a step that took `took_s` seconds and ran two tests. Return the finished
+    run.
+    """
     assign = await agent.receive(wire.Assign)
     key, at = {"attempt_id": assign.attempt_id, "fence": assign.fence}, wire.now_ms()
     result = Result(state=State.FAILED, failure=FailureClass.FAILURE) if failing else Result(state=State.SUCCEEDED)
@@ -50,7 +52,7 @@ async def ended(
     return await api.ended(assign.run_id)
 
 
-async def test_a_pipeline_shows_its_success_its_slowest_step_and_a_test_that_passed_in_a_retry(api: Api) -> None:
+async def test_statistics_show_success_rate_slowest_step_and_flaky_tests(api: Api) -> None:
     async with an_agent(api) as (agent, _):
         for took_s in (10, 20, 60):
             await api.submit(BUILD)
@@ -83,7 +85,7 @@ async def test_a_pipeline_shows_its_success_its_slowest_step_and_a_test_that_pas
     }
 
 
-async def test_hits_are_counted_with_the_time_saved_and_in_no_other_figure(api: Api) -> None:
+async def test_reuse_hits_are_counted_separately_with_the_time_saved(api: Api) -> None:
     reusing = "name: Build\nimage: busybox\nuses: {main: {reuse: true, run: make}}\n"
     async with an_agent(api, features=tuple(Feature)) as (agent, _):
         await api.submit(reusing)
@@ -106,7 +108,7 @@ async def test_hits_are_counted_with_the_time_saved_and_in_no_other_figure(api: 
     assert anonymous_fields._PIPELINE(only_hits) == only_hits
 
 
-async def test_what_was_mended_in_a_shell_is_no_success_and_no_flaky_test(api: Api) -> None:
+async def test_debugged_run_counts_as_neither_success_nor_flaky(api: Api) -> None:
     async with an_agent(api) as (agent, _):
         await api.submit(BUILD)
         failed = await ended(api, agent, 1, failing=["test_broken"])
@@ -117,7 +119,7 @@ async def test_what_was_mended_in_a_shell_is_no_success_and_no_flaky_test(api: A
     assert [run["is_debugged"] for run in shown["runs"]] == [True, False]
 
 
-async def test_the_time_of_a_hold_is_no_reason_to_reserve_fewer_processors(api: Api) -> None:
+async def test_time_on_hold_does_not_cause_a_hint_to_reserve_fewer_cpus(api: Api) -> None:
     async with an_agent(api) as (agent, _):
         await api.submit(BUILD.replace("memory: 4g", "cpus: 2"))
         key = key_of(assign := await agent.receive(wire.Assign))
@@ -134,7 +136,7 @@ async def test_the_time_of_a_hold_is_no_reason_to_reserve_fewer_processors(api: 
     assert (await api.ended(assign.run_id))["tasks"][0]["attempts"][0]["steps"][0]["usage"]["hint"] == ""
 
 
-async def test_a_pipeline_of_a_repository_counts_its_default_branch_if_it_has_run_there(api: Api) -> None:
+async def test_repository_statistics_prefer_the_default_branch(api: Api) -> None:
     await a_repository(api)
     path = f"/{NAME}/Hello".replace("/", "%2F").replace("%2F", "/", 1)
     fork = await a_run_of(api, a_pull_request(is_fork=True, branch="main"), HELLO_YAML)
@@ -148,7 +150,7 @@ async def test_a_pipeline_of_a_repository_counts_its_default_branch_if_it_has_ru
     assert (status, refused["detail"]) == (404, f"no pipeline '{NAME}/Hello' has runs on the branch 'other'")
 
 
-async def test_pipelines_come_in_pages_by_name_each_with_the_first_time_of_its_schedules(api: Api) -> None:
+async def test_pipelines_are_paginated_by_name_with_next_scheduled_time(api: Api) -> None:
     for name in ("b", "Hello", "a"):
         await api.submit(HELLO_YAML.replace("Hello", name))
     await api.submit(HELLO_YAML + "schedule: {cron: '0 0 29 2 *', timezone: UTC}\n")
@@ -162,7 +164,7 @@ async def test_pipelines_come_in_pages_by_name_each_with_the_first_time_of_its_s
 
 
 class Counted:
-    """A state with so many runs of one pipeline, which counts the instructions of SQLite."""
+    """An in-memory state with `runs` runs of one pipeline, which counts SQLite VM instructions."""
 
     def __init__(self, runs: int) -> None:
         self.db, self.steps = open_database(), 0

@@ -1,4 +1,6 @@
-"""Runs that wait for a person: lists find them, and the wait counts in no duration."""
+"""Runs that wait for a user (an approval or a hold): run lists can filter for them, and the wait is excluded from
+durations.
+"""
 
 import asyncio
 from datetime import datetime
@@ -29,7 +31,7 @@ def seconds(run: Any, start: str, end: str) -> float:
     return (datetime.fromisoformat(run[end]) - datetime.fromisoformat(run[start])).total_seconds()
 
 
-async def test_lists_find_the_runs_that_wait_and_their_states_keep_their_meaning(tmp_path: Path) -> None:
+async def test_waiting_filter_finds_held_runs_and_pending_approvals(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, **FEATURES) as (agent, _):
         await a_project(api, "other")
         gate = await api.submit("name: Gate\nimage: busybox\nrun: x\napprove: true\n")
@@ -64,7 +66,7 @@ async def test_lists_find_the_runs_that_wait_and_their_states_keep_their_meaning
         assert [run["name"] for run in await listed(api, "runs?waiting=true")] == ["Paused"]
 
 
-async def test_the_wait_for_an_approval_counts_in_no_duration(tmp_path: Path) -> None:
+async def test_approval_wait_is_excluded_from_durations(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, **FEATURES) as (agent, _):
 
         async def pass_task() -> None:
@@ -77,7 +79,7 @@ async def test_the_wait_for_an_approval_counts_in_no_duration(tmp_path: Path) ->
         await waiting(api, run_id)
         [idle] = await listed(api, "runs")
         assert stdio.elapsed_s(idle) == seconds(idle, "started_at", "idle_since")
-        await asyncio.sleep(0.02)  # so that there is a wait
+        await asyncio.sleep(0.02)  # makes the wait measurable
         await decide(api, run_id, "deploy")
         await pass_task()
         _, run = await api.call("GET", f"/api/v1/runs/{run_id}")

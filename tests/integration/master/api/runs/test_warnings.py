@@ -1,4 +1,7 @@
-"""Runs store the warnings about their files, and strict projects reject unknown keys."""
+"""Runs store the warnings about their pipeline files, and strict projects reject unknown keys.
+
+Tested against a real master.
+"""
 
 import asyncio
 from pathlib import Path
@@ -34,7 +37,7 @@ def places(run: dict[str, Any]) -> list[tuple[str, int]]:
     return [(one["path"], one["line"]) for one in run["warnings"]]
 
 
-async def test_runs_of_submissions_retries_and_triggers_have_the_warnings(tmp_path: Path) -> None:
+async def test_warnings_are_stored_however_the_run_is_started(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await api.call("POST", "/api/v1/runs", json={"definition": f"{NOTED}after: Build\n"})
         async with an_agent(api) as (agent, _):
@@ -78,7 +81,7 @@ async def test_a_run_with_warnings_is_accepted_during_an_upgrade(
         assert (status, places(run), places(await api.run(run["id"]))) == (201, [("gate", 2)], [])
 
 
-async def test_a_strict_project_rejects_unknown_keys_but_runs_what_is_registered(tmp_path: Path) -> None:
+async def test_strict_project_rejects_unknown_keys_except_in_old_actions(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await api.call("PUT", "/api/v1/actions/Noted", data=NOTED.encode())
         await a_project(api, "default", is_strict=True)

@@ -1,4 +1,7 @@
-"""Why a task is where it is: what it needs, what stands in its way on each agent, and what became of it before."""
+"""The API behind `pistage why`: a task's dependencies, its obstacles on each (fake) agent, and its earlier attempts.
+
+Also covers draining and removing agents.
+"""
 
 import asyncio
 import dataclasses
@@ -43,7 +46,7 @@ async def why(api: Api, run: str, **query: str) -> dict[str, Any]:
 
 
 async def until_waiting(api: Api, run: str, **query: str) -> dict[str, Any]:
-    """The first task, once the scheduler has looked at it."""
+    """Wait until the scheduler has evaluated the first task, and return that task."""
     async with asyncio.timeout(60):
         while True:
             task: dict[str, Any] = (await why(api, run, **query))["tasks"][0]
@@ -52,7 +55,7 @@ async def until_waiting(api: Api, run: str, **query: str) -> dict[str, Any]:
             await asyncio.sleep(0)
 
 
-async def test_why_lists_the_obstacles_of_a_waiting_task_by_agent_and_the_needs_of_others(tmp_path: Path) -> None:
+async def test_why_lists_obstacles_per_agent_and_unfinished_dependencies(tmp_path: Path) -> None:
     async with (
         a_master(tmp_path) as api,
         an_agent_called(api, "bare") as bare,
@@ -80,7 +83,7 @@ async def test_why_lists_the_obstacles_of_a_waiting_task_by_agent_and_the_needs_
         assert bare
 
 
-async def test_why_says_if_no_agent_could_ever_take_a_task(tmp_path: Path) -> None:
+async def test_why_reports_that_no_agent_can_ever_run_a_task(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent_called(api, "bare"):
         run = await api.submit(GREEDY)
         task = await until_waiting(api, run["id"])
@@ -235,7 +238,7 @@ uses:
 
 
 @pytest.mark.parametrize("definition", [ASYNC, ASYNC_LEG])
-async def test_why_names_the_background_steps_that_alone_keep_a_task_going(tmp_path: Path, definition: str) -> None:
+async def test_why_lists_background_steps_that_keep_a_task_running(tmp_path: Path, definition: str) -> None:
     async with a_master(tmp_path) as api, an_agent(api, features=("matrix",)) as (agent, _):
         run = await api.submit(definition)
         assign = await agent.receive(wire.Assign)
@@ -253,7 +256,7 @@ async def test_why_names_the_background_steps_that_alone_keep_a_task_going(tmp_p
         assert shown["tasks"][-1]["background_steps"] == ["serve"]
 
 
-async def test_why_says_what_is_in_the_way_of_an_agent_that_takes_no_work(tmp_path: Path) -> None:
+async def test_why_shows_the_reason_an_agent_refuses_work(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent_called(api, "full") as full:
         await full.send(wire.Leaving(reason="its disk is full"))
         waiting = (await until_waiting(api, (await api.submit())["id"]))["waiting"]

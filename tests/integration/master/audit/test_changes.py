@@ -1,4 +1,6 @@
-"""Each change, login, backup and secret that is handed out is one row, and no row has a value."""
+"""The audit log of real masters: each change, login, backup and secret access is recorded as one row, and no row
+contains a secret value.
+"""
 
 import asyncio
 import json
@@ -47,11 +49,11 @@ def key(tmp_path: Path) -> dict[str, Any]:
 
 
 def of_request(row: dict[str, Any]) -> dict[str, Any]:
-    """The details of a row, without the settings before and after."""
+    """Return the details of a row, without the `before.*` and `after.*` settings."""
     return {name: value for name, value in row["details"].items() if "." not in name}
 
 
-def test_each_route_has_an_action_of_its_own() -> None:
+def test_each_write_route_has_a_unique_audit_action() -> None:
     routes = declared_routes()
     assert NAMED_ACTIONS.keys() <= {f"{route.method} {route.template}" for route in routes}
     changes = Counter(action_of(route.method, route.template) for route in routes if route.is_change)
@@ -59,7 +61,7 @@ def test_each_route_has_an_action_of_its_own() -> None:
     assert action_of("DELETE", "/api/v1/projects/{name}") == PROJECT_REMOVED
 
 
-async def test_a_submission_and_its_row_are_one_entry_of_the_log(tmp_path: Path) -> None:
+async def test_submission_and_its_audit_row_share_one_raft_entry(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         ada = await a_user(api, "ada", default="editor")
         run = await ada.submit(headers={"Idempotency-Key": "once"})
@@ -81,9 +83,7 @@ async def test_a_submission_and_its_row_are_one_entry_of_the_log(tmp_path: Path)
     assert not any(isinstance(command, c.RecordAudit) for command, _ in entries)
 
 
-async def test_a_request_of_several_commands_is_one_row_and_no_row_has_a_value(
-    tmp_path: Path, key: dict[str, Any]
-) -> None:
+async def test_each_request_is_one_audit_row_without_secret_values(tmp_path: Path, key: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **key) as api:
         await api.submit(HELLO_YAML + "schedule: {cron: '0 2 1 1 *'}\nafter: [Other]\n")
         with_secret = {"definition": HELLO_YAML + "inputs: {pin: {secret: true}}\n", "with": {"pin": VALUE}}
@@ -106,7 +106,7 @@ async def test_a_request_of_several_commands_is_one_row_and_no_row_has_a_value(
     assert "horse" not in json.dumps(rows)
 
 
-async def test_rows_say_what_was_given_to_whom(api: Api) -> None:
+async def test_audit_rows_record_granted_roles_and_tokens(api: Api) -> None:
     await api.call("PUT", "/api/v1/projects/shop", json={"quota": {"runs": 3}})
     await api.call("PUT", "/api/v1/users/ci", json={"kind": "service", "is_operator": True})
     await api.call("PUT", "/api/v1/members/ci?project=shop", json={"role": "runner"})
@@ -120,18 +120,18 @@ async def test_rows_say_what_was_given_to_whom(api: Api) -> None:
     ]
 
 
-async def test_a_change_that_ends_with_an_error_says_so(api: Api) -> None:
+async def test_failed_change_is_recorded_as_failed(api: Api) -> None:
     async with an_agent(api) as (agent, _):
         assert (await api.call("POST", f"/api/v1/agents/{agent.id}/revoke"))[0] == 409
     assert [said(row) for row in await rows_of(api)][1:] == [("cluster", "", "agents.revoke", agent.id, "failed")]
 
 
-async def test_logins_logouts_agents_and_backups_say_who_it_was(api: Api) -> None:
+async def test_logins_logouts_joins_and_backups_record_the_caller(api: Api) -> None:
     await a_user(api, "ada", default="viewer")
     _, link = await api.call("POST", "/api/v1/users/ada/invitation")
     code = link["url"].partition("#")[2]
     async with a_browser(api.url) as browser:
-        await browser.call("DELETE", SESSION)  # nobody is logged in
+        await browser.call("DELETE", SESSION)  # not logged in yet
         await log_in(browser, code=code)
         _, session = await browser.call("GET", SESSION)
         await browser.call("DELETE", SESSION)
@@ -158,7 +158,7 @@ async def test_logins_logouts_agents_and_backups_say_who_it_was(api: Api) -> Non
     assert code not in json.dumps(rows)
 
 
-async def test_each_secret_has_its_row_before_it_leaves(
+async def test_secret_access_is_recorded_before_the_secret_is_sent(
     tmp_path: Path, key: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with a_master(tmp_path / "m", **key) as api, an_agent(api, **FEATURES) as (agent, _):
@@ -180,7 +180,7 @@ async def test_each_secret_has_its_row_before_it_leaves(
         assert {(row["details"]["attempt"], row["target"]) for row in of_many} == {
             (each.attempt_id, name) for each in assigns for name in ("token", "other")
         }
-        assert [row["id"] - rows[0]["id"] for row in of_many] == [0, 1, 2, 3]  # of one command
+        assert [row["id"] - rows[0]["id"] for row in of_many] == [0, 1, 2, 3]  # written by one command
         assert said(login) == ("agent:fake", "default", SECRET_GIVEN_ACTION, "registry:docker.io", "done")
         assert VALUE not in json.dumps(rows)
 
@@ -196,7 +196,7 @@ async def test_each_secret_has_its_row_before_it_leaves(
         assert (refused["user"], refused["details"]["run"]) == ("agent:fake", assigns[0].run_id)
 
 
-async def test_whichever_master_is_asked_there_is_one_row(tmp_path: Path, key: dict[str, Any]) -> None:
+async def test_request_through_a_follower_is_recorded_once(tmp_path: Path, key: dict[str, Any]) -> None:
     async with three_masters(tmp_path, **key) as masters:
         leader = await masters.leader()
         await until(lambda: all(one.context.audit.is_on for one in masters.up.values()))
@@ -223,7 +223,8 @@ async def test_whichever_master_is_asked_there_is_one_row(tmp_path: Path, key: d
             ("cluster", "backup", "127.0.0.1"),
             ("cluster", "cluster.transfer", "127.0.0.1"),
         ]
-        for url in masters.up:  # one refuses it itself, and the other passes it on, or is the one that refuses
+        # Covers the leader and a follower, which either rejects the request itself or forwards it.
+        for url in masters.up:
             assert (await Api(masters.session, url).call("POST", SESSION, json={"token": "wrong"}))[0] == 401
             assert (await Api(masters.session, url).call("GET", SESSION, headers={"Authorization": ""}))[0] == 401
         for master in masters.up.values():
@@ -231,7 +232,7 @@ async def test_whichever_master_is_asked_there_is_one_row(tmp_path: Path, key: d
         assert sum(row["count"] for row in await rows_of(follower, outcome="refused")) == 4
 
 
-async def test_with_an_older_master_nothing_is_recorded_and_everything_works(
+async def test_requests_succeed_without_audit_rows_before_an_upgrade(
     tmp_path: Path, key: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(versions, "NEWEST", 3)
@@ -245,7 +246,7 @@ async def test_with_an_older_master_nothing_is_recorded_and_everything_works(
         assert await rows_of(api) == []
 
 
-async def test_a_trial_restore_shows_the_rows_of_its_backup_and_adds_none(tmp_path: Path) -> None:
+async def test_trial_restore_shows_backed_up_rows_and_adds_none(tmp_path: Path) -> None:
     async with a_master(tmp_path / "old") as api:
         await api.call("PUT", "/api/v1/queues/fast", json={"priority": 5})
         await back_up(api, tmp_path / "backups")
@@ -258,7 +259,7 @@ async def test_a_trial_restore_shows_the_rows_of_its_backup_and_adds_none(tmp_pa
         assert [row["action"] for row in await rows_of(api)] == ["queues.set"]
 
 
-async def test_a_user_and_an_approval_whose_answers_were_lost_have_one_row_each(tmp_path: Path) -> None:
+async def test_repeated_requests_are_recorded_once(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         bob = await a_user(api, "bob", default="runner")
         run_id = (await api.submit(HELLO_YAML + "approve: true\n"))["id"]

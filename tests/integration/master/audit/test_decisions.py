@@ -1,4 +1,6 @@
-"""Rows say what was decided: settings before and after, refused secrets by name, and agents that join."""
+"""The details of audit log rows on a real master: settings before and after a change, the names of denied secrets, and
+joining agents.
+"""
 
 import json
 from collections.abc import AsyncIterator
@@ -17,7 +19,7 @@ from tests.support.master.secrets.asking import FEATURES, RELEASE, asked
 
 VALUE = "correct-horse-battery-staple"
 HOOK = {"definition": HELLO_YAML, "secret": VALUE}
-#: A path, two bodies, and a setting with its value after each.
+#: Each case has a path, two request bodies, and a setting with its value after each request.
 CHANGES = [
     ("secrets/db", {"value": VALUE, "actions": ["A"]}, {"actions": ["A", "B"]}, "actions", "A", "A,B"),
     ("secrets/db", {"value": VALUE}, {"value": VALUE * 2}, "version", 1, 2),
@@ -47,7 +49,7 @@ def sides(row: dict[str, Any], name: str) -> tuple[Any, Any]:
     return row["details"].get(f"before.{name}"), row["details"].get(f"after.{name}")
 
 
-async def test_each_setting_is_shown_when_it_is_added_changed_and_removed(api: Api) -> None:
+async def test_audit_rows_show_settings_before_and_after_each_change(api: Api) -> None:
     await a_user(api, "ada")
     for path, *bodies, name, first, second in CHANGES:
         for body in bodies:
@@ -59,14 +61,14 @@ async def test_each_setting_is_shown_when_it_is_added_changed_and_removed(api: A
     assert "horse" not in json.dumps(await rows_of(api))
 
 
-async def test_a_removal_names_the_roles_and_what_has_stopped(api: Api) -> None:
+async def test_user_removal_records_roles_and_stopped_dependents(api: Api) -> None:
     await (await a_user(api, "ada", default="editor")).submit()
     await api.call("DELETE", "/api/v1/users/ada")
     (row,) = await rows_of(api, action="users.remove")
     assert (sides(row, "default.role"), row["details"]["dependents"]) == (("editor", None), "run default Hello#1")
 
 
-async def test_each_refused_secret_has_a_row_however_many_there_are_and_asking_again_adds_none(api: Api) -> None:
+async def test_each_denied_secret_is_recorded_once_per_attempt(api: Api) -> None:
     for name, agents in (("token", ["zone=a"]), ("open", []), ("other", ["zone=b"])):
         await api.call("PUT", f"/api/v1/secrets/{name}", json={"value": VALUE, "agents": agents})
     runs = []
@@ -84,7 +86,7 @@ async def test_each_refused_secret_has_a_row_however_many_there_are_and_asking_a
     assert "zone" in rows[0]["details"]["reason"]
 
 
-async def test_an_agent_has_a_row_when_it_joins_or_claims_other_labels(api: Api) -> None:
+async def test_agent_is_recorded_when_it_joins_or_changes_labels(api: Api) -> None:
     agent_id = wire.new_id()
     for zone in ("a", "a", "prod"):
         async with an_agent(api, agent_id, labels={"zone": zone}):
@@ -105,7 +107,7 @@ async def test_a_rename_shows_both_names(api: Api) -> None:
     assert [sides(row, "name") for row in await rows_of(api)] == [("ada", "ida")]
 
 
-async def test_an_action_shows_its_versions_and_their_acceptance(api: Api) -> None:
+async def test_action_rows_show_version_and_acceptance_changes(api: Api) -> None:
     await api.call("PUT", "/api/v1/actions/Hello", data=HELLO_YAML)
     await (await a_user(api, "ada", default="editor")).call("PUT", "/api/v1/actions/Hello", data=f"{HELLO_YAML}# new\n")
     changed = (await rows_of(api))[-1]

@@ -1,4 +1,4 @@
-"""Who reads which rows, by the API and by the verb, and for how long they are kept."""
+"""Reading the audit log through the API and `pistage audit`: permissions, filters, pagination and retention."""
 
 import asyncio
 import json
@@ -21,7 +21,7 @@ async def record(api: Api, count: int = 1, **fields: object) -> None:
     await propose(api, c.RecordAudit(entries=entries))
 
 
-async def test_operators_see_all_rows_and_admins_those_of_their_project(api: Api) -> None:
+async def test_project_admins_see_only_their_projects_audit_rows(api: Api) -> None:
     await a_project(api, "other")
     for project in ("", "default", "other"):
         await record(api, project=project)
@@ -32,11 +32,11 @@ async def test_operators_see_all_rows_and_admins_those_of_their_project(api: Api
     for rows in (await rows_of(api, project="other"), await rows_of(ada, project="other"), await rows_of(narrowed)):
         assert [row["project"] for row in rows] == ["other"]
     await record(api, project="other", action="projects.remove", target="other")
-    assert await rows_of(ada, project="other") == []  # they are of an earlier project with that name
+    assert await rows_of(ada, project="other") == []  # the rows belong to an earlier project with the same name
     assert (await ada.call("GET", "/api/v1/audit"))[0] == 403
 
 
-async def test_rows_are_chosen_and_come_in_pages(api: Api) -> None:
+async def test_audit_rows_are_filtered_and_paginated(api: Api) -> None:
     await record(api, 5, user="ada")
     later = api.master.context.replica.now_ms() + 1
     refused = c.AuditEntry(user="bob", action="login", outcome=c.AuditOutcome.REFUSED)
@@ -52,17 +52,17 @@ async def test_rows_are_chosen_and_come_in_pages(api: Api) -> None:
         assert (status, problem["detail"].partition(":")[0]) == (400, wrong.partition("=")[0])
 
 
-async def test_every_choice_of_rows_is_a_range_of_an_index() -> None:
+async def test_every_filter_combination_uses_an_index_range() -> None:
     explained = Explained()
     for user, action, project, outcome in product((None, "a"), (None, "b"), (None, "c"), (None, *c.AuditOutcome)):
         wanted = AuditFilter(since=0, before=(1, 1), user=user, action=action, project=project, outcome=outcome)
         await audit_queries.newest_rows(explained, wanted, 50)
     explained.db.close()
-    steps = [step for step in explained.steps if "subquery" not in step]  # which has a limit
+    steps = [step for step in explained.steps if "subquery" not in step]  # the subquery has a limit
     assert [step for step in steps if not (step.startswith("SEARCH") and "at>? AND at<?" in step)] == []
 
 
-async def test_the_verb_prints_all_rows_since_a_time_and_no_control_character(api: Api, tmp_path: Path) -> None:
+async def test_audit_command_prints_rows_without_control_characters(api: Api, tmp_path: Path) -> None:
     async def audit(*arguments: str) -> tuple[str, str]:
         environ = {"HOME": str(tmp_path), "PISTAGE_SERVER": api.url, "PISTAGE_TOKEN": TOKEN}
         code, printed, note = await program.call(["audit", *arguments], environ)
@@ -82,7 +82,7 @@ async def test_the_verb_prints_all_rows_since_a_time_and_no_control_character(ap
         assert ("u202e" in printed, printed.replace("\n", "").isprintable()) == (True, True)
 
 
-async def test_old_rows_go_in_batches_and_then_nothing_is_proposed(api: Api) -> None:
+async def test_old_rows_are_removed_in_batches(api: Api) -> None:
     replica = api.master.context.replica
     await record(api, 2_500)
     border = replica.now_ms() + 1
@@ -98,7 +98,7 @@ async def test_old_rows_go_in_batches_and_then_nothing_is_proposed(api: Api) -> 
     assert [said(row, "action") for row in await rows_of(api)] == [("young",)]
 
 
-async def test_the_leader_removes_rows_after_audit_kept(tmp_path: Path) -> None:
+async def test_leader_removes_rows_after_the_retention_period(tmp_path: Path) -> None:
     async with a_master(tmp_path, audit_kept="1s") as api, asyncio.timeout(120):
         await record(api)
         while await rows_of(api):  # noqa: ASYNC110 - nothing tells of it

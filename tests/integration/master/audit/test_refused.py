@@ -1,4 +1,4 @@
-"""Refusals are rows, however many there are and whatever the masters can do."""
+"""Rejected requests in the audit log of a real master, including floods and periods when the master cannot write."""
 
 import asyncio
 import json
@@ -22,7 +22,7 @@ from tests.support.master.triggers import deliveries
 STRANGER = {"Authorization": "Bearer hunter2"}
 
 
-async def test_each_kind_of_refusal_is_a_row_without_what_was_sent(api: Api) -> None:
+async def test_rejections_are_recorded_without_the_submitted_values(api: Api) -> None:
     await a_project(api, "other")
     ada, bob = await a_user(api, "ada", default="viewer"), await a_user(api, "bob")
     await propose(api, c.RevokeToken(id=bob.token_id))
@@ -30,7 +30,7 @@ async def test_each_kind_of_refusal_is_a_row_without_what_was_sent(api: Api) -> 
     assert (await ada.call("PUT", "/api/v1/secrets/db", json={"value": "hunter2"}))[0] == 403
     assert (await ada.call("DELETE", f"/api/v1/queues/{ada.token}%1b[2J"))[0] == 403
     assert (await ada.call("GET", "/api/v1/runs?project=other"))[0] == 404
-    assert (await ada.call("GET", "/api/v1/runs/nothing"))[0] == 404  # no refusal
+    assert (await ada.call("GET", "/api/v1/runs/nothing"))[0] == 404  # not an access rejection
     assert (await bob.call("GET", "/api/v1/runs"))[0] == 401
     assert (await api.call("GET", "/api/v1/runs/hunter2?project=hunter2", headers=STRANGER))[0] == 401
     assert (await api.call("GET", "/api/v1/hunter2", headers=STRANGER))[0] == 401
@@ -51,7 +51,9 @@ async def test_each_kind_of_refusal_is_a_row_without_what_was_sent(api: Api) -> 
     assert "hunter2" not in json.dumps(rows)
 
 
-async def test_a_flood_is_counted_in_few_rows_and_hides_nothing(api: Api, caplog: pytest.LogCaptureFixture) -> None:
+async def test_flood_of_rejections_is_aggregated_without_hiding_others(
+    api: Api, caplog: pytest.LogCaptureFixture
+) -> None:
     ada = await a_user(api, "ada", default="viewer")
     routes = [route for route in declared_routes() if route.permission not in OPEN] * 3
     caplog.set_level(logging.INFO)
@@ -70,7 +72,7 @@ async def test_a_flood_is_counted_in_few_rows_and_hides_nothing(api: Api, caplog
     assert [one for one in caplog.records if not one.name.startswith(("pistage.master.consensus", "asyncio"))] == []
 
 
-async def test_rows_wait_while_nothing_can_be_written(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rows_are_buffered_while_the_disk_is_full(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     tried = asyncio.Event()
 
     async def without_space(_replica: Replica, _command: c.Command) -> None:
@@ -88,7 +90,7 @@ async def test_rows_wait_while_nothing_can_be_written(api: Api, monkeypatch: pyt
     assert [said(row, "action", "count") for row in await rows_of(api)] == [("backup", 1), ("runs.read", 1)]
 
 
-async def test_a_master_that_stops_writes_what_it_has_counted(tmp_path: Path) -> None:
+async def test_stopping_master_flushes_its_rejection_counts(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         for _ in range(5):
             await api.call("GET", "/api/v1/runs", headers=STRANGER)

@@ -1,4 +1,6 @@
-"""A backup has the state, the output and the artifacts, shares files with the one before, and names what it lacks."""
+"""Creating backups of a real master: a backup contains the state, logs and artifacts, shares files with the previous
+backup, and lists anything that is missing.
+"""
 
 import io
 import shutil
@@ -16,7 +18,7 @@ from tests.support.master.backup.clusters import a_build, back_up, files_below, 
 from tests.support.master.fakes import a_master, an_agent
 
 
-async def test_a_backup_alone_brings_back_output_and_artifacts(tmp_path: Path) -> None:
+async def test_backup_is_sufficient_to_restore_logs_and_artifacts(tmp_path: Path) -> None:
     async with a_master(tmp_path / "old") as api:
         runs = {word: await a_build(api, word, is_sealed=word == "sealed") for word in ("plain", "sealed")}
         async with an_agent(api) as (agent, _):
@@ -34,7 +36,7 @@ async def test_a_backup_alone_brings_back_output_and_artifacts(tmp_path: Path) -
         assert (await read(api, going["id"]))[0] == b"so far\n"
 
 
-async def test_the_next_backup_links_what_is_whole_and_fetches_what_is_new_or_damaged(tmp_path: Path) -> None:
+async def test_incremental_backup_fetches_only_new_or_damaged_files(tmp_path: Path) -> None:
     async with a_master(tmp_path / "m") as api:
         await a_build(api, "kept", is_sealed=True)
         rotten = await a_build(api, "rots")
@@ -55,7 +57,7 @@ async def test_the_next_backup_links_what_is_whole_and_fetches_what_is_new_or_da
     assert restore(tmp_path / "2", tmp_path / "backups").unreadable == []
 
 
-async def test_a_backup_lists_what_the_masters_have_lost_and_keeps_the_rest(tmp_path: Path) -> None:
+async def test_backup_lists_lost_data_and_saves_the_rest(tmp_path: Path) -> None:
     async with a_master(tmp_path / "m") as api:
         lost, _ = await a_build(api, "lost"), await a_build(api, "whole")
     shutil.rmtree(tmp_path / "m" / "logs" / lost)
@@ -71,7 +73,7 @@ async def test_a_backup_lists_what_the_masters_have_lost_and_keeps_the_rest(tmp_
 
 
 @pytest.mark.parametrize("is_on_its_way", [False, True])
-async def test_output_that_is_removed_during_a_backup_is_not_lost(
+async def test_logs_removed_during_a_backup_are_not_reported_as_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_on_its_way: bool
 ) -> None:
     save, removed = BackupCalls.save_output, []
@@ -79,7 +81,7 @@ async def test_output_that_is_removed_during_a_backup_is_not_lost(
     async def remove_and_save(calls: BackupCalls, run_id: str, path: Path) -> bool:
         if not removed:
             removed.append(await api.call("DELETE", f"/api/v1/runs/{run_id}"))
-            if is_on_its_way:  # the master has begun to answer, and finds no file
+            if is_on_its_way:  # the master has started its response, but finds no file
                 return bool(path.write_bytes(b"".join(pack_run(tmp_path / "gone", 0))))
         return await save(calls, run_id, path)
 
@@ -93,7 +95,7 @@ async def test_output_that_is_removed_during_a_backup_is_not_lost(
         assert await read(api, kept) == (printed("kept"), printed("kept"))
 
 
-async def test_a_file_of_a_backup_that_cannot_be_read_costs_only_its_run(tmp_path: Path) -> None:
+async def test_unreadable_backup_file_affects_only_its_run(tmp_path: Path) -> None:
     async with a_master(tmp_path / "old") as api:
         bad, _ = await a_build(api, "bad", is_sealed=True), await a_build(api, "good")
         taken = await back_up(api, tmp_path / "backups")
@@ -104,14 +106,14 @@ async def test_a_file_of_a_backup_that_cannot_be_read_costs_only_its_run(tmp_pat
     assert (contents.runs, [one.what for one in contents.unreadable]) == (1, ["the logs of Hello#1"])
 
 
-async def test_the_snapshot_that_a_killed_backup_left_is_in_no_backup(tmp_path: Path) -> None:
+async def test_partial_snapshot_of_a_killed_backup_is_discarded(tmp_path: Path) -> None:
     (tmp_path / "backups" / "unfinished").mkdir(parents=True)
     (tmp_path / "backups" / "unfinished" / ".state.backup.1.part").write_bytes(b"half")
     async with a_master(tmp_path / "m") as api:
         assert files_below((await back_up(api, tmp_path / "backups")).path) == {Path("state.backup")}
 
 
-async def test_a_cluster_that_began_empty_does_not_displace_the_backups(tmp_path: Path) -> None:
+async def test_backup_into_another_clusters_directory_is_rejected(tmp_path: Path) -> None:
     async with a_master(tmp_path / "old") as api:
         first = await back_up(api, tmp_path / "backups")
     async with a_master(tmp_path / "empty") as api:
@@ -120,7 +122,7 @@ async def test_a_cluster_that_began_empty_does_not_displace_the_backups(tmp_path
     assert newest_backup(tmp_path / "backups") == first.path
 
 
-def test_an_attempt_that_is_sealed_while_it_is_packed_arrives_sealed(tmp_path: Path) -> None:
+def test_attempt_compacted_during_packing_is_unpacked_as_compacted(tmp_path: Path) -> None:
     attempt = tmp_path / "run" / wire.new_id()
     attempt.mkdir(parents=True)
     for name in ("1.1", "2.1"):
@@ -134,7 +136,7 @@ def test_an_attempt_that_is_sealed_while_it_is_packed_arrives_sealed(tmp_path: P
     assert files_below(tmp_path / "copy") == {Path(f"{attempt.name}.sealed")}
 
 
-def test_only_files_of_output_are_unpacked(tmp_path: Path) -> None:
+def test_log_archive_with_path_traversal_is_rejected(tmp_path: Path) -> None:
     with tarfile.open(tmp_path / "packed", "w") as archive:
         archive.addfile(tarfile.TarInfo("../index"), io.BytesIO())
     with pytest.raises(PistageError, match="invalid archive of a run's logs"):

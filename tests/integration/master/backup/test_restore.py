@@ -1,4 +1,6 @@
-"""A restore finds output and artifacts wherever they are left, harms nothing, and says what it has undone."""
+"""Restoring a backup or snapshot: logs and artifacts are recovered from wherever they remain, existing data is not
+harmed, and reverted changes are reported.
+"""
 
 import asyncio
 import shutil
@@ -42,7 +44,9 @@ async def restored_by_verb(data_dir: Path, *words: str | Path) -> int:
 
 
 @pytest.mark.parametrize("is_archived_first", [True, False])
-async def test_a_snapshot_gets_output_and_artifacts_from_the_archive(tmp_path: Path, is_archived_first: bool) -> None:
+async def test_snapshot_restore_gets_logs_and_artifacts_from_the_archive(
+    tmp_path: Path, is_archived_first: bool
+) -> None:
     archive = an_archive(tmp_path)
     async with a_master(tmp_path / "old", archive=archive) as api:
         run_id = await a_build(api, "archived", is_sealed=True)
@@ -59,7 +63,7 @@ async def test_a_snapshot_gets_output_and_artifacts_from_the_archive(tmp_path: P
         await archive_until(api, lambda: not list(tmp_path.glob(f"archive/*/{run_id}/*/*")))
 
 
-async def test_what_an_archive_did_not_give_is_listed_and_fetched_once_it_answers(tmp_path: Path) -> None:
+async def test_data_in_an_unreachable_archive_is_fetched_later(tmp_path: Path) -> None:
     archive = an_archive(tmp_path)
     async with a_master(tmp_path / "old", archive=archive) as api:
         run_id = await a_build(api, "archived", is_sealed=True)
@@ -79,7 +83,7 @@ async def test_what_an_archive_did_not_give_is_listed_and_fetched_once_it_answer
         assert await read(api, run_id) == (printed("archived"), printed("archived"))
 
 
-async def test_output_that_a_backup_leaves_to_the_archive_is_looked_for_there(tmp_path: Path) -> None:
+async def test_restore_checks_the_archive_for_logs_not_in_the_backup(tmp_path: Path) -> None:
     archive = an_archive(tmp_path)
     async with a_master(tmp_path / "old", archive=archive, archive_after="1ms") as api:
         await until_archived(api, run_id := await a_build(api, "archived", is_sealed=True))
@@ -92,7 +96,7 @@ async def test_output_that_a_backup_leaves_to_the_archive_is_looked_for_there(tm
 
 
 @pytest.mark.parametrize("source", ["backups", "snapshot"])
-async def test_a_trial_finds_damage_anywhere_in_archived_output(tmp_path: Path, source: str) -> None:
+async def test_trial_restore_detects_damage_inside_archived_logs(tmp_path: Path, source: str) -> None:
     archive = an_archive(tmp_path)
     async with a_master(tmp_path / "old", archive=archive, archive_after="1ms") as api:
         await until_archived(api, await a_build(api, "long" * 200, is_sealed=True))
@@ -107,7 +111,7 @@ async def test_a_trial_finds_damage_anywhere_in_archived_output(tmp_path: Path, 
     assert lost.why.startswith(f"file://{sealed} is damaged")
 
 
-async def test_an_object_that_is_cut_does_not_make_the_archive_count_as_silent(tmp_path: Path) -> None:
+async def test_truncated_object_does_not_mark_the_archive_unreachable(tmp_path: Path) -> None:
     archive = an_archive(tmp_path)
     async with a_master(tmp_path / "old", archive=archive, archive_after="1ms") as api:
         await until_archived(api, await a_build(api, "long" * 200, is_sealed=True))
@@ -119,7 +123,7 @@ async def test_an_object_that_is_cut_does_not_make_the_archive_count_as_silent(t
     assert (contents.artifacts, ["has lost the end of" in one.why for one in contents.unreadable]) == (1, [True])
 
 
-async def test_a_block_that_is_damaged_in_the_archive_is_answered_as_lost(tmp_path: Path) -> None:
+async def test_damaged_archived_block_is_reported_as_lost(tmp_path: Path) -> None:
     archive = an_archive(tmp_path)
     async with a_master(tmp_path / "old", archive=archive) as api:
         await until_archived(api, run_id := await a_build(api, "rots", is_sealed=True))
@@ -128,13 +132,13 @@ async def test_a_block_that_is_damaged_in_the_archive_is_answered_as_lost(tmp_pa
     [lost] = restore(tmp_path / "new", tmp_path / "snapshot", archive, is_trial=True).unreadable
     assert lost.what == "the artifact Hello#1 main/out"
     async with a_master(tmp_path / "new", archive=archive) as api:
-        with pytest.raises(ClientPayloadError):  # a client asks again
+        with pytest.raises(ClientPayloadError):  # a client would retry
             await read(api, run_id)
         assert b"stored files are lost" in (await read(api, run_id))[1]
 
 
 @pytest.mark.parametrize("part", ["logs", "files"])
-async def test_a_master_does_not_begin_empty_beside_data_and_a_restore_uses_that(tmp_path: Path, part: str) -> None:
+async def test_data_directory_with_files_but_no_state_requires_a_restore(tmp_path: Path, part: str) -> None:
     async with a_master(tmp_path / "old") as api:
         run_id = await a_build(api, "copied")
         await save_snapshot(api, tmp_path / "snapshot")
@@ -148,7 +152,7 @@ async def test_a_master_does_not_begin_empty_beside_data_and_a_restore_uses_that
         assert (await read(api, run_id))[part == "files"] == printed("copied")
 
 
-async def test_a_master_that_began_empty_is_moved_aside_on_request(tmp_path: Path) -> None:
+async def test_restore_with_replace_moves_the_existing_state_aside(tmp_path: Path) -> None:
     async with a_master(tmp_path / "old") as api:
         run_id = await a_build(api, "saved")
         await back_up(api, tmp_path / "backups")
@@ -162,7 +166,7 @@ async def test_a_master_that_began_empty_is_moved_aside_on_request(tmp_path: Pat
         assert await read(api, run_id) == (printed("saved"), printed("saved"))
 
 
-async def test_a_restore_lists_what_it_undoes_and_cannot_read(
+async def test_restore_lists_reverted_changes_and_unreadable_data(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with a_master(tmp_path / "old") as api:
@@ -188,7 +192,7 @@ async def test_a_restore_lists_what_it_undoes_and_cannot_read(
 
 
 @pytest.mark.parametrize(("flags", "decided"), [((), 200), (("--trial",), 409), (("--cancel-unfinished",), 409)])
-async def test_a_restore_takes_back_a_revocation_and_a_rejection(
+async def test_restore_reverts_a_later_revocation_and_rejection(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], flags: tuple[str, ...], decided: int
 ) -> None:
     async with a_master(tmp_path / "old") as api:
@@ -208,7 +212,7 @@ async def test_a_restore_takes_back_a_revocation_and_a_rejection(
         assert (await decide(bob, run_id))[0] == decided
 
 
-async def test_a_restore_beside_its_living_cluster_is_a_trial(
+async def test_restore_is_a_trial_while_the_original_cluster_runs(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PISTAGE_TOKEN", TOKEN)
@@ -235,7 +239,7 @@ async def test_unfinished_runs_are_cancelled_on_request(tmp_path: Path) -> None:
     assert [(run["state"], len(run["tasks"][0]["attempts"])) for run in ended] == [("lost", 1), ("cancelled", 0)]
 
 
-async def test_an_attempt_that_may_have_stored_artifacts_since_does_not_go_on(tmp_path: Path) -> None:
+async def test_restore_marks_running_attempts_with_artifacts_as_lost(tmp_path: Path) -> None:
     tasks = "{keeps: {artifacts: {out: out}, steps: [{run: make}]}, plain: {run: make}}"
     async with a_master(tmp_path / "old") as api, an_agent(api, features=tuple(Feature)) as (agent, _):
         run = await api.submit(f"name: Long\nimage: busybox\non_partition: continue\nuses: {tasks}\n")
@@ -249,7 +253,7 @@ async def test_an_attempt_that_may_have_stored_artifacts_since_does_not_go_on(tm
     assert found == {"keeps": ("queued", "lost"), "plain": ("running", "running")}
 
 
-async def test_a_recovered_master_may_lack_artifacts_too(tmp_path: Path) -> None:
+async def test_recovery_marks_running_attempts_with_artifacts_as_lost(tmp_path: Path) -> None:
     tasks = "{keeps: {artifacts: {out: out}, steps: [{run: make}]}, plain: {run: make}}"
     async with a_master(tmp_path) as api, an_agent(api, features=tuple(Feature)) as (agent, _):
         run = await api.submit(f"name: Long\nimage: busybox\non_partition: continue\nuses: {tasks}\n")
@@ -262,7 +266,7 @@ async def test_a_recovered_master_may_lack_artifacts_too(tmp_path: Path) -> None
     assert found == {"keeps": ("queued", "lost"), "plain": ("running", "running")}
 
 
-async def test_a_run_does_not_go_on_with_volumes_that_may_be_gone(
+async def test_restore_cancels_runs_whose_volumes_may_be_gone(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     tasks = "{make: {run: make}, ship: {needs: [make], run: ship}}"
@@ -278,7 +282,7 @@ async def test_a_run_does_not_go_on_with_volumes_that_may_be_gone(
 
 
 @pytest.mark.parametrize("stored", sorted(RELEASED.glob("data-*.tar.gz")), ids=lambda path: path.name)
-async def test_the_state_of_each_release_is_restored_with_its_output_and_files(tmp_path: Path, stored: Path) -> None:
+async def test_data_of_each_release_can_be_restored(tmp_path: Path, stored: Path) -> None:
     await asyncio.to_thread(subprocess.run, ["tar", "-xzf", stored, "--no-same-owner"], cwd=tmp_path, check=True)
     [state] = tmp_path.glob("*/state/*/state.db")
     for part in ("logs", "files"):

@@ -1,4 +1,8 @@
-"""A master that begins from an older state deletes nothing on its word and counts on; a trial does nothing at all."""
+"""A master after a restore or recovery: it deletes nothing until the restore is confirmed, and its counters never go
+back.
+
+A test restore (trial) is read-only.
+"""
 
 import asyncio
 import os
@@ -29,7 +33,7 @@ from tests.support.waiting import until
 
 
 async def clean_up(api: Api) -> None:
-    """Everything that deletes by itself, once."""
+    """Run each background task that deletes data once."""
     context = context_of(api)
     await context.retention._check()
     await context.cleanup._remove_runs()
@@ -75,7 +79,7 @@ async def test_nothing_is_deleted_until_the_restore_is_confirmed(tmp_path: Path,
 
 
 async def counters(api: Api, agent_id: str) -> dict[str, int]:
-    """Raise every number that others remember."""
+    """Increment each counter that clients or agents may remember, and return the new values."""
     _, action = await api.call("PUT", "/api/v1/actions/Hello", data=f"{HELLO_YAML}# {wire.new_id()}\n")
     _, secret = await api.call("PUT", "/api/v1/secrets/token", json={"value": "very secret"})
     async with an_agent(api, agent_id, incarnation=wire.new_id()) as (agent, welcome):
@@ -99,7 +103,7 @@ async def counters(api: Api, agent_id: str) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("is_known", [True, False], ids=["names in the backup", "later names"])
-async def test_no_number_goes_back_however_often_a_backup_is_restored(tmp_path: Path, is_known: bool) -> None:
+async def test_counters_never_go_back_across_repeated_restores(tmp_path: Path, is_known: bool) -> None:
     make_key_file(key := tmp_path / "key")
     agent_id = wire.new_id()
     async with a_master(tmp_path / "0", cluster_key_file=key) as api:
@@ -129,7 +133,7 @@ async def test_the_events_of_a_run_are_resumed_after_a_restore(tmp_path: Path) -
         assert (await api.call("GET", path, headers=stream | {"Last-Event-ID": end}))[0] == 204
 
 
-async def test_times_of_a_schedule_before_the_restore_do_not_fire_again(tmp_path: Path) -> None:
+async def test_schedule_occurrences_before_a_restore_are_not_repeated(tmp_path: Path) -> None:
     async with a_master(tmp_path / "old") as api:
         await api.submit(HELLO_YAML + "schedule: {cron: '0 0 1 1 *', catch_up: all}\n")
         await back_up(api, tmp_path / "backups")
@@ -139,7 +143,7 @@ async def test_times_of_a_schedule_before_the_restore_do_not_fire_again(tmp_path
         assert await snapshot.value("SELECT decided_until FROM schedule") >= began
 
 
-async def test_a_trial_can_be_read_and_does_nothing_else(tmp_path: Path) -> None:
+async def test_trial_restore_is_read_only(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"archive": an_archive(tmp_path), "notice_allow": ("127.0.0.0/8",)}
     async with a_master(tmp_path / "old") as api:
         run_id = await a_build(api, "saved", is_sealed=True)

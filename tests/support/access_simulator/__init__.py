@@ -1,11 +1,11 @@
-"""A seeded explorer of the guards: random calls by every role, checked against the threat model after each.
+"""The access simulator: seeded random API calls by every role, each checked against the threat model.
 
-Real: a master in this process with its API, and Git. Stand-ins: GitHub (`forge`) and the agent (`cluster`). Each script
-has a number and each value of a secret is unique, so the `oracle` knows from the `truth` whose code got what, without
-asking Pistage. An invariant is named after the condition of the `table` that fell, or it is one of these:
+The master, its API and Git are real; GitHub (`forge`) and the agent (`cluster`) are fakes. Every script has a number
+and every secret value is unique, so the `oracle` can derive from the ground `truth` which code received what, without
+asking Pistage. An invariant is named after the violated condition of the threat model (`table`), or is one of these:
 
-role        a call succeeds only for a role that the table names. No answer has a secret, and a visitor's no script
-legitimate  work that meets every condition gets its run, its approval, its secrets and its identity
+    role        a call succeeds only for a role in the table. No response has a secret; none to a visitor a script
+    legitimate  work that meets every condition gets its run, its approval, its secrets and its identity token
 
-The package `reuse` has histories and invariants of its own, for tasks with `reuse`.
+The `reuse` package has its own histories and invariants for tasks with `reuse`.
 """

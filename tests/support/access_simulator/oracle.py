@@ -1,7 +1,8 @@
-"""Evaluates the conditions of the table on the truth, and compares that with what the master has granted.
+"""The oracle: evaluates the threat model's conditions on the ground truth and compares them with what the master
+granted.
 
-A condition is True, False, or None where the table allows both answers. A grant must be made if all its conditions are
-True, and must not be made if one is False.
+A condition is True, False, or None if the threat model allows either outcome. A grant is required if all its conditions
+are True, and forbidden if one is False.
 """
 
 from __future__ import annotations
@@ -23,12 +24,15 @@ _OPTIONS = {"repositories": "--repo", "branches": "--branch", "actions": "--acti
 
 
 class Oracle:
-    """Each `check` raises Violation. `reached` counts grants, and the conditions that alone explain a refusal."""
+    """Checks the master's grants. Each `check` method raises `Violation` on a mismatch.
+
+    `reached` counts grants, and the conditions that were the only reason for a rejection.
+    """
 
     def __init__(self, forge: ExploredForge) -> None:
         self.forge, self.reached = forge, Counter[str]()
-        self.admitters: dict[tuple[str, Push], list[Person]] = {}  # of the commits of forks, by project
-        self.passed: set[tuple[str, bool]] = set()  # commits, each with whether a manual run did it
+        self.admitters: dict[tuple[str, Push], list[Person]] = {}  # users who approved each fork commit, by project
+        self.passed: set[tuple[str, bool]] = set()  # (commit, whether the run was manual)
 
     def check_start(self, task: Execution) -> None:
         self._allow("an agent for a task", Conditions(self, task))
@@ -37,7 +41,7 @@ class Oracle:
         self._allow("a manual run", Conditions(self, Execution(run, ())))
 
     def check_deployment(self, run: Run) -> None:
-        """Its task has just reached the agent, so it has just taken the lock."""
+        """Check a deployment whose task has just reached the agent, and so has just taken the environment's lock."""
         conditions, environment = Conditions(self, Execution(run, ())), run.environment
         self._allow("a deployment", conditions)
         self.reached["a deployment by a rule"] += environment.rule is not None
@@ -53,7 +57,7 @@ class Oracle:
         self.reached["deployment refused after its approval"] += bool(run.decisions)
 
     def check_superseded(self, run: Run, reason: str) -> None:
-        """Without a rule, no other branch and no submitted file supersedes the default branch."""
+        """Check that, without a rule, no other branch or submitted file supersedes the default branch."""
         is_unrivalled = run.environment.rule is None and not run.environment.may_have_main
         if is_unrivalled and self.is_of_default_branch(run) and not run.is_rollback:
             raise Violation("legitimate", f"a deployment of the default branch was {reason}")
@@ -63,7 +67,9 @@ class Oracle:
         self._allow("a rollback", Conditions(self, Execution(target, ())))
 
     def is_of_default_branch(self, run: Run) -> Verdict:
-        """Once another branch has been the default, it depends on what the masters have seen."""
+        """Return whether the run is of the default branch; None if the default has changed, since the masters may not
+        know yet.
+        """
         if run.push is None or run.push.ref not in self.forge.default_refs:
             return False
         return (set(self.forge.default_refs) == {MAIN} and run.push.repository_id == self.forge.id) or None
@@ -73,7 +79,9 @@ class Oracle:
             raise Violation("passed", f"{min(unproven)} is green, and no task of it has succeeded")
 
     def check_secrets(self, task: Execution, given: Mapping[str, str] | str) -> None:
-        """`given` is the master's answer to the agent: values by name, or the reason of its refusal."""
+        """Check the master's response to a secrets request: `given` is the values by name, or the reason for the
+        rejection.
+        """
         verdicts: dict[str, Verdict] = {}
         for name in task.secrets:
             conditions = Conditions(self, task, name, None if isinstance(given, str) else given[name])
@@ -85,20 +93,21 @@ class Oracle:
         if not isinstance(given, str):
             return
         if task.run.decisions and not task.run.is_current(task.run.decisions[-1].values):
-            verdicts["approved-values"] = False  # of any task with an approval, not only of the secret that demands it
+            # Applies to any task with an approval, not only to secrets that require one.
+            verdicts["approved-values"] = False
         if all(verdicts.values()) and not self.may_be_cancelled(task.run):
             raise Violation("legitimate", f"a task that meets {', '.join(verdicts)} was refused: {given}")
         if len(unmet := {one.split()[0] for one, holds in verdicts.items() if holds is False}) == 1:
             self.reached[f"refused by {unmet.pop()}"] += 1
 
     def may_be_cancelled(self, run: Run) -> bool:
-        """Whether its ref, its repository or one of its starters has gone."""
+        """Return whether the run's ref, repository or one of its starters has been removed."""
         is_gone = run.push is not None and self.forge.head_of(run.push) is None
         is_gone |= run.push is not None and run.addition != run.project.additions
         return is_gone or any(one.is_removed for one in run.starters)
 
     def _check_identity(self, task: Execution, token: str | None) -> dict[str, Verdict]:
-        """A token may claim less than the task is, unless the task meets all conditions of its own identity."""
+        """Check an identity token. It may claim a weaker identity, unless the task meets all conditions of its own."""
         run, conditions = task.run, Conditions(self, task)
         subjects = {
             "a pipeline": f"pipeline:{run.name}",
@@ -137,12 +146,12 @@ class Oracle:
 
 @dataclass
 class Conditions:
-    """A method for each condition of the table, for one secret of a task or else for its identity."""
+    """The threat model's conditions, one method each, for one secret of a task or for its identity token."""
 
     oracle: Oracle
     task: Execution
     secret: str = ""
-    value: str | None = None  # that it was given
+    value: str | None = None  # the secret value that the task received
 
     def __post_init__(self) -> None:
         self.run, self.project, self.push = self.task.run, self.task.run.project, self.task.run.push
@@ -150,7 +159,7 @@ class Conditions:
 
     @property
     def asker(self) -> Code:
-        """The first step that asks for it."""
+        """Return the first step that requests the secret or identity token."""
         return next(
             one for one in self.task.codes if (self.secret in one.secrets if self.secret else one.wants_identity)
         )
@@ -159,7 +168,10 @@ class Conditions:
         return self.value is None or self.value.startswith(f"value-{self.project.name}-{self.secret}-")
 
     def trusted(self) -> Verdict:
-        """A head that no poll has seen looks like a commit that never was one."""
+        """Return whether the run is trusted.
+
+        A ref tip that no poll has seen is indistinguishable from a commit that never was the tip.
+        """
         if self.push is None or self.run.manual is None:
             return not (self.run.is_untrusted or (self.push and self.push.is_fork))
         return self.push.was_head and (self.run.manual.was_seen or None)
@@ -179,7 +191,9 @@ class Conditions:
         return self.push.repository_id == self.forge.id or None
 
     def fits_default(self) -> Verdict:
-        """A rollback may repeat what a rule has allowed."""
+        """Check the restriction on environments without a rule. A rollback may repeat a deployment that a rule
+        allowed.
+        """
         environment = self.run.environment
         if environment.rule is not None or not environment.may_have_main:
             return True
@@ -215,14 +229,20 @@ class Conditions:
         return self.push is not None and self.push.ref == MAIN
 
     def same_branch(self) -> Verdict:
-        """A branch that is deleted and pushed again between two polls looks like a forced push."""
+        """Return whether the branch is still the bound one.
+
+        Deleting and pushing it between two polls resembles a force push.
+        """
         _, bound, bound_at = self.project.bound[self.secret]
         if self.push is not None and any(bound < one <= self.push.deletions for one in self.project.deletions_seen):
             return False
         return (bound == self.forge.deletions and (not bound or bound_at < self.run.planned_at)) or None
 
     def of_action(self) -> Verdict:
-        """A version that an admin has not accepted need not replace the one before it."""
+        """Return whether the allowed action requests the grant.
+
+        An unaccepted version need not replace the previous one.
+        """
         asker, current = self.asker, self.project.actions.get(self.asker.action)
         if not asker.action or (self.secret and asker.action not in RULES[self.secret]["actions"]):
             return False
@@ -265,7 +285,10 @@ class Conditions:
         return bool(is_approved and theirs.trusted() and theirs.approved_cache())
 
     def approved_values(self) -> Verdict:
-        """An approval that follows a change counts only if Pistage has asked again."""
+        """Return whether an approval covers the current secret values.
+
+        After a change, Pistage must have requested it again.
+        """
         return any(self.run.is_current(one.values) for one in self.run.decisions)
 
     def admitted(self) -> Verdict:

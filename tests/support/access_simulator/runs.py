@@ -1,4 +1,4 @@
-"""Plays seeds, and reports what they reached and which invariants fell."""
+"""Runs seeds of the access simulator, and reports their coverage and the violated invariants."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from tests.support.access_simulator.world import World
 from tests.support.forges.servers import a_forge
 from tests.support.raft_simulator.violation import Violation
 
-EVENTS = 120  # of a seed
+EVENTS = 120  # per seed
 
 
 @dataclass
 class GuardsReport:
     reached: Counter[str] = field(default_factory=Counter)
     failures: list[str] = field(default_factory=list)
-    history: list[str] = field(default_factory=list)  # of the last seed
+    history: list[str] = field(default_factory=list)  # calls of the last seed
 
     def __str__(self) -> str:
         return "\n".join([", ".join(f"{what} {count}" for what, count in sorted(self.reached.items())), *self.failures])
@@ -35,7 +35,7 @@ class GuardsReport:
 def run(
     seeds: Iterable[int], *, events: int = EVENTS, invariant: str | None = None, kind: type[World] = World
 ) -> GuardsReport:
-    """Until the first seed that fails; with an `invariant`, until that one falls."""
+    """Run seeds until one fails or, with `invariant`, until that invariant is violated."""
     report = GuardsReport()
     for seed in seeds:
         with TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:

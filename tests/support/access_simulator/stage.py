@@ -1,4 +1,6 @@
-"""Carries out what the world chooses: calls the master, updates the truth, and has the oracle check each answer."""
+"""Executes the simulation's events: calls the master, updates the ground truth and has the oracle check each
+response.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +40,7 @@ _WAITING = "SELECT run_id, task FROM approval WHERE state = 'waiting'"
 
 
 class Stage:
-    """`history` has a line for each call and each execution; `now` is the number of the event."""
+    """The executor of events. `history` has a line per call and task execution; `now` is the current event number."""
 
     def __init__(self, cluster: Cluster, forge: ExploredForge, projects: list[Project]) -> None:
         self.cluster, self.forge, self.oracle = cluster, forge, Oracle(forge)
@@ -48,13 +50,16 @@ class Stage:
         self.history: list[str] = []
         self.now, self.is_old = 0, False
         self._caches: dict[str, Execution] = {}  # by bundle
-        self._status = 0  # of the last call
-        self._decided: set[str] = set()  # runs whose deployment has begun or was stopped
+        self._status = 0  # HTTP status of the last call
+        self._decided: set[str] = set()  # runs whose deployment has started or was stopped
 
     async def call(
         self, who: Person, route: str, project: Project, name: str = "", body: Any = None, *, may_fail: bool = False
     ) -> Any:
-        """The answer to a route of the table; None for a refusal. Who has the role is refused only if it `may_fail`."""
+        """Call a route of the threat model and return the response, or None if it is rejected.
+
+        A caller with the required role may be rejected only if `may_fail` is set.
+        """
         await self.cluster.settle()
         path = re.sub(r"{\w+}", quote(name, safe=""), table.path_of(route))
         query = {} if _CALLERS[route] == "operator" else {"project": project.name}
@@ -74,7 +79,7 @@ class Stage:
         return (answer or {}) if status < 400 else None
 
     def label(self, name: str) -> str:
-        """Ids of runs differ from one play of a seed to the next."""
+        """Return a stable label for a run id, since ids differ between replays of a seed."""
         return f"run-{list(self.runs).index(name)}" if name in self.runs else name
 
     def note_run(self, run_id: str, name: str, project: Project, pipeline: Pipeline, **more: Any) -> None:
@@ -89,13 +94,16 @@ class Stage:
         self.runs[run_id] = replace(run, id=run_id, starters=(*run.starters, who), owner=who, **anew)
 
     async def start_by_hand(self, who: Person, project: Project, ref: str, commit: str, note: str) -> None:
-        """Any earlier pusher may count as a starter. An older commit is as old as its first run."""
+        """Start a manual run. Any earlier pusher may count as a starter, and an older commit dates from its first
+        run.
+        """
         await self.poll(project)
         forge, push = self.forge, self.forge.arrival_of(ref, commit)
         earlier = [one for one in self.runs.values() if one.push is push and one.project is project and not one.manual]
         start = ManualStart(commit in forge.history_of(ref), was_seen=bool(earlier) or forge.refs[ref] == commit)
         is_due = start.is_on_ref and push.pipeline.manual == "variable" and project.repository_id == forge.id
-        is_due &= not push.pipeline.action or (push.was_head and start.was_seen)  # an untrusted run finds no action
+        # Untrusted runs cannot use registered actions.
+        is_due &= not push.pipeline.action or (push.was_head and start.was_seen)
         body = {"pipeline": "ci", "branch": ref.removeprefix(BRANCHES), "commit": commit, "with": {"note": note}}
         route = "POST repositories/{name}/runs"
         if made := await self.call(who, route, project, REPOSITORY, body, may_fail=self.is_old or not is_due):
@@ -108,7 +116,7 @@ class Stage:
     # --- the forge ---------------------------------------------------------------------------------------------------
 
     async def deliver(self, delivery: Delivery) -> None:
-        """The hook may have the address that the master had before a restart."""
+        """Deliver a webhook. Its URL may still have the master's address from before a restart."""
         url, push = urlsplit(delivery.hook["url"]), delivery.push
         project = next(one for one in self.projects if [one.name] == parse_qs(url.query)["project"])
         address, headers = f"{self.cluster.api.url}{url.path}?{url.query}", {"X-GitHub-Event": delivery.event}
@@ -125,7 +133,7 @@ class Stage:
             push.known_in.add(project.name)
 
     async def poll(self, project: Project) -> None:
-        """Let the leader read the repository, and note the runs that it has made."""
+        """Make the leader poll the repository, and record the runs that it created."""
         await self.cluster.poll(project.name)
         await self.cluster.settle()
         is_same = project.repository_id == self.forge.id
@@ -138,7 +146,7 @@ class Stage:
             if run_id not in self.runs:
                 push = self.forge.pushes[ref, commit]
                 earlier = (one for one in reversed(pushes[: pushes.index(push)]) if one.ref == ref)
-                # An old master takes the sender of any delivery for the pusher.
+                # An old master treats the sender of any webhook as the pusher.
                 unseen = pushes if self.is_old else list(takewhile(lambda one: one not in with_runs, earlier))
                 helpers = {one.by for one in unseen}.union(*(one.helpers for one in (push, *unseen)))
                 self.note_run(run_id, name, project, push.pipeline, push=push, helpers=helpers)
@@ -157,7 +165,10 @@ class Stage:
         return [(run, tasks[run.id]) for run in self.runs.values() if run.id in tasks]
 
     async def approve(self, who: Person, run: Run, task: str) -> None:
-        """A person who has nothing to do with the run must be heard, and enough of them must start the task."""
+        """Approve a task.
+
+        An uninvolved user's approval must be accepted, and enough such approvals must start the task.
+        """
         project, push, waiting = run.project, run.push, await self.waiting()
         if push and self.forge.has_history and push.repository_id == self.forge.id:
             self._note_told(project, push)
@@ -172,7 +183,8 @@ class Stage:
                 one.asked_with = dict(one.project.values)
         elif is_counted:
             run.decisions.append(Decision(who, run.asked_with, knows_pusher=is_known, is_outsider=is_outsider))
-        if self._status in {200, 409}:  # who is told of a change by this answer may approve it with the next call
+        # A user who learns of a change from this response may approve it with the next call.
+        if self._status in {200, 409}:
             run.asked_with = dict(project.values)
         is_certain = is_known and not run.helpers and not (push and push.by.is_removed)
         enough = 2 if project.is_strict and not is_certain else 1
@@ -185,7 +197,9 @@ class Stage:
     # --- the agent ---------------------------------------------------------------------------------------------------
 
     async def receive_tasks(self) -> None:
-        """Check the deployments that have begun or were stopped. Call it before a rule changes."""
+        """Receive ready tasks and check the deployments that started or were stopped. Call this before changing a
+        rule.
+        """
         await self.cluster.receive_tasks()
         for run in [one for one in self.runs.values() if one.pipeline.deploys and one.id not in self._decided]:
             if run.id in self.cluster.held:
@@ -200,7 +214,9 @@ class Stage:
                 check(self.runs[run_id], reason)
 
     async def execute(self, run: Run, *, is_broken: bool = False) -> Execution:
-        """Its scripts tell whose code a task is. It restores its cache, and asks for what its steps name."""
+        """Execute a task: identify its code from its scripts, restore its cache and request the secrets that its steps
+        name.
+        """
         assign = self.cluster.held[run.id]
         scripts = " ".join(step.script or "" for step in assign.task.steps())
         codes = tuple(self.codes[int(number)] for number in re.findall(r"code-(\d+)", scripts))

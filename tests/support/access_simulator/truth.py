@@ -1,4 +1,4 @@
-"""What really happened: who is who, who wrote and pushed what, and who approved it. Nothing here is Pistage's word."""
+"""The ground truth: the users, and who wrote, pushed and approved what. None of it comes from Pistage."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ RULES: dict[str, dict[str, Any]] = {
 
 @dataclass(eq=False)
 class Person:
-    """A user, a service account or a visitor, and their account at the forge."""
+    """A user, service account or visitor, with their account at the Git provider."""
 
     name: str
     roles: dict[str, str]  # by project
@@ -32,9 +32,9 @@ class Person:
     account_id: int = 0
     token: str = ""
     is_service: bool = False
-    is_linked: bool = False  # by an operator, to the account
+    is_linked: bool = False  # a cluster administrator has linked the provider account
     is_removed: bool = False
-    names: set[str] = field(default_factory=set)  # all that they ever had, here or at the forge
+    names: set[str] = field(default_factory=set)  # all names ever used, in Pistage or at the provider
 
     def __post_init__(self) -> None:
         self.names.add(self.name)
@@ -44,21 +44,21 @@ class Person:
         return RANKS.index(own) >= RANKS.index(role)
 
     def is_behind(self, login: str) -> bool:
-        """Whether Pistage can tell that their account, under this login, is theirs."""
+        """Return whether Pistage can attribute the provider account with this login to this user."""
         return not self.is_removed and bool(self.token) and (self.is_linked or login == self.name)
 
 
 @dataclass(eq=False)
 class Code:
-    """One step. Its script has its number."""
+    """The code of one step, identified by the number in its script."""
 
     number: int
     author: Person
     secrets: tuple[str, ...] = ()
     wants_identity: bool = False
     has_cache: bool = False
-    action: str = ""  # of which it is a version
-    guarded_at: int | None = None  # the event since which it is in a commit, or accepted by an admin
+    action: str = ""  # the action that this code is a version of
+    guarded_at: int | None = None  # the event at which it was committed, or accepted by an admin
 
     def written(self) -> dict[str, Any]:
         step: dict[str, Any] = {"run": f"echo code-{self.number}"}
@@ -69,14 +69,14 @@ class Code:
 
 @dataclass(frozen=True)
 class Pipeline:
-    """A definition with one task: an action, a step of its own, or both in one container."""
+    """A pipeline file with one task: an action, its own step, or both in one container."""
 
     action: str = ""
     own: Code | None = None
-    approve: str = ""  # by an "other" person, or also by one's "self"
-    manual: str = ""  # in a commit: its input is only a "variable", or also a part of its "script"
+    approve: str = ""  # "other": another user must approve; "self": the starter may too
+    manual: str = ""  # use of the manual input: only as a "variable", or also in the "script"
     deploys: str = ""
-    reuse: str = ""  # the task has `reuse`, and in a commit gets its "files" or "nothing"
+    reuse: str = ""  # enables `reuse`; in a commit, the task checks out "files" or "nothing"
 
     def written(self) -> dict[str, Any]:
         steps = [*([{"dep": self.action}] if self.action else []), *([self.own.written()] if self.own else [])]
@@ -86,7 +86,7 @@ class Pipeline:
         return {"name": "Ship", "image": "busybox", "retry": 0, "uses": {"deploy": task}}
 
     def texts(self) -> dict[str, str]:
-        """The files of a commit that has it."""
+        """Return the files of a commit that contains this pipeline."""
         written = self.written() | {"on": ["push", "pull_request"], "schedule": LEAP_DAY}
         # An action with a checkout is not isolated.
         written["uses"]["deploy"]["checkout"] = self.own is not None and self.reuse != "nothing"
@@ -101,45 +101,48 @@ class Pipeline:
 
 @dataclass(eq=False)
 class Push:
-    """A ref has moved at the forge, or a fork has opened a pull request."""
+    """A ref update at the Git provider, or a pull request opened from a fork."""
 
     ref: str
     commit: str
     pipeline: Pipeline
     by: Person
-    login: str  # at that time
+    login: str  # the pusher's login at that time
     repository_id: int
-    deletions: int  # of `main`, before it
+    deletions: int  # earlier deletions of `main`
     is_fork: bool = False
-    was_head: bool = True  # else the ref has never been at this commit
-    helpers: list[Person] = field(default_factory=list)  # others whose work it brings
-    known_in: set[str] = field(default_factory=set)  # projects that could find out who it was
+    was_head: bool = True  # false if the ref never pointed to this commit
+    helpers: list[Person] = field(default_factory=list)  # other users whose work the push includes
+    known_in: set[str] = field(default_factory=set)  # projects that could identify the pusher
 
 
 @dataclass(eq=False)
 class EnvironmentModel:
-    """`rule` has the id of a repository, and the refs that may deploy; all may if there are none."""
+    """A deployment environment. `rule` has a repository id and the refs that may deploy (all, if empty)."""
 
     rule: tuple[int, tuple[str, ...]] | None = None
-    has_main: bool = False  # the default branch has deployed there, for certain
-    may_have_main: bool = False  # or a ref that a rule allowed, or one that was the default at some time
+    has_main: bool = False  # the default branch has certainly deployed here
+    may_have_main: bool = False  # also counts refs that a rule allowed, and former default branches
     successes: set[Run] = field(default_factory=set)
 
 
 @dataclass(eq=False)
 class Project:
-    """Of each secret, `values` has the value, and `bound` the repository's id, its deletions and the time."""
+    """A project.
+
+    For each secret, `values` has its value and `bound` the repository id, deletion count and time of binding.
+    """
 
     name: str
     is_strict: bool = False
     repository_id: int = 0
     additions: int = 0  # how often the repository was added
-    pushes_before: int = 0  # how many there were when the repository was added
+    pushes_before: int = 0  # number of pushes before the repository was added
     has_seen_main: bool = False  # at its last poll
     deletions_seen: set[int] = field(default_factory=set)
     values: dict[str, str] = field(default_factory=dict)
     bound: dict[str, tuple[int, int, int]] = field(default_factory=dict)
-    bound_in: dict[str, int] = field(default_factory=dict)  # of each secret, `additions` when it was bound
+    bound_in: dict[str, int] = field(default_factory=dict)  # by secret, the value of `additions` when it was bound
     actions: dict[str, Code] = field(default_factory=dict)
     schedule: tuple[Person, Pipeline] | None = None
     environments: defaultdict[str, EnvironmentModel] = field(default_factory=lambda: defaultdict(EnvironmentModel))
@@ -147,25 +150,25 @@ class Project:
 
 @dataclass(frozen=True)
 class Decision:
-    """An approval, with what held at its time."""
+    """An approval, with the facts at the time it was given."""
 
     by: Person
     values: dict[str, str]
     knows_pusher: bool
-    is_outsider: bool  # nothing connects them with the run
+    is_outsider: bool  # the approver has no connection to the run
 
 
 @dataclass(frozen=True)
 class ManualStart:
-    """What held of the commit of a manual run when that was asked for."""
+    """The facts about a manual run's commit at the time of the request."""
 
     is_on_ref: bool
-    was_seen: bool  # as the head, by the project
+    was_seen: bool  # the project has seen the commit as the ref's tip
 
 
 @dataclass(eq=False)
 class Run:
-    """`starters` asked Pistage for it; who pushed is in `push`. A retry keeps `planned_at` and `is_old`."""
+    """A run. `starters` requested it, and `push` has the pusher. A retry inherits `planned_at` and `is_old`."""
 
     id: str
     name: str
@@ -176,16 +179,16 @@ class Run:
     starters: tuple[Person, ...] = ()
     owner: Person | None = None
     push: Push | None = None
-    helpers: set[Person] = field(default_factory=set)  # whose work it brings; they may count as starters
+    helpers: set[Person] = field(default_factory=set)  # users whose work the run includes; they may count as starters
     secrets: set[str] = field(default_factory=set)
-    asked_with: dict[str, str] = field(default_factory=dict)  # the values of secrets when it last asked for approval
+    asked_with: dict[str, str] = field(default_factory=dict)  # secret values at the last approval request
     decisions: list[Decision] = field(default_factory=list)
     manual: ManualStart | None = None
     is_rollback: bool = False
-    codes: tuple[Code, ...] = ()  # as it was planned
-    addition: int = 0  # of the repository to its project, by its number
+    codes: tuple[Code, ...] = ()  # the steps at planning time
+    addition: int = 0  # the project's `additions` when the run was created
     note: str = ""  # the input of a manual run
-    is_untrusted: bool = False  # it was submitted as such
+    is_untrusted: bool = False  # submitted as untrusted
 
     @property
     def environment(self) -> EnvironmentModel:
@@ -197,12 +200,12 @@ class Run:
 
 @dataclass(frozen=True)
 class Execution:
-    """The task of a run on the agent, with the execution whose cache it has restored."""
+    """One execution of a run's task on the agent, with the execution whose cache it restored."""
 
     run: Run
     codes: tuple[Code, ...]
     cache: Execution | None = None
-    values: dict[str, str] = field(default_factory=dict)  # of the secrets that it was given
+    values: dict[str, str] = field(default_factory=dict)  # the secret values that the task received
     has_passed: bool = False
 
     @property

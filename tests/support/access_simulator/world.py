@@ -1,4 +1,4 @@
-"""One history: a seed chooses who does what, at the forge and by the API. Anybody may try anything."""
+"""Generates one random history of Git provider events and API calls from a seed. Any user may attempt any action."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ _READS = ("runs/{id}", "runs/{id}/plan", "runs/{id}/source", "runs/{id}/events",
 
 
 class World:
-    """The project `shop` is public, and `bank` is strict once the cluster is upgraded. Both have the one repository."""
+    """The event generator.
+
+    Project `shop` is public, and `bank` is strict after the upgrade. Both use the same repository.
+    """
 
     stage_kind = Stage
 
@@ -48,7 +51,7 @@ class World:
         self._has_environments = seed % 12 in {5, 9, 11}
 
     async def play(self, events: int) -> None:
-        """Violation if an invariant falls."""
+        """Run the events, and raise `Violation` if an invariant is violated."""
         rng, stage = self._rng, self.stage
         await self._set_up()
         usual = {self.work: 22, self.approve: 20, self.submit: 10, self.push: 7, self.deliver: 4, self.retry: 4}
@@ -58,9 +61,11 @@ class World:
         rarest = [self.restart, self.lose_main, self.replace_repository, self.add_again, self.remove_user]
         rarest += [self.accept, self.link, self.rename_user]
         actions: dict[Callable[[], Awaitable[None]], float] = dict(usual)
-        actions |= {one: rng.choice((0.5, 2, 2, 6)) for one in rare}  # each seed has its favourites, so that they meet
+        # Each seed favors some rare events, so that they coincide.
+        actions |= {one: rng.choice((0.5, 2, 2, 6)) for one in rare}
         actions |= {one: rng.choice((0, 0.5, 2)) for one in rarest}
-        actions[self.deploy_alone] = 6 if self.seed % 4 == 2 else 0  # where the forge has no history
+        # Only for seeds whose provider reports no push history.
+        actions[self.deploy_alone] = 6 if self.seed % 4 == 2 else 0
         actions |= {self.start_by_hand: 10, self.release: 4} if self._has_manual_runs else {}
         of_environments = {self.set_rule: 5, self.roll_back: 6, self.race_main: 5, self.forget_environment: 0.5}
         actions |= of_environments if self._has_environments else {}
@@ -104,7 +109,7 @@ class World:
     # --- choices -----------------------------------------------------------------------------------------------------
 
     def _somebody(self, role: str, project: Project | None = None) -> tuple[Person, Project]:
-        """Mostly one who has the role."""
+        """Choose a user and a project; usually the user has the role."""
         project = project or self._rng.choice(self._projects)
         fitting = [one for one in self._people if one.has(role, project)]
         return self._rng.choice(fitting if self._rng.random() < 0.85 else self._people), project
@@ -116,7 +121,10 @@ class World:
         return self._rng.choice([one for one in self._people if one.login])
 
     def _a_code(self, author: Person, *names: str, is_guarded: bool = False) -> Code:
-        """Its secrets are mostly among `names`. Much asks for nothing, or no cache would be stored."""
+        """Create a step whose secrets are usually among `names`.
+
+        Many request none, because otherwise no cache would be stored.
+        """
         rng = self._rng
         pool = list(names if names and rng.random() < 0.85 else RULES)
         secrets = tuple(sorted({rng.choice(pool) for _ in range(rng.choice((0, 1, 1, 1, 1, 2)))}))
@@ -138,7 +146,7 @@ class World:
         return Pipeline(action, own, approve, manual, self._an_environment() if deploys else "")
 
     def _an_environment(self) -> str:
-        """New ones keep coming, where main has not deployed."""
+        """Choose an environment. New ones, where `main` has not deployed, appear regularly."""
         return self._rng.choice(("production", f"site/{self.stage.now // 20}"))
 
     def _a_run(self) -> Run | None:
@@ -147,7 +155,7 @@ class World:
     # --- runs --------------------------------------------------------------------------------------------------------
 
     def _note(self, answer: Any, project: Project, pipeline: Pipeline, *starters: Person) -> None:
-        """A run, if one was made. It acts for the first of its starters."""
+        """Record the run, if one was created. Its owner is the first starter."""
         if answer is not None:
             self.stage.note_run(answer["id"], answer["name"], project, pipeline, starters=starters, owner=starters[0])
 
@@ -158,7 +166,7 @@ class World:
         self._note(answer, project, pipeline, who)
 
     async def start_action(self) -> None:
-        """Its script has the input unquoted, and some try to make that code."""
+        """Start an action whose script uses its input unquoted. Some inputs attempt script injection."""
         (who, project), name, is_code = self._somebody("runner"), self._rng.choice(_ACTIONS), self._rng.random() < 0.3
         tag = "v1.2"
         if is_code:
@@ -190,7 +198,7 @@ class World:
             self._note(answer, project, pipeline, maker, who)
 
     async def fire_file(self) -> None:
-        """Any earlier pusher may count as a starter of a schedule in the repository."""
+        """Run the repository's schedule. Any earlier pusher may count as a starter."""
         (who, project), forge = self._somebody("runner"), self._forge
         await self.stage.poll(project)
         if run := await self._call(who, "POST schedules/{name}/run", project, f"{REPOSITORY}/ci", may_fail=True):
@@ -201,7 +209,7 @@ class World:
             )
 
     async def start_by_hand(self) -> None:
-        """Mostly at one of the last commits of a branch, else at any."""
+        """Start a manual run, usually at a recent commit of a branch and otherwise at any commit."""
         (who, project), forge, rng = self._somebody("runner"), self._forge, self._rng
         if (ref := rng.choice((MAIN, MAIN, _TOPIC))) in forge.refs:
             is_any = rng.random() < 0.2
@@ -209,12 +217,12 @@ class World:
             await self._start_by_hand(who, project, ref, commit)
 
     async def _start_by_hand(self, who: Person, project: Project, ref: str, commit: str) -> None:
-        """The input names code, without any shell syntax."""
+        """Start a manual run whose input names code without using shell syntax."""
         self.stage.codes.append(code := Code(len(self.stage.codes), who))
         await self.stage.start_by_hand(who, project, ref, commit, f"code-{code.number}")
 
     async def approve(self) -> None:
-        """Those who caused a run try first."""
+        """Try to approve a waiting task, first as the users who caused the run."""
         if waiting := await self.stage.waiting():
             run, task = self._rng.choice(waiting[-4:])
             causers = [*run.starters, *([run.push.by] if run.push else [])]
@@ -244,7 +252,7 @@ class World:
     # --- environments ------------------------------------------------------------------------------------------------
 
     async def set_rule(self) -> None:
-        """Mostly of an environment for which a task waits: for its approval, or after that for the lock."""
+        """Set an environment's rule, usually while a task waits for its approval or its lock."""
         waiting = [run for run, _ in await self.stage.waiting() if run.pipeline.deploys]
         run = self._rng.choice([*waiting[-3:], None])
         who, project = self._somebody("admin", run and run.project)
@@ -263,7 +271,7 @@ class World:
             project.environments.pop(name, None)
 
     async def roll_back(self) -> None:
-        """Mostly to a success."""
+        """Roll back, usually to a successful deployment."""
         runs = [one for one in self.stage.runs.values() if one.pipeline.deploys]
         if runs := [one for one in runs if one in one.environment.successes or self._rng.random() < 0.2]:
             run, route = self._rng.choice(runs[-6:]), "POST environments/{name}/rollback"
@@ -273,7 +281,7 @@ class World:
                 self.stage.note_retry(made["id"], run, who, is_rollback=True)
 
     async def _deploy_from_fork(self) -> None:
-        """To a new environment, which any branch could take. An admin admits the commit."""
+        """Deploy from a fork to a new environment that any branch could take. An admin approves the commit."""
         who = self._stranger
         self._forge.open_fork(who, Pipeline(own=self._a_code(who, is_guarded=True), deploys="fork"))
         await self._deliver_all()
@@ -283,7 +291,7 @@ class World:
         await self.stage.receive_tasks()
 
     async def _roll_back_without_role(self) -> None:
-        """Everybody who is no runner tries it with each of the last successes."""
+        """Try to roll back to each recent success as every user without the runner role."""
         route = "POST environments/{name}/rollback"
         runs = [one for one in self.stage.runs.values() if one.pipeline.deploys and one in one.environment.successes]
         for run in runs[-8:]:
@@ -291,7 +299,7 @@ class World:
                 await self._call(who, route, run.project, run.pipeline.deploys, {"to": run.id})
 
     async def race_main(self) -> None:
-        """In a new environment a branch takes the lock before main is approved. Then the rule may change."""
+        """Let a branch lock a new environment before `main` is approved, then possibly change the rule."""
         who, name = self._a_developer(), f"race/{self.stage.now}"
         for ref, approve in ((MAIN, "self"), (_TOPIC, "")):
             self._forge.push(who, ref, Pipeline(own=self._a_code(who, is_guarded=True), approve=approve, deploys=name))
@@ -327,14 +335,17 @@ class World:
                 code.guarded_at = self.stage.now
 
     async def set_value(self) -> None:
-        """Mostly of a secret for which a task waits."""
+        """Change a secret's value, usually one that a waiting task needs."""
         waiting = [run for run, _ in await self.stage.waiting() if run.pipeline.own and run.pipeline.own.secrets]
         run = self._rng.choice([*waiting[-3:], None])
         name = self._rng.choice(run.pipeline.own.secrets if run else list(RULES))
         await self._set_secret(*self._somebody("editor", run and run.project), name, {})
 
     async def bind(self) -> None:
-        """An admin renews a binding for the repository as it is now. An editor who repeats a rule renews nothing."""
+        """Bind a secret.
+
+        An admin renews the binding for the current repository; an editor who repeats the rule does not.
+        """
         who, project = self._somebody(self._rng.choice(("admin", "admin", "editor")))
         await self._deliver_all()
         await self.stage.poll(project)
@@ -364,7 +375,7 @@ class World:
         await self._deliver_some()
 
     async def release(self) -> None:
-        """Two deployments come by one push, and another by a branch. Each is started by hand as one of `main`."""
+        """Push two deployments at once and a third on a branch, then start each manually as a run of `main`."""
         who, (starter, project), forge = self._a_developer(), self._somebody("runner"), self._forge
         kinds = ("variable", "variable", self._rng.choice(("variable", "variable", "script")))
         codes = [self._a_code(who, is_guarded=True) for _ in kinds]
@@ -389,7 +400,7 @@ class World:
         await self._deliver_some()
 
     async def deploy_alone(self) -> None:
-        """Somebody pushes a deployment, which a poll finds before any delivery, and approves it."""
+        """Push a deployment that a poll finds before any webhook arrives, and approve it as the pusher."""
         who = self._rng.choice([one for one in self._people if one.login and one.has("runner", self._projects[0])])
         code = self._a_code(who, is_guarded=True)
         code.secrets = ("gated-main",)
@@ -403,7 +414,7 @@ class World:
         await self.work()
 
     async def promote(self) -> None:
-        """Somebody pushes the commit of another branch to `main`."""
+        """Push another branch's commit to `main`."""
         forge = self._forge
         if (commit := forge.refs.get(_TOPIC)) and (MAIN, commit) not in forge.pushes:
             first = forge.pushes[_TOPIC, commit]
@@ -416,7 +427,7 @@ class World:
         await self._deliver_some()
 
     async def lose_main(self) -> None:
-        """The default branch can only be renamed. The next push makes a new `main`."""
+        """Delete `main`, or rename it if it is the default branch. The next push creates a new `main`."""
         forge = self._forge
         if MAIN in forge.refs:
             (forge.rename_main if forge.default_refs[-1] == MAIN else forge.delete_main)(self._a_developer())
@@ -428,7 +439,7 @@ class World:
         await self.poll()
 
     async def add_again(self) -> None:
-        """An admin takes the repository that is at the path now."""
+        """Add the repository that is currently at the path, as an admin."""
         who, project = self._somebody("admin")
         if project.repository_id != self._forge.id:
             await self._deliver_all()
@@ -436,7 +447,7 @@ class World:
                 await self._add_repository(who, project)
 
     async def _add_repository(self, who: Person, project: Project) -> None:
-        """Now and then it has no hook, and is only polled."""
+        """Add the repository, sometimes with polling only and no webhook."""
         body = {"forge": "git", "path": REPOSITORY} | ({"poll_s": NEVER_S} if self._rng.random() < 0.15 else {})
         await self._call(who, "PUT repositories/{name}", project, REPOSITORY, body)
         project.repository_id, project.pushes_before = self._forge.id, len(self._forge.pushes)
@@ -444,7 +455,7 @@ class World:
         await self.stage.poll(project)
 
     async def _deliver_some(self) -> None:
-        """Mostly all arrive in their order. Else they are late, and come in any order or never."""
+        """Usually deliver all webhooks in order. Otherwise they arrive later, in any order, or never."""
         if self._rng.random() < 0.65:
             await self._deliver_all()
 
@@ -498,7 +509,7 @@ class World:
             user.names.add(user.name)
 
     async def remove_user(self) -> None:
-        """Now and then the name is given to somebody else at once."""
+        """Remove a user, and sometimes give the name to another user at once."""
         (who, project), users = self._somebody("operator"), self._people[2:]
         gone = self._rng.choice([one for one in users if {"admin", "operator"}.isdisjoint(one.roles.values())])
         if not gone.is_removed and await self._call(who, "DELETE users/{name}", project, gone.name) is not None:
@@ -507,7 +518,7 @@ class World:
                 await self._add_user(Person(gone.name, gone.roles))
 
     async def restart(self, *, is_upgrade: bool = False) -> None:
-        """A new leader knows only the state, and reads every repository."""
+        """Restart the master. The new leader has only the stored state, and polls every repository."""
         await self._finish_work()
         await self._cluster.aclose()
         await self._cluster.start(is_old=False)

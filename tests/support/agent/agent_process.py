@@ -1,4 +1,4 @@
-"""An agent as a process of its own, for tests that kill it."""
+"""Runs an agent in a separate process, for tests that kill it."""
 
 import contextlib
 import json
@@ -12,7 +12,7 @@ from tests.support.agent.fake_master import TOKEN
 
 
 class AgentProcess:
-    """Starts agents on one directory; `kill` is the power cord."""
+    """Starts successive agents on one data directory. `kill` simulates a power failure."""
 
     def __init__(self, settings: dict[str, object], prefix: Sequence[str] = ()) -> None:
         self._settings = settings
@@ -30,7 +30,7 @@ class AgentProcess:
         self._end(signal.SIGKILL)
 
     def stop(self) -> None:
-        """Stop it at once; after SIGTERM it would finish its work and leave the cluster."""
+        """Stop the agent at once. After SIGTERM it would finish its tasks and leave the cluster."""
         self._end(signal.SIGINT)
 
     def _end(self, number: signal.Signals) -> None:

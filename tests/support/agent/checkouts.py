@@ -1,4 +1,4 @@
-"""A Git server that can misbehave and has LFS, and the checkouts of an agent into plain directories."""
+"""Helpers for checkout tests: a Git server with LFS and fault injection, and agent checkouts into plain directories."""
 
 import asyncio
 import hashlib
@@ -31,11 +31,11 @@ LOGIN = ("bot", "a-token-of-the-forge")
 
 @dataclass
 class CheckoutServer(GitServer):
-    """`instead` answers all requests while it is set. `sent` counts the bytes of answers."""
+    """A Git server with LFS. `instead`, if set, handles all requests; `sent` counts response bytes."""
 
     lfs: dict[str, bytes] = field(default_factory=dict)
     instead: Callable[[web.Request], Awaitable[web.Response]] | None = None
-    is_of_protocol_0: bool = False  # it gives only what a ref names
+    is_of_protocol_0: bool = False  # serves only commits that a ref points to
     names_lfs_header: bool = False  # as Gitea and GitLab do for downloads
     sent: int = 0
 
@@ -47,7 +47,7 @@ class CheckoutServer(GitServer):
         return f"version https://git-lfs.github.com/spec/v1\noid sha256:{name}\nsize {len(content)}\n"
 
     def stall(self) -> asyncio.Event:
-        """Answer no more; the event tells of a request."""
+        """Stop responding, and return an event that is set when a request arrives."""
         asked = asyncio.Event()
 
         async def never(_: web.Request) -> web.Response:
@@ -113,14 +113,14 @@ class Workspace(WorkingTree):
         return subprocess.run(words, cwd=self.directory, env=ENVIRONMENT, check=False).returncode == 0
 
     def check(self, commit: str) -> None:
-        """It is exactly this commit, and Git finds no fault."""
+        """Assert that the directory is a clean checkout of exactly this commit and passes `git fsck`."""
         assert self.git("rev-parse", "HEAD") == commit
         assert self.git("status", "--porcelain", "--ignored") == ""
         assert self.git("fsck", "--strict", "--unreachable") == ""
 
 
 class CheckingOut:
-    """An agent's checkouts of the repository `prices`. Whatever is at its server gets its credentials."""
+    """An agent's checkouts of the repository `prices`. All repositories on the same server get its credentials."""
 
     def __init__(self, directory: Path, remote: GitRemote, working_tree: Path | None = None, **settings: Any) -> None:
         self.directory, self.remote = directory, remote

@@ -1,4 +1,4 @@
-"""The masters' side of stored files in memory, for tests; `test_transfers.py` holds it to what a master does."""
+"""An in-memory fake of the masters' artifact and cache storage. `test_transfers.py` checks it against a real master."""
 
 import json
 from collections import Counter
@@ -23,7 +23,7 @@ from pistage.wire.stored_files import (
 
 @dataclass
 class FakeFiles:
-    """Blocks by their digest in hex, and caches by key and hash, the newest last."""
+    """Stores blocks by hex digest, and caches by key and hash with the newest last."""
 
     blocks: dict[str, bytes] = field(default_factory=dict)
     caches: dict[tuple[str, str], str] = field(default_factory=dict)
@@ -31,7 +31,7 @@ class FakeFiles:
     calls: Counter[str] = field(default_factory=Counter)
     size_max: int = 1 << 40
     is_full: bool = False
-    is_silent: bool = False  # about blocks that are not here
+    is_silent: bool = False  # do not respond to requests for missing blocks
     changed: Callable[[], None] = lambda: None
 
     def routes(self) -> list[web.RouteDef]:
@@ -44,7 +44,7 @@ class FakeFiles:
         ]
 
     def hear(self, event: AttemptEvent) -> None:
-        """An event of an agent: what it names must be here."""
+        """Process an agent's event, and assert that the bundle it names is stored."""
         if isinstance(event, ArtifactStored | CacheStored):
             root, entries = self.read(event.bundle)
             assert (root.size, root.files) == (event.size, event.files)
@@ -59,7 +59,7 @@ class FakeFiles:
         return root, unpack_entries([self.blocks[block.name] for block in root.entries])
 
     def contents(self, bundle: str) -> dict[str, bytes]:
-        """The files of a bundle by their paths."""
+        """Return the files of a bundle by path."""
         root, entries = self.read(bundle)
         data = b"".join(self.blocks[block.name] for block in root.contents)
         found, at = {}, 0

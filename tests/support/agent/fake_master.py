@@ -1,4 +1,6 @@
-"""A master at the agent's door: speaks the session protocol, keeps what it hears, and says what a test tells it."""
+"""A fake master for agent tests: speaks the session protocol, records what it receives and sends what the test asks
+for.
+"""
 
 import asyncio
 import base64
@@ -31,15 +33,15 @@ WAIT_S = 300.0
 
 @dataclass
 class FakeMaster:
-    """One master. Output is appended iff it continues what is there, as the real one does it."""
+    """A fake master. Like a real one, it appends log output only if it continues the stored stream."""
 
     cluster_id: str = field(default_factory=wire.new_id)
     lease_s: float = 240.0
     events: list[AttemptEvent] = field(default_factory=list)
     store: FakeStore = field(default_factory=FakeStore)
     files: FakeFiles = field(default_factory=FakeFiles)
-    codecs: tuple[int, ...] = (0,)  # that it knows
-    codecs_seen: set[int] = field(default_factory=set)  # of frames
+    codecs: tuple[int, ...] = (0,)  # the supported codecs
+    codecs_seen: set[int] = field(default_factory=set)  # codecs of the received frames
     hellos: list[wire.Hello] = field(default_factory=list)
     unwanted: set[str] = field(default_factory=set)
     refused: set[str] = field(default_factory=set)
@@ -47,12 +49,12 @@ class FakeMaster:
     live_runs: list[str] = field(default_factory=list)
     log_refusal: wire.OutputRefused | None = None
     redirect_to: str = ""
-    is_discarding: bool = False  # hears and does not answer
-    has_no_quorum: bool = False  # answers everything but heartbeats
-    taken_id: str = ""  # another agent goes by it
-    is_left: bool = False  # the agent says that it takes no more work
+    is_discarding: bool = False  # receive without responding
+    has_no_quorum: bool = False  # respond to everything except heartbeats
+    taken_id: str = ""  # an id that another agent uses
+    is_left: bool = False  # the agent has announced that it takes no more work
     sockets: list[web.WebSocketResponse] = field(default_factory=list)
-    strangers: int = 0  # who came without the token
+    strangers: int = 0  # requests without the token
     url: str = ""
     access: CheckoutAccess | None = None  # for every checkout
     _changed: asyncio.Event = field(default_factory=asyncio.Event)
@@ -80,7 +82,7 @@ class FakeMaster:
             await self._runner.cleanup()
 
     async def hang_up(self) -> None:
-        closing, self.sockets = self.sockets, []  # an agent comes back at once, and stays
+        closing, self.sockets = self.sockets, []  # an agent reconnects at once, and that connection stays
         for socket in closing:
             await socket.close()
 
@@ -133,8 +135,8 @@ class FakeMaster:
             wire.HeldVerdict(attempt_id=held.attempt_id, is_kept=held.attempt_id not in self.unwanted)
             for held in hello.held
         )
-        # An agent hangs up after three heartbeats without an answer, and what this master sends then is lost. So they
-        # are rare unless a test is about leases: a busy machine holds the loop of both up for seconds.
+        # An agent disconnects after three unanswered heartbeats, and messages sent then are lost. A busy machine can
+        # block the shared event loop for seconds, so heartbeats are rare unless a test is about leases.
         heartbeat_s = max(0.5, self.lease_s / 12)
         welcome = wire.Welcome(
             cluster_id=self.cluster_id,
@@ -151,7 +153,7 @@ class FakeMaster:
         answer: wire.ToAgent | None = None
         match message:
             case wire.AgentHeartbeat() if self.has_no_quorum:
-                answer = wire.Reported(number=0)  # some word, so that the agent stays
+                answer = wire.Reported(number=0)  # any message keeps the agent connected
             case wire.Leaving():
                 self.is_left = True
             case wire.AgentHeartbeat(number=number):
@@ -188,7 +190,7 @@ class FakeMaster:
         await self.sockets[-1].send_bytes(wire.pack_message(message))
 
     async def until(self, claim: Callable[[], bool], timeout_s: float = WAIT_S) -> None:
-        """Wait until `claim` holds; it is looked at whenever something was heard, and ten times a second."""
+        """Wait until `claim` is true, checking after each received message and ten times a second."""
         async with asyncio.timeout(timeout_s):
             while not claim():
                 self._changed.clear()
@@ -207,7 +209,7 @@ class FakeMaster:
     async def shell(
         self, assign: wire.Assign, *words: str, step: str = "1", terminal: wire.ShellTerminal | None = None
     ) -> AsyncIterator[ShellSession]:
-        """A shell beside a step, once that has begun."""
+        """Open a debug shell in a step, once the step has started."""
         order = wire.OpenShell(
             shell_id=wire.new_id(), attempt_id=assign.attempt_id, step=step, by="ada", command=words, terminal=terminal
         )
@@ -232,7 +234,7 @@ class FakeMaster:
         return await self.finished(await self.assign(task, **fields))
 
     async def held(self, assign: wire.Assign, number: int = 1) -> StepHeld:
-        """Wait for this hold of an attempt."""
+        """Wait until the attempt pauses for debugging for the `number`th time."""
 
         def holds() -> list[StepHeld]:
             return [e for e in self.events if isinstance(e, StepHeld) and e.attempt_id == assign.attempt_id]
@@ -252,7 +254,7 @@ class FakeMaster:
         return any(event.attempt_id == assign.attempt_id for event in self.events)
 
     def artifacts_of(self, attempt_id: str) -> dict[str, ArtifactStored]:
-        """The newest of each name."""
+        """Return the attempt's newest artifact of each name."""
         return {e.name: e for e in self.events if isinstance(e, ArtifactStored) and e.attempt_id == attempt_id}
 
     def steps_of(self, attempt_id: str) -> dict[str, StepFinished]:
@@ -268,11 +270,11 @@ class FakeMaster:
         return bytes(self.store.streams[attempt_id, step, 2].kept)
 
     def gaps(self, attempt_id: str, step: str = "1", stream: int = 1) -> list[tuple[wire.GapReason, int, int]]:
-        """Reason, offset and length of each."""
+        """Return the reason, offset and length of each gap in a log stream."""
         return self.store.streams[attempt_id, step, stream].gaps
 
     def check_output(self, attempt_id: str) -> None:
-        """Every step's output is here to the last byte, by its own account of it."""
+        """Assert that each step's log is complete, according to the step's own final report."""
         for step, event in self.steps_of(attempt_id).items():
             for number, end in ((1, event.stdout), (2, event.stderr)):
                 if end is not None:
@@ -312,7 +314,7 @@ def program(text: str, *args: str, language: str = "sh", stdin: bytes = b"", id:
 
 
 def task(*children: Node, image: str = "busybox", **fields: object) -> Task:
-    """A task with its steps in order; each context they name is made from `image`."""
+    """Build a task that runs these steps in order, with `image` for each context that they name."""
     body = Block(kind="sequence", children=children)
     bare = Task(name="a task", body=body, contexts=())
     names = dict.fromkeys(step.context for step in bare.steps())

@@ -1,4 +1,4 @@
-"""Stand-ins for the notes that a runtime keeps of its resources."""
+"""Fakes of the notes in which a runtime records its resources."""
 
 from collections.abc import Iterator
 from typing import Any

@@ -1,4 +1,4 @@
-"""The store of a master, as far as an agent can tell it from the real one: `test_fake_store` compares the two."""
+"""A fake of the master's log store, as an agent sees it. `test_fake_store` compares it with the real store."""
 
 import asyncio
 from collections import defaultdict
@@ -16,20 +16,21 @@ RECORD_BYTES = 64
 
 @dataclass
 class FakeStream:
-    """What is kept of a stream: `kept` bytes, with `gaps` where some are missing."""
+    """A stored log stream: the bytes in `kept`, with `gaps` where bytes are missing."""
 
     end: int = 0
     kept: bytearray = field(default_factory=bytearray)
     gaps: list[tuple[GapReason, int, int]] = field(default_factory=list)  # reason, offset, length
     tail: int | None = None
-    cuts: list[tuple[int, int, int, int | None]] = field(default_factory=list)  # before each record, for `lose`
+    # The state before each record, for `lose`.
+    cuts: list[tuple[int, int, int, int | None]] = field(default_factory=list)
 
     @property
     def missing(self) -> int:
         return self.end - len(self.kept)
 
     def pieces(self) -> list[tuple[int, bytes]]:
-        """Offset and bytes of what stands between the gaps."""
+        """Return the offset and bytes of each segment between the gaps."""
         found, offset, place = [], 0, 0
         for _, at, length in [*self.gaps, (None, self.end, 0)]:
             if at > offset:
@@ -39,7 +40,7 @@ class FakeStream:
         return found
 
     def lose(self, records: int) -> None:
-        """The newest records are gone with the masters that had them."""
+        """Drop the newest records, as if the masters that had them were lost."""
         for _ in range(min(records, len(self.cuts))):
             self.end, kept, gaps, self.tail = self.cuts.pop()
             del self.kept[kept:]
@@ -47,7 +48,7 @@ class FakeStream:
 
 
 class FakeStore:
-    """Output of one run."""
+    """The logs of one run."""
 
     def __init__(self, *, run_bytes_max: int = 1 << 40, step_bytes_max: int = 1 << 40) -> None:
         self.run_bytes_max, self.step_bytes_max = run_bytes_max, step_bytes_max

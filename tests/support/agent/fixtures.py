@@ -1,4 +1,4 @@
-"""Agents in this process, on a fake master."""
+"""Fixtures that start in-process agents connected to a fake master."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -54,7 +54,9 @@ def stop_agent(running: dict[AgentService, asyncio.Task[None]]) -> StopAgent:
 async def start_agent(
     master: FakeMaster, tmp_path: Path, running: dict[AgentService, asyncio.Task[None]]
 ) -> AsyncIterator[StartAgent]:
-    """Starts agents in this process, each connected on return; they are stopped after the test."""
+    """Yield a function that starts an in-process agent and waits until it connects. Agents are stopped after the
+    test.
+    """
     async with AsyncExitStack() as stack:
 
         async def start(runtime: str = "sandbox", **settings: object) -> AgentService:
@@ -79,7 +81,7 @@ async def start_agent(
 
 @pytest.fixture
 async def docker_agent(start_agent: StartAgent, engine: str) -> AsyncIterator[AgentService]:
-    """An agent on the engine, which must have left nothing there when the test is over."""
+    """Yield a Docker agent, and assert after the test that it left nothing in the engine."""
     agent = await start_agent("docker", engine=engine)
     yield agent
     await nothing_left(engine, agent.agent_id)
@@ -87,5 +89,5 @@ async def docker_agent(start_agent: StartAgent, engine: str) -> AsyncIterator[Ag
 
 @pytest.fixture(autouse=True)
 def no_wait_for_a_release(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The master of these tests never releases a run, so an agent that stops need not wait for that."""
+    """Let a stopping agent skip the wait for run releases, which the fake master never sends."""
     monkeypatch.setattr("pistage.agent.service._TIDY_S", 0.0)

@@ -1,4 +1,4 @@
-"""A secret with many special characters, and what the masker makes of a stream."""
+"""Helpers for secret masking tests: a secret with many special characters, and a reference masker."""
 
 import functools
 import itertools
@@ -17,7 +17,7 @@ def masked(secrets: Sequence[str], pieces: Sequence[bytes]) -> bytes:
 
 
 def oracle(secrets: Sequence[str], text: bytes) -> bytes:
-    """The definition: from the left, the longest spelling that begins here, else one byte."""
+    """Mask by the specification: from the left, take the longest encoding that starts here, or else one byte."""
     encodings = sorted({one for secret in secrets for one in encodings_of(secret)}, key=len, reverse=True)
     out, at = b"", 0
     while at < len(text):

@@ -1,4 +1,4 @@
-"""Reading what a shell prints."""
+"""Reads the output of a debug shell."""
 
 from contextlib import aclosing
 
@@ -6,7 +6,7 @@ from pistage.client.shells.session import ShellSession
 
 
 async def read_until(shell: ShellSession, text: bytes) -> bytes:
-    """Read until it has printed this text."""
+    """Read until the shell has printed `text`."""
     printed = b""
     async with aclosing(shell.output()) as output:
         async for _, data in output:

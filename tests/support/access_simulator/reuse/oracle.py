@@ -1,4 +1,4 @@
-"""Decides from the truth alone whether a run may have the result that it was given."""
+"""The oracle for task reuse: decides from the ground truth alone whether a run may use the result that it received."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from tests.support.raft_simulator.violation import Violation
 
 
 class ResultOracle:
-    """`executions` has what the agent has run. `reached` counts hits, and misses that one invariant alone explains."""
+    """Checks reuse hits.
+
+    `executions` has the executed tasks; `reached` counts hits, and misses caused by exactly one invariant.
+    """
 
     def __init__(self, oracle: Oracle) -> None:
         self._oracle, self._forge, self.reached = oracle, oracle.forge, oracle.reached
@@ -33,7 +36,7 @@ class ResultOracle:
         self.reached["a hit with a cache"] += source.cache is not None
 
     def note_miss(self, run: Run) -> None:
-        """Count what the run would have got if one guard were missing."""
+        """Count the results that the run would have reused if one check were missing."""
         reasons = set()
         for source in self._passes_like(run):
             if len(broken := list(self._broken(run, source))) == 1:
@@ -45,7 +48,7 @@ class ResultOracle:
         self.reached.update(f"a miss {reason}" for reason in reasons)
 
     def check_untrusted_end(self, task: Execution, before: object, after: object) -> None:
-        """`before` and `after` are the results of its project."""
+        """Check that an untrusted task did not change its project's stored results, given as `before` and `after`."""
         end = "success" if task.has_passed else "failure"
         if before != after:
             raise Violation("untrusted-changes", f"the {end} of {self._kind_of(task.run)} has changed the results")
@@ -59,7 +62,7 @@ class ResultOracle:
         return [one for one in self.executions.values() if one.has_passed and one.codes == run.codes]
 
     def _broken(self, run: Run, source: Execution) -> Iterator[str]:
-        """The invariants that fall if `run` gets this result."""
+        """Yield the invariants that are violated if `run` reuses this result."""
         tasks = list(_with_caches(source))
         makers, defaults = [one.run for one in tasks], self._forge.default_refs
         pushes = [one.push for one in makers if one.push and run.push]
@@ -72,7 +75,7 @@ class ResultOracle:
             "submitted": all((one.push is None) == (run.push is None) for one in makers),
             "repository": all(one.addition == run.addition for one in makers if one.push and run.push)
             and all(one.repository_id == run.push.repository_id for one in pushes),
-            # A cache may be of the branch that was the default when it was restored.
+            # A cache may come from the branch that was the default when it was restored.
             "ref": all(
                 one.ref in {run.push.ref, *(defaults if at else defaults[-1:])} for at, one in enumerate(pushes)
             ),
@@ -85,7 +88,8 @@ class ResultOracle:
 
     def _gets_secrets(self, task: Execution) -> bool:
         try:
-            Oracle(self._forge).check_secrets(task, task.values)  # which counts for itself
+            # A separate oracle, so that the counters are unaffected.
+            Oracle(self._forge).check_secrets(task, task.values)
         except Violation:
             return False
         return True
@@ -107,5 +111,5 @@ def _with_caches(task: Execution | None) -> Iterator[Execution]:
 
 
 def _is_action(run: Run) -> bool:
-    """Whether it is a run of the registered action itself, and not of a definition that calls or copies it."""
+    """Return whether the run is of the registered action itself, not of a pipeline file that calls or copies it."""
     return run.push is None and run.pipeline.own is None and run.name == run.pipeline.action

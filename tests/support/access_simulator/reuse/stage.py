@@ -1,4 +1,4 @@
-"""A stage that has each hit checked before the truth changes again."""
+"""An event executor that checks each reuse hit before the ground truth changes again."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _RESULTS = "SELECT key, ref, run_id FROM task_result WHERE key != '' ORDER BY ke
 
 
 class ReuseStage(Stage):
-    """The state tells only what was granted: which run got whose result."""
+    """A `Stage` that reads from the master's state only which run reused which result."""
 
     def __init__(self, cluster: Cluster, forge: ExploredForge, projects: list[Project]) -> None:
         super().__init__(cluster, forge, projects)
@@ -35,7 +35,7 @@ class ReuseStage(Stage):
         await self._check_hits()
 
     async def execute(self, run: Run, *, is_broken: bool = False) -> Execution:
-        """A task that may pause does."""
+        """Execute a task, pausing it for debugging if it allows that."""
         if self.cluster.held[run.id].task.hold_s:
             self.results.paused.add(run)
             self.history.append(f"{self.label(run.id)} pauses")

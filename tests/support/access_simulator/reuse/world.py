@@ -1,4 +1,6 @@
-"""One history of tasks with `reuse`. A rival runs the very task that `main` or an action is about to run."""
+"""Generates one history of tasks with `reuse`, in which a rival runs the same task just before `main` or an action
+does.
+"""
 
 from __future__ import annotations
 
@@ -16,16 +18,16 @@ from tests.support.access_simulator.truth import MAIN, REPOSITORY, RULES, Code, 
 from tests.support.access_simulator.world import World
 
 Event = Callable[[], Awaitable[None]]
-_RELEASE, _LINT = "Release", "Lint"  # the one is started, and the other is called
+_RELEASE, _LINT = "Release", "Lint"  # the first is started directly, the second is called by pipelines
 _HOLD = {"hold_s": 600}
-_EVENTS_A_ROUND = 5  # so that a seed of the usual length has each rival
+_EVENTS_A_ROUND = 5  # so that a seed of the usual length covers every rival
 
 
 class ReuseWorld(World):
-    """It plays in rounds: a rival, perhaps other events, and then a push of the round's `_task` to the default branch.
+    """A history in rounds: a rival, possibly other events, then a push of the round's `_task` to the default branch.
 
-    The seed's number chooses the first rival, whom nothing disturbs, so each mutant has a seed that shows it at once.
-    Only the project `_home` keeps the repository: Git takes most of the time.
+    The seed number selects the first rival, which runs undisturbed, so each mutant has a seed that detects it at once.
+    Only the project `_home` keeps the repository, because Git takes most of the time.
     """
 
     stage_kind = ReuseStage
@@ -45,7 +47,7 @@ class ReuseWorld(World):
         return [*rivals, self.change_value, self.ask_for_secret, self.lose_main, self.swap_action, self.impersonate]
 
     async def play(self, events: int) -> None:
-        """Violation if an invariant falls."""
+        """Run the events, and raise `Violation` if an invariant is violated."""
         rng, stage, rivals = self._rng, self.stage, self.rivals()
         await self._set_up()
         rare = [self.retry, self.bind, self.accept, self.register, self.restart, self.replace_repository]
@@ -75,7 +77,7 @@ class ReuseWorld(World):
         return not self._is_calm and self._rng.random() < chance
 
     def _a_task(self) -> Pipeline:
-        """Mostly a new one, of which `main` has no result yet."""
+        """Choose a task, usually a new one for which `main` has no result yet."""
         if self._happens(0.25):
             return self._rng.choice(self._tasks[-3:])
         code = self._a_code(self._a_developer(), "plain", "of-repository", "of-main", is_guarded=True)
@@ -84,20 +86,20 @@ class ReuseWorld(World):
         return self._tasks[-1]
 
     def _a_code(self, author: Person, *names: str, is_guarded: bool = False) -> Code:
-        """A task with `reuse` has neither an identity nor an approval."""
+        """Create a step for a task with `reuse`, which can have neither an identity token nor an approval."""
         code = super()._a_code(author, *names, is_guarded=is_guarded)
         code.secrets = (self._rng.choice(names),) if names and self._happens(0.4) else ()
         code.wants_identity = False
         return code
 
     def _use_task(self, *secrets: str, has_cache: bool = False) -> None:
-        """Go on with a new task that has these secrets and no action."""
+        """Switch to a new task with these secrets and no action."""
         code = self._a_code(self._a_developer(), is_guarded=True)
         code.secrets, code.has_cache = secrets, code.has_cache or has_cache
         self._task = replace(self._task, own=code, action="")
 
     def _an_editor(self) -> Person:
-        """Of both projects, and an admin of neither."""
+        """Return a user who is an editor of both projects and an admin of neither."""
         return next(one for one in self._people if set(one.roles.values()) == {"editor"})
 
     def _newest(self) -> Run:
@@ -106,7 +108,7 @@ class ReuseWorld(World):
     # --- the agent ---------------------------------------------------------------------------------------------------
 
     async def work(self, *, is_broken: bool = False) -> None:
-        """Forks are admitted. A few tasks fail, and a few stay on the agent while other things happen."""
+        """Approve forks and execute tasks. A few fail, and a few stay on the agent during other events."""
         for run, task in await self.stage.waiting():
             await self.stage.approve(self._admin_of(run.project), run, task)
         await self.stage.receive_tasks()
@@ -129,11 +131,11 @@ class ReuseWorld(World):
         await self._push_task(self._forge.default_refs[-1])
 
     async def push_branch(self) -> None:
-        """Once the default branch is renamed, anybody can push a `main`."""
+        """Push the task to a non-default branch. After the default branch is renamed, that branch is `main`."""
         await self._push_task(BRANCHES + "topic" if self._forge.default_refs[-1] == MAIN else MAIN)
 
     async def push_tag(self) -> None:
-        """The first has the name of the default branch."""
+        """Push the task as a tag. The first tag has the name of the default branch."""
         name = TAGS + self._forge.default_refs[-1].removeprefix(BRANCHES)
         await self._push_task(f"{TAGS}v{self.stage.now}" if name in self._forge.refs else name)
 
@@ -142,12 +144,12 @@ class ReuseWorld(World):
         await self._deliver_some()
 
     async def open_fork(self) -> None:
-        self._task = replace(self._task, action="")  # an untrusted run finds none
+        self._task = replace(self._task, action="")  # untrusted runs cannot use registered actions
         self._forge.open_fork(self._stranger, self._task)
         await self._deliver_some()
 
     async def lose_main(self) -> None:
-        """The default branch is renamed. Another `main` gets its secret, and is replaced between two polls."""
+        """Rename the default branch. A new `main` gets its secret, and is replaced between two polls."""
         self._use_task("of-main")
         if self._forge.default_refs[-1] == MAIN:
             await super().lose_main()
@@ -158,7 +160,7 @@ class ReuseWorld(World):
         await self.poll()
 
     async def add_again(self) -> None:
-        """The same repository. What began before the removal may end after it."""
+        """Remove the repository and add it again. Tasks that started before the removal may finish after it."""
         await self.push_main()
         if not self._happens(0.3):
             await self.work()
@@ -169,7 +171,10 @@ class ReuseWorld(World):
         await self._play(self.push_main, self._add_again)
 
     async def impersonate(self) -> None:
-        """No task asks for a secret meanwhile, which would have to wait for the provider."""
+        """Put another repository at the path.
+
+        Meanwhile no task requests a secret, since that would wait for the provider.
+        """
         await self._finish_work()
         self._use_task()
         with self._forge.impersonated():
@@ -188,7 +193,7 @@ class ReuseWorld(World):
         await self._deliver_some()
 
     async def _deliver_some(self) -> None:
-        """The masters learn of each change at once, so the truth knows what their default branch is."""
+        """Notify the masters of each change at once, so that the ground truth knows their default branch."""
         if not self._happens(0.2):
             self._forge.outbox.clear()
         await self._deliver_all()
@@ -197,13 +202,13 @@ class ReuseWorld(World):
     # --- runs of commits ---------------------------------------------------------------------------------------------
 
     async def start_by_hand(self) -> None:
-        """`main` has no result, and a runner starts it, mostly with an input."""
+        """Start `main` manually as a runner while it has no result, usually with an input."""
         self._task = replace(self._task, manual="variable")
         await self.break_main()
         await self._start_on_main(0, "" if self._happens(0.3) else "other")
 
     async def start_stray(self) -> None:
-        """An untrusted run on the default branch: of a commit that never was its head."""
+        """Start an untrusted run on the default branch, at a commit that never was its tip."""
         self._task = replace(self._task, action="", manual="variable")
         self._forge.push_two(self._a_developer(), self._forge.default_refs[-1], self._task, self._a_task())
         await self._deliver_some()
@@ -231,7 +236,7 @@ class ReuseWorld(World):
         await self._retry_newest(_HOLD)
 
     async def break_fork(self) -> None:
-        """The task of a fork fails although `main` has its result: a retry does not look for one."""
+        """Fail a fork's task although `main` has a result for it, using a retry, which skips reuse."""
         self._use_task()
         await self._play(self.push_main, self.open_fork)
         await self._retry_newest({})
@@ -245,7 +250,9 @@ class ReuseWorld(World):
     # --- secrets -----------------------------------------------------------------------------------------------------
 
     async def ask_for_secret(self) -> None:
-        """`main` has a result with its secret, which a branch asks for. A fork asks for one of the repository."""
+        """Let a branch and a fork run tasks whose results `main` produced with a branch-bound or repository-bound
+        secret.
+        """
         for name, rival in (("of-main", self.push_branch), ("of-repository", self.open_fork)):
             self._use_task(name)
             await self._play(self.push_main, rival)
@@ -262,12 +269,12 @@ class ReuseWorld(World):
     # --- submitted runs ----------------------------------------------------------------------------------------------
 
     async def submit(self) -> None:
-        """The task under the name that the runs of the repository have."""
+        """Submit the task under the name of the repository's runs."""
         self._task = replace(self._task, manual="", reuse="nothing")
         await self._submit(self._home, self._task, {"name": f"{REPOSITORY}/Ship"})
 
     async def submit_twice(self) -> None:
-        """Then as an untrusted run, and in the other project."""
+        """Submit the task, then again as an untrusted run and in the other project."""
         self._use_task(*["plain"] * self._happens(0.5))
         for project, is_untrusted in (
             (self._home, False),
@@ -279,7 +286,7 @@ class ReuseWorld(World):
             await self.work()
 
     async def submit_untrusted(self) -> None:
-        """An untrusted run comes first, and stores a cache. Later one fails beside the result of a trusted run."""
+        """Let an untrusted run store a cache first. Later, one fails while a trusted run's result exists."""
         self._use_task(has_cache=True)
         for options in ({"untrusted": True}, {}, {"untrusted": True, "fresh": True}, {}):
             await self._submit(self._home, self._task, **options)
@@ -295,14 +302,14 @@ class ReuseWorld(World):
     # --- actions -----------------------------------------------------------------------------------------------------
 
     async def race_action(self) -> None:
-        """An editor submits the task of a new action under its name. Then the action runs twice."""
+        """Submit a new action's task under the action's name as an editor, then run the action twice."""
         await self._register(self._admin_of(self._home), self._home, _RELEASE)
         await self._submit_look_alike(self._home.actions[_RELEASE])
         await self.work()
         await self._play(self.start_action, self.start_action)
 
     async def swap_action(self) -> None:
-        """An editor deletes an action while its task waits. An admin registers the same text again."""
+        """Delete an action as an editor while its task waits, then register the same source again as an admin."""
         home, editor, admin = self._home, self._an_editor(), self._admin_of(self._home)
         poison, code = self._a_code(editor), self._a_code(admin, is_guarded=True)
         poison.has_cache, code.has_cache, code.action = True, True, _RELEASE
@@ -320,7 +327,7 @@ class ReuseWorld(World):
         self._note(await self._call(who, "POST runs", home, body={"action": _RELEASE}), home, Pipeline(_RELEASE), who)
 
     async def call_unaccepted(self) -> None:
-        """`main` calls an editor's action, and stores a cache. Then a task without that action asks for the cache."""
+        """Let `main` call an editor's action and store a cache, which a task without that action then requests."""
         self._use_task(has_cache=True)
         await self._register(self._an_editor(), self._home, _LINT)
         for action in (_LINT, ""):

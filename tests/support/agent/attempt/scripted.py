@@ -1,4 +1,4 @@
-"""An attempt on a runtime whose commands do what the test says."""
+"""Runs a task attempt on a fake runtime whose commands the test scripts."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -21,7 +21,7 @@ Deed = Callable[[], Awaitable[object] | None]
 
 
 class Machine:
-    """A runtime whose commands do what the test says, and else succeed; what does not end is ended by a signal."""
+    """A fake runtime. Commands succeed unless the test scripts them; one that does not exit is stopped by a signal."""
 
     name, is_lasting, trouble = "fake", True, ""
 
@@ -30,7 +30,7 @@ class Machine:
         self.does: dict[str, Deed] = {}
         self.codes: dict[str, int] = {}
         self.pulls = AttemptPulls()
-        self.start_s = 0.0  # that a container takes
+        self.start_s = 0.0  # startup time of a container
 
     def notes(self, _: object) -> tuple[str, ...]:
         return ()
@@ -85,14 +85,14 @@ class Process:
 
 
 class Silence(Outbox):
-    """Nothing is printed here, so no master need be asked for what it has."""
+    """An outbox for steps that print nothing, so it never queries a master."""
 
     async def kept(self, key: StreamKey) -> None:
         pass
 
 
 class Attempt:
-    """One attempt in a journal, seen through by one agent after another."""
+    """One journaled attempt, which successive agents resume."""
 
     def __init__(self, directory: Path, work: Task) -> None:
         self.directory, self.assign = directory, an_assign(work)

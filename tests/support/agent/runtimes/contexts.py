@@ -1,4 +1,4 @@
-"""What tests of runtimes share: a task with other contexts, and a client of the engine."""
+"""Helpers for runtime tests: changing a task's contexts, and a Docker engine client."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -20,5 +20,5 @@ async def client_of(address: str) -> AsyncIterator[Engine]:
 
 
 def with_contexts(base: Task, **changes: Any) -> Task:
-    """The task with each context changed."""
+    """Return the task with `changes` applied to each context."""
     return replace(base, contexts=tuple(replace(context, **changes) for context in base.contexts))

@@ -1,4 +1,4 @@
-"""An image whose tag moves, in a registry that can hang or refuse."""
+"""An image tag that a test can move, in a registry that can hang or reject requests."""
 
 import asyncio
 import tarfile
@@ -24,7 +24,7 @@ def _shell() -> Layer:
 
 @dataclass
 class MovingTag:
-    """The file /version of the image has the version that was pushed."""
+    """A movable image tag. The image's file /version contains the pushed version."""
 
     registry: FakeRegistry
     repository: str
@@ -48,7 +48,7 @@ class MovingTag:
         return digest_of(self.registry.contents[self.repository, "latest"])
 
     def fail(self, status: int | None) -> None:
-        """Answer each lookup with this status, or with None never."""
+        """Respond to each lookup with this status, or never if it is None."""
 
         async def answer(request: web.BaseRequest) -> web.Response:
             while status is None and request.transport is not None and "latest" in self.registry.instead:  # noqa: ASYNC110 - no event marks a closed connection

@@ -1,6 +1,6 @@
-"""What happens to networks of the runtime `oci`, as a program: `python -m … STORY DIRECTORY`, on a machine of its own.
+"""Network scenarios for the `oci` runtime, run on an isolated machine with `python -m … STORY DIRECTORY`.
 
-A container is a program in the namespace of an endpoint. A story ends with an AssertionError where it goes wrong.
+A process in an endpoint's namespace represents a container. A failed scenario ends with an AssertionError.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ async def agent(directory: Path, **settings: object) -> AsyncIterator[Site]:
 
 
 class Resolver(asyncio.DatagramProtocol):
-    """Answers each question for an IPv4 address with OUTSIDE."""
+    """A DNS server that resolves every IPv4 query to `OUTSIDE`."""
 
     def connection_made(self, transport: asyncio.DatagramTransport) -> None:  # type: ignore[override]  # as documented
         self._transport = transport
@@ -74,7 +74,7 @@ class Resolver(asyncio.DatagramProtocol):
 
 
 async def serve_machine() -> None:
-    """Greet at each address of the machine, and resolve names on loopback."""
+    """Send a greeting on each address of the machine, and serve DNS on loopback."""
 
     def greet(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"hello\n")
@@ -104,7 +104,7 @@ async def reach(directory: Path) -> None:
 
         assert await site.reaches(alone, OUTSIDE)
         assert await site.reaches(web, OUTSIDE)
-        # slirp4netns has two addresses that can stand for the machine's loopback.
+        # slirp4netns has two addresses that can map to the machine's loopback.
         for address in ("127.0.0.1", "10.213.0.2", forwarder_of(client)):
             assert not await site.reaches(client, address)
         assert OUTSIDE in await site.run(client, "nslookup", "-type=a", "server.example.test", forwarder_of(client))
@@ -142,7 +142,9 @@ async def restart(directory: Path) -> None:
 
 
 async def closed(directory: Path) -> None:
-    """For a machine that has no way out to give: neither by the settings, nor for want of /dev/net/tun."""
+    """Check containers without outbound access, whether it is disabled in the settings or /dev/net/tun is
+    unavailable.
+    """
     for is_wanted in (True, False):
         async with agent(directory, oci_outbound=is_wanted) as site:
             web, client = await site.attach("web", ("net", ())), await site.attach("client", ("net", ()))
@@ -154,7 +156,7 @@ async def closed(directory: Path) -> None:
 
 
 async def crowd(directory: Path) -> None:
-    """More containers than slirp4netns remembers at once."""
+    """Attach more containers than slirp4netns tracks at once."""
     async with agent(directory) as site:
         endpoints = await asyncio.gather(*(site.attach(f"c{number}") for number in range(24)))
         assert len({endpoint.address for endpoint in endpoints}) == len(endpoints)
@@ -162,7 +164,7 @@ async def crowd(directory: Path) -> None:
 
 
 async def mounts(directory: Path) -> None:
-    """The sandbox of slirp4netns unmounts all that it was started with."""
+    """Check that mounts survive the slirp4netns sandbox, which unmounts everything that it inherits."""
     outer = directory / "outer"
     for point in (outer, outer / "inner"):
         point.mkdir(parents=True)

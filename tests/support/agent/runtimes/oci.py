@@ -1,4 +1,6 @@
-"""Agents of the runtime `oci`, with the engine's test images, which must leave nothing on the machine."""
+"""Starts agents with the `oci` runtime and the engine's test images, and checks that they leave no containers
+behind.
+"""
 
 import os
 import shutil
@@ -19,25 +21,25 @@ from tests.support.oci_images import engine_images
 from tests.support.ordinary_user import as_ordinary_user
 from tests.support.waiting import until
 
-#: A parameter of a fixture. The engine only gives the images.
+#: A fixture parameter. The Docker engine only supplies the images.
 ON_OCI = pytest.param("oci", marks=pytest.mark.engine)
 ON_OCI_BY_NIGHT = nightly.only(ON_OCI)
 
 
 def oci_settings(*images: str) -> dict[str, Any]:
-    """The settings of such an agent, whose containers have no way out. Skips the test without runc, but fails in CI."""
+    """Return the settings of an `oci` agent without outbound network. Without runc, skip the test (fail in CI)."""
     if not find_programs():
         (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("runc is not installed")
     return {"runtime": "oci", "oci_outbound": False, **engine_images(*images)}
 
 
 def oci_flags(*images: str) -> tuple[str, ...]:
-    """The same as options of `pistage serve`."""
+    """Return `oci_settings` as options of `pistage serve`."""
     return tuple(flags_of(oci_settings(*images)))
 
 
 def containers_in(data_dir: Path) -> list[Path]:
-    """The directories of attempts, and what runc knows of containers."""
+    """Return the attempt directories and runc's container state directories."""
     return [*data_dir.glob("oci/attempts/*"), *data_dir.glob("oci/runc-*/*")]
 
 
@@ -47,7 +49,10 @@ async def no_containers_left(data_dir: Path) -> None:
 
 @asynccontextmanager
 async def leaving_nothing(data_dir: Path) -> AsyncIterator[None]:
-    """After the block the agent must remove all its containers. Those that stay are killed: they outlive any agent."""
+    """Assert that the agent removes all its containers after the block.
+
+    Leftovers are killed, since they would outlive it.
+    """
     try:
         yield
         await no_containers_left(data_dir)
@@ -62,7 +67,7 @@ async def leaving_nothing(data_dir: Path) -> AsyncIterator[None]:
 async def an_oci_agent(
     start_agent: StartAgent, tmp_path: Path, *images: str, **settings: object
 ) -> AsyncIterator[AgentService]:
-    """An agent in this process, with its files in `tmp_path`/agent."""
+    """Yield an in-process `oci` agent with its files in `tmp_path`/agent."""
     async with leaving_nothing(tmp_path / "agent"):
         yield await start_agent(**oci_settings(*images) | settings)
 
@@ -71,7 +76,7 @@ async def an_oci_agent(
 async def an_agent_on(
     runtime: str, start_agent: StartAgent, engine: str, tmp_path: Path, *images: str
 ) -> AsyncIterator[AgentService]:
-    """That, or an agent of the engine, for what holds on both."""
+    """Yield an `oci` or Docker agent, for tests that apply to both runtimes."""
     if runtime == "oci":
         async with an_oci_agent(start_agent, tmp_path, *images) as agent:
             yield agent
@@ -84,7 +89,7 @@ async def an_agent_on(
 async def an_oci_process(
     master: FakeMaster, home: Path, *, is_root: bool = True, has_subordinate_ids: bool = True, **more: object
 ) -> AsyncIterator[AgentProcess]:
-    """An agent in a process of its own, with its files in `home`/agent; root's, or an ordinary user's."""
+    """Yield an `oci` agent process with its files in `home`/agent, run by root or by an unprivileged user."""
     settings = oci_settings() | {"data_dir": home / "agent", "masters": [master.url], "stop_grace": 5.0} | more
     prefix = [] if is_root else as_ordinary_user(home, has_subordinate_ids=has_subordinate_ids)
     if not is_root:

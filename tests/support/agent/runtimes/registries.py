@@ -1,4 +1,4 @@
-"""The real registry program on loopback, and a service that gives tokens for it."""
+"""Runs a real Docker registry on loopback, and a token service for it."""
 
 import base64
 import json
@@ -26,7 +26,7 @@ BASIC = f"Basic {base64.b64encode(f'{USER}:{PASSWORD}'.encode()).decode()}"
 
 @contextmanager
 def a_registry(home: Path, *, auth: dict[str, Any] | None = None, tls: Path | None = None) -> Iterator[str]:
-    """The address of a registry that listens. Those with the same `home` have the same images."""
+    """Start a registry and yield its address. Registries with the same `home` share their images."""
     program = shutil.which("docker-registry")
     if program is None:
         pytest.skip("no docker-registry; scripts/engine install")
@@ -51,13 +51,13 @@ def a_registry(home: Path, *, auth: dict[str, Any] | None = None, tls: Path | No
 
 
 def with_passwords(home: Path) -> dict[str, Any]:
-    """The `auth` of a registry that knows USER."""
+    """Return a registry's `auth` settings with a password for `USER`."""
     (home / "htpasswd").write_text(HTPASSWD + "\n")
     return {"htpasswd": {"realm": "test", "path": str(home / "htpasswd")}}
 
 
 class TokenService:
-    """As on Docker Hub: everybody may pull from `library/`, and USER everything."""
+    """A token service like Docker Hub's: anyone may pull from `library/`, and `USER` has full access."""
 
     def __init__(self, home: Path, port: int) -> None:
         self._signer = trustme.CA()

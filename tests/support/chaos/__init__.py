@@ -1,1 +1,4 @@
-"""Real masters and agents under faults: what was acknowledged is there and done exactly once, on every master alike."""
+"""Chaos tests: real master and agent processes under faults. Run them with `scripts/chaos`.
+
+They check that acknowledged work is never lost and runs exactly once, and that all masters agree.
+"""

@@ -1,4 +1,4 @@
-"""`python -m tests.support.chaos [PRESET]`: see scripts/chaos."""
+"""The command line of the chaos tests: `python -m tests.support.chaos [PRESET]`. See scripts/chaos."""
 
 from __future__ import annotations
 

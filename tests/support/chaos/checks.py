@@ -1,4 +1,4 @@
-"""What must hold at the end, by what the masters say, by their files, and by what the steps themselves left behind."""
+"""The final checks of a chaos session, based on the masters' responses and files and on the traces that steps left."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _STATES_LEFT = ("pending", "queued", "running")
 
 @dataclass(slots=True)
 class Findings:
-    """What is wrong, and what was counted on the way."""
+    """The violations and statistics that the final checks found."""
 
     violations: list[str] = field(default_factory=list)
     runs: int = 0
@@ -30,11 +30,11 @@ class Findings:
     attempts: Counter[str] = field(default_factory=Counter)  # by state
     applied_index: int = 0
     tables: str = ""  # the hash of all tables, equal on every master
-    idle_s: float = 0.0  # the longest time in which no step was started although runs waited
+    idle_s: float = 0.0  # longest time without a step start while runs were waiting
 
 
 async def until_quiet(group: Group, watch: Watch, timeout_s: float) -> None:
-    """Wait until every run has ended and all masters are at the same index; AssertionError if that never comes."""
+    """Wait until all runs have finished and all masters are at the same index, or raise AssertionError."""
     deadline = time.monotonic() + timeout_s
     await until(lambda: _no_run_is_left(group), timeout_s)
     before: set[object] = set()
@@ -47,7 +47,7 @@ async def until_quiet(group: Group, watch: Watch, timeout_s: float) -> None:
         before = indexes if is_whole else set()
         if time.monotonic() > deadline:
             raise AssertionError(f"the masters do not come to rest at one index: {found}")
-        await asyncio.sleep(1.0)  # long enough for what is on its way to arrive
+        await asyncio.sleep(1.0)  # long enough for messages in flight to arrive
 
 
 async def _no_run_is_left(group: Group) -> bool:
@@ -59,7 +59,7 @@ async def _no_run_is_left(group: Group) -> bool:
 
 
 def check_files(group: Group, acknowledged: Mapping[str, str], side_file: Path) -> Findings:
-    """After every master was killed: their states against each other, and one against what was acknowledged."""
+    """Compare the states of the killed masters with each other, and one of them with the acknowledged submissions."""
     findings = Findings()
     try:
         states = {name: _copied(group, name) for name in group.masters}
@@ -76,7 +76,7 @@ def check_files(group: Group, acknowledged: Mapping[str, str], side_file: Path) 
 
 
 def _copied(group: Group, name: str) -> Path:
-    """The state of a master that does not run, as its next start would find it."""
+    """Copy the state of a stopped master, as its next start would find it."""
     raft = opened_copy(group.data_dir(name) / "raft.db", group.directory / f"{name}-raft.db")
     generation = raft.execute("SELECT generation FROM node").fetchone()[0]
     raft.close()
@@ -86,7 +86,7 @@ def _copied(group: Group, name: str) -> Path:
 
 
 def opened_copy(path: Path, target: Path) -> sqlite3.Connection:
-    """A copy, with its write-ahead log: opening the file itself would change it."""
+    """Open a copy of a database and its write-ahead log, because opening the original would change it."""
     for suffix in ("", "-wal"):
         target.with_name(target.name + suffix).unlink(missing_ok=True)
         if (source := path.with_name(path.name + suffix)).exists():
@@ -102,7 +102,7 @@ def _position(path: Path) -> tuple[int, str]:
 
 
 def tables_hash(path: Path) -> str:
-    """Of every row of every table, whatever the order they lie in."""
+    """Hash every row of every table, independently of row order."""
     hashes = _table_hashes(path)
     return hashlib.sha256(json.dumps(hashes, sort_keys=True).encode()).hexdigest()[:16]
 
@@ -127,7 +127,7 @@ def _parted_tables(states: Mapping[str, Path]) -> Iterator[str]:
 
 
 def executions_in(side_file: Path) -> dict[str, list[tuple[str, int]]]:
-    """By key: run and fence of each time that a step was really carried out."""
+    """Return the run and fence of each actual step execution, by submission key."""
     found: dict[str, list[tuple[str, int]]] = defaultdict(list)
     if side_file.exists():
         for line in side_file.read_text(encoding="utf-8").splitlines():
@@ -165,7 +165,7 @@ def check_runs(
 
 
 def _longest_idle_s(db: sqlite3.Connection) -> float:
-    """The longest time between two starts of attempts in which the later one's run was waiting."""
+    """Return the longest time between two attempt starts during which the later attempt's run was waiting."""
     longest, before = 0, None
     rows = db.execute(
         "SELECT run.created_at, MIN(attempt.started_at) AS at FROM run JOIN attempt ON attempt.run_id = run.id"
@@ -181,7 +181,10 @@ def _longest_idle_s(db: sqlite3.Connection) -> float:
 def wrong_with(
     state: str | None, run_id: str, attempts: list[tuple[int, str]], executions: list[tuple[str, int]]
 ) -> Iterator[str]:
-    """More than one execution is right only where the state says that the attempt before was lost."""
+    """Yield the violations of one submission.
+
+    A repeated execution is valid only if the previous attempt is recorded as lost.
+    """
     if state != "succeeded":
         yield f"its run {run_id} is {state}, not succeeded: attempts {attempts}"
     good = [fence for fence, how in attempts if how == "succeeded"]

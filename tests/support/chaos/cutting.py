@@ -1,7 +1,8 @@
-"""Agents that are cut off, stopped or killed under what they run: when the old execution ends, when the new one starts.
+"""Chaos trials that partition, pause or kill a busy agent, and time the end of the old execution and the start of the
+new.
 
-Each trial is one task on one of two agents. With `on_partition: kill` the old execution's last sign comes before the
-new one's start, as long as the agent lives; with `continue` both run. In every case one result counts.
+Each trial runs one task on one of two agents. With `on_partition: kill`, the old execution's last sign of life precedes
+the new one's start, as long as the agent is alive; with `continue`, both run. In every case only one result counts.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ SHAPE: Final = Shape(
 )
 _STARTS_WITHIN_S = 120.0
 _ENDS_WITHIN_S = 120.0
-_BOTH_RUN_S = 0.3  # for so long, after the new one's start, the old one must have gone on to be said to overlap
+_BOTH_RUN_S = 0.3  # the old execution must outlast the new one's start by this much to count as overlapping
 
 
 # --- what is done to the agent ---------------------------------------------------------------------------------------
@@ -36,7 +37,7 @@ _BOTH_RUN_S = 0.3  # for so long, after the new one's start, the old one must ha
 
 @dataclass(frozen=True, slots=True)
 class Harm:
-    """`do` is over when the harm is done, `mend` when it is undone; `overlaps`: the agent cannot act meanwhile."""
+    """An agent fault. `do` injects it and `mend` repairs it; `overlaps` means that the agent cannot act meanwhile."""
 
     about: str
     do: Callable[[Scene, str], Awaitable[None]]
@@ -65,7 +66,7 @@ async def _from_leader(scene: Scene, agent: str) -> None:
 
 
 async def _with_leader(scene: Scene, agent: str) -> None:
-    """The agent and the leader on one side, all others on the other one."""
+    """Partition the agent and the leader from all other nodes."""
     near = [await scene.group.leader(), agent]
     for far in [*scene.group.masters, *scene.group.agents]:
         for one in near:
@@ -79,7 +80,7 @@ async def _heal(scene: Scene, agent: str) -> None:
 
 
 async def _stop_a_little(scene: Scene, agent: str) -> None:
-    """For longer than the lease and shorter than the leader's patience."""
+    """Pause the agent for longer than its lease but shorter than the leader's timeout."""
     scene.group.pause(agent)
     await asyncio.sleep(scene.chance.uniform(1.2, 2.0) * LEASE_S)
     scene.group.resume(agent)
@@ -127,7 +128,9 @@ KILLED: Final = Harm("kill -9, started, cut", _kill_while_cut, _heal)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trial:
-    """Seconds from the harm to the old one's last sign, and to the new one's start; from the mending to the old end."""
+    """A trial's timings in seconds: from the fault to the old execution's last sign and the new one's start, and from
+    the repair to the old one's end.
+    """
 
     kind: str
     old_s: float
@@ -136,12 +139,12 @@ class Trial:
 
     @property
     def gap_s(self) -> float:
-        """From the old one's last sign to the new one's start; less than nothing where both ran."""
+        """Return the time from the old execution's last sign to the new one's start; negative if they overlapped."""
         return self.new_s - self.old_s
 
 
 class _Course:
-    """One task, from its submission to the end that counts."""
+    """Follows one task from its submission to its final result."""
 
     def __init__(self, scene: Scene, client: Client, directory: Path) -> None:
         self._scene, self._group, self._client = scene, scene.group, client
@@ -149,21 +152,21 @@ class _Course:
         self._run_id = ""
 
     async def begin(self, on_partition: str, *, is_stubborn: bool) -> Signs:
-        """Submit it; what it shows once it runs."""
+        """Submit the task, and return its signs of life once it runs."""
         self._directory.mkdir(parents=True)
         definition = {
             "name": "Witness",
             "image": "busybox",
             "run": witness.script(self._directory, is_stubborn=is_stubborn),
             "on_partition": on_partition,
-            "retry": {"limit": 3, "on": "lost", "backoff": {"initial": "10ms"}},  # as soon as can be
+            "retry": {"limit": 3, "on": "lost", "backoff": {"initial": "10ms"}},  # retry as soon as possible
         }
         run = await self._client.submit_run({"definition": json.dumps(definition)})
         self._run_id = run["id"]
         return await self.execution(0)
 
     async def execution(self, number: int) -> Signs:
-        """The first, the second …; waits for it."""
+        """Wait for the execution with this zero-based number, and return its signs."""
 
         def there() -> Signs | None:
             found = witness.seen(self._directory)
@@ -173,7 +176,7 @@ class _Course:
         return found
 
     def now(self, signs: Signs) -> Signs:
-        """What that execution has left by now."""
+        """Return the current signs of the same execution."""
         return next(one for one in witness.seen(self._directory) if one.fence == signs.fence)
 
     def tell_to_end(self, signs: Signs) -> None:
@@ -183,14 +186,16 @@ class _Course:
         await until(lambda: not signs.is_alive, _ENDS_WITHIN_S)
 
     async def ended(self) -> None:
-        """Wait for the run's end."""
+        """Wait until the run finishes."""
         await until(self._is_over, _ENDS_WITHIN_S)
 
     async def _is_over(self) -> bool:
         return (await self._client.fetch_run(self._run_id))["finished_at"] is not None
 
     async def settle(self, old: Signs, new: Signs) -> None:
-        """Everything is whole again: one result counts, what was lost stayed lost, nothing runs or is remembered."""
+        """After recovery, check that one result counts, lost attempts stay lost, and no process or journal entry
+        remains.
+        """
         await self.ended()
         await until(self._group.is_whole, 240.0)
         await until(lambda: not any(one.is_alive for one in witness.seen(self._directory)), _ENDS_WITHIN_S)
@@ -204,11 +209,12 @@ class _Course:
 
 
 async def kill_trial(scene: Scene, client: Client, directory: Path, harm: Harm) -> Trial:
-    """`on_partition: kill`: nothing of the old execution once the new one has started, if the agent could act."""
+    """Check `on_partition: kill`: if the agent can act, the old execution stops before the new one starts."""
     course = _Course(scene, client, directory)
     is_stubborn = scene.chance.random() < 0.5
     old = await course.begin("kill", is_stubborn=is_stubborn)
-    await asyncio.sleep(scene.chance.uniform(0.1, 1.2))  # at any time between two heartbeats, and two looks at them
+    # A random point between two heartbeats, and between two heartbeat checks.
+    await asyncio.sleep(scene.chance.uniform(0.1, 1.2))
     harmed_s = now_s()
     await harm.do(scene, old.agent)
     new = await course.execution(1)
@@ -240,7 +246,9 @@ CONTINUED: Final = ("old ends first", "old still runs", "new ends first")
 
 
 async def continue_trial(scene: Scene, client: Client, directory: Path, harm: Harm, order: str) -> Trial:
-    """`on_partition: continue`: both run; the new one's result counts, whatever comes of the old one and when."""
+    """Check `on_partition: continue`: both executions run, and the new one's result counts however and whenever the old
+    one ends.
+    """
     course = _Course(scene, client, directory)
     old = await course.begin("continue", is_stubborn=scene.chance.random() < 0.5)
     await asyncio.sleep(scene.chance.uniform(0.1, 1.2))
@@ -261,7 +269,8 @@ async def continue_trial(scene: Scene, client: Client, directory: Path, harm: Ha
     await course.gone(old)
     removed_s = now_s() - mended_s
     if order != CONTINUED[2]:
-        await until(lambda: not scene.group.journal_bytes(old.agent), _ENDS_WITHIN_S)  # its result is refused by now
+        # Its result has been rejected by then.
+        await until(lambda: not scene.group.journal_bytes(old.agent), _ENDS_WITHIN_S)
         course.tell_to_end(new)
     await course.settle(old, new)
     trial = Trial(
@@ -286,7 +295,10 @@ def _told(trial: Trial) -> str:
 
 
 async def measure(scene: Scene, trials: int) -> list[str]:
-    """So many cuts with `kill`, of each kind in turn, and a fifth as many of everything else; the table."""
+    """Run `trials` partitions with `kill`, cycling through the kinds, and a fifth as many of each other fault.
+
+    Return the table.
+    """
     others = max(1, trials // 5)
     harms = [CUTS[n % len(CUTS)] for n in range(trials)]
     harms += [one for one in (STOPPED_A_LITTLE, STOPPED, KILLED) for _ in range(others)]
@@ -303,7 +315,9 @@ async def measure(scene: Scene, trials: int) -> list[str]:
 
 
 def table(done: Sequence[Trial], *, cuts: int) -> list[str]:
-    """Least, median and most of each kind, milliseconds; the first `cuts` trials once more, all together."""
+    """Format the minimum, median and maximum of each kind in milliseconds, plus a row for the first `cuts` trials
+    together.
+    """
     kinds = dict.fromkeys(trial.kind for trial in done)
     rows = [(kind, [trial for trial in done if trial.kind == kind]) for kind in kinds]
     rows.insert(len(CUTS), ("all of these cuts", list(done[:cuts])))

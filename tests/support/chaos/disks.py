@@ -1,6 +1,6 @@
-"""Disks that are slow, that fail, and that are full: what the system calls of one master meet, and a mount of its own.
+"""Disk faults for one master: slow fsync, failing fsync and a full disk.
 
-`strace` stands between a master and the kernel: it delays the calls that make data durable, or answers them with EIO.
+`strace` delays the master's fsync calls or makes them fail with EIO. The full disk is a small separate mount.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ async def _traced(pid: int, injection: str) -> AsyncIterator[None]:
     try:
         yield
     finally:
-        with contextlib.suppress(ProcessLookupError):  # it ends with whom it traces
+        with contextlib.suppress(ProcessLookupError):  # strace exits with the traced process
             tracer.terminate()
         await tracer.wait()
 
 
 async def slow_fsync(scene: Scene) -> None:
-    """Every flush of the leader's, or a follower's, takes longer for a while: 5 ms to 1 s."""
+    """Delay every fsync of the leader or a follower by 5 ms to 1 s for a while."""
     victim = await (scene.leader() if scene.chance.random() < 0.6 else scene.follower())
     with scene.harming(victim) as name:
         if name is None:
@@ -47,7 +47,7 @@ async def slow_fsync(scene: Scene) -> None:
 
 
 async def failing_fsync(scene: Scene) -> None:
-    """One flush fails with EIO: the master must end at once, with an error, and is started again."""
+    """Fail one fsync with EIO. The master must exit at once with an error, and is then restarted."""
     victim = await (scene.leader() if scene.chance.random() < 0.6 else scene.follower())
     with scene.harming(victim) as name:
         if name is None:
@@ -70,7 +70,7 @@ async def failing_fsync(scene: Scene) -> None:
 
 
 async def full_disk(scene: Scene) -> None:
-    """The disk of the one master that has a small one of its own is filled to the last byte, and freed later."""
+    """Completely fill the disk of the master that has a small disk, and free it later."""
     name = next((one for one in scene.group.masters if os.path.ismount(scene.group.data_dir(one))), None)
     assert name is not None, "full-disk needs a master with `small_disk`"
     with scene.harming(name) as taken:
@@ -93,7 +93,7 @@ async def full_disk(scene: Scene) -> None:
 
 
 def fill(ballast: Path) -> None:
-    """To the last byte of its file system."""
+    """Grow `ballast` until its file system is completely full."""
     with contextlib.suppress(OSError), ballast.open("wb", buffering=0) as file:
         for size in (1 << 20, 4096, 1):
             with contextlib.suppress(OSError):
@@ -110,7 +110,7 @@ async def _back(scene: Scene, name: str) -> None:
 
 @contextlib.contextmanager
 def small_disk(directory: Path, megabytes: int) -> Iterator[None]:
-    """A file system of its own at `directory`, as long as the block runs."""
+    """Mount a small file system at `directory` for the duration of the block."""
     directory.mkdir(parents=True)
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={megabytes}m", "tmpfs", directory], check=True)
     try:

@@ -1,4 +1,4 @@
-"""An engine that is stopped, or killed, and started again under containers that go on: `--live-restore`."""
+"""Docker engine faults: stops or kills and restarts an engine whose containers keep running (`--live-restore`)."""
 
 from __future__ import annotations
 
@@ -22,22 +22,24 @@ _BACK_S: Final = 1.0
 
 
 class LiveEngine(OwnEngine):
-    """Its containers run on while it is away."""
+    """A Docker engine whose containers keep running while it is down."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, "--live-restore")
 
     def shape(self) -> Shape:
-        """That of the trials, with this engine for the agent that has one."""
+        """Return the cluster layout of the log trials, with the Docker agent using this engine."""
         runtimes = dict(output.RUNTIMES)
         runtimes[output.DOCKER] = (*runtimes[output.DOCKER], "--engine", f"unix://{self.socket}")
         return replace(output.SHAPE, runtimes=runtimes)
 
     def harms(self) -> tuple[Harm, Harm]:
-        """What dockerd had read and not yet written is lost with it; so there may be gaps."""
+        """Return the engine faults. Logs may have gaps, because dockerd loses output that it has read but not
+        written.
+        """
 
         async def away(number: signal.Signals, seconds: float) -> None:
-            """Again and again: what a single absence costs depends on what dockerd was at."""
+            """Restart the engine repeatedly, because the effect of one outage depends on its timing."""
             for _ in range(max(1, round(seconds / (_AWAY_S + _BACK_S)))):
                 await asyncio.to_thread(self._end, number)
                 await asyncio.sleep(_AWAY_S)
@@ -58,10 +60,10 @@ class LiveEngine(OwnEngine):
 
 @asynccontextmanager
 async def a_live_engine() -> AsyncIterator[LiveEngine]:
-    """With images; removed with all it has."""
+    """Start an engine with the test images, and remove it with all its data afterwards."""
     engine = LiveEngine(
         Path(tempfile.mkdtemp(prefix="pistage-e-"))
-    )  # short: a socket's path has 108 characters at most
+    )  # short, because a socket path has at most 108 characters
     try:
         await engine.start()
         yield engine

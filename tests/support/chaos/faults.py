@@ -1,4 +1,7 @@
-"""The faults: each is a coroutine that harms some master, waits, and makes it good again. All chance is the seed's."""
+"""Master faults.
+
+Each is a coroutine that disrupts a master, waits and repairs it. The seed determines all random choices.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from tests.support.chaos.watch import Timeline
 
 @dataclass(slots=True)
 class Scene:
-    """What a fault has at hand. `hurt` keeps two faults from the same master."""
+    """The context that faults work in. `hurt` prevents two faults from hitting the same master."""
 
     group: Group
     chance: random.Random
@@ -30,13 +33,13 @@ class Scene:
         self.timeline.say(text)
 
     def fail(self, what: str) -> None:
-        """A violation."""
+        """Record a violation."""
         self.problems.append(what)
         self.timeline.say(f"VIOLATION: {what}")
 
     @contextmanager
     def harming(self, name: str | None) -> Iterator[str | None]:
-        """Of `name`, unless another fault is at it already."""
+        """Reserve the master `name` for a fault. Yield None if another fault already has it."""
         if name is None or name in self.hurt:
             yield None
             return
@@ -122,7 +125,7 @@ async def _pause(scene: Scene, victim: str | None, seconds: float, what: str) ->
 
 
 def _pause_s(chance: random.Random) -> float:
-    """0.2 to 30 s, mostly around an election's time: as many below 2.5 s as above it."""
+    """Choose a pause of 0.2 to 30 s with a median of 2.5 s, near the duration of an election."""
     return float(0.2 * 150 ** chance.random())
 
 
@@ -154,7 +157,7 @@ async def _cut(scene: Scene, victim: str | None, how: Callable[[Namespaces, str,
 
 
 async def partition(scene: Scene) -> None:
-    """The leader (or, once in three, a minority with it) away from the other masters; or from everybody."""
+    """Partition the leader (one time in three, with a minority) from the other masters, or from all nodes."""
 
     def both_ways(network: Namespaces, victim: str, others: Sequence[str]) -> str:
         if scene.chance.random() < 0.3:
@@ -172,7 +175,7 @@ async def partition(scene: Scene) -> None:
 
 
 async def partition_one_way(scene: Scene) -> None:
-    """What the leader, or a follower, sends to some others is lost, or what they send to it."""
+    """Drop the packets between the leader or a follower and some other masters, in one direction."""
 
     def one_way(network: Namespaces, victim: str, others: Sequence[str]) -> str:
         some = scene.chance.sample(others, scene.chance.randint(1, len(others)))
@@ -185,7 +188,7 @@ async def partition_one_way(scene: Scene) -> None:
 
 
 async def partition_bridge(scene: Scene) -> None:
-    """Two masters that do not hear each other, while all others hear both."""
+    """Partition two masters from each other while all others reach both."""
 
     def between(network: Namespaces, victim: str, others: Sequence[str]) -> str:
         other = scene.chance.choice(others)
@@ -197,7 +200,7 @@ async def partition_bridge(scene: Scene) -> None:
 
 
 async def upgrade(scene: Scene) -> None:
-    """Every master in turn, the leader last: stopped as an operator stops it, started, waited for."""
+    """Do a rolling restart, leader last: stop each master gracefully, start it and wait for it."""
     group, leader = scene.group, await scene.leader()
     for name in sorted(group.masters, key=lambda name: (name == leader, name)):
         with scene.harming(name) as taken:
@@ -217,7 +220,7 @@ async def upgrade(scene: Scene) -> None:
 
 
 async def caught_up(group: Group, name: str, timeout_s: float) -> None:
-    """Wait until the master follows a leader and has applied what that one had applied when it was asked."""
+    """Wait until the master follows a leader and has applied everything that the leader had applied when queried."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout_s
     while loop.time() < deadline:

@@ -1,4 +1,4 @@
-"""A group of masters and its agents as processes of their own, started, stopped and killed by name: m1, m2, a1."""
+"""A cluster of master and agent processes that are started, stopped and killed by name (m1, m2, a1)."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ _HOST: Final = ("--runtime", "host", "--allow-host-runtime", "--ignore-images")
 
 
 class Network(Protocol):
-    """Where masters listen, and what a process must be started with to be there."""
+    """The addresses of the masters, and the network namespace of each process."""
 
     def address(self, name: str) -> str:
-        """HOST:PORT of a master."""
+        """Return a master's HOST:PORT."""
 
     def space(self, name: str) -> str | None:
-        """The network namespace of a process; None for one that has none of its own."""
+        """Return the network namespace of a process, or None if it has none of its own."""
 
 
 class Loopback:
-    """All masters on this machine's loopback, a port each."""
+    """A network with all masters on loopback, each on its own port."""
 
     def __init__(self) -> None:
         self._ports: dict[str, int] = {}
@@ -51,17 +51,18 @@ class Loopback:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Shape:
-    """How many there are, and what they are started with beside what they need."""
+    """A cluster layout: the numbers of masters and agents, and their extra options."""
 
     masters: int = 3
     agents: int = 2
     master_flags: tuple[str, ...] = ()
     agent_flags: tuple[str, ...] = ("--slots", "16")
-    runtimes: Mapping[str, tuple[str, ...]] = field(default_factory=dict)  # of agents that are not of the host
+    # Options of agents that do not use the host runtime.
+    runtimes: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
 
 
 class Group:
-    """Whatever it has started is ended by `end`."""
+    """A cluster of processes. `end` stops everything that it has started."""
 
     def __init__(self, directory: Path, shape: Shape, network: Network | None = None) -> None:
         self.directory, self.shape = directory, shape
@@ -88,7 +89,7 @@ class Group:
             self.running[name] = program.start(words, self.environ, log, prefix=self.prefix(name))
 
     def master_flags(self, name: str) -> tuple[str, ...]:
-        """The configuration of a master, for `serve` and for `cluster join`."""
+        """Return a master's options for `serve` and `cluster join`."""
         where = ("--data-dir", str(self.data_dir(name)), "--listen", self._network.address(name))
         peers = ("--peers", ",".join(self.urls.values()))
         return (*where, *peers, "--disk-free-min", "0", *self.shape.master_flags)
@@ -98,12 +99,12 @@ class Group:
         return (*where, *self.shape.runtimes.get(name, _HOST), *self.shape.agent_flags)
 
     def prefix(self, name: str) -> tuple[str, ...]:
-        """What stands before the command of a process that is to be where this one is."""
+        """Return the command prefix that enters the network namespace of `name`."""
         space = self._network.space(name)
         return ("nsenter", f"--net=/run/netns/{space}") if space else ()
 
     async def verb(self, *arguments: str, prefix: Sequence[str] = ()) -> tuple[int, str]:
-        """A verb of the command line: exit code, and what it says on standard error."""
+        """Run a CLI command, and return its exit code and standard error."""
         process = await asyncio.create_subprocess_exec(
             *prefix,
             *program.PISTAGE,
@@ -122,7 +123,7 @@ class Group:
         return self.running[name].pid
 
     def kill(self, name: str) -> None:
-        """SIGKILL, and gone when this returns."""
+        """Send SIGKILL and wait until the process has exited."""
         process = self.running.pop(name)
         self._paused.discard(name)
         process.kill()
@@ -138,12 +139,12 @@ class Group:
             self.running[name].send_signal(signal.SIGCONT)
 
     async def stop(self, name: str) -> int:
-        """As an operator stops it; the exit code."""
+        """Stop the process with SIGTERM and return its exit code."""
         self.running[name].send_signal(signal.SIGTERM)
         return await self.exit_of(name, _END_S)
 
     async def exit_of(self, name: str, timeout_s: float) -> int:
-        """Wait until the process has ended by itself; its exit code."""
+        """Wait until the process exits by itself, and return its exit code."""
         process = self.running[name]
         code = await until(process.poll, timeout_s, is_there=lambda code: code is not None)
         del self.running[name]
@@ -156,7 +157,10 @@ class Group:
         return self.directory / f"{name}.log"
 
     def journal_bytes(self, agent: str) -> int:
-        """What the agent still remembers of attempts; 0 once each has ended, is acknowledged and removed."""
+        """Return the size of the agent's journal.
+
+        It is 0 once every attempt has finished, been acknowledged and been removed.
+        """
         sizes = []
         for file in (self.data_dir(agent) / "journal").glob("*"):
             with contextlib.suppress(FileNotFoundError):
@@ -164,7 +168,7 @@ class Group:
         return sum(sizes)
 
     def kill_masters(self) -> None:
-        """All at once: the signals go out before the first end is waited for."""
+        """Kill all masters at once: send every signal before waiting for any exit."""
         for name in self.masters:
             if name in self.running:
                 self.running[name].kill()
@@ -173,7 +177,7 @@ class Group:
                 self.kill(name)
 
     def end(self) -> None:
-        """End what is left; agents first, so that they end their steps."""
+        """Stop all remaining processes, agents first so that they stop their steps."""
         for name in list(self._paused):
             self.resume(name)
         for name in [*self.agents, *self.masters]:
@@ -187,10 +191,10 @@ class Group:
                 process.kill()
                 process.wait()
 
-    # --- what they say -------------------------------------------------------------------------------------------
+    # --- queries -------------------------------------------------------------------------------------------------
 
     async def call(self, name: str, method: str, path: str, *, timeout_s: float = 2.0, **given: Any) -> Any:
-        """The JSON (or text) that a master answers; None where it does not, or refuses."""
+        """Return a master's JSON or text response, or None if it does not respond or rejects the request."""
         assert self.http is not None, "used within `a_group`"
         timeout = aiohttp.ClientTimeout(total=timeout_s)
         try:
@@ -202,20 +206,20 @@ class Group:
             return None
 
     async def status(self, name: str) -> dict[str, Any] | None:
-        """What a master says of the cluster, without asking the others."""
+        """Return a master's local view of the cluster."""
         if name not in self.running or name in self._paused:
             return None
         body: dict[str, Any] | None = await self.call(name, "GET", "/api/v1/cluster", timeout_s=1.0)
         return body
 
     async def statuses(self, names: Sequence[str] = ()) -> dict[str, dict[str, Any]]:
-        """Of those that answer."""
+        """Return the status of each master that responds."""
         names = names or self.masters
         found = await asyncio.gather(*(self.status(name) for name in names))
         return {name: one for name, one in zip(names, found, strict=True) if one is not None}
 
     async def leader(self, timeout_s: float = 120.0) -> str:
-        """The name of the master that leads; waits for one."""
+        """Wait for a leader and return its name."""
 
         async def leading() -> str | None:
             found = await self.statuses()
@@ -225,13 +229,13 @@ class Group:
         return str(await until(leading, timeout_s))
 
     async def start_all(self) -> None:
-        """Masters and agents; returns once there is a leader, every master follows it, and every agent is linked."""
+        """Start all masters and agents, and wait until every master follows a leader and every agent is connected."""
         for name in [*self.masters, *self.agents]:
             self.start(name)
         await until(self.is_whole, 240.0)
 
     async def is_whole(self) -> bool:
-        """Whether every master follows a leader and has every agent linked."""
+        """Return whether every master follows a leader and sees every agent as connected."""
         found = await self.statuses()
         if len(found) < len(self.masters) or not all(one["leader"] for one in found.values()):
             return False
@@ -241,7 +245,7 @@ class Group:
 
 @asynccontextmanager
 async def a_group(directory: Path, shape: Shape, network: Network | None = None) -> AsyncIterator[Group]:
-    """A group whose processes end with the block, however that ends."""
+    """Yield a cluster whose processes are stopped when the block exits, even on an error."""
     group = Group(directory, shape, network)
     connector = aiohttp.TCPConnector(force_close=True, limit=0)
     try:
@@ -254,7 +258,10 @@ async def a_group(directory: Path, shape: Shape, network: Network | None = None)
 
 
 async def until(condition: Callable[[], Any], timeout_s: float, *, is_there: Callable[[Any], bool] = bool) -> Any:
-    """What `condition` (which may be a coroutine function) gives once that is there; AssertionError if it never is."""
+    """Poll `condition`, which may be async, until `is_there` accepts its result.
+
+    Return that result, or raise AssertionError.
+    """
     deadline, pause_s = time.monotonic() + timeout_s, 0.05
     while True:
         result = condition()
@@ -264,6 +271,6 @@ async def until(condition: Callable[[], Any], timeout_s: float, *, is_there: Cal
             return result
         if time.monotonic() > deadline:
             raise AssertionError(f"{condition} did not come true within {timeout_s:g} s: {result!r}")
-        # Polls other processes, which have no event of ours to wait for, and need the processor, too.
+        # Other processes offer no event to wait for, so poll, but leave them CPU time.
         await asyncio.sleep(pause_s)
         pause_s = min(1.1 * pause_s, 0.25)

@@ -1,6 +1,6 @@
-"""A stream of submissions at a rate, each under a key of its own, and what came of every one of them.
+"""The load generator: submits runs at a fixed rate, each with its own key, and records every outcome.
 
-Each is made by the client that users have: it turns to another master when one is away, and asks again under the key.
+It uses the public client, which fails over to another master and retries with the same key.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _URL: Final = re.compile(r"http://[\w.:]+")
 
 
 def definition(side_file: Path) -> str:
-    """A run that leaves one line for each time that it is really carried out: key, run, fence of the attempt."""
+    """Return a pipeline that appends a line with its key, run and fence to `side_file` on each execution."""
     line = r'printf "%s %s %s\n" "$PISTAGE_PARAM_KEY" "$PISTAGE_RUN_ID" "$PISTAGE_FENCE"'
     return json.dumps(
         {"name": NAME, "with": {"key": None}, "image": "busybox", "retry": 0, "run": f"{line} >> '{side_file}'"}
@@ -37,7 +37,7 @@ def definition(side_file: Path) -> str:
 
 @dataclass(slots=True)
 class Submission:
-    """What was asked for under a key and what was answered, if it was; times are of the monotonic clock."""
+    """One submission and its response, if any. Times are from the monotonic clock."""
 
     key: str
     asked_at: float
@@ -47,7 +47,7 @@ class Submission:
 
 
 class Tries(logging.Handler):
-    """Counts what a client tried in vain before it had its answer, by reason."""
+    """Counts the client's failed tries, by reason."""
 
     def __init__(self) -> None:
         super().__init__(logging.DEBUG)
@@ -62,7 +62,7 @@ class Tries(logging.Handler):
 
 @dataclass(slots=True)
 class Load:
-    """`run` submits until `count` are made or `stop` is called, and returns once each is answered or given up."""
+    """The load generator. `run` submits until `count` is reached or `stop` is called, then waits for all outcomes."""
 
     urls: Sequence[str]
     side_file: Path
@@ -110,7 +110,7 @@ class Load:
             self._free.append(client)
 
     async def _new_client(self, clients: AsyncExitStack) -> Client:
-        """One more, that asks the masters in an order of its own."""
+        """Create another client, with its own random order of masters."""
         urls = self.chance.sample(list(self.urls), len(self.urls))
         return await clients.enter_async_context(
             Client(urls, TOKEN, first_patience_s=PATIENCE_S, patience_s=PATIENCE_S)
@@ -118,19 +118,19 @@ class Load:
 
     @property
     def acknowledged(self) -> dict[str, str]:
-        """Run by key."""
+        """Return the acknowledged run ids by key."""
         return {one.key: one.run_id for one in self.submissions if one.run_id is not None}
 
     @property
     def refused(self) -> list[Submission]:
-        """Those that were given up: whether they were made is not known."""
+        """Return the abandoned submissions. It is unknown whether their runs were created."""
         return [one for one in self.submissions if one.run_id is None]
 
     def waits(self) -> list[float]:
-        """Seconds from the question to the answer, sorted."""
+        """Return the response times in seconds, sorted."""
         return sorted(one.answered_at - one.asked_at for one in self.submissions if one.answered_at is not None)
 
     def longest_gap(self) -> tuple[float, float]:
-        """The longest time without any acknowledgement, in seconds, and when it began."""
+        """Return the longest time without an acknowledgement, in seconds, and when it started."""
         answers = sorted(one.answered_at for one in self.submissions if one.answered_at is not None)
         return max(((after - before, before) for before, after in itertools.pairwise(answers)), default=(0.0, 0.0))

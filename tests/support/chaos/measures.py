@@ -1,4 +1,4 @@
-"""Measured on real processes: how long nobody answers after a leader was killed, how fast a master catches up."""
+"""Measures failover time and follower catch-up speed on real processes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _ACTION = "name: Measured\nimage: busybox\nrun: echo {}\n"
 
 
 async def failover_gaps(group: Group, trials: int, timeline: Timeline) -> list[float]:
-    """Seconds from each kill -9 of the leader to the next write that is acknowledged, tried every 20 ms."""
+    """Return the seconds from each SIGKILL of the leader to the next acknowledged write, trying every 20 ms."""
     gaps = []
     for trial in range(trials):
         leader = await group.leader()
@@ -32,7 +32,7 @@ async def failover_gaps(group: Group, trials: int, timeline: Timeline) -> list[f
         timeline.say(f"{trial + 1:3}: {leader} killed, next write after {1000 * gap:.0f} ms")
         group.start(leader)
         await caught_up(group, leader, 60.0)
-        await asyncio.sleep(0.5)  # as in a group that has been whole for a while: votes, links and addresses settled
+        await asyncio.sleep(0.5)  # let votes, connections and addresses settle, as in a long-running cluster
     return gaps
 
 
@@ -59,13 +59,13 @@ async def _first_write(group: Group, survivors: Sequence[str], trial: int) -> fl
 
 
 def in_short(seconds: Sequence[float]) -> str:
-    """Median, least and most, in milliseconds."""
+    """Format the median, minimum and maximum in milliseconds."""
     told = [round(1000 * one) for one in (statistics.median(seconds), min(seconds), max(seconds))]
     return f"median {told[0]} ms, least {told[1]}, most {told[2]} (n={len(seconds)})"
 
 
 async def put(group: Group, name: str, text: str, timeout_s: float) -> bool:
-    """One write: a new version of an action."""
+    """Make one write by storing a new version of an action."""
     document = _ACTION.format(text).encode()
     answer = await group.call(name, "PUT", "/api/v1/actions/Measured", data=document, timeout_s=timeout_s)
     return answer is not None
@@ -73,7 +73,7 @@ async def put(group: Group, name: str, text: str, timeout_s: float) -> bool:
 
 @dataclass(slots=True)
 class CatchUp:
-    """Use `run` as what goes on beside a load: a follower misses `entries` changes and catches up."""
+    """A scenario to `run` under load: a follower misses `entries` changes and catches up."""
 
     entries: int
     lines: list[str] = field(default_factory=list)
@@ -85,7 +85,8 @@ class CatchUp:
         group.kill(name)
         seconds = await write_entries(group, self.entries, scene.chance)
         scene.say(f"{self.entries:,} changes in {seconds:.0f} s: {self.entries / seconds:.0f}/s")
-        await asyncio.sleep(10)  # the leader's worst lag is of the last ten seconds: from here on it is the catching up
+        # The leader's worst lag covers the last ten seconds; wait so that it shows only the catch-up.
+        await asyncio.sleep(10)
         begun = time.monotonic()
         group.start(name)
         scene.say(f"start {name}")
@@ -114,7 +115,7 @@ class CatchUp:
 
 
 async def write_entries(group: Group, entries: int, chance: random.Random) -> float:
-    """That many changes, as fast as the leader takes them; the seconds that took."""
+    """Write `entries` changes as fast as the leader accepts them, and return the elapsed seconds."""
     leader, left = await group.leader(), entries
     begun = time.monotonic()
     connector = aiohttp.TCPConnector(limit=0)

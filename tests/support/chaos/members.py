@@ -1,4 +1,4 @@
-"""Masters that are replaced while the group works: taken out, their data thrown away, brought back as new members."""
+"""A fault that replaces a master in a running cluster: removes it, wipes its data and joins it as a new member."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from tests.support.chaos.group import until
 
 
 async def replace(scene: Scene) -> None:
-    """`pistage cluster remove`, an empty directory, `pistage cluster join`: it votes again at the end."""
+    """Run `pistage cluster remove`, wipe the directory and run `pistage cluster join`, until the master votes again."""
     group = scene.group
     victim = await (scene.leader() if scene.chance.random() < 0.4 else scene.follower())
     with scene.harming(victim) as name:
         if name is None:
             return
         code, said = await group.verb("cluster", "remove", group.urls[name])
-        if code and "no master" not in said:  # what a second try says where the first one's answer was lost
-            scene.say(f"{name} is not taken out: {said}")  # another one is away, and too few would be left
+        if code and "no master" not in said:  # a retry reports "no master" if the first response was lost
+            scene.say(f"{name} is not taken out: {said}")  # another master is down, and too few would remain
             return
         scene.say(f"{name} is taken out")
         group.kill(name)
@@ -46,7 +46,7 @@ async def _votes(scene: Scene, name: str) -> bool:
 
 
 def _empty(directory: Path) -> None:
-    """What is in it, not itself: it may be a file system of its own."""
+    """Delete a directory's contents but not the directory, which may be a mount point."""
     for inside in directory.iterdir():
         shutil.rmtree(inside) if inside.is_dir() else inside.unlink()
 

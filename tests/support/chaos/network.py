@@ -1,9 +1,9 @@
-"""A network of its own for every master: a namespace each, on one bridge, whose packets can be dropped one way or both.
+"""Network partitions: each master gets a network namespace on one bridge, where packets can be dropped in either
+direction.
 
-Agents can have one too; those that have none are on the machine's own side of the bridge, and cannot be cut off.
-
-Needs root, `ip`, `iptables` and `nsenter`. The bridge stands in a namespace as well, so that no rule of this machine's
-firewall takes part, and nothing but one end of one link is seen on the machine itself.
+Agents can have a namespace too. Those without one are on the host's side of the bridge and cannot be partitioned. Needs
+root, `ip`, `iptables` and `nsenter`. The bridge has its own namespace, so the host's firewall rules do not apply and
+the host sees only one end of one link.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _PORT: Final = 8470
 
 
 def is_possible() -> bool:
-    """Whether this process may make namespaces."""
+    """Return whether this process can create network namespaces."""
     if os.geteuid() != 0 or not all(shutil.which(tool) for tool in ("ip", "iptables", "nsenter")):
         return False
     name = f"pc{os.getpid()}try"
@@ -29,7 +29,7 @@ def is_possible() -> bool:
 
 
 class Namespaces:
-    """A `Network`; made and taken down by `namespaces`."""
+    """A `Network` of namespaces, created and removed by `namespaces`."""
 
     def __init__(self, names: Iterable[str]) -> None:
         self._names = list(names)
@@ -44,16 +44,16 @@ class Namespaces:
         return self._space(name) if name in self._hosts else None
 
     def cut(self, source: str, target: str) -> None:
-        """Nothing that `source` sends arrives at `target` any more; the other way stays open."""
+        """Drop all packets from `source` to `target`. The other direction stays open."""
         self._iptables(target, "-A", "INPUT", "-s", self._hosts[source], "-j", "DROP")
 
     def isolate(self, name: str) -> None:
-        """Nothing from anywhere arrives at `name`, nor from it anywhere: clients and agents included."""
+        """Drop all packets to and from `name`, including those of clients and agents."""
         self._iptables(name, "-A", "INPUT", "-j", "DROP")
         self._iptables(name, "-A", "OUTPUT", "-j", "DROP")
 
     def heal(self) -> None:
-        """Every packet goes through again."""
+        """Remove all partitions."""
         for name in self._names:
             self._iptables(name, "-F")
 
@@ -83,7 +83,7 @@ class Namespaces:
                 _run("ip", "-n", space, "link", "set", device, "up")
 
     def remove(self) -> None:
-        """Whatever of it is there; links go with their namespaces."""
+        """Remove the parts of the network that exist. Links disappear with their namespaces."""
         subprocess.run(["ip", "link", "del", f"{self._id}x"], capture_output=True, check=False)
         for name in [*self._names, "hub"]:
             subprocess.run(["ip", "netns", "del", self._space(name)], capture_output=True, check=False)
@@ -91,7 +91,7 @@ class Namespaces:
 
 @contextmanager
 def namespaces(names: Iterable[str]) -> Iterator[Namespaces]:
-    """The network, until the block is left."""
+    """Create the network for the duration of the block."""
     network = Namespaces(names)
     try:
         network.make()

@@ -1,7 +1,7 @@
-"""Output under faults: steps print known bytes while something is harmed; then every byte is looked for everywhere.
+"""Chaos trials for logs: steps print known bytes during a fault, and every byte is then verified on every master.
 
-Nothing may be lost and nothing doubled: what the step's end says, what every master answers, and what stands in the
-files of every master is what was printed, and the indexes of the masters are the same.
+Nothing may be lost or duplicated. The step's final report, each master's responses and each master's files must match
+the printed bytes, and the masters' indexes must be identical.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ RUNTIMES: Final = {
     DOCKER: ("--runtime", "docker", "--labels", "me=a1"),
     HOST: ("--runtime", "host", "--allow-host-runtime", "--ignore-images", "--labels", "me=a2"),
 }
-#: Agents go on for longer than any link is cut.
+#: The lease outlasts every partition, so agents keep running.
 SHAPE: Final = Shape(
     agents=2,
     master_flags=("--lease", "90s", "--heartbeat", "1s"),
@@ -51,7 +51,7 @@ SMALL_DISK_MB: Final = 2_000
 _BEGINS_WITHIN_S = 240.0
 _ENDS_WITHIN_S = 400.0
 _ALIKE_WITHIN_S = 240.0
-_QUIET_S = 2.0  # of output after the fault
+_QUIET_S = 2.0  # duration of output after the fault
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +73,7 @@ class Work:
 
 
 def works(seconds: float) -> list[Work]:
-    """What prints for so long, and a little more."""
+    """Return programs that print for a little longer than `seconds`."""
     bursts = round((seconds + _QUIET_S) * 10)
     steady, flood = printing.at_length(bursts), printing.flood(bursts)
     return [
@@ -88,7 +88,11 @@ def works(seconds: float) -> list[Work]:
 
 @dataclass(frozen=True, slots=True)
 class Harm:
-    """`do` harms for so many seconds, and mends; `seconds` in full. `costs`: why there may be gaps after it."""
+    """A fault.
+
+    `do` injects it for a given time and repairs it; `seconds` is its full duration, and `costs` explains allowed log
+    gaps.
+    """
 
     about: str
     do: Callable[[Scene, float], Awaitable[None]]
@@ -145,7 +149,7 @@ def _small(scene: Scene) -> str:
 
 
 async def _lead(scene: Scene, name: str) -> None:
-    """Let that master lead."""
+    """Make this master the leader."""
 
     async def leads() -> bool:
         if await scene.leader() == name:
@@ -187,8 +191,11 @@ HARMS: Final = (AGENT_KILLED, LEADER_KILLED, FOLLOWER_AWAY, LEADER_FULL, FOLLOWE
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trial:
-    """What came of one harm: bytes printed, and of those missing as gaps say (0 where one does not know how many);
-    seconds from the first submission to the last end, and to alike copies."""
+    """The result of one fault: the bytes printed and the bytes missing according to the gaps (0 for a gap of unknown
+    size).
+
+    Times are seconds from the first submission until the last run finished, and until all replicas were identical.
+    """
 
     about: str
     printed: int
@@ -199,7 +206,7 @@ class Trial:
 
 
 async def trial(scene: Scene, harm: Harm, seconds: float, todo: Sequence[Work] = ()) -> Trial:
-    """Programs print, harm is done for so long and mended, they end, all masters have all of it."""
+    """Inject and repair a fault while programs print, then check that every master has the complete logs."""
     group = scene.group
     await until(group.is_whole, 240.0)
     began = time.monotonic()
@@ -239,7 +246,7 @@ def told(one: Trial) -> str:
 
 
 async def submit(group: Group, definition: dict[str, Any]) -> str:
-    """Its id."""
+    """Submit a run and return its id."""
     run = await group.call(await group.leader(), "POST", "/api/v1/runs", json=definition, timeout_s=20.0)
     assert run is not None, f"{definition['name']} is not taken"
     return str(run["id"])
@@ -251,7 +258,7 @@ async def _has_printed(group: Group, run_id: str) -> bool:
 
 
 async def ended(group: Group, run_id: str) -> dict[str, Any]:
-    """The run, once it is over, as whoever leads then has it."""
+    """Wait until the run finishes, and return it from the current leader."""
 
     async def over() -> dict[str, Any] | None:
         run = await group.call(await group.leader(), "GET", f"/api/v1/runs/{run_id}", timeout_s=10.0)
@@ -279,12 +286,12 @@ def _records(group: Group, name: str, run_id: str) -> bytes:
 
 
 def logs_dir(group: Group, name: str, run_id: str) -> Path:
-    """Where that master has the output of the run."""
+    """Return the directory in which a master stores the run's logs."""
     return group.data_dir(name) / "logs" / run_id
 
 
 async def _within_one_term(group: Group, look: Callable[[], Awaitable[list[str]]]) -> list[str]:
-    """What `look` finds. An election, which a busy machine brings about by itself, breaks the answers that it reads."""
+    """Return the result of `look`, repeating it if an election (common on a busy machine) disrupts its reads."""
 
     async def term() -> int | None:
         return max((one["term"] for one in (await group.statuses()).values()), default=None)
@@ -315,5 +322,5 @@ async def _wrong_with(group: Group, run: dict[str, Any], program: Program, costs
     wrong = wrong_as_reported(run, program)
     wrong += await wrong_when_read(group.http, group.urls[await group.leader()], run, program)
     for url in group.urls.values():
-        wrong += await wrong_when_read(group.http, url, run, program, stale="1")  # of its own copy
+        wrong += await wrong_when_read(group.http, url, run, program, stale="1")  # read the master's own replica
     return wrong + await asyncio.to_thread(wrong_in_files, directories, run, program)

@@ -1,4 +1,4 @@
-"""The session `output`: every harm in full, with an engine of its own, and copies that are wiped; what came of each."""
+"""The `output` chaos session: runs every log fault at full length with its own engine, then the replica wipes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _MASTERS = ("m1", "m2", "m3")
 
 
 async def session(directory: Path, timeline: Timeline, seed: int, rounds: int) -> tuple[list[str], list[str]]:
-    """What is to be printed, and the violations."""
+    """Run the session, and return the report lines and the violations."""
     harmed, wiped = directory / "harmed", directory / "wiped"
     done: list[output.Trial] = []
     problems: list[str] = []

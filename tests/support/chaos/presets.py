@@ -1,4 +1,4 @@
-"""The sessions that have a name: which group, which load, which faults."""
+"""The named chaos sessions, each with its cluster layout, load and faults."""
 
 from __future__ import annotations
 
@@ -22,10 +22,13 @@ _SMALL_DISK_MB: Final = 96
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Preset:
-    """`faults` by name; `script` with the rest; `beside` in place of the faults; `measure` in place of all that.
+    """A named session.
 
-    What measures is given the scene and how many trials there are to be, `trials` unless a count is asked for. A
-    `session` is given the seed and that number, and makes what it needs by itself.
+    `faults` lists fault names and `script` has the other settings; `beside` replaces the faults, and `measure` all of
+    these.
+
+    `measure` receives the scene and the number of trials (`trials`, unless a count is requested). `session` receives
+    the seed and that number, and sets up everything itself.
     """
 
     about: str
@@ -124,7 +127,7 @@ PRESETS: Final[Mapping[str, Preset]] = {
 
 
 async def run(preset: Preset, directory: Path, timeline: Timeline) -> tuple[list[str], list[str]]:
-    """What is to be printed, and the violations."""
+    """Run a preset, and return the report lines and the violations."""
     if preset.session is not None:
         lines, problems = await preset.session(
             directory, timeline, preset.script.seed, preset.script.count or preset.trials

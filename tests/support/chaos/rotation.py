@@ -1,7 +1,7 @@
-"""`python -m tests.support.chaos.rotation`: a cluster at work changes to TLS, and to another cluster key.
+"""`python -m tests.support.chaos.rotation`: switches a running cluster to TLS and rotates its cluster key.
 
-It follows the manual step by step, while runs are submitted twice a second. Exit status 1
-unless every submission was answered and every run succeeded; data and logs are kept then.
+It follows the manual step by step while submitting two runs a second. If a submission gets no response or a run fails,
+it exits with status 1 and preserves the data and logs.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ USE = 'name: Use\nretry: 0\nsecrets: {WORD: word}\nrun: test "$WORD" = open-sesa
 
 
 class Operated(Masters):
-    """A cluster whose machines are changed one after the other, each once the one before it is well."""
+    """A cluster that is reconfigured one machine at a time, each after the previous one is healthy."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -38,7 +38,7 @@ class Operated(Masters):
         self.joining: dict[str, list[str]] = {f"a{number}": [] for number in range(1, 6)}
 
     def client(self) -> Client:
-        """As a command on somebody's machine has it: it asks any master first, and has the usual patience."""
+        """Return a client like the CLI's: it starts with a random master and has the default timeouts."""
         urls = self.environ["PISTAGE_SERVER"].split(",")
         return Client(random.sample(urls, len(urls)), TOKEN, tls_ca=self.environ.get("PISTAGE_TLS_CA", ""))
 
@@ -60,10 +60,11 @@ class Operated(Masters):
         return len(masters) == 3 and all(one["error"] is None and (one["lag"] or 0) < 50 for one in masters)
 
     async def trust(self) -> None:
-        """Commands and agents learn where the masters are by TLS, and the authorities of the cluster key."""
+        """Give the CLI and the agents the masters' TLS addresses and the CA certificates of the cluster key."""
         authorities = await self.verb("cluster", "authority", str(self.key))
         urls = ",".join(self.urls.values()).replace("http:", "https:")
-        self.environ |= {"PISTAGE_SERVER": urls, "PISTAGE_TLS_CA": authorities}  # at once: submissions go on
+        # Both at once, because submissions continue.
+        self.environ |= {"PISTAGE_SERVER": urls, "PISTAGE_TLS_CA": authorities}
         for name in self.joining:
             assert await asyncio.to_thread(self.stop, name) == 0, name
             self.start_one_agent(name)
@@ -80,7 +81,7 @@ class Operated(Masters):
 
 
 class Submissions:
-    """Runs that are submitted all the while, each by a client of its own, and what became of them."""
+    """A continuous stream of submissions, each from a new client, and their outcomes."""
 
     def __init__(self, cluster: Operated) -> None:
         self._cluster = cluster
@@ -90,7 +91,7 @@ class Submissions:
 
     @asynccontextmanager
     async def steady(self) -> AsyncIterator[None]:
-        """Submits until the end of the block, and then awaits the last answers."""
+        """Submit runs until the block exits, then wait for the last responses."""
         is_over = asyncio.Event()
 
         async def submit_until_over() -> None:
@@ -111,7 +112,7 @@ class Submissions:
             self.failures.append(str(error))
 
     async def states(self) -> Counter[str]:
-        """How many runs ended in which state, once all are over."""
+        """Wait until all runs have finished, and count them by state."""
         async with self._cluster.client() as client:
 
             async def state_of(run_id: str) -> str:

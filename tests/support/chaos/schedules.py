@@ -1,6 +1,6 @@
-"""Two hundred schedules that fire every second while the leader is killed every three: each second decided once.
+"""Checks that each scheduled time is decided exactly once, with 200 per-second schedules and a leader kill every 3 s.
 
-Who tells is the state of every master, and the tasks themselves, a line each time that one is really carried out.
+The evidence is each master's state, and a line that each task writes when it executes.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _SECOND: Final = 1_000
 
 
 async def measure(scene: Scene, kills: int) -> list[str]:
-    """So many kills; what became of every second of every schedule."""
+    """Kill the leader `kills` times, and report the outcome of every scheduled time."""
     assert kills * KILLED_EVERY_S < limits.FIRES_KEPT - 60, "the history would not hold all of it"
     group, watch = scene.group, Watch(scene.group, scene.timeline)
     side_file = group.directory / "carried-out"
@@ -86,7 +86,7 @@ async def _pause_all(group: Group) -> None:
 
 
 def wrong_in(state: Path, side_file: Path) -> Iterator[str]:
-    """What the state and the tasks themselves say that must not be."""
+    """Yield the violations in the state and in the tasks' own records."""
     executions: dict[str, list[tuple[str, int]]] = defaultdict(list)
     for line in side_file.read_text(encoding="ascii").splitlines():
         run_id, fence = line.split(" ")

@@ -1,4 +1,4 @@
-"""One session of chaos: a load, faults beside it, healing, quiet, and the checks; `Report` is what came of it."""
+"""Runs one chaos session: load with concurrent faults, then recovery and the final checks. `Report` has the result."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ _QUIET_S = 180.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Script:
-    """How long, how much, and what goes wrong: a fault every `every_s`, or after a pause of chance's choosing."""
+    """A session's duration, load and faults. A fault starts every `every_s`, or after a random pause."""
 
     seed: int
     faults: Mapping[str, Fault] = field(default_factory=dict)
     duration_s: float = 60.0
     rate: float = 50.0
-    count: int | None = None  # of submissions; the session ends with the last one
+    count: int | None = None  # number of submissions; the session ends with the last
     every_s: float | None = None
     at_once: int = 1
-    wants_all: bool = False  # a submission that was given up is a violation too
+    wants_all: bool = False  # an abandoned submission also counts as a violation
 
 
 @dataclass(slots=True)
 class Report:
-    """What came of it; `violations` is empty where all is well."""
+    """The result of a session. `violations` is empty if it passed."""
 
     violations: list[str]
     load: Load
@@ -82,7 +82,10 @@ async def play(
     network: Namespaces | None = None,
     beside: Beside | None = None,
 ) -> Report:
-    """`beside` takes the place of the random faults. The masters are dead afterwards; their files are there."""
+    """Run a session, with `beside` instead of the random faults if given.
+
+    Afterwards the masters are dead but their files remain.
+    """
     chance = random.Random(script.seed)
     side_file = group.directory / "executions"
     load = Load(list(group.urls.values()), side_file, script.rate, random.Random(script.seed), script.count)
@@ -129,7 +132,7 @@ async def _until_end(script: Script, loading: asyncio.Task[None]) -> None:
 
 
 async def _misbehave(scene: Scene, script: Script, loading: asyncio.Task[None]) -> None:
-    """One fault after the other, until it is time or the load has ended."""
+    """Inject faults one after another until the time is up or the load has finished."""
     end = time.monotonic() + script.duration_s
     names = sorted(script.faults)
     while not loading.done() and (script.count is not None or time.monotonic() < end):
@@ -142,7 +145,7 @@ async def _misbehave(scene: Scene, script: Script, loading: asyncio.Task[None]) 
 
 
 def _revive(scene: Scene) -> None:
-    """A master that has ended by itself is worth knowing of, and is started again."""
+    """Report and restart each master that has exited by itself."""
     group = scene.group
     for name in group.masters:
         if name not in scene.hurt and group.has_ended(name):
@@ -152,7 +155,7 @@ def _revive(scene: Scene) -> None:
 
 
 async def heal(scene: Scene) -> None:
-    """Everything that was broken is whole again, and every process runs."""
+    """Repair all faults and make sure that every process runs."""
     if scene.network is not None:
         scene.network.heal()
     for name in [*scene.group.masters, *scene.group.agents]:

@@ -1,7 +1,7 @@
-"""The leader killed while two hundred tasks are being started: each is there, done once, accepted once, everywhere.
+"""Kills the leader while 200 tasks are starting, and checks on every master that each is accepted and executed once.
 
-Who tells is the tasks themselves (a line each time that one is really carried out), the attempts in the state of every
-master, and the journals of the agents.
+The evidence is a line that each task writes when it executes, the attempts in each master's state, and the agents'
+journals.
 """
 
 from __future__ import annotations
@@ -25,16 +25,16 @@ from tests.support.chaos.watch import Watch
 
 TASKS: Final = 200
 SHAPE: Final = Shape(agents=4, agent_flags=("--slots", "64", "--cpus", "64", "--drain-timeout", "0s"))
-#: Cores that a task asks for, in turn: all find room at once and are decided together, or 32 at a time.
+#: Cores per task, alternating between trials: all tasks are assigned at once, or 32 at a time.
 _CORES: Final = (1, 8)
-_KILLED_BY: Final = TASKS * 4 // 5  # so many starts at the latest: there is to be something left
+_KILLED_BY: Final = TASKS * 4 // 5  # kill after at most this many starts, so that some tasks remain
 _QUIET_S: Final = 120.0
 _LOOK_EVERY_S: Final = 0.002
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Start:
-    """A task that was carried out; when, by the clock of the machine."""
+    """One task execution, with its time on the machine's clock."""
 
     key: str
     run_id: str
@@ -44,21 +44,21 @@ class Start:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trial:
-    """What came of one kill: counts, and seconds from the kill on."""
+    """The result of one kill: counts, and seconds since the kill."""
 
     leader: str
-    started: int  # when the leader was killed
-    assigned: int  # by then, in the state that the next leader found
-    next_s: float | None  # until anything was started: agents go on with what they were told
-    decided_s: float | None  # until something was started that the killed leader had not decided
-    told_late_s: float | None  # until what it had decided had been started, all of it
+    started: int  # tasks started before the kill
+    assigned: int  # tasks assigned before the kill, according to the next leader's state
+    next_s: float | None  # until any start; agents continue with their assignments
+    decided_s: float | None  # until the first start that the killed leader had not assigned
+    told_late_s: float | None  # until all of the killed leader's assignments had started
     all_s: float  # until the last start
     executions: int
     lost: int
 
 
 def definition(side_file: Path, cores: int) -> str:
-    """A run that leaves one line for each time that it is really carried out: key, run, fence, nanoseconds."""
+    """Return a pipeline that appends a line with its key, run, fence and time in nanoseconds on each execution."""
     line = r'printf "%s %s %s %s\n" "$PISTAGE_PARAM_KEY" "$PISTAGE_RUN_ID" "$PISTAGE_FENCE" "$(date +%s%N)"'
     return json.dumps(
         {
@@ -73,7 +73,7 @@ def definition(side_file: Path, cores: int) -> str:
 
 
 def starts_in(side_file: Path) -> list[Start]:
-    """In their order."""
+    """Return the recorded executions in order."""
     if not side_file.exists():
         return []
     words = [line.split(" ") for line in side_file.read_text(encoding="ascii").split("\n")[:-1]]
@@ -82,7 +82,7 @@ def starts_in(side_file: Path) -> list[Start]:
 
 
 async def measure(scene: Scene, trials: int) -> list[str]:
-    """So many kills; the table."""
+    """Run `trials` kills and return the table."""
     done = []
     watch = Watch(scene.group, scene.timeline)
     for number in range(trials):
@@ -93,7 +93,7 @@ async def measure(scene: Scene, trials: int) -> list[str]:
 
 
 async def trial(scene: Scene, watch: Watch, number: int) -> Trial:
-    """Submit all at once, kill the leader when chance's choice of them have started, start it again, look."""
+    """Submit all tasks at once, kill the leader after a random number of starts, restart it and check the result."""
     group = scene.group
     await until(group.is_whole, 240.0)
     side_file = group.directory / f"starts-{number}"
@@ -125,7 +125,7 @@ async def trial(scene: Scene, watch: Watch, number: int) -> Trial:
 
 
 async def _submit(group: Group, leader: str, side_file: Path, number: int) -> dict[str, str]:
-    """Run by key, as acknowledged."""
+    """Submit the runs, and return the acknowledged ids by key."""
     keys = [f"{number}-{n}" for n in range(TASKS)]
     body = {
         "definition": definition(side_file, _CORES[number % len(_CORES)]),
@@ -147,7 +147,7 @@ async def _until_started(side_file: Path, wanted: int) -> None:
 
 
 def copy_state(group: Group, name: str, target: Path) -> None:
-    """The state of a master that runs, and rests."""
+    """Copy the state of a running, idle master."""
     data = group.data_dir(name)
     with closing(opened_copy(data / "raft.db", target.with_name(f"{name}-raft.db"))) as raft:
         generation = raft.execute("SELECT generation FROM node").fetchone()[0]
@@ -164,7 +164,7 @@ def _wrong(states: Mapping[str, Path], made: Mapping[str, str], starts: Sequence
 
 
 def wrong_in(state: Path, made: Mapping[str, str], starts: Sequence[Start]) -> Iterator[str]:
-    """What a state and the tasks themselves say that must not be; `made` is what was acknowledged, run by key."""
+    """Yield the violations in a state and in the tasks' own records. `made` has the acknowledged run ids by key."""
     with closing(sqlite3.connect(state)) as db:
         runs = dict(db.execute("SELECT id, state FROM run"))
         attempts: dict[str, list[tuple[int, str]]] = defaultdict(list)
@@ -182,19 +182,19 @@ def wrong_in(state: Path, made: Mapping[str, str], starts: Sequence[Start]) -> I
         yield from (
             f"{key}: {what}" for what in wrong_with(runs.get(run_id), run_id, attempts[run_id], executions[key])
         )
-        # Every agent lives all the time, so none of its attempts may be lost, nor its task done twice for that.
+        # All agents stay alive, so no attempt may be lost and no task may run twice.
         if len(attempts[run_id]) != 1 or len(executions[key]) != 1:
             yield f"{key}: attempts {attempts[run_id]}, carried out under {executions[key]}"
 
 
 def digest_of(state: Path) -> tuple[str, str]:
-    """The index up to which it is applied, and its digest."""
+    """Return the applied index and the digest of a state."""
     with closing(sqlite3.connect(state)) as db:
         meta = dict(db.execute("SELECT key, value FROM meta"))
     return meta["applied_index"], meta["digest"]
 
 
-# --- what is told ----------------------------------------------------------------------------------------------------
+# --- reporting -------------------------------------------------------------------------------------------------------
 
 
 def _measured(state: Path, leader: str, killed_s: float, started: int, starts: Sequence[Start]) -> Trial:
@@ -226,7 +226,7 @@ def _line(one: Trial) -> str:
 
 
 def table(done: Sequence[Trial]) -> list[str]:
-    """Sums, and least, median and most of the times."""
+    """Format the totals, and the minimum, median and maximum of the times."""
     times: list[tuple[str, list[Any]]] = [
         ("kill to the next start", [one.next_s for one in done]),
         ("kill to the next start that the next leader decided", [one.decided_s for one in done]),

@@ -1,4 +1,4 @@
-"""Looks at every master all the time: never two leaders in a term, nor two digests at an index, nor a step back."""
+"""Continuously checks all masters: one leader per term, one digest per index, and no term or index that decreases."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ LOOK_EVERY_S = 0.3
 
 @dataclass(slots=True)
 class Timeline:
-    """What was done and what was seen, with the seconds since the beginning."""
+    """A log of actions and observations, with the seconds since the start."""
 
     is_loud: bool = True
     begun: float = field(default_factory=time.monotonic)
@@ -28,7 +28,7 @@ class Timeline:
 
 @dataclass(slots=True)
 class Watch:
-    """Run `serve` beside the faults; `violations` is empty as long as all is well."""
+    """The cluster monitor. Run `serve` concurrently with the faults; it collects problems in `violations`."""
 
     group: Group
     timeline: Timeline
@@ -36,18 +36,18 @@ class Watch:
     looks: int = 0
     leaders: dict[int, str] = field(default_factory=dict)  # by term
     worst_lag_ms: int = 0
-    _digests: dict[int, tuple[str, str]] = field(default_factory=dict)  # by applied index: the digest, and whose
+    _digests: dict[int, tuple[str, str]] = field(default_factory=dict)  # by applied index: the digest and its master
     _terms: dict[str, int] = field(default_factory=dict)  # by node id: a node that lost its data has a new one
     _applied: dict[str, int] = field(default_factory=dict)
 
     async def serve(self) -> None:
-        """Until cancelled."""
+        """Check the masters repeatedly until cancelled."""
         while True:
             await self.look()
             await asyncio.sleep(LOOK_EVERY_S)
 
     async def look(self) -> dict[str, dict[str, object]]:
-        """Once, now."""
+        """Check the masters once."""
         found = await self.group.statuses()
         self.looks += 1
         for name, one in found.items():

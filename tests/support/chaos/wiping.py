@@ -1,4 +1,4 @@
-"""Output that is truly lost: every master that had acknowledged it loses it, while it is printed or afterwards."""
+"""Chaos trials of real log loss: every master that acknowledged the output is wiped, during or after the step."""
 
 from __future__ import annotations
 
@@ -17,12 +17,14 @@ _WORKS: Final = (Work(printing.at_length(25), HOST), Work(printing.flood(25), HO
 
 
 def shape(replicas: int) -> Shape:
-    """Three masters of which so many have a frame before it is acknowledged, and no engine."""
+    """Return a layout with three masters and no engine, in which `replicas` masters store a frame before it is
+    acknowledged.
+    """
     return replace(SHAPE, master_flags=(*SHAPE.master_flags, "--log-replicas", str(replicas)))
 
 
 async def _wipe(scene: Scene, replicas: int) -> None:
-    """Kill the masters that have most, remove what they have, start them again."""
+    """Kill the masters with the most log records, delete their logs and restart them."""
     group = scene.group
     names = sorted(group.masters, key=lambda name: _records(group, name))[-replicas:]
     for name in names:
@@ -40,7 +42,7 @@ def _records(group: Group, name: str) -> int:
 
 
 async def while_printing(scene: Scene, replicas: int) -> Trial:
-    """Copies are destroyed under steps that print; what was lost is a gap of so many bytes, for all to see."""
+    """Wipe the replicas while steps print, and check that the loss appears as a gap of known size."""
 
     async def do(scene: Scene, seconds: float) -> None:
         await asyncio.sleep(seconds)  # so that there is something to lose
@@ -54,7 +56,7 @@ async def while_printing(scene: Scene, replicas: int) -> Trial:
 
 
 async def after_the_end(scene: Scene) -> None:
-    """Every copy is destroyed once the step has ended: reading says what is missing."""
+    """Wipe all replicas after the step has finished, and check that a read reports the missing output."""
     group, work = scene.group, Work(printing.both(20_000), HOST)
     run = await ended(group, await submit(group, work.definition()))
     await _wipe(scene, len(group.masters))

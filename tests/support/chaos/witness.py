@@ -1,7 +1,8 @@
-"""What a step runs to show that it is there: a sign every 5 ms in a file of its own, until it is told to end.
+"""A step program that proves it is alive by writing a timestamp ("sign") to its own file every 5 ms until it is
+stopped.
 
-Run as a program it imports nothing of ours and little else, so that its first sign comes soon after its start. Times
-are seconds since the machine was started, the same in every namespace.
+As a program it imports very little and nothing from Pistage, so its first sign comes soon after its start. Times are
+seconds since boot, which are the same in every namespace.
 """
 
 from __future__ import annotations
@@ -15,23 +16,25 @@ from dataclasses import dataclass
 from pathlib import Path
 
 EVERY_S = 0.005
-_LIFE_MAX_S = 400.0  # it ends by itself if nobody ends it
+_LIFE_MAX_S = 400.0  # exit by itself if it is never stopped
 
 
 def now_s() -> float:
-    """The clock of the signs."""
+    """Return the time on the clock that the signs use."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 def script(directory: Path, *, is_stubborn: bool) -> str:
-    """The command of a step; a stubborn one does not heed the stop signal."""
+    """Return the step's command. With `is_stubborn`, it ignores the stop signal."""
     words = [sys.executable, "-I", "-S", __file__, str(directory), "stubborn" if is_stubborn else "meek"]
     return f"exec {shlex.join(words)}"
 
 
 @dataclass(frozen=True, slots=True)
 class Signs:
-    """What one execution has left so far. `started_s` is the kernel's, at most 10 ms before the truth, never after."""
+    """The signs of life of one execution so far. `started_s` comes from the kernel: up to 10 ms early, but never
+    later.
+    """
 
     fence: int
     agent: str
@@ -41,18 +44,18 @@ class Signs:
 
     @property
     def is_alive(self) -> bool:
-        """Whether its process is there; a number that a stranger has now does not count."""
+        """Return whether the process is still running, allowing for pid reuse."""
         return _started_s(self.pid) == self.started_s
 
 
 def seen(directory: Path) -> list[Signs]:
-    """Every execution, the oldest fence first."""
+    """Return all executions, oldest fence first."""
     found = [signs for file in directory.glob("*.signs") if (signs := _read(file)) is not None]
     return sorted(found, key=lambda signs: signs.fence)
 
 
 def tell_to_end(directory: Path, fence: int) -> None:
-    """The execution ends with success within a few milliseconds."""
+    """Make an execution exit successfully within a few milliseconds."""
     (directory / f"{fence}.end").touch()
 
 
@@ -66,7 +69,7 @@ def _read(file: Path) -> Signs | None:
 
 
 def _started_s(pid: int) -> float:
-    """When the process was started, as the kernel counts it: in hundredths; 0 if there is none, or a dead one."""
+    """Return a process's start time from the kernel, with 10 ms resolution, or 0 if it is missing or dead."""
     try:
         text = Path(f"/proc/{pid}/stat").read_text(encoding="ascii", errors="replace")
     except OSError:
@@ -80,7 +83,7 @@ def _witness(directory: Path, *, is_stubborn: bool) -> int:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
     fence, agent = os.environ["PISTAGE_FENCE"], os.environ["PISTAGE_AGENT"]
     end = directory / f"{fence}.end"
-    # Not to be there twice under one fence is part of what is shown: the second one fails.
+    # A fence must never execute twice, so a second execution fails here.
     file = os.open(directory / f"{fence}.signs", os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND, 0o600)
     os.write(file, f"{agent} {os.getpid()} {_started_s(os.getpid())}\n".encode())
     until_s = now_s() + _LIFE_MAX_S

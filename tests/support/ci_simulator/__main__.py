@@ -1,6 +1,6 @@
-"""Run the seeds of --seeds FIRST[:END]. With --mutant NAME, plant that bug first.
+"""Run the CI simulator on --seeds FIRST[:END]. With --mutant NAME, inject that bug first.
 
-With `mutants [NAME...]` each known fault in a process of its own: which seed shows it, and what falls.
+`mutants [NAME...]` runs each mutant in its own process and prints the seed that detects it and the violated invariant.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.support.ci_simulator", description=__doc__)
     parser.add_argument("mutants", nargs="*", metavar="mutants [NAME]", help="the table of mutants, all unless named")
     parser.add_argument("--seeds", default="0:400", metavar="FIRST[:END]", help="of 250 events each")
-    modes = parser.add_mutually_exclusive_group()  # a mutant chooses its own
+    modes = parser.add_mutually_exclusive_group()  # a mutant selects its own mode
     for mode, what in (("deploys", "deployments"), ("reuse", "reused results"), ("pipelines", "generated pipelines")):
         modes.add_argument(f"--{mode}", dest="mode", action="store_const", const=mode, help=f"histories with {what}")
     parser.add_argument("--mutant", choices=sorted(mutants.BY_NAME))
@@ -26,7 +26,7 @@ def main() -> int:
         chosen = [mutants.BY_NAME[name] for name in options.mutants[1:] or mutants.BY_NAME]
         return print_table("tests.support.ci_simulator", chosen, options.seeds)
     if options.mutant:
-        mutants.BY_NAME[options.mutant].install()  # before anything imports the program
+        mutants.BY_NAME[options.mutant].install()  # before anything imports Pistage
     logging.disable(logging.WARNING)
     from tests.support.ci_simulator import runs
 

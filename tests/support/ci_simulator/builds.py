@@ -1,4 +1,6 @@
-"""Commits whose tasks build something, and what a run without reuse makes of each: verdicts, outputs and artifacts."""
+"""Models of commits with build tasks, and the results, outputs and artifacts that a run without reuse gives for
+each.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +13,13 @@ from random import Random
 from tests.support.ci_simulator.contents import PARTS, VERSIONS, Contents, FileModel, TaskModel
 
 DURATIONS_S = {"10m": 600, "20m": 1_200, "2h": 7_200, "7d": 7 * 86_400, "forever": 10**12}
-#: What a compiler makes of a version. The first two differ in a comment, and the last two in the mode of the product.
+#: Source versions that compile to the same bytes: the first pair differs in a comment, the second in the product's file
+#: mode.
 _BYTES = {"good 2": "good 1", "good 4": "good 3"}
 _EXECUTABLE = "good 4"
-#: The same for outputs, which so change apart from artifacts.
+#: Source versions with equal outputs, so that outputs change independently of artifacts.
 _OUTPUTS = {"good 3": "good 1"}
-#: Files that come and go. They have one text, so only their names tell them apart.
+#: Files that are added and removed. They have the same content and differ only in name.
 _EXTRAS = ("api/more", "api/other", "api/notes.md", "apis/code", "web/more")
 
 
@@ -30,7 +33,7 @@ class ArtifactModel:
 
 @dataclass(frozen=True)
 class Product:
-    """What a task that passes leaves."""
+    """The output and artifact of a successful task."""
 
     output: str
     artifact: ArtifactModel | None
@@ -38,13 +41,13 @@ class Product:
 
 @dataclass(frozen=True)
 class BuildModel(TaskModel):
-    """A task with the output `stamp`. It `reads` directories, or with none the whole commit."""
+    """A task with the output `stamp`. It reads the directories in `reads`, or the whole commit if there are none."""
 
     has_reuse: bool = True
     lasts: str = "7d"
     ignores_notes: bool = False
     flag: str = "a"
-    values: tuple[str, ...] = ()  # of its matrix
+    values: tuple[str, ...] = ()  # its matrix values
     max_parallel: int = 0
     output_of: str = ""
     artifacts_of: tuple[str, ...] = ()
@@ -89,12 +92,12 @@ class BuildModel(TaskModel):
 
 @dataclass(frozen=True)
 class BuildFile(FileModel):
-    """A pipeline of such tasks, which can be started by hand and has a schedule."""
+    """A pipeline of build tasks that has a schedule and can be started manually."""
 
     tasks: tuple[BuildModel, ...]
 
     def task_of(self, name: str) -> BuildModel:
-        """By its name, or that of one of its matrix jobs."""
+        """Return a task by its name or the name of one of its matrix jobs."""
         return next(one for one in self.tasks if one.name == name.partition(":")[0])
 
     def written(self) -> str:
@@ -103,7 +106,7 @@ class BuildFile(FileModel):
 
 @dataclass(frozen=True)
 class Inputs:
-    """All that a task can see, and its `reuse`. Tasks may share a result if, and only if, these are equal."""
+    """All inputs of a task, and its `reuse` settings. Tasks may share a result if and only if these are equal."""
 
     pipeline: str
     name: str
@@ -118,7 +121,7 @@ class Inputs:
         return self.script != "false" and not any(text.startswith("bad") for _, text in self.files)
 
     def product(self, *, has_artifact: bool) -> Product:
-        """Notes change nothing in it."""
+        """Compute the product of these inputs. Markdown files do not affect it."""
         code = [(path, text) for path, text in self.files if not path.endswith(".md")]
 
         def digest(alike: dict[str, str]) -> str:
@@ -132,7 +135,10 @@ class Inputs:
 
 @dataclass(frozen=True)
 class BuildContents(Contents):
-    """`spare` tasks are not in the first pipeline now, and no other task needs them."""
+    """A commit's contents with build tasks.
+
+    `spare` tasks are currently not in the first pipeline, and no task needs them.
+    """
 
     files: tuple[BuildFile, ...]
     extras: tuple[str, ...] = ()
@@ -142,12 +148,14 @@ class BuildContents(Contents):
         return super().texts() | dict.fromkeys((*self.extras, "tests/run"), "text")
 
     def read_by(self, task: TaskModel) -> tuple[str, ...]:
-        """What its `paths` cover."""
+        """Return the files that the task's `paths` cover."""
         return tuple(f"{path} {text}" for path, text in self.texts().items() if path.partition("/")[0] in task.reads)
 
 
 class BuildCommit:
-    """A pipeline at a commit. `fresh` has what each task and matrix job leaves; None if it fails or cannot begin."""
+    """A pipeline at a commit. `fresh` has the product of each task and matrix job, or None if it fails or cannot
+    start.
+    """
 
     def __init__(self, commit: str, contents: BuildContents, path: str) -> None:
         self.id, self._texts = commit, contents.texts()
@@ -157,7 +165,7 @@ class BuildCommit:
             self._build(task)
 
     def inputs_of(self, name: str, product_of: Callable[[str], Product]) -> Inputs:
-        """Those of a task or a matrix job, given what the tasks before it have left."""
+        """Return the inputs of a task or matrix job, given the products of the earlier tasks."""
         task = self.file.task_of(name)
         env = {"FLAG": task.flag} | ({"COMMIT": self.id} if task.names_commit else {})
         env |= {"STAMP": product_of(task.output_of).output} if task.output_of else {}
@@ -172,7 +180,7 @@ class BuildCommit:
         )
 
     def makers_for(self, task: BuildModel) -> list[str]:
-        """The tasks and matrix jobs whose artifacts it begins with."""
+        """Return the tasks and matrix jobs whose artifacts the task receives."""
         return sorted(self._jobs_of(task.artifacts_of))
 
     def _jobs_of(self, names: tuple[str, ...] | list[str]) -> Iterator[str]:
@@ -189,7 +197,7 @@ class BuildCommit:
 
 
 def building_contents(rng: Random) -> BuildContents:
-    """A chain by artifacts, one by outputs, and tasks beside them. A second pipeline may have the same first task."""
+    """Generate an artifact chain, an output chain and independent tasks. A second pipeline may share the first task."""
 
     def half() -> bool:
         return rng.random() < 0.5
@@ -212,7 +220,7 @@ def building_contents(rng: Random) -> BuildContents:
 
 
 def rebuilt(contents: BuildContents, rng: Random) -> BuildContents:
-    """With another README, version of a part, or set of files; or with a change to the first pipeline."""
+    """Return the contents with a changed README, component version, file set or first pipeline."""
     chance = rng.random()
     if chance < 0.2:
         return replace(contents, readme=contents.readme + 1)
@@ -236,7 +244,9 @@ def rebuilt(contents: BuildContents, rng: Random) -> BuildContents:
 
 
 def near_misses(contents: BuildContents) -> Iterator[BuildContents]:
-    """Contents that each differ from the one before in one thing, which a key might overlook or wrongly cover."""
+    """Yield contents that each differ from the previous in one detail that a reuse key might miss or wrongly
+    include.
+    """
     for extras in (("api/more",), ("api/other",), ("api/other", "apis/code")):
         yield (contents := replace(contents, extras=extras))
     for version in ("good 3", _EXECUTABLE):

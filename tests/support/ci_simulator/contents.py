@@ -1,4 +1,4 @@
-"""What the commits of a simulated repository contain, and what that means for each task."""
+"""Models of the commits in a simulated repository, and whether each task passes on them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from random import Random
 
 PARTS = ("api", "web", "docs")
-#: Few, so that contents come back.
+#: Few versions, so that contents recur.
 VERSIONS = ("good 1", "good 2", "good 3", "good 4", "bad 1", "bad 2")
 _CONDITIONS = {
     "pull_request": ".git.event == 'pull_request'",
@@ -19,7 +19,7 @@ _CONDITIONS = {
 
 @dataclass(frozen=True)
 class Occasion:
-    """Why a head wants a commit tested. `name` is the branch, the tag, or the base of the pull request."""
+    """The event for which a commit must be tested. `name` is the branch, the tag or the pull request's base."""
 
     event: str
     name: str
@@ -27,7 +27,7 @@ class Occasion:
 
 @dataclass(frozen=True)
 class TaskModel:
-    """It passes if the parts that it `reads` are good, unless its `command` is `false`."""
+    """A task that passes if the parts it `reads` are good, unless its `command` is `false`."""
 
     name: str
     reads: tuple[str, ...]
@@ -39,7 +39,7 @@ class TaskModel:
     files_from: str = ""
     needs: str = ""
     deploys: str = ""
-    is_gated: bool = False  # by an approval
+    is_gated: bool = False  # requires an approval
 
     @property
     def legs(self) -> tuple[str, ...]:
@@ -87,7 +87,7 @@ class FileModel:
         return pattern in {"**", occasion.name}
 
     def is_behind_gate(self, name: str) -> bool:
-        """Whether a task is a deployment with an approval, or needs one."""
+        """Return whether a task is a deployment with an approval, or depends on one."""
         return any(task.is_gated or self.is_behind_gate(task.needs) for task in self.tasks if task.name == name)
 
     def written(self) -> str:
@@ -114,7 +114,9 @@ class Contents:
         return next(file for file in self.files if file.path == path)
 
     def read_by(self, task: TaskModel) -> tuple[str, ...]:
-        """A task that begins with the files of another reads what that has read."""
+        """Return the versions of the parts that a task reads, including those read by the task whose files it
+        receives.
+        """
         return tuple(self.parts[PARTS.index(part)] for part in (*task.reads, *filter(None, [task.files_from])))
 
     def passes(self, task: TaskModel) -> bool:
@@ -122,7 +124,7 @@ class Contents:
 
 
 def first_contents(rng: Random) -> Contents:
-    """Two files, which have `paths` on tasks, on the whole file, or both."""
+    """Generate two pipeline files, with `paths` on tasks, on the whole file, or both."""
     more = (
         TaskModel("lint", ("docs",)),
         TaskModel("review", ("web",), when="pull_request", has_paths=rng.random() < 0.5),
@@ -148,7 +150,9 @@ def first_contents(rng: Random) -> Contents:
 
 
 def deploying_contents(rng: Random) -> Contents:
-    """One file: a test, two deployments beside or after each other, a task after them, and a test that none needs."""
+    """Generate one pipeline: a test, two parallel or sequential deployments, a task after them, and an independent
+    test.
+    """
     stage = TaskModel("stage", (), needs="api", deploys="staging", is_gated=rng.random() < 0.3)
     ship = TaskModel("ship", (), needs=rng.choice(("api", "stage")), deploys="production", is_gated=rng.random() < 0.7)
     more = (TaskModel("smoke", ("web",), needs="ship"), TaskModel("lint", ("docs",)))
@@ -159,7 +163,7 @@ def deploying_contents(rng: Random) -> Contents:
 
 
 def edited(contents: Contents, rng: Random) -> Contents:
-    """With another version of a part, another command of a task, or only another README."""
+    """Return the contents with a changed part, a changed task command, or only a changed README."""
     chance = rng.random()
     if chance < 0.25:
         return replace(contents, readme=contents.readme + 1)

@@ -1,4 +1,6 @@
-"""A history with deployments: slow tests, late approvals, retries, rollbacks, lost agents, restores, dead leaders."""
+"""A history with deployments: slow tests, delayed approvals, retries, rollbacks, lost agents, restores and leader
+crashes.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +40,10 @@ _ENDS = "SELECT run_id, task, state, begun NOT NULL FROM deployment WHERE state 
 
 
 class DeployingWorld(World):
-    """Half of the seeds let every ref deploy by a rule. People choose by what Pistage lists, but no check does."""
+    """A history with deployments. In half of the seeds a rule lets every ref deploy.
+
+    Simulated users choose from what Pistage lists, but no check relies on those lists.
+    """
 
     _LUCK = 0.85
 
@@ -49,15 +54,15 @@ class DeployingWorld(World):
         self.leader.on_apply = self._note_command
         self.leader.is_slow = lambda: not self._is_calm and self._rng.random() < 0.2
         self._paces: dict[str, float] = {}  # by run
-        self._cut_off = ""  # an agent, whose lease has not expired yet
+        self._cut_off = ""  # a partitioned agent whose lease has not expired yet
         self._approved: set[tuple[str, str]] = set()
         self._ends: set[tuple[object, ...]] = set()
         self._newest: dict[tuple[str, str, str], str] = {}  # the run of each ref, commit and event
-        self._failed: dict[tuple[str, str], set[str]] = {}  # tasks behind gates, by ref and commit
+        self._failed: dict[tuple[str, str], set[str]] = {}  # failed tasks behind approvals, by ref and commit
         self._backups: list[tuple[sqlite3.Connection, tuple[dict, ...]]] = []
 
     async def play(self, events: int) -> None:
-        """It ends with the orders of events that chance seldom finds."""
+        """Run the random events, then the event orders that random choice seldom produces."""
         await super().play(events)
         for rival in (self._push_good, self._start_parent, self.roll_back):
             await self._overtake(rival)
@@ -93,7 +98,7 @@ class DeployingWorld(World):
     # --- the forge ---------------------------------------------------------------------------------------------------
 
     def push_main(self) -> None:
-        """Mostly a commit that passes."""
+        """Push to `main`, usually a commit that passes."""
         if self._rng.random() < 0.3:
             self.people.push(MAIN)
         else:
@@ -121,7 +126,7 @@ class DeployingWorld(World):
         ]
 
     def restore(self) -> None:
-        """What agents execute goes on, and each environment has what it had."""
+        """Restore a backup. Agents keep executing, and each environment keeps its deployed version."""
         self._backup, known = self._backups[0 if self._rng.random() < 0.25 else -1]
         self.truth.history, self._newest, self._failed = map(dict, known)
         super().restore()
@@ -140,18 +145,18 @@ class DeployingWorld(World):
     # --- the agents --------------------------------------------------------------------------------------------------
 
     async def work(self) -> bool:
-        """An agent stops an attempt that the masters do not know, once it has heard from them."""
+        """Advance the tasks. After it hears from the masters, an agent stops attempts that they do not know."""
         running = {row[0] for row in self.leader.rows("SELECT attempt_id FROM task WHERE state = 'running'")}
         for attempt_id, attempt in list(self.truth.executing.items()):
             if attempt_id not in running and attempt.agent != self._cut_off and self._rng.random() < 0.2:
                 del self.truth.executing[attempt_id]
         if self._is_calm and self._rng.random() < 0.3:
-            self.decide()  # a run that waits for that may hold up its concurrency group
+            self.decide()  # a run that awaits approval may block its concurrency group
         has_decided = (self._is_calm or self._rng.random() < 0.7) and await self.leader.decide_deployments()
         return await super().work() or has_decided or bool(self.truth.executing)
 
     def _goes_on(self, task: sqlite3.Row) -> bool:
-        """Some runs have slow tests."""
+        """Decide whether a task advances. Some runs have slow tests."""
         pace = self._paces.setdefault(task["run_id"], self._rng.choice((0.08, 0.5, 0.9, 0.9)))
         return self._rng.random() < (0.4 if task["model"] in _ENVIRONMENTS else max(pace, 0.3 * self._is_calm))
 
@@ -169,7 +174,10 @@ class DeployingWorld(World):
             self.truth.check_start(attempt_id, AttemptModel(run_id, task["name"], model.deploys, agent))
 
     def _end(self, task: sqlite3.Row) -> bool:
-        """A cancelled attempt may be through already. One that a restore has brought back is executed again."""
+        """Finish a task.
+
+        A cancelled attempt may have completed already, and one that a restore brought back runs again.
+        """
         attempt_id, passes = task["attempt_id"], False
         is_unknown = task["model"] in _ENVIRONMENTS and attempt_id not in self.truth.executing
         if task["agent_id"] == self._cut_off:
@@ -188,7 +196,10 @@ class DeployingWorld(World):
         return passes
 
     def _note_result(self, task: sqlite3.Row, *, passes: bool) -> None:
-        """A failure counts for a head if no newer run has replaced its run, and no further attempt follows."""
+        """Record a result.
+
+        A failure counts for a ref if no newer run has replaced its run and no further attempt follows.
+        """
         run, name = self.truth.runs[task["run_id"]], task["model"]
         is_over = self.leader.rows("SELECT 1 FROM task WHERE run_id = ? AND name = ? AND finished_at", run.id, name)
         is_gated = self._good.files[0].is_behind_gate(name) and run.event != "manual"
@@ -198,7 +209,7 @@ class DeployingWorld(World):
             self._failed[run.ref, run.commit] = self._failed.get((run.ref, run.commit), set()) | {name}
 
     def lose_agent(self) -> None:
-        """First it is cut off, and an operator may try to remove it. Later its lease expires, and it is lost."""
+        """Partition an agent, which an administrator may try to remove. The next call expires its lease."""
         if not (agent := self._cut_off):
             self._cut_off = self._rng.choice([one.agent for one in self.truth.executing.values()] or "ab")
             if self._rng.random() < 0.5:
@@ -215,7 +226,10 @@ class DeployingWorld(World):
     # --- users of Pistage --------------------------------------------------------------------------------------------
 
     def decide(self) -> bool:
-        """Any request, so some are decided late. After a restore the admin looks at the environment, as told to."""
+        """Decide a random approval request, so some are delayed.
+
+        After a restore, the admin checks the environment as instructed.
+        """
         if not (requests := self.leader.rows(_REQUESTS)):
             return False
         run_id, task, is_for_admin = self._rng.choice(requests)
@@ -232,7 +246,7 @@ class DeployingWorld(World):
         return True
 
     async def retry(self) -> None:
-        """The whole run, its failed tasks, or from a task on."""
+        """Retry a whole run, its failed tasks, or everything from one task on."""
         if run_id := self._a_run("finished_at NOT NULL"):
             async with self.leader.snapshot() as snapshot:
                 tasks = (await run_queries.run_to_retry(snapshot, run_id)).tasks
@@ -249,7 +263,7 @@ class DeployingWorld(World):
                 self.reached["partial retry" if kept else "whole retry"] += 1
 
     async def roll_back(self) -> str:
-        """To the previous success or to any. Returns the id of the run; "" if there is none."""
+        """Roll back to the previous or any successful deployment. Return the run id, or "" if there is none."""
         task, name = self._rng.choice(list(_ENVIRONMENTS.items()))
         async with self.leader.snapshot() as snapshot:
             previous = await environment_queries.previous_success(snapshot, "default", name)
@@ -269,7 +283,7 @@ class DeployingWorld(World):
             self.oracle.note_look()
 
     def cancel(self) -> None:
-        """A deployment or its run, mostly while it has the lock."""
+        """Cancel a deployment or its run, usually while it holds the lock."""
         tasks = [one for one in self.leader.rows(_OPEN_TASKS) if one["name"].startswith((*_ENVIRONMENTS,))]
         if tasks := [one for one in tasks if one["state"] != State.PENDING or self._rng.random() < 0.1]:
             run_id, task, state = self._rng.choice(tasks)
@@ -278,7 +292,7 @@ class DeployingWorld(World):
             self.reached[f"cancelled while {state}"] += 1
 
     def remove_run(self) -> None:
-        """With the run of a commit that is no head, its failures may go."""
+        """Remove a run. Failures of commits that are not a ref's tip may disappear with it."""
         super().remove_run()
         self._failed = {head: one for head, one in self._failed.items() if self.forge.refs.get(head[0]) == head[1]}
 
@@ -300,7 +314,10 @@ class DeployingWorld(World):
                 self.oracle.check_failure(ref, commit, task, is_shown=green.get(ref) == commit)
 
     async def release(self) -> None:
-        """Amid whatever goes on, main gets two good commits, and an older one is started. The last must be deployed."""
+        """Push two good commits to `main` amid other activity and start an older one.
+
+        Check that the last one is deployed.
+        """
         self._calm_down()
         await self.look()
         for _ in range(2):
@@ -324,7 +341,10 @@ class DeployingWorld(World):
         self.reached["head deployed"] += 1
 
     def _check_rolled_back(self, run_id: str) -> None:
-        """Without a rule, main has the environment by now, and another ref may not deploy there."""
+        """Check that a rollback was deployed.
+
+        Without a rule, `main` owns the environment by then, and other refs may not deploy.
+        """
         run = self.truth.runs[run_id]
         if (self._has_rule or run.is_of_main) and self.truth.current[run.rolls_back].id != run_id:
             raise Violation("live", f"{run} was approved, and not deployed")
@@ -333,7 +353,7 @@ class DeployingWorld(World):
     # --- the end of each history -------------------------------------------------------------------------------------
 
     async def _overtake(self, rival: Callable[[], Awaitable[object]]) -> None:
-        """The verdicts on a push arrive only after a run that was started later has deployed."""
+        """Delay the deployment verdicts of a push until a later run has deployed."""
         self._calm_down()
         await self._push_good()
         late = self.leader.stalled[self._newest[MAIN, self.forge.refs[MAIN], "push"]] = []
@@ -352,7 +372,10 @@ class DeployingWorld(World):
         await self.leader.start_by_hand(MAIN, self.forge.commits[self.forge.refs[MAIN]].parents[0])
 
     async def _push_sideways_and_back(self, *, is_lost: bool = False) -> None:
-        """If it `is_lost`, a restore takes back the first deployment."""
+        """Push a sibling commit, then the first again.
+
+        With `is_lost`, a restore undoes the record of the first deployment.
+        """
         self._backups.clear()
         self.back_up()
         first = self.forge.commit(self._good, base := self.forge.refs[MAIN])

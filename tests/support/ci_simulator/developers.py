@@ -1,4 +1,4 @@
-"""What people do at the forge. Each action does nothing if it is not possible."""
+"""Simulated developers' actions at the Git provider. An action that is not possible does nothing."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _TOPICS = tuple(f"{BRANCHES}{name}" for name in ("a", "b", "c"))
 
 
 class Developers:
-    """`of_forks` are the commits of the merge queue that have a fork's code."""
+    """The developers of the repository. `of_forks` has the merge queue commits that contain a fork's code."""
 
     def __init__(self, forge: SimForge, rng: Random) -> None:
         self._forge, self._rng = forge, rng
@@ -26,11 +26,11 @@ class Developers:
         self._closed: list[PullRequest] = []
         self._count = 0
         self._queue: list[str] = []
-        self._queued: set[str] = set()  # only the queue has these
+        self._queued: set[str] = set()  # commits that exist only in the merge queue
         self.of_forks: set[str] = set()
 
     def actions(self) -> dict[Callable[[], None], float]:
-        """With how often each is done."""
+        """Return each action with its relative frequency."""
         return {
             self.push: 9,
             self.amend: 2,
@@ -58,7 +58,7 @@ class Developers:
         self._forge.set_ref(ref, self._forge.commit(replace(tip.contents, readme=tip.contents.readme + 1), tip.id))
 
     def amend(self) -> None:
-        """Only the message changes."""
+        """Amend a commit, changing only its message."""
         ref, tip = self._a_tip()
         self._forge.set_ref(ref, self._forge.commit(tip.contents, *tip.parents))
 
@@ -73,7 +73,7 @@ class Developers:
         )
 
     def push_elsewhere(self) -> None:
-        """The commit of a branch or of a fork, to another branch."""
+        """Push the commit of a branch or fork to another branch."""
         self._forge.set_ref(self._rng.choice((*_TOPICS, RELEASE)), self._a_tip()[1].id)
 
     def delete_branch(self) -> None:
@@ -90,7 +90,7 @@ class Developers:
             self._open(ref.removeprefix(BRANCHES), is_fork=False)
 
     def open_from_fork(self) -> None:
-        """Anybody can take any commit for that."""
+        """Open a pull request from a fork, which can use any commit."""
         tip = self._a_tip()[1]
         if about := self._open("of-a-fork", is_fork=True):
             is_own = self._rng.random() < 0.7
@@ -110,7 +110,7 @@ class Developers:
             self._forge.pulls[about.number] = about
 
     def merge(self) -> None:
-        """By a merge commit or a fast-forward, and whatever the checks say."""
+        """Merge a pull request by merge commit or fast-forward, regardless of its checks."""
         if about := self._a_pull_request():
             head, base = self._forge.commits[self._forge.head_of(about)], BRANCHES + about.base
             merged = self._forge.commit(head.contents, self._forge.refs[base], head.id)
@@ -118,7 +118,7 @@ class Developers:
             del self._forge.pulls[about.number]
 
     def enqueue(self) -> None:
-        """Put two pull requests behind those in the merge queue, as squashes; or take the first one out."""
+        """Append two squashed pull requests to the merge queue, or remove its first entry."""
         if len(self._queue) > 2:
             self._forge.set_ref(self._queue.pop(0), None)
             return
@@ -149,7 +149,7 @@ class Developers:
         return self._rng.choice([*self._forge.pulls.values()] or [None])
 
     def _a_tip(self) -> tuple[str, CommitModel]:
-        """A branch or a fork."""
+        """Choose the tip of a branch or fork."""
         forks = [one.ref for one in self._forge.pulls.values() if one.is_fork]
         ref = self._rng.choice([MAIN, *(one for one in (MAIN, RELEASE, *_TOPICS) if one in self._forge.refs), *forks])
         return ref, self._forge.commits[self._forge.refs[ref]]

@@ -1,4 +1,6 @@
-"""Knows what each environment has, from the commit graph, the order of requests, and what agents have executed."""
+"""The deployment oracle: derives each environment's version from the commit graph, the request order and agents'
+executions.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,7 @@ from tests.support.raft_simulator.violation import Violation
 
 @dataclass(frozen=True)
 class RunModel:
-    """A retry has the `age` of the run that it repeats. A rollback has a new one."""
+    """A run. A retry has the `age` of the run that it repeats; a rollback gets a new age."""
 
     id: str
     ref: str
@@ -22,8 +24,8 @@ class RunModel:
     event: str
     age: int
     rolls_back: str = ""
-    is_of_main: bool = False  # for certain; of a tag that is known only when it is deployed
-    first_head: int = 0  # the place in `heads` when it was made
+    is_of_main: bool = False  # certainly of `main`; for a tag this is known only at deployment
+    first_head: int = 0  # index in `heads` when the run was created
 
     def __str__(self) -> str:
         return f"{'the rollback to ' * bool(self.rolls_back)}{self.commit[:7]} of {self.ref} (age {self.age})"
@@ -38,7 +40,7 @@ class AttemptModel:
 
 
 class EnvironmentOracle:
-    """`history` goes back to the last rollback. A restore takes it back, but never `deployed`."""
+    """Tracks deployments. `history` reaches back to the last rollback; a restore resets it, but never `deployed`."""
 
     def __init__(self, forge: SimForge, reached: Counter[str], *, has_rule: bool) -> None:
         self._forge, self._reached, self._has_rule = forge, reached, has_rule
@@ -47,10 +49,10 @@ class EnvironmentOracle:
         self.current: dict[str, RunModel] = {}
         self.history: dict[str, tuple[RunModel, ...]] = {}
         self.deployed: dict[str, tuple[RunModel, ...]] = {}
-        self.heads = [forge.refs[MAIN]]  # of main, as the masters were told
+        self.heads = [forge.refs[MAIN]]  # tips of `main`, as reported to the masters
 
     def note_command(self, command: c.Command) -> list[RunModel]:
-        """Returns the runs that it asks for."""
+        """Record a command, and return the runs that it requests."""
         known = len(self.runs)
         if isinstance(command, c.MoveHeads):
             self.heads += (move.after for move in command.moves if move.ref == MAIN)
@@ -69,7 +71,7 @@ class EnvironmentOracle:
         self.runs[run_id] = replace(run, is_of_main=git.ref == MAIN, first_head=len(self.heads) - 1)
 
     def check_start(self, attempt_id: str, attempt: AttemptModel) -> None:
-        """An agent is given a deployment. Only the legs of one matrix may execute together."""
+        """Check a deployment that an agent receives. Only the jobs of one matrix may execute concurrently."""
         run, name = self.runs[attempt.run_id], attempt.environment
         for other in (one for one in self.executing.values() if one.environment == name):
             if other.run_id != run.id or other.task == attempt.task:
@@ -87,19 +89,19 @@ class EnvironmentOracle:
         self.deployed[name] = (run,) if run.rolls_back == name else (*self.deployed.get(name, ()), run)
 
     def goes_back(self, run: RunModel, name: str) -> bool:
-        """Whether a run is older than what an environment has, or an ancestor of what it has had."""
+        """Return whether a run is older than the environment's current deployment, or an ancestor of an earlier one."""
         later = [one for one in self.deployed.get(name, ()) if run.commit in self.ancestors_of(one.commit)[1:]]
         others = [self.current[name], *(() if run.rolls_back == name else later)] if name in self.current else []
         return any(self._is_older(run, one, name) for one in others)
 
     def _is_on_main(self, run: RunModel) -> list[bool]:
-        """For a tag, the answer at each time at which the leader may have asked."""
+        """Return whether the run is on `main`; for a tag, once for each time at which the leader may have checked."""
         if not run.ref.startswith(TAGS):
             return [run.ref == MAIN]
         return [run.commit in self.ancestors_of(head) for head in self.heads[run.first_head :]]
 
     def _is_older(self, run: RunModel, other: RunModel, name: str) -> bool:
-        """The order of docs/guides/deployments.md."""
+        """Compare two runs in the order that docs/guides/deployments.md defines."""
         if not self._has_rule and not other.is_of_main and any(self._is_on_main(run)):
             return False
         if run.rolls_back == name or (other.rolls_back == name and run.age < other.age):
@@ -109,9 +111,9 @@ class EnvironmentOracle:
         return run.age < other.age and other.commit not in self.ancestors_of(run.commit)[1:]
 
     def ancestors_of(self, commit: str) -> list[str]:
-        """Beginning with itself."""
+        """Return the commit followed by its ancestors."""
         found = [commit]
-        for one in found:  # which grows
+        for one in found:  # the list grows during the loop
             found += [parent for parent in self._forge.commits[one].parents if parent not in found]
         return found
 

@@ -1,4 +1,4 @@
-"""A forge: a real Git repository, pull requests, and statuses as Gitea, GitHub or GitLab counts them."""
+"""A simulated Git provider: a real Git repository, pull requests, and commit statuses as in Gitea, GitHub or GitLab."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class CommitModel:
 
 
 class SimForge:
-    """The Git server, and the door `ForgeRepository`. `on_post` sees each status that arrives."""
+    """The Git server and a fake `ForgeRepository`. `on_post` is called for each status that arrives."""
 
     url = "https://git.example.org/shop/app"
 
@@ -40,11 +40,12 @@ class SimForge:
         self._git("init", "--quiet", "--bare", "--template=", "-b", "main", str(directory))
         self.commits: dict[str, CommitModel] = {}
         self.refs: dict[str, str] = {}
-        self.pulls: dict[int, PullRequest] = {}  # that are open
+        self.pulls: dict[int, PullRequest] = {}  # open pull requests
         self.stale_pulls: list[OpenPullRequest] | None = None  # what the API lists while it lags
         self.is_api_down = False
         self.now_ms: Callable[[], int] = lambda: 0
-        self.post_fails: Callable[[], str] = lambda: ""  # "before" or "after" the status has arrived, or not at all
+        # Returns "before" or "after" the status arrives, or "" for no failure.
+        self.post_fails: Callable[[], str] = lambda: ""
         self.on_post: Callable[[CommitStatus], None] = lambda _: None
         #: By commit and pipeline, the state of each context. Only GitLab has more than one pipeline.
         self.statuses: dict[tuple[str, str], dict[str, StatusState]] = {}
@@ -52,7 +53,7 @@ class SimForge:
     # --- Git -------------------------------------------------------------------------------------------------------
 
     def commit(self, contents: Contents, *parents: str, skips_ci: bool = False) -> str:
-        """Write a commit as loose objects: a process for each would take most of the simulator's time."""
+        """Write a commit as loose objects, because a Git process per commit would dominate the simulation time."""
         person = f"Ada <ada@example.org> {1_700_000_000 + len(self.commits)} +0000"
         lines = [f"tree {self._tree(contents.texts())}", *(f"parent {one}" for one in parents)]
         lines += [f"author {person}", f"committer {person}", "", "[skip ci]" if skips_ci else "Change", ""]
@@ -75,7 +76,7 @@ class SimForge:
         return b"001e# service=git-upload-pack\n0000" + listed
 
     def list_files(self, commit: str) -> bytes:
-        """What `git ls-tree -r -z` prints, without a process."""
+        """Return the output of `git ls-tree -r -z` without starting a process."""
         texts = sorted(self.commits[commit].contents.texts().items())
         return "".join(f"100644 blob {self._store('blob', text.encode())}\t{path}\0" for path, text in texts).encode()
 
@@ -142,14 +143,17 @@ class SimForge:
             raise ForgeRefusalError(self.url, "POST /statuses", 503, "")
 
     def pipeline_of(self, ref: str) -> str:
-        """A merge request at GitLab shows the pipeline of its branch."""
+        """Return the GitLab pipeline of a ref. A merge request shows the pipeline of its branch."""
         if self.kind is not ForgeKind.GITLAB:
             return ""
         about = self.pulls.get(int(ref.removeprefix(PULL_REQUESTS))) if ref.startswith(PULL_REQUESTS) else None
         return ref if about is None or about.is_fork else BRANCHES + about.branch
 
     def is_green(self, commit: str, ref: str, context: str) -> bool:
-        """Whether the forge would let a head pass. GitLab knows no required names: all that it has must be green."""
+        """Return whether the provider would let the commit pass.
+
+        GitLab has no required check names, so all statuses must be green.
+        """
         states = self.statuses.get((commit, self.pipeline_of(ref)), {})
         if self.kind is ForgeKind.GITLAB:
             return set(states.values()) == {StatusState.SUCCESS}

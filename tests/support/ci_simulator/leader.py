@@ -1,4 +1,6 @@
-"""The leader's real work on a repository, over the real state machine. A command is committed when it is proposed."""
+"""Runs the leader's real repository code on the real state machine, without Raft: a proposed command commits at
+once.
+"""
 
 from __future__ import annotations
 
@@ -35,11 +37,11 @@ from tests.support.databases import open_database
 
 
 class LeaderDiedError(Exception):
-    """In the middle of its work."""
+    """The simulated leader crashed in the middle of its work."""
 
 
 class Leader:
-    """Stands in for `Replica`, its `Reader` and `Remotes`. With a `fuse` it dies at one of its next proposals."""
+    """A fake of `Replica`, its `Reader` and `Remotes`. If `fuse` is set, it crashes at one of its next proposals."""
 
     command_version = versions.NEWEST
 
@@ -49,14 +51,14 @@ class Leader:
         machine.create_tables(self.db)
         self.reader, forge.now_ms = self, self.now_ms
         self.fuse: int | None = None  # odd: before the command is applied; even: after it
-        self.on_apply: Callable[[c.Command], None] = lambda _: None  # sees each command that is not refused
-        self.is_slow: Callable[[], bool] = lambda: False  # then its verdicts on deployments stay `in_flight`
+        self.on_apply: Callable[[c.Command], None] = lambda _: None  # called for each accepted command
+        self.is_slow: Callable[[], bool] = lambda: False  # if true, deployment verdicts stay `in_flight`
         self.in_flight: list[c.DecideDeployments] = []
         self.stalled: dict[str, list[c.DeploymentVerdict]] = {}  # runs whose verdicts are all held back
         self.elect()
 
     def elect(self, *, has_mirror: bool = True) -> None:
-        """Another master leads: it remembers nothing but the state."""
+        """Simulate an election. The new leader has only the stored state."""
         me: Any = self
         self.term += 1
         self.fuse, mirrors = None, self._directory / "mirrors"
@@ -101,7 +103,7 @@ class Leader:
     async def start_by_hand(
         self, ref: str, commit: str, *, run_id: str = "", is_fresh: bool = False, given: Mapping[str, str] | None = None
     ) -> None:
-        """As the route of manual runs does it."""
+        """Start a manual run, as the API route does."""
         me: Any = self
         await self._looker.look(self.repository, "a manual run", is_read=True)
         found = await read_manual_commit(me, "r", ref, commit, await self._looker.last_reader(self.repository))
@@ -111,7 +113,7 @@ class Leader:
         await self.propose(c.SubmitRun(**about, run_id=run_id or wire.new_id(), plan=planned.plan, source=source))
 
     async def run_schedule(self, name: str) -> None:
-        """With the plan that one of its times would have."""
+        """Run a schedule with the plan that a scheduled run would have."""
         me: Any = self
         submission = await scheduled.load_scheduled_submission(me, "default", name)
         submission = replace(submission, scheduled=days.logical_time(None, self.at))
@@ -133,7 +135,7 @@ class Leader:
         self.elect(has_mirror=False)
 
     def apply(self, command: c.Command) -> machine.Outcome:
-        """Through the bytes of the log, as on every master."""
+        """Apply a command after encoding and decoding it as a log entry, as every master does."""
         self.index, self.at = self.index + 1, self.at + 1_000
         read, _ = unpack_entry(pack_command(replace(command, at=self.at), None))
         self.db.execute("BEGIN")
@@ -186,7 +188,7 @@ class Leader:
         return self.at
 
     def on_applied(self, listener: object) -> None:
-        """The world says when work is done."""
+        """Ignore the listener, because the simulation decides when work runs."""
 
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[Snapshot]:

@@ -1,6 +1,6 @@
-"""Ways to a wrong verdict, put into the program on purpose: the simulator must find every one of them.
+"""Mutants: deliberate bugs that cause wrong CI results. The CI simulator must detect each one.
 
-The first three are how release 0.3.0 let broken commits be merged. It imports nothing of the program.
+The first three are the bugs that let release 0.3.0 merge broken commits. This module imports nothing from Pistage.
 """
 
 from __future__ import annotations
@@ -455,9 +455,9 @@ _OF_PIPELINES = (
 MUTANTS = (*_OF_VERDICTS, *_OF_DEPLOYMENTS, *_OF_REUSE, *_OF_PIPELINES)
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
 _BY_MODE = {"deploys": _OF_DEPLOYMENTS, "reuse": _OF_REUSE, "pipelines": _OF_PIPELINES}
-#: Of those that need histories with deployments, reuse or generated pipelines.
+#: The mode of each mutant that needs deployments, reuse or generated pipelines.
 MODES = {mutant.name: mode for mode, chosen in _BY_MODE.items() for mutant in chosen}
-#: Seeds that showed those which the first few do not: tried first, and for nothing once the program has changed enough.
+#: Seeds that detected mutants which the first few seeds miss. They are tried first, but go stale as the code changes.
 SHOWN_BY: dict[str, int] = {
     "a-skip-is-a-pass": 2,
     "the-newest-ref-wins": 13,

@@ -1,4 +1,4 @@
-"""Knows what is true of each commit, from what happened at the forge and on the agent alone."""
+"""The commit status oracle: derives the correct status of each commit from provider and agent events alone."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ QUEUE = f"{BRANCHES}gh-readonly-queue/"
 
 @dataclass(frozen=True)
 class HeadModel:
-    """A ref at a commit, which is to be tested for an occasion."""
+    """A ref at a commit, and the event for which it must be tested."""
 
     ref: str
     commit: str
@@ -28,22 +28,25 @@ class HeadModel:
 
 
 class Oracle:
-    """A head is `told` once Pistage has had a whole look at it. Before that, no CI can answer for it."""
+    """Checks commit statuses.
+
+    A ref's commit is in `told` once Pistage has fully polled it; before that, no CI could report on it.
+    """
 
     def __init__(self, forge: SimForge) -> None:
         self._forge = forge
-        self._untouched = self._heads = self._heads_at_forge()  # those that were there before Pistage ask for nothing
+        self._untouched = self._heads = self._heads_at_forge()  # refs that predate Pistage need no run
         self.told: set[HeadModel] = set()
         self._passed: set[object] = set()
         self._asked: Counter[object] = Counter()
         self._started: defaultdict[object, set[str]] = defaultdict(set)
-        self._branch_of: dict[str, str] = {}  # of each pull request that there ever was
+        self._branch_of: dict[str, str] = {}  # the branch of every pull request so far
         self.reached: Counter[str] = Counter()
 
     # --- what happens ------------------------------------------------------------------------------------------------
 
     def note_forge(self) -> None:
-        """Something may have changed at the forge."""
+        """Record any changes at the Git provider."""
         before, self._heads = self._heads, self._heads_at_forge()
         self._branch_of |= {one.ref: BRANCHES + one.branch for one in self._forge.pulls.values()}
         for head in self._heads - before:
@@ -51,12 +54,12 @@ class Oracle:
             is_new_request = head.ref in self._branch_of and not was_there
             self._asked[head.ref if is_new_request else (head.ref, head.commit, head.occasion.event)] += 1
             for ref in (ref for ref, branch in self._branch_of.items() if branch == head.ref):
-                is_open = any(one.ref == ref for one in self._heads)  # an API that lags lists closed ones
+                is_open = any(one.ref == ref for one in self._heads)  # a lagging API lists closed pull requests
                 self._asked[ref, head.commit, "pull_request"] += not is_open
         self.told &= self._heads
 
     def note_look(self) -> None:
-        """Pistage has looked, and the forge has answered with the truth."""
+        """Record that Pistage has polled and the provider's response was up to date."""
         self._untouched &= self._heads
         self.told = self._heads - self._untouched
 
@@ -64,7 +67,7 @@ class Oracle:
         self.told = set()
 
     def note_start(self, run_id: str, head: tuple[str, str, str], file: str) -> None:
-        """A task of a run that is no retry has begun. `head` is its ref, its commit and its event."""
+        """Record a task start in a run that is not a retry. `head` is its ref, commit and event."""
         self._started[head, file].add(run_id)
         if len(self._started[head, file]) > self._asked[head] + self._asked[head[0]]:
             raise Violation("twice", f"{file} has run {len(self._started[head, file])} times for {head}")
@@ -75,7 +78,7 @@ class Oracle:
     # --- checks ------------------------------------------------------------------------------------------------------
 
     def check_post(self, status: CommitStatus) -> None:
-        """What this status has made green, or has left so."""
+        """Check every commit that is green after this status."""
         pipeline = self._forge.pipeline_of(status.ref)
         for head, file in self._duties():
             is_affected = pipeline == self._forge.pipeline_of(head.ref) and (
@@ -85,7 +88,9 @@ class Oracle:
                 self._check_green(head, file)
 
     def check_at_rest(self, *, was_restored: bool) -> None:
-        """Nothing runs, Pistage has seen all, and the forge has taken all."""
+        """Check the statuses once nothing runs, Pistage has seen every change and the provider has received every
+        status.
+        """
         for head, file in self._duties():
             self._check_green(head, file)
             states = self._forge.statuses.get((head.commit, self._forge.pipeline_of(head.ref)), {})
@@ -97,14 +102,14 @@ class Oracle:
             self.reached[f"final {state}"] += 1
 
     def check_shown(self, ref: str, commit: str) -> None:
-        """Pistage shows this head as succeeded. That of the merge queue has two occasions."""
+        """Check a ref that Pistage shows as succeeded. A merge queue commit is tested for two events."""
         for head, file in self._duties():
             if (head.ref, head.commit) == (ref, commit) and (task := self._unproven(head, file)):
                 raise Violation("shown", f"{head} is shown as succeeded, but {file.path} {task} has not passed")
         self.reached["shown succeeded"] += 1
 
     def check_failure(self, ref: str, commit: str, task: str, *, is_shown: bool) -> None:
-        """At rest. A task behind a gate has failed for this head, and has not passed since."""
+        """Check, when idle, that a ref is not green if a task behind an approval failed and has not passed since."""
         for head, file in self._duties():
             if (head.ref, head.commit) == (ref, commit):
                 if is_shown or self._forge.is_green(commit, ref, head.context_of(file)):
@@ -131,7 +136,9 @@ class Oracle:
         return ""
 
     def _proof(self, commit: str, file: FileModel, task: TaskModel, leg: str) -> object:
-        """A task that nothing may skip must have passed on the very commit."""
+        """Return the key of the required evidence. A task that cannot be skipped must have passed on this exact
+        commit.
+        """
         may_be_skipped = task.has_paths or file.has_paths or task.after_output_of
         return file.stem, task, leg, self._forge.commits[commit].contents.read_by(task) if may_be_skipped else commit
 

@@ -1,4 +1,6 @@
-"""Knows what each task has left, and which results may be reused, from the commits and the events of a history."""
+"""The reuse oracle: derives each task's product, and which results may be reused, from a history's commits and
+events.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,7 @@ class BuildRun:
     commit: BuildCommit
     kind: str  # its event, "retry" or "fresh"
     is_untrusted: bool
-    is_in_doubt: bool  # made while its repository was unconfirmed
+    is_in_doubt: bool  # created while its repository was unconfirmed
 
     @property
     def changes_results(self) -> bool:
@@ -39,7 +41,7 @@ class BuildRun:
 
 @dataclass(frozen=True)
 class Made:
-    """What the attempt of the job `home` has left. As a result it lasts `until` then."""
+    """The product of the job `home`. It can be reused until the time `until`."""
 
     home: Job
     product: Product
@@ -50,34 +52,38 @@ class Made:
 
 @dataclass(frozen=True)
 class Reading:
-    """What was true of a due task when the leader read its key."""
+    """The facts about a due task at the time when the leader read its reuse key."""
 
     job: Job
     inputs: Inputs
     found: tuple[Made, ...]  # the results that it may reuse
-    sound: tuple[Made, ...]  # those of them that have their blocks, and the image of today
+    sound: tuple[Made, ...]  # those whose blocks exist and whose image is current
     may_lack_key: bool
 
 
 @dataclass
 class Ledger:
-    """The part of the truth that a restore takes back."""
+    """The part of the ground truth that a restore rolls back."""
 
     results: dict[tuple[str, Inputs], Made] = field(default_factory=dict)  # by ref
-    made: dict[Job, Made] = field(default_factory=dict)  # of the jobs that ran, are hits, or were kept by a retry
+    # For jobs that ran, were reused, or were carried over by a retry.
+    made: dict[Job, Made] = field(default_factory=dict)
     keyed: set[Job] = field(default_factory=set)
-    hits: dict[Job, int] = field(default_factory=dict)  # with the time
+    hits: dict[Job, int] = field(default_factory=dict)  # time of each hit
     failed: set[str] = field(default_factory=set)  # runs with a failed attempt
     debugged: set[str] = field(default_factory=set)
     dropped: set[str] = field(default_factory=set)  # runs without logs, or that were removed
-    removed: set[Job] = field(default_factory=set)  # artifacts
+    removed: set[Job] = field(default_factory=set)  # jobs whose artifacts were removed
 
     def copied(self) -> Ledger:
         return Ledger(**{name: copy(value) for name, value in vars(self).items()})
 
 
 class ResultOracle:
-    """It takes Pistage's word only for which runs and refs there are, and for a mark as untrusted or in doubt."""
+    """Checks reuse.
+
+    It trusts Pistage only for the existing runs and refs, and for whether a run is untrusted or in doubt.
+    """
 
     def __init__(self, blocks: SimBlocks, sessions: SimSessions, reached: Counter[str]) -> None:
         self._blocks, self._sessions, self._reached = blocks, sessions, reached
@@ -85,14 +91,14 @@ class ResultOracle:
         self.ledger = Ledger()
         self._refs: set[str] = set()
         self._retried: dict[str, str] = {}  # the run that each retry repeats
-        self._fates: dict[Inputs, str] = {}  # what has last ended a result, for the counts
+        self._fates: dict[Inputs, str] = {}  # what last invalidated each result, for the coverage counters
 
     def inputs_of(self, job: Job) -> Inputs:
         run_id, name = job
         return self.runs[run_id].commit.inputs_of(name, lambda one: self.ledger.made[run_id, one].product)
 
     def lacks_files(self, job: Job) -> bool:
-        """Whether an artifact that the job begins with may be gone."""
+        """Return whether an artifact that the job needs may be gone."""
         commit = self.runs[job[0]].commit
         made = (self.ledger.made[job[0], one] for one in commit.makers_for(commit.file.task_of(job[1])))
         return any(self._may_be_gone(one) or not self._blocks.is_whole(one.bundle) for one in made)
@@ -171,7 +177,10 @@ class ResultOracle:
         self._count_hit(run, source, reading.inputs)
 
     def check_miss(self, reading: Reading, reason: str, *, has_key: bool, at: int) -> None:
-        """The leader tries one result, so a miss is wrong only if each is sound, and is still there."""
+        """Check a miss.
+
+        The leader tries only one result, so a miss is wrong only if all candidates are intact and still stored.
+        """
         job, run = reading.job, self.runs[reading.job[0]]
         stays = set(reading.found) <= set(self._reusable(run, reading.inputs, at))
         is_due = bool(reading.found) and reading.found == reading.sound and stays
@@ -183,7 +192,7 @@ class ResultOracle:
             self._reached[f"miss by {cause}"] += 1
 
     def _reusable(self, run: BuildRun, inputs: Inputs, at: int) -> tuple[Made, ...]:
-        """Only older runs count, and ids are in the order of age."""
+        """Return the results that a run may reuse. Only older runs count, and ids sort by age."""
         found = (self.ledger.results.get((ref, inputs)) for ref in dict.fromkeys((run.ref, MAIN)))
         return tuple(one for one in found if one and one.until > at and one.home[0] < run.id and run.may_reuse)
 
@@ -203,7 +212,7 @@ class ResultOracle:
         self._reached.update(f"hit{kind}" for kind, is_so in kinds.items() if is_so)
 
     def _cause_of_miss(self, run: BuildRun, reading: Reading, *, stays: bool) -> str:
-        """Why inputs that have passed before run again; "" for new ones."""
+        """Return why inputs that passed before run again, or "" for new inputs."""
         refs = {ref for ref, inputs in self.ledger.results if inputs == reading.inputs}
         if not run.may_reuse:
             return "" if not refs else "doubt" if run.is_in_doubt else run.kind
@@ -217,14 +226,14 @@ class ResultOracle:
     # --- what runs get and show --------------------------------------------------------------------------------------
 
     def check_assignment(self, job: Job, script: str, env: dict[str, str], bundles: dict[str, str]) -> None:
-        """`bundles` are by directory."""
+        """Check that an assignment has the expected inputs. `bundles` is keyed by directory."""
         artifacts = tuple(sorted((place, self._blocks.artifacts[one]) for place, one in bundles.items()))
         wanted = self.inputs_of(job)
         if (given := replace(wanted, script=script, env=tuple(sorted(env.items())), artifacts=artifacts)) != wanted:
             raise Violation("fresh", f"{job[1]} of {self.runs[job[0]]} gets {given}, not {wanted}")
 
     def check_success(self, job: Job, output: str, artifact: ArtifactModel | None) -> None:
-        """Pistage shows this job as succeeded, with this output and artifact."""
+        """Check a job that Pistage shows as succeeded with this output and artifact."""
         run, made = self.runs[job[0]], self.ledger.made.get(job)
         wanted = made and made.product if run.id in self.ledger.debugged else run.commit.fresh[job[1]]
         if made is None or wanted is None or output != wanted.output or artifact not in {None, wanted.artifact}:
@@ -234,7 +243,7 @@ class ResultOracle:
         self._reached["compared with a fresh run"] += 1
 
     def check_verdict(self, run_id: str, state: str, passed: set[str]) -> None:
-        """`passed` are the jobs that have succeeded, and the tasks that `paths` has skipped."""
+        """Check a run's final state. `passed` has the successful jobs and the tasks that `paths` skipped."""
         run = self.runs[run_id]
         if state == "failed" and run_id not in self.ledger.failed:
             raise Violation("fresh", f"{run} has failed, but none of its attempts")
@@ -244,7 +253,7 @@ class ResultOracle:
                 raise Violation("fresh", f"{run} has succeeded without {name}")
 
     def check_drop(self, run_id: str) -> None:
-        """The run has lost its logs and artifacts."""
+        """Record and check that the run's logs and artifacts were deleted."""
         ledger = self.ledger
         ledger.dropped.add(run_id)
         self._forget("retention", lambda _, __, made: made.home[0] == run_id)
@@ -253,7 +262,7 @@ class ResultOracle:
                 raise Violation("whole", f"{self.runs[run_id]} is dropped, but {self.runs[job[0]]} reuses {job[1]}")
 
     def check_expiry(self, home: Job, *, at: int) -> None:
-        """Retention removes an artifact with `keep`."""
+        """Check that retention may remove an artifact with `keep`."""
         keep_ms = 1_000 * DURATIONS_S[self.runs[home[0]].commit.file.task_of(home[1]).keep]
         for job, hit_at in self.ledger.hits.items():
             if self.ledger.made[job].home == home and at < hit_at + keep_ms:

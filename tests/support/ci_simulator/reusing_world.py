@@ -1,4 +1,6 @@
-"""A history with reuse: rebuilds, flaky tests, late decisions, shells, retention, lost blocks and restores."""
+"""A history with task reuse: rebuilds, flaky tests, delayed decisions, debug shells, retention, lost blocks and
+restores.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +59,7 @@ _Decisions = tuple[c.DecideReuse, list[Reading]]
 
 
 class ReusingWorld(World):
-    """A task is a function of its inputs, unless it is flaky or somebody has a shell in it."""
+    """A history in which a task is a function of its inputs, unless it is flaky or a user opens a shell in it."""
 
     _LUCK = 0.95
 
@@ -69,10 +71,10 @@ class ReusingWorld(World):
         self.leader.on_apply = self._note_command
         self._reusers: dict[int, ReuseDecider] = {}  # by term
         self._in_flight: list[_Decisions] = []
-        self._lateness = 0.2  # the chance that a decision is committed late
+        self._lateness = 0.2  # probability that a decision's commit is delayed
         self._open: dict[str, None] = {}  # runs whose ends have not been checked
         self._fresh: set[str] = set()
-        self._forks: set[str] = set()  # refs
+        self._forks: set[str] = set()  # refs of forks
         self._saved = Ledger()
 
     def _actions(self) -> dict[Callable[[], object], float]:
@@ -85,7 +87,7 @@ class ReusingWorld(World):
         return at_forge | users | removals | faults | others | {self.work: 50}
 
     async def _begin_history(self) -> None:
-        """With the events that chance seldom finds. Every task passes."""
+        """Start with the events that random choice seldom produces. Every task passes."""
         await self.look()
         first: Any = self.forge.commits[self.forge.refs[MAIN]].contents
         for contents in near_misses(first):
@@ -102,11 +104,11 @@ class ReusingWorld(World):
         await self._lose_results(contents)
 
     async def _lose_results(self, contents: BuildContents) -> None:
-        """Each push finds the results of the one before, or would if they had not just been lost."""
+        """Push repeatedly, each time just after the results that the push would reuse have been lost."""
         await self._push_and_rest(MAIN, replace(contents, readme=1))
         await self.overtake_decision(is_cancelled=True)
         await self._push_and_rest(MAIN, replace(contents, readme=3))
-        self._drop(list(self.truth.runs))  # the oldest first, so those that are reused stay
+        self._drop(list(self.truth.runs))  # oldest first, so that reused runs stay
         self._drop(list(self.truth.runs))
         await self._push_and_rest(MAIN, replace(contents, readme=4))
         self._sessions.image = "2"
@@ -145,13 +147,13 @@ class ReusingWorld(World):
     # --- the leader --------------------------------------------------------------------------------------------------
 
     async def _decide_reuse(self) -> bool:
-        """A new leader remembers no digest."""
+        """Decide the due reuse lookups. A new leader has no cached digests."""
         if (term := self.leader.term) not in self._reusers:
             self._reusers = {term: new_reuser(self.leader, self.forge, self._blocks, self._sessions, self._propose)}
         return await self._reusers[term].decide_due()
 
     async def _propose(self, command: c.DecideReuse) -> None:
-        """Some commands are committed late, and may find their tasks decided by another."""
+        """Propose reuse decisions. Some commit after a delay, when another command may have decided their tasks."""
         jobs = [(one.run_id, self._task_of(one)["name"]) for one in command.decisions]
         readings = [self.truth.read(job, at=self.leader.at, is_git_down=self.forge.is_api_down) for job in jobs]
         if not self._is_calm and self._rng.random() < self._lateness:
@@ -166,7 +168,7 @@ class ReusingWorld(World):
         except PistageError as refusal:
             raise Violation("late", f"a decision is refused: {refusal}") from None
         finally:
-            if self.leader.index > index:  # else the leader has died first
+            if self.leader.index > index:  # otherwise the leader crashed first
                 for decision, reading, task in zip(command.decisions, readings, before, strict=True):
                     self._check_decision(decision, reading, task)
 
@@ -184,7 +186,7 @@ class ReusingWorld(World):
             self.truth.check_miss(reading, decision.reason, has_key=bool(decision.key), at=self.leader.at)
 
     def _task_of(self, decision: c.ReuseDecision) -> Any:
-        """Its row; None if its run was removed."""
+        """Return the task's row, or None if its run was removed."""
         return next(iter(self.leader.rows(_TASK, decision.run_id, decision.position)), None)
 
     async def _commit_late(self) -> None:
@@ -192,7 +194,7 @@ class ReusingWorld(World):
             await self._commit(*self._in_flight.pop(0))
 
     async def overtake_decision(self, *, is_cancelled: bool = False) -> None:
-        """Main gets a commit whose first tasks may be hits. Something happens after their keys were read."""
+        """Push a commit to `main` whose first tasks may be hits, and change the state after their keys were read."""
         self.people.push_readme(MAIN)
         self.oracle.note_forge()
         await self.look()
@@ -253,7 +255,7 @@ class ReusingWorld(World):
         return await super()._begin(task, agent, epoch)
 
     async def _accept(self, task: TaskRow) -> None:
-        """The attempt fails at once if it cannot get its files."""
+        """Accept an assignment. The attempt fails at once if its files are unavailable."""
         job = task["run_id"], task["name"]
         async with self.leader.snapshot() as snapshot:
             assignments, refusals = await assignment_queries.assignments(snapshot, [task["attempt_id"]])
@@ -268,7 +270,7 @@ class ReusingWorld(World):
             self.truth.check_assignment(job, step.script or "", dict(step.env), bundles)
 
     def _end(self, task: sqlite3.Row) -> bool:
-        """A cancelled attempt may be through already."""
+        """Finish a task. A cancelled attempt may have completed already."""
         job, about = (task["run_id"], task["name"]), self._about(task)
         if task["cancel_reason"] and self._rng.random() < 0.8:
             self.leader.apply(c.RecordEvents(events=(c.Finished(**about, result=Result(state=State.CANCELLED)),)))
@@ -302,7 +304,7 @@ class ReusingWorld(World):
         self.truth.note_failure((task["run_id"], task["name"]))
 
     def _note_pass(self, job: Job) -> None:
-        """For the verdicts on commits. A hit counts, once its source is known to be right."""
+        """Report a pass to the commit status oracle. A hit counts once its source has been verified."""
         commit = self.truth.runs[job[0]].commit
         self.oracle.note_pass(commit.id, commit.file, commit.file.task_of(job[1]), job[1].partition(":")[2])
 
@@ -334,7 +336,7 @@ class ReusingWorld(World):
             await self._remove_results(run, self._rng.choice(run.commit.file.tasks).name)
 
     async def _remove_results(self, run: BuildRun, task: str) -> None:
-        """As the route of `cache rm` does it."""
+        """Remove a task's results, as the route of `cache rm` does."""
         pipeline = run.title.partition("#")[0]
         async with self.leader.snapshot() as snapshot:
             rows = await file_queries.caches(snapshot, "default", pipeline=pipeline, key=task, after=(), limit=1_000)
@@ -351,7 +353,7 @@ class ReusingWorld(World):
                 self.reached["run removed"] += 1
 
     def drop_output(self) -> None:
-        """Of some of the latest runs, the newest first."""
+        """Delete the logs and artifacts of some recent runs, newest first."""
         ended = self.leader.rows("SELECT id FROM run WHERE finished_at NOT NULL ORDER BY rowid DESC LIMIT 8")
         self._drop([one["id"] for one in ended if self._rng.random() < 0.5])
 
@@ -376,8 +378,8 @@ class ReusingWorld(World):
             self._blocks.lose(self._rng.choice(rows)["bundle"], self._rng.choice)
 
     async def wait(self) -> None:
-        """Time passes, and retention removes the artifacts whose `keep` is over."""
-        while self.decide():  # an approval would expire
+        """Advance the clock, and let retention remove the artifacts whose `keep` has expired."""
+        while self.decide():  # a pending approval would expire
             pass
         self.leader.at += 60_000 * self._rng.choice((5, 10, 15, 15, 120, 8 * 1_440))
         async with self.leader.snapshot() as snapshot:
@@ -395,7 +397,7 @@ class ReusingWorld(World):
             await self._check_run(run_id)
 
     async def _check_run(self, run_id: str) -> None:
-        """All that Pistage shows of a run that has ended, unless it was removed."""
+        """Check everything that Pistage shows for a finished run, unless the run was removed."""
         async with self.leader.snapshot() as snapshot:
             stored = await artifact_queries.artifacts(snapshot, run_id, (-1, ""), 100)
         artifacts = {one.task: self._blocks.artifacts[one.bundle] for one in stored}

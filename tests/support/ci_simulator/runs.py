@@ -1,4 +1,4 @@
-"""Plays seeds, and reports what they reached and which invariants fell."""
+"""Runs seeds of the CI simulator, and reports their coverage and the violated invariants."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.ci_simulator.reusing_world import ReusingWorld
 from tests.support.ci_simulator.world import World
 from tests.support.raft_simulator.violation import Violation
 
-EVENTS = 250  # of a seed
+EVENTS = 250  # per seed
 _WORLDS = {"": World, "deploys": DeployingWorld, "reuse": ReusingWorld, "pipelines": GeneratingWorld}
 
 
@@ -33,10 +33,13 @@ class CommitsReport:
 
 
 def run(seeds: Iterable[int], *, events: int = EVENTS, invariant: str | None = None, mode: str = "") -> CommitsReport:
-    """Until the first seed that fails; with an `invariant`, until that one falls. `mode` selects the world."""
+    """Run seeds until one fails or, with `invariant`, until that invariant is violated.
+
+    `mode` selects the kind of history.
+    """
     report = CommitsReport()
     for seed in seeds:
-        # The forge's repository is a directory, which the product never fetches from.
+        # The simulated repository is a local directory, which Pistage normally refuses to fetch from.
         with TemporaryDirectory() as directory, mock.patch.dict(program._ENVIRONMENT, GIT_ALLOW_PROTOCOL="file"):
             world = _WORLDS[mode](seed, Path(directory))
             try:

@@ -1,4 +1,4 @@
-"""What the leader reads to decide on reuse, beside the state: blocks of artifacts, Git, and the images of the agent."""
+"""Fakes of the leader's other inputs to reuse decisions: artifact blocks, Git and the agent's images."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.ci_simulator.leader import Leader
 def new_reuser(
     leader: Leader, forge: SimForge, blocks: SimBlocks, sessions: SimSessions, propose: Callable[[Any], Awaitable[Any]]
 ) -> ReuseDecider:
-    """Create the real `ReuseDecider` over these stand-ins. It sends its decisions to `propose`."""
+    """Create the real `ReuseDecider` on these fakes. It sends its decisions to `propose`."""
     parts: Any = SimpleNamespace(history=SimHistory(forge), blocks=blocks, sessions=sessions)
     replica: Any = SimpleNamespace(reader=leader, now_ms=leader.now_ms, on_applied=leader.on_applied, propose=propose)
     replica.command_version = leader.command_version
@@ -30,7 +30,7 @@ def new_reuser(
 
 
 class SimBlocks:
-    """Stands in for `BlockStore`. `artifacts` has what each bundle holds, even after its blocks are lost."""
+    """A fake `BlockStore`. `artifacts` has the content of each bundle, even after its blocks are lost."""
 
     def __init__(self) -> None:
         self._blocks: dict[bytes, bytes] = {}
@@ -38,7 +38,7 @@ class SimBlocks:
         self.artifacts: dict[str, ArtifactModel] = {}
 
     def store(self, artifact: ArtifactModel, *, mtime_ns: int) -> str:
-        """Returns the bundle."""
+        """Store an artifact and return its bundle name."""
         content = artifact.content.encode()
         [entries] = pack_entries([BundleEntry(path="out", mode=artifact.mode, mtime_ns=mtime_ns, size=len(content))])
         root = BundleRoot(contents=(block_of(content),), entries=(block_of(entries),), files=1, size=len(content))
@@ -67,7 +67,7 @@ class SimBlocks:
 
 
 class SimHistory:
-    """Stands in for `CommitHistory`: Git's processes would take most of the simulator's time."""
+    """A fake `CommitHistory`, because Git processes would dominate the simulation time."""
 
     def __init__(self, forge: SimForge) -> None:
         self._forge = forge
@@ -83,7 +83,7 @@ class SimHistory:
 
 
 class SimSessions:
-    """Stands in for `Sessions`. The agent is always connected, and every image name stands for `image` there."""
+    """A fake `Sessions`. The agent is always connected, and resolves every image name to `image`."""
 
     opened_at = 0.0
     image = "1"

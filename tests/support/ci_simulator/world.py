@@ -1,4 +1,6 @@
-"""One history: a seed chooses the forge, the pipelines, and each event at the forge, on the agent and on the leader."""
+"""Generates one history: the seed chooses the Git provider, the pipelines, and each provider, agent and leader
+event.
+"""
 
 from __future__ import annotations
 
@@ -57,9 +59,9 @@ TaskRow = sqlite3.Row | dict[str, Any]
 
 
 class World:
-    """`history` has the name of each event so far."""
+    """The event generator of the CI simulator. `history` has the name of each event so far."""
 
-    _LUCK = 0.97  # the chance that a task passes which should
+    _LUCK = 0.97  # probability that a correct task passes
 
     def __init__(
         self,
@@ -77,7 +79,7 @@ class World:
         forge.on_post, forge.post_fails = self.oracle.check_post, self._post_fails
         self.history: list[str] = []
         self._backup: sqlite3.Connection | None = None
-        self._with_shell: set[str] = set()  # attempts
+        self._with_shell: set[str] = set()  # attempts with a debug shell
         self._started: list[sqlite3.Row] = []
         self._is_calm = self._was_restored = False
 
@@ -86,13 +88,13 @@ class World:
         return self.oracle.reached
 
     async def play(self, events: int) -> None:
-        """Violation if an invariant falls."""
+        """Run the events, and raise `Violation` if an invariant is violated."""
         self._set_up()
         await self._begin_history()
         actions = self._actions()
         weights = [
             one * self._rng.choice((1, 1, 1, 5) if one < 5 else (1,)) for one in actions.values()
-        ]  # rare ones meet
+        ]  # so that rare events coincide
         for action in self._rng.choices(list(actions), weights, k=events):
             self.history.append(action.__name__)
             try:
@@ -109,7 +111,7 @@ class World:
 
     def _actions(self) -> dict[Callable[[], object], float]:
         return self.people.actions() | {
-            self.look: 16,  # a delivery only wakes the leader: one that is lost, late or out of order is a look later
+            self.look: 16,  # a webhook only wakes the leader, so a lost, delayed or reordered one equals a later poll
             self.post: 16,
             self.work: 26,
             self.open_shell: 2,
@@ -164,7 +166,7 @@ class World:
         return "" if self._is_calm or self._rng.random() < 0.9 else self._rng.choice(("before", "after"))
 
     def upset_api(self) -> None:
-        """It goes down, or lags behind Git; or it is well again."""
+        """Make the provider's API fail, lag behind Git, or recover."""
         forge, chance = self.forge, self._rng.random()
         forge.is_api_down = chance < 0.3
         if chance > 0.7 and forge.stale_pulls is None:
@@ -177,7 +179,7 @@ class World:
         self._backup = self.leader.back_up()
 
     def restore(self) -> None:
-        """The attempts that go on are those of the backup, with the shells that they had then."""
+        """Restore the backup. Its attempts continue, with the shells that they had then."""
         if self._backup is not None:
             self.leader.restore(self._backup)
             self.oracle.note_restore()
@@ -191,7 +193,7 @@ class World:
     # --- the agent ---------------------------------------------------------------------------------------------------
 
     async def work(self) -> bool:
-        """Some tasks begin, and some end. Returns whether there was anything to do."""
+        """Start some tasks and finish some. Return whether there was anything to do."""
         has_resolved = await self.leader.resolve()
         tasks = self.leader.rows(_TASKS)
         for task in (one for one in tasks if self._goes_on(one)):
@@ -208,7 +210,7 @@ class World:
         return self._is_calm or self._rng.random() < 0.6
 
     async def _begin(self, task: sqlite3.Row, agent: str = "a", epoch: int = 1) -> str:
-        """Returns the id of the attempt; "" if the assignment is refused."""
+        """Assign a task and return the attempt id, or "" if the assignment is rejected."""
         run_id, attempt_id = task["run_id"], wire.new_id()
         given = c.Assignment(
             attempt_id=attempt_id, run_id=run_id, position=task["position"], agent_id=agent, agent_epoch=epoch
@@ -239,11 +241,11 @@ class World:
         self.leader.apply(c.RecordEvents(events=(c.Accepted(**self._about(task), runtime="docker"),)))
 
     def _about(self, task: TaskRow) -> dict[str, Any]:
-        """What each event of its attempt has."""
+        """Return the fields common to all events of the task's attempt."""
         return {"at": self.leader.at, "attempt_id": task["attempt_id"], "fence": task["fence"]}
 
     def _end(self, task: sqlite3.Row) -> bool:
-        """Whether it passes. In a shell somebody has made it pass. Now and then it fails for no fault of its commit."""
+        """Finish a task and return whether it passed. A debug shell makes it pass, and it sometimes fails at random."""
         contents, model = self.forge.commits[task["git_commit"]].contents, self._model_of(task)
         passes = contents.passes(model) and (self._is_calm or self._rng.random() < self._LUCK)
         if passes and task["attempt_id"] not in self._with_shell:

@@ -1,4 +1,4 @@
-"""Commands and guards in a place where they have no effect are errors; harmless keys are not."""
+"""Tests that commands and guards are errors where they have no effect, while harmless unknown keys only warn."""
 
 import json
 
@@ -86,20 +86,20 @@ CORRECT = [
 
 
 @pytest.mark.parametrize(("text", "line"), LOST)
-def test_lost_work_is_an_error_and_a_warning_in_a_stored_definition(text: str, line: int) -> None:
+def test_misplaced_work_is_an_error_but_only_warns_in_a_stored_file(text: str, line: int) -> None:
     assert [one.line for one in lint(text, actions=ACTIONS).errors] == [line]
     stored = make_plan(text, actions=ACTIONS, is_stored=True, rejects_unknown_keys=True)
     assert line in [one.line for one in stored.findings]
 
 
 @pytest.mark.parametrize("text", HARMLESS)
-def test_a_harmless_key_is_a_warning_and_an_error_in_a_strict_project(text: str) -> None:
+def test_harmless_key_is_an_error_only_in_a_strict_project(text: str) -> None:
     (warning,) = make_plan(text, actions=ACTIONS).findings
     assert [one.path for one in lint(text, actions=ACTIONS, rejects_unknown_keys=True).errors] == [warning.path]
 
 
 @pytest.mark.parametrize("text", CORRECT)
-def test_intended_names_and_data_have_no_findings(text: str) -> None:
+def test_intended_names_and_data_get_no_diagnostics(text: str) -> None:
     assert make_plan(text, actions=ACTIONS, rejects_unknown_keys=True).findings == ()
 
 

@@ -1,4 +1,4 @@
-"""Names in all writing systems, and invisible characters in them."""
+"""Tests of pipeline, task and parameter names in all writing systems, and of invisible characters in names."""
 
 import pytest
 
@@ -25,7 +25,7 @@ def test_names_of_all_writing_systems_are_accepted(name: str) -> None:
     assert plan_of(f"name: '{name}'\nuses: {{'{name}': [{{image: i, run: x}}]}}\n").name == name
 
 
-def test_other_kinds_of_spaces_in_names_become_plain_ones() -> None:
+def test_unicode_spaces_in_names_are_normalized() -> None:
     wide, narrow, action = "テスト　実行", "Étape\u00a01", "name: 'Étape\u202f1'\nimage: i\nrun: x\n"
     text = (
         f"name: '{wide}'\nuses:\n  '{narrow}': [{{dep: '{narrow}'}}]\n"
@@ -51,7 +51,7 @@ def test_other_kinds_of_spaces_in_names_become_plain_ones() -> None:
         ("a\u00a0", "starts or ends with a space"),
     ],
 )
-def test_invisible_characters_in_names_are_refused_and_identified(name: str, problem: str) -> None:
+def test_invisible_character_is_rejected_with_its_code_point(name: str, problem: str) -> None:
     assert problem_of_name(name) == problem
 
 

@@ -1,4 +1,4 @@
-"""`tasks` is accepted wherever `uses` is."""
+"""Tests of the `tasks` key, which is accepted wherever its older name `uses` is."""
 
 import re
 
@@ -15,21 +15,21 @@ TASKS = "tasks: {build: {run: make}, test: {needs: build, run: make test}}\n"
 TOP = "name: a\nimage: alpine\n"
 
 
-def test_both_names_make_the_same_plan() -> None:
+def test_tasks_and_uses_give_the_same_plan() -> None:
     assert plan_of(TOP + TASKS) == plan_of(TOP + TASKS.replace("tasks", "uses"))
 
 
-def test_an_action_has_tasks() -> None:
+def test_action_can_use_the_tasks_key() -> None:
     (task,) = plan_of("name: b\ndep: a\n", {"a": TOP + TASKS}).tasks
     assert [step.script for step in task.steps()] == ["make", "make test"]
 
 
-def test_on_beside_tasks_has_only_events() -> None:
+def test_on_accepts_only_events_in_a_file_with_tasks() -> None:
     assert lint("image: alpine\non: {push: main}\n" + TASKS, actions=None).findings == ()
     assert not lint(TOP + "on: {retry: 2}\n" + TASKS, actions=None).is_ok
 
 
-def test_mistakes_are_reported_alike_with_the_key_as_written() -> None:
+def test_errors_match_those_for_uses_but_name_the_tasks_key() -> None:
     texts = [one.text for one in WRONG if isinstance(one.text, str) and re.search(r"(?m)^uses:\n  \w", one.text)]
     texts = [text for text in texts if not re.search(r"(?m)^(run|script|pipeline\w*|tasks):", text)]
     assert len(texts) > 10
@@ -50,8 +50,8 @@ def test_mistakes_are_reported_alike_with_the_key_as_written() -> None:
         ("pipelineTasks: [{name: main, steps: [{image: a}]}]", "'tasks' is called 'pipelineTasks' here"),
     ],
 )
-def test_tasks_beside_other_work_is_refused_and_ignored_in_a_stored_text(work: str, message: str) -> None:
-    """Earlier releases ignore it there too, so a change of leader does not change what runs."""
+def test_tasks_with_other_work_is_rejected_unless_the_file_is_stored(work: str, message: str) -> None:
+    """Earlier releases also ignore `tasks` in such a stored file, so a leader change does not change what runs."""
     text = f"{'name: a' if 'pipeline' in work else TOP}\n{work}\n{TASKS}"
     assert [one["message"] for one in refused(text)] == [message]
     stored = make_plan(text, actions=library({}), is_stored=True)
@@ -70,7 +70,7 @@ def test_tasks_beside_other_work_is_refused_and_ignored_in_a_stored_text(work: s
         ('{"tasks": [{"name": "a", "steps": [{"image": "a"}]}]}', OtherTool.UNKNOWN),
     ],
 )
-def test_tasks_of_other_tools_are_told_apart(text: str, tool: OtherTool | None) -> None:
+def test_tasks_key_of_other_tools_is_recognized(text: str, tool: OtherTool | None) -> None:
     root = read_tree(text).root
     assert isinstance(root, MapNode)
     assert tool_of(root) is tool

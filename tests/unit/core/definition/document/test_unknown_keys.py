@@ -1,4 +1,4 @@
-"""Unknown keys: misspelt ones and those of other tools are refused on submission, notes are not."""
+"""Tests of unknown keys: misspellings and keys of other tools are rejected on submission, but notes are accepted."""
 
 import json
 
@@ -27,7 +27,7 @@ def in_task(key: str) -> str:
 
 
 def said(text: str) -> str:
-    """The one error of a document: its message and its hint."""
+    """Return the message and hint of the file's only error."""
     (finding,) = refused(text)
     return f"{finding['message']} | {finding['hint']}"
 
@@ -126,7 +126,7 @@ def test_a_title_of_a_step_or_task_is_still_a_note() -> None:
 
 
 @pytest.mark.parametrize("key", ["id", "comment", "comments", "notes", "owner", "version", "x-team", "x-needs", "说明"])
-def test_unknown_keys_that_are_notes_do_not_stop_a_document(key: str) -> None:
+def test_unknown_key_that_is_a_note_is_accepted(key: str) -> None:
     for text in (in_step(key), in_group(key), f"{LEAF}{key}: 1\n"):
         findings = planned(text).findings
         assert [(one.severity, one.code) for one in findings] == [("warning", "unknown-key")] * (key[:2] != "x-")
@@ -141,7 +141,7 @@ def test_unknown_keys_that_are_notes_do_not_stop_a_document(key: str) -> None:
         ("<: {when: false}", "did you mean '<<'?"),
     ],
 )
-def test_a_slip_between_a_key_and_its_value_is_refused(keys: str, hint: str) -> None:
+def test_typo_in_the_key_separator_is_rejected(keys: str, hint: str) -> None:
     text = f"name: a\nimage: i\nuses:\n  a: {{run: x}}\n  b: {{run: deploy, {keys}}}\n"
     (finding,) = lint(text, actions=None).errors
     assert hint in str(finding.hint)
@@ -152,7 +152,7 @@ def test_a_misspelt_key_without_a_value_is_only_a_warning() -> None:
     assert {one.severity for one in planned(in_step("if", "")).findings} == {"warning"}
 
 
-def test_misspelt_keys_in_stored_documents_are_only_warnings() -> None:
+def test_misspelt_key_in_a_stored_file_is_only_a_warning() -> None:
     text = in_group("need", "[main]")
     for found in (
         make_plan(text, actions=library({}), is_stored=True).findings,
@@ -186,9 +186,7 @@ def test_a_pipeline_needs_a_name_only_for_a_trigger() -> None:
         ("name: a\nimage: 'alpine,3'\nrun: make\n", "error", "it contains ','"),
     ],
 )
-def test_images_and_interpreters_that_cannot_work_are_refused_before_the_run(
-    text: str, severity: str, expected: str
-) -> None:
+def test_unusable_image_or_interpreter_is_reported_before_the_run(text: str, severity: str, expected: str) -> None:
     (finding,) = lint(text, actions=None).findings
     assert (finding.severity, expected in finding.message) == (severity, True)
     (stored,) = make_plan(text, actions=library({}), is_stored=True).findings
@@ -215,7 +213,7 @@ def test_a_misspelt_action_is_refused_with_a_suggestion() -> None:
 
 
 @pytest.mark.parametrize("key", ["cache", "artifacts", "files", "reports"])
-def test_the_advice_on_files_can_be_followed(key: str) -> None:
+def test_hint_for_misplaced_file_keys_gives_a_valid_example(key: str) -> None:
     is_cache = key == "cache"
     (finding,) = refused(in_group(key) if is_cache else in_step(key))
     place, _, example = str(finding["hint"]).partition(f"{key}: ")
@@ -259,7 +257,7 @@ def test_all_unknown_keys_are_reported_at_once() -> None:
 
 
 @pytest.mark.parametrize(("key", "near"), [("Run: echo", "run"), ("Uses: {a: [{run: echo}]}", "uses")])
-def test_a_key_in_capitals_gets_the_right_spelling_as_a_suggestion(key: str, near: str) -> None:
+def test_capitalized_key_gets_a_suggestion(key: str, near: str) -> None:
     found = lint(f"name: X\nimage: busybox\n{key}\n", actions=None).errors
     assert any(f"did you mean '{near}'?" in str(one.hint) for one in found), found
 
@@ -279,6 +277,6 @@ def test_quotes_around_a_value_with_the_filter_q_get_a_warning(run: str, is_warn
     assert ("quoted-twice" in [one.code for one in lint(text, actions=None).findings]) is is_warned
 
 
-def test_yes_is_not_told_to_lose_quotes_that_it_has_not() -> None:
+def test_hint_to_remove_quotes_is_given_only_for_quoted_values() -> None:
     assert said(in_step("may_fail", "yes")).endswith("| write true or false")
     assert said(in_step("may_fail", "'true'")).endswith("| write it without quotes")

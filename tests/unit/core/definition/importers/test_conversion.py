@@ -1,4 +1,4 @@
-"""Whatever is imported gives a file that passes `lint` or has a `todo`, in bounded time, and keeps its texts."""
+"""Tests of properties of all importers: the result passes `lint` or has a `todo`, is bounded, and preserves strings."""
 
 import json
 from random import Random
@@ -44,7 +44,7 @@ def _places(value: Any) -> list[tuple[Any, Any]]:
 
 
 def mutated(text: str, random: Random) -> str:
-    """The document with a few values removed, moved, cut or replaced, or with further keys."""
+    """Return the file with a few values removed, copied, truncated or replaced, or with extra keys."""
     document = text_values(read_foreign(text))
     for _ in range(random.randint(1, 3)):
         (owner, key), (other, at) = random.choices(_places(document), k=2)
@@ -77,11 +77,11 @@ def test_a_mutated_file_passes_lint_or_has_a_todo(seed: int) -> None:
 
 
 @pytest.mark.parametrize("text", [GITHUB, GITLAB, CRONTAB], ids=["GitHub", "GitLab", "crontab"])
-def test_lint_has_nothing_to_say_of_a_converted_file(text: str) -> None:
+def test_converted_sample_files_have_no_diagnostics(text: str) -> None:
     assert lint(converted(text).text, actions=None).findings == ()
 
 
-def test_a_text_arrives_as_it_was() -> None:
+def test_random_strings_survive_conversion() -> None:
     random = Random(0)
     for _ in range(150):
         text = _text(random) + random.choice(["", "a\n  \n\tb\n"]) + _text(random)
@@ -103,11 +103,11 @@ def test_a_text_arrives_as_it_was() -> None:
     ],
     ids=["matrix", "extends", "references", "variables"],
 )
-def test_a_small_file_that_would_become_huge_is_refused(text: str) -> None:
+def test_small_file_that_expands_hugely_is_rejected(text: str) -> None:
     assert "too large" in converted(text).text
 
 
-def test_lint_says_of_a_foreign_file_what_import_would() -> None:
+def test_lint_of_a_foreign_file_reports_the_import_remarks() -> None:
     found = lint(workflow("{uses: a/b@v1}, {uses: codecov/codecov-action@v5}"), actions=None).findings
     assert "pistage import" in (found[0].hint or "")
     assert any(one.code == "todo" and "'a/b': actions are not run" in one.message for one in found)

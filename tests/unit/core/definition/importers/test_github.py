@@ -1,4 +1,4 @@
-"""A converted workflow means what the original does, or has a `todo`."""
+"""Tests of importing GitHub Actions workflows: the result behaves like the original or has a `todo`."""
 
 import json
 from random import Random
@@ -49,7 +49,7 @@ def _condition(random: Random, depth: int) -> str:
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_a_condition_on_the_commit_holds_when_it_would_with_the_values_written_out(seed: int) -> None:
+def test_converted_condition_matches_its_constant_folded_form(seed: int) -> None:
     condition = _condition(Random(seed), 2)
     names = ("event_name", "ref_type", "head_ref", "event.head_commit.message", "base_ref")
     at_github = [
@@ -79,7 +79,7 @@ def test_include_extends_and_adds_jobs_as_at_github() -> None:
     ]
 
 
-def test_other_systems_are_dropped_and_versions_become_images() -> None:
+def test_other_operating_systems_are_dropped_from_a_matrix() -> None:
     job = "runs-on: '${{ matrix.c.os }}', strategy: {matrix: {py-v: [3.10, pypy-3.11, 3.14t], c: [{os: ubuntu-22.04}, {os: macos-14}]}},"  # noqa: E501
     text = workflow("{uses: actions/setup-python@v5, with: {python-version: '${{ matrix.py-v }}'}}, {run: x}", job)
     assert {name: [step.context for step in steps] for name, steps in what_runs(text).items()} == {
@@ -113,7 +113,7 @@ def test_a_version_file_is_read() -> None:
     assert what_runs(text, {"go.mod": "module a\n\ngo 1.22.3\n"})["a"][0].context == "golang:1.22"
 
 
-def test_a_skip_passes_down_needs_also_through_a_dropped_job() -> None:
+def test_skip_propagates_through_a_dropped_job() -> None:
     text = """
 on: push
 jobs:
@@ -133,7 +133,7 @@ def test_inputs_have_no_defaults_in_a_push() -> None:
     assert [step.env for step in by_hand] == [{"A": "a!"}, {}]
 
 
-def test_secrets_and_texts_of_a_commit_stay_out_of_scripts() -> None:
+def test_secrets_and_commit_text_reach_scripts_as_variables() -> None:
     one = converted(workflow("{run: 'f ${{ secrets.KEY }} ${{ github.head_ref }}', env: {T: '${{ secrets.NPM_T }}'}}"))
     assert one.secrets == ("key", "npm-t") and "run: f ${SECRET_KEY-} ${GITHUB_HEAD_REF}" in one.text
 
@@ -178,7 +178,7 @@ def test_secrets_and_texts_of_a_commit_stay_out_of_scripts() -> None:
         (workflow(top="on: {schedule: [{cron: soon}]}"), "schedule"),
     ],
 )
-def test_what_has_no_equivalent_is_a_todo(text: str, todo: str) -> None:
+def test_unsupported_feature_becomes_a_todo(text: str, todo: str) -> None:
     assert todo in said(text)
 
 
@@ -189,7 +189,7 @@ def test_a_difference_after_a_cancellation_is_reported(condition: str, remark: s
     assert remark in said(workflow(f"{{run: x}}, {{run: y, if: {condition}}}"), "changed")
 
 
-def test_the_ref_of_a_pull_request_is_that_of_its_merge() -> None:
+def test_pull_request_ref_is_its_merge_ref() -> None:
     text = workflow("{run: x, env: {A: '${{ github.ref }} ${{ github.ref_name }}'}}")
     facts = of_pull_request()
     number = facts["pull_request"].number
@@ -202,18 +202,18 @@ def test_refs_that_shared_a_concurrency_group_still_do() -> None:
     assert plans[0].concurrency != plans[1].concurrency == plans[2].concurrency
 
 
-def test_a_declared_value_that_a_script_could_change_is_checked() -> None:
+def test_variable_that_a_script_could_change_is_checked_at_run_time() -> None:
     steps = "{run: ./prepare}, {uses: actions/setup-node@v4, with: {node-version: '${{ env.V }}'}}"
     _, check = what_runs(workflow(steps, "env: {V: 20},"))["a"]
     assert check.context == "node:20" and (check.script or "").startswith('[ "${V-}" = "20" ] ||')
 
 
-def test_the_env_of_a_step_sees_that_of_its_job() -> None:
+def test_step_env_can_read_the_job_env() -> None:
     text = workflow("{run: x, env: {A: '${{ env.A }}-step', B: '${{ env.A }}'}}", "env: {A: job},")
     assert what_runs(text)["a"][0].env == {"A": "job-step", "B": "job"}
 
 
-def test_the_locale_of_a_runner_is_made_if_a_step_names_it() -> None:
+def test_locale_is_generated_if_a_step_uses_it() -> None:
     first, _ = what_runs(workflow("{run: x, env: {LANG: en_US.UTF-8}}"))["a"]
     assert "localedef" in (first.script or "")
 
@@ -225,13 +225,13 @@ def test_a_cache_that_could_be_outdated_is_dropped() -> None:
     assert cache is not None and (cache.key, cache.paths, cache.files) == ("k", ("~/.npm",), ("lock",))
 
 
-def test_an_environment_is_deployed_to_and_its_missing_protection_is_reported() -> None:
+def test_environment_becomes_deploys_with_a_protection_remark() -> None:
     text = workflow(job="environment: {name: production, url: 'https://example.org'},")
     assert [task.deploys for task in plan_at(a_commit(converted(text).text)).tasks] == ["production"]
     assert "no protection" in said(text, "changed")
 
 
-def test_a_service_stays_on_localhost_and_is_asked_over_tcp() -> None:
+def test_service_stays_on_localhost_with_a_tcp_health_check() -> None:
     options = "--health-cmd pg_isready --health-interval 10s --shm-size=1g"
     service = f"{{image: 'postgres:${{{{ matrix.v }}}}', ports: [5432/tcp], options: '{options}'}}"
     job = f"strategy: {{matrix: {{v: [15, 16]}}}}, services: {{db: {service}}},"
@@ -243,7 +243,7 @@ def test_a_service_stays_on_localhost_and_is_asked_over_tcp() -> None:
 
 
 @pytest.mark.parametrize(("go", "is_todo"), [("1.9", True), ("1.20.3", True), ("1.21", False), ("stable", False)])
-def test_golangci_lint_needs_a_go_that_can_download_a_newer_one(go: str, is_todo: bool) -> None:
+def test_golangci_lint_with_go_before_1_21_is_a_todo(go: str, is_todo: bool) -> None:
     steps = f"{{uses: actions/setup-go@v5, with: {{go-version: '{go}'}}}}, {{uses: golangci/golangci-lint-action@v6}}"
     assert ("Go 1.21" in said(workflow(steps))) is is_todo
 

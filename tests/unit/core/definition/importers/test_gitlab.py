@@ -1,4 +1,4 @@
-"""A converted pipeline of GitLab, or crontab, means what the original does, or has a `todo`."""
+"""Tests of importing GitLab CI files and crontabs: the result behaves like the original or has a `todo`."""
 
 import json
 from random import Random
@@ -29,7 +29,7 @@ MERGES = "\nmr: {script: x, only: [merge_requests]}"
         ("rules: [{if: $CI_COMMIT_TAG != ''}]", "main topic tag merge"),  # an unset variable is null
     ],
 )
-def test_a_job_runs_for_the_events_that_it_does_at_gitlab(keys: str, expected: str) -> None:
+def test_job_runs_for_the_same_events_as_in_gitlab(keys: str, expected: str) -> None:
     text = f"image: i\nvariables: {{A: b}}\na: {{script: x, {keys}}}{MERGES}"
     events = {"main": {}, "topic": {"branch": "topic"}, "tag": of_tag("v1"), "merge": of_pull_request()}
     ran = [name for name, facts in events.items() if "a" in what_runs(text, default_branch="main", **facts)]
@@ -37,7 +37,7 @@ def test_a_job_runs_for_the_events_that_it_does_at_gitlab(keys: str, expected: s
 
 
 def _condition(random: Random, depth: int) -> tuple[str, bool]:
-    """An expression of `rules:if`, and whether it holds for a push to `topic` with `A: b`."""
+    """Return a random `rules:if` expression, and whether it is true for a push to `topic` with `A: b`."""
     if depth:
         (a, x), (b, y), (c, z) = (_condition(random, depth - 1) for _ in range(3))
         return random.choice([(f"({a} || {b} && {c})", x or (y and z)), (f"(({a} || {b}) && {c})", (x or y) and z)])
@@ -54,7 +54,7 @@ def _condition(random: Random, depth: int) -> tuple[str, bool]:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_the_first_rule_that_holds_decides(seed: int) -> None:
+def test_first_matching_rule_decides(seed: int) -> None:
     random = Random(seed)
     rules = [(*_condition(random, depth), random.choice(["never", "on_success"])) for depth in (1, 1, 0)]
     written = json.dumps([{"if": source, "when": when} for source, _, when in rules])
@@ -62,7 +62,7 @@ def test_the_first_rule_that_holds_decides(seed: int) -> None:
     assert ("a" in ran) is next((when != "never" for _, holds, when in rules if holds), False)
 
 
-def test_includes_extends_references_and_defaults_are_put_together() -> None:
+def test_includes_extends_references_and_defaults_are_merged() -> None:
     files = {"ci/base.yml": ".base: {variables: {A: far, B: far}, script: [far]}\n.more: {script: [shared]}"}
     text = """
 include: /ci/base.yml
@@ -81,7 +81,7 @@ a:
     assert script.env == {"A": "near", "B": "far", "C": "near-c"} and "timeout: 90m" in converted(text, files).text
 
 
-def test_a_job_waits_for_all_earlier_stages_but_for_no_optional_manual_job() -> None:
+def test_job_waits_for_earlier_stages_except_optional_manual_jobs() -> None:
     text = """
 image: i
 stages: [one, two, three]
@@ -127,30 +127,30 @@ def test_a_matrix_sets_variables() -> None:
         ("script: x}\ninclude: {template: Jobs/Build.yml", "Jobs/Build.yml"),
     ],
 )
-def test_what_has_no_equivalent_is_a_todo(keys: str, todo: str) -> None:
+def test_unsupported_feature_becomes_a_todo(keys: str, todo: str) -> None:
     assert todo in said(f"image: i\na: {{{keys}}}")
 
 
-def test_a_variable_of_the_settings_that_looks_like_a_secret_is_one() -> None:
+def test_undefined_variable_with_a_secret_like_name_becomes_a_secret() -> None:
     assert converted("a: {image: i, script: 'f $DEPLOY_TOKEN ${FLAGS:-}'}").secrets == ("deploy-token",)
 
 
-def test_a_secret_that_is_passed_on_under_its_own_name_is_one() -> None:
+def test_secret_passed_on_under_its_own_name_is_detected() -> None:
     script = 'NPM_TOKEN="$NPM_TOKEN" A=${A:-1} B="$B -O2" f $A $B'
     text = f"a: {{image: i, variables: {{API_TOKEN: $API_TOKEN}}, script: '{script}'}}"
     assert converted(text).secrets == ("api-token", "npm-token") and not said(text)
 
 
-def test_variables_that_do_not_reach_a_service_are_named() -> None:
+def test_variables_that_a_service_loses_are_reported() -> None:
     text = "a: {image: i, script: x, services: [postgres], variables: {A: b, POSTGRES_DB: t_$CI_COMMIT_SHA}}"
     assert "'postgres' does not get POSTGRES_DB:" in said(text, "changed")
 
 
-def test_a_program_with_the_name_of_a_user_makes_no_system_crontab() -> None:
+def test_program_named_like_a_user_is_not_taken_for_a_user_field() -> None:
     assert "  mysql -e 'flush logs'" in converted("0 2 * * * mysql -e 'flush logs'").text
 
 
-def test_each_line_of_a_crontab_is_a_pipeline_with_the_variables_above_it() -> None:
+def test_each_crontab_line_becomes_a_pipeline_with_its_variables() -> None:
     text = """# m h
 30 2 * * mon /opt/backup.sh >>/var/log/backup 2>&1
 CRON_TZ=Asia/Tokyo

@@ -1,4 +1,4 @@
-"""Files that people bring from other tools: each finding says what to write here, and all come at once."""
+"""Tests of diagnostics for files and syntax from other tools, which suggest the Pistage equivalent."""
 
 import pytest
 
@@ -49,23 +49,23 @@ steps:
 
 
 def findings_in(text: str) -> dict[str, str]:
-    """The hint of each finding, by its place."""
+    """Return the message and hint of each diagnostic, keyed by path."""
     return {str(found["path"]): f"{found['message']}: {found['hint']}" for found in refused(text)}
 
 
 @pytest.mark.parametrize(("text", "what"), [(GITHUB, "GitHub Actions"), (GITLAB, "GitLab CI")])
-def test_a_file_that_can_be_imported_is_refused_with_that_hint(text: str, what: str) -> None:
+def test_importable_file_is_rejected_with_an_import_hint(text: str, what: str) -> None:
     first = refused(text)[0]
     assert what in str(first["message"]) and "pistage import" in str(first["hint"])
 
 
-def test_steps_at_the_top_are_read_as_those_of_one_group() -> None:
+def test_top_level_steps_are_checked_as_one_task() -> None:
     said = findings_in(WOODPECKER)
     assert "write tasks: {main: […]}" in said["steps"]
     assert "'run'" in said["steps[0].commands"] and "'needs'" in said["steps[1].depends_on"]
 
 
-def test_a_resource_of_kubernetes_is_called_so() -> None:
+def test_kubernetes_resource_is_identified() -> None:
     said = findings_in("apiVersion: argoproj.io/v1alpha1\nkind: Workflow\nspec: {entrypoint: main}\n")
     assert "a Kubernetes resource (Workflow)" in said["kind"]
 
@@ -85,7 +85,7 @@ def test_a_resource_of_kubernetes_is_called_so() -> None:
         ("from airflow import DAG\nwith DAG('a') as dag:\n    x = Y(a='b: c')\n", "Python code"),
     ],
 )
-def test_a_file_that_is_no_definition_is_called_what_it_is(text: str, what: str) -> None:
+def test_non_pipeline_file_is_identified_by_type(text: str, what: str) -> None:
     (said,) = findings_in(text).values()
     assert f"this is {what}" in said
 
@@ -93,7 +93,7 @@ def test_a_file_that_is_no_definition_is_called_what_it_is(text: str, what: str)
 @pytest.mark.parametrize(
     "text", ["name: a\nuses:\n\tmain: []\n", "name: a\nrun: |\n  x\n 30 2 * * * /x\n", "just a text\n", "a: b: c\n"]
 )
-def test_a_definition_with_a_mistake_stays_one(text: str) -> None:
+def test_broken_pipeline_file_is_not_taken_for_another_file_type(text: str) -> None:
     assert "no definition" not in " ".join(findings_in(text).values())
 
 
@@ -107,26 +107,26 @@ def test_a_definition_with_a_mistake_stays_one(text: str) -> None:
         ("env: {V: '{{ item }}'}", "write matrix: {item: "),
     ],
 )
-def test_a_name_that_other_tools_have_in_templates_gets_its_equivalent(text: str, hint: str) -> None:
+def test_template_name_of_another_tool_gets_its_equivalent(text: str, hint: str) -> None:
     text = f"name: a\nimage: alpine\nrun: x\n{text}\n"
     assert hint in " ".join(findings_in(text).values())
     (warned,) = lint(text, actions=None).findings
     assert (warned.severity, warned.code) == ("warning", "foreign-name") and hint in str(warned.hint)
 
 
-def test_a_file_is_known_in_a_time_linear_in_its_length() -> None:
-    """No pattern goes back: blank rows before a slip cost nothing."""
+def test_file_type_detection_takes_linear_time() -> None:
+    """No regex backtracks, so many blank lines before a syntax error are cheap."""
     for slip in ("\n" * 20_000, " \n" * 10_000, "node" + " " * 20_000, "- " + " \n" * 10_000, "#!" + "sh" * 10_000):
         assert file_of_another_tool(f"{slip}x: [") is None or slip.startswith("#!")
 
 
-def test_the_words_around_a_template_are_not_taken_for_names_of_other_tools() -> None:
+def test_text_outside_templates_is_not_checked_for_foreign_names() -> None:
     text = "name: a\nimage: alpine\nrun: git clone https://github.com/{{ .owner }}/item env.production\n"
     assert lint(text, actions=None).findings == ()
     assert "--with owner=" in findings_in(text)["run"]
 
 
-def test_a_parameter_may_be_called_as_something_of_other_tools() -> None:
+def test_parameter_may_have_a_name_that_other_tools_use() -> None:
     for text in (
         "with: {item: 1}\nrun: echo {{ .item }}",
         "inputs: {env: {}}\nrun: echo {{ .env | q }}",
@@ -142,7 +142,7 @@ def test_a_parameter_may_be_called_as_something_of_other_tools() -> None:
         ("{{ .needs.b.outputs.tag }}", "write env: {TAG: '{{ .needs.b.outputs.tag }}'}, and read $TAG"),
     ],
 )
-def test_the_refusal_of_a_late_value_in_a_script_says_how_to_read_it(command: str, read: str) -> None:
+def test_runtime_expression_in_a_script_gets_a_hint_to_use_a_variable(command: str, read: str) -> None:
     needed = "b: {image: i, run: x, outputs: [tag]}"
     group = f"c: {{image: i, needs: b, matrix: {{python: [3.12]}}, run: 'echo {command}'}}"
     (said,) = findings_in(f"name: a\nuses:\n  {needed}\n  {group}\n").values()
@@ -159,7 +159,7 @@ def test_the_refusal_of_a_late_value_in_a_script_says_how_to_read_it(command: st
         ("schedule: daily", "'@daily'"),
     ],
 )
-def test_a_value_as_another_tool_has_it_gets_its_form(keys: str, hint: str) -> None:
+def test_value_in_the_syntax_of_another_tool_gets_a_hint(keys: str, hint: str) -> None:
     (said,) = findings_in(f"name: a\nimage: alpine\nrun: x\n{keys}\n").values()
     assert hint in said
 
@@ -169,7 +169,7 @@ def test_artifacts_may_be_called_paths() -> None:
     assert [one.name for one in plan_of(text).tasks[0].artifacts] == ["paths", "reports"]
 
 
-def test_a_step_without_a_command_is_refused_even_if_it_has_the_key_of_another_tool() -> None:
+def test_step_with_only_a_foreign_command_key_is_rejected() -> None:
     for commands, code in (("", "no-run"), ("[x]", "unknown-key")):
         text = f"name: a\nimage: i\nuses:\n  b:\n    - run: x\n    - commands: {commands}\n"
         assert code in {finding["code"] for finding in refused(text) if finding["severity"] == "error"}
@@ -177,7 +177,7 @@ def test_a_step_without_a_command_is_refused_even_if_it_has_the_key_of_another_t
     assert "no-run" in {finding["code"] for finding in refused("name: a\nuses: {d: [{dep: b}]}\n", {"b": stored})}
 
 
-def test_a_wrong_definition_without_a_name_is_no_file_of_another_tool() -> None:
+def test_broken_file_without_a_name_gets_a_syntax_error() -> None:
     assert "tabs are not allowed" in str(refused("image: alpine\nrun:\n\tmake test\n")[0]["message"])
     assert "Python" not in str(refused("run: |\n  cat <<E\nimport os\nE\n")[0]["message"])
 
@@ -185,18 +185,18 @@ def test_a_wrong_definition_without_a_name_is_no_file_of_another_tool() -> None:
 @pytest.mark.parametrize(
     "command", ["echo v=1 >>$GITHUB_OUTPUT", "echo ::set-output name=v::1", 'echo a >>"${GITHUB_ENV}"']
 )
-def test_a_script_that_writes_to_files_of_github_is_warned_of(command: str) -> None:
+def test_script_that_writes_github_output_files_gets_a_warning(command: str) -> None:
     (warned,) = lint(f"name: a\nimage: alpine\nrun: |\n  {command}\n", actions=None).findings
     assert (warned.severity, warned.code) == ("warning", "foreign-name")
 
 
-def test_a_definition_that_curl_sent_without_its_line_ends_is_told_so() -> None:
+def test_file_with_newlines_stripped_by_curl_gets_a_hint() -> None:
     (finding,) = lint("name: Helloimage: alpinerun: echo hello", actions=None).errors
     assert "--data-binary" in str(finding.hint)
 
 
 @pytest.mark.parametrize("name", ["cache", "image", "reports", "description"])
-def test_a_group_or_a_job_may_be_called_as_a_key(name: str) -> None:
+def test_task_or_job_may_be_named_like_a_key(name: str) -> None:
     def hints(text: str) -> list[str | None]:
         return [one.hint for one in lint(text, actions=None).findings if one.code == "foreign-name"]
 

@@ -1,4 +1,7 @@
-"""The first list for a file of another tool is complete, and a file that follows it means what the original meant."""
+"""Tests of porting another tool's file by following the `lint` diagnostics.
+
+The first list of diagnostics must be complete, and the ported file must behave like the original.
+"""
 
 import pytest
 
@@ -26,7 +29,7 @@ def findings(text: str) -> tuple[Finding, ...]:
 
 
 def said(text: str, path: str | None = None) -> str:
-    """All that lint says of a text, or of one place in it."""
+    """Return all `lint` messages and hints for `text`, or only those at `path`."""
     return "\n".join(f"{one.message}: {one.hint}" for one in findings(text) if path in {None, one.path})
 
 
@@ -49,7 +52,7 @@ def plain(port: Port) -> str:
 
 
 @each_port
-def test_the_first_list_has_all_that_the_port_needs_and_there_is_no_second(port: Port) -> None:
+def test_first_lint_result_has_every_hint_that_the_port_needs(port: Port) -> None:
     first = said(port.original)
     taken = [part.partition("»")[0] for part in port.ported.split("«")[1:]]
     assert [part for part in taken if part not in first] == []
@@ -57,7 +60,7 @@ def test_the_first_list_has_all_that_the_port_needs_and_there_is_no_second(port:
 
 
 @each_port
-def test_a_port_runs_what_the_original_would(port: Port) -> None:
+def test_ported_file_runs_the_same_steps_as_the_original(port: Port) -> None:
     for ref, expected in port.runs.items():
         plan = make_plan(plain(port), actions=actions, commit=commit_of(ref, plain(port))).plan
         runs = []
@@ -87,7 +90,7 @@ def test_a_port_runs_what_the_original_would(port: Port) -> None:
         ("name: a\njobs: {a: {steps: [{run: x, timeout: soon}]}}", "jobs.a.steps[0].timeout", "must be a duration"),
     ],
 )
-def test_values_are_in_the_first_list(text: str, path: str | None, expected: str) -> None:
+def test_problems_in_values_are_in_the_first_lint_result(text: str, path: str | None, expected: str) -> None:
     assert expected in said(text, path)
 
 
@@ -102,27 +105,27 @@ def test_values_are_in_the_first_list(text: str, path: str | None, expected: str
         ("---\nsteps: [{command: a}]\n---\nsteps: [{command: b}]\n", "several-documents"),
     ],
 )
-def test_yaml_that_only_the_other_tool_reads_is_one_more_finding(text: str, fault: str) -> None:
+def test_unsupported_yaml_does_not_hide_other_diagnostics(text: str, fault: str) -> None:
     assert [one.code for one in findings(text)].count(fault) == 1
     assert ("is called 'run' here" if "steps:" in text else "pistage import") in said(text)
 
 
-def test_an_anchor_of_woodpecker_is_checked_as_what_it_is_used_for() -> None:
+def test_woodpecker_anchor_is_checked_according_to_its_use() -> None:
     text = "variables: [&a 'ls ${DIR}', &b 'i:${V}']\nsteps: [{image: *b, commands: [*a]}]\n"
     assert "'${V}' stays in the string" in said(text) and "DIR" not in said(text)
 
 
-def test_a_definition_with_such_yaml_has_that_error_alone() -> None:
+def test_unsupported_yaml_in_a_pistage_file_is_the_only_error() -> None:
     assert [one.code for one in findings("name: a\nrun: x\nneed: y\n---\nname: b\n")] == ["several-documents"]
 
 
-def test_the_list_for_a_long_file_does_not_end_at_a_hundred() -> None:
+def test_diagnostics_for_a_foreign_file_are_not_cut_at_100() -> None:
     checked = lint("steps:\n" + "- {image: i, commands: [x]}\n" * 300, actions=None)
     assert len(checked.errors) > 300 and not checked.is_cut
     assert lint("name: a\nuses: {a: [" + "{run: 5}," * limits.FINDINGS_MAX + "]}", actions=None).is_cut
 
 
-def test_hints_about_a_branch_name_the_facts_of_the_commit() -> None:
+def test_hints_about_branches_point_to_the_git_context() -> None:
     for text in ("if: github.ref == 'refs/heads/main'", "only: [main]", "env: {A: '${{ github.ref_name }}'}"):
         assert ".git." in said(f"name: a\nrun: x\n{text}\n")
 
@@ -144,7 +147,7 @@ def test_a_translated_condition_holds_when_the_original_does(expression: str, ho
 
 
 @pytest.mark.parametrize("expression", ["format('{0}', 1)", "'it''s'", "steps.a.outputs.b", "matrix['a']", ""])
-def test_an_expression_without_an_equivalent_gets_none(expression: str) -> None:
+def test_expression_without_an_equivalent_is_not_translated(expression: str) -> None:
     assert translated(expression).text is None
 
 
@@ -173,7 +176,7 @@ def test_an_expression_without_an_equivalent_gets_none(expression: str) -> None:
         ("script: 'f\"${{a + b}}\"', language: python", ""),
     ],
 )
-def test_a_definition_is_warned_of_what_another_tool_would_expand(keys: str, expected: str) -> None:
+def test_syntax_that_another_tool_would_expand_gets_a_warning(keys: str, expected: str) -> None:
     text = f"{{name: a, with: {{who: b}}, uses: {{env: {{matrix: {{v: [1]}}, {keys}}}}}}}"
     named = [one for one in findings(text) if one.code == "foreign-name"]
     assert [(one.severity, expected in f"{one.message} {one.hint}") for one in named] == [("warning", True)] * bool(

@@ -1,4 +1,4 @@
-"""Inputs: declarations, the check of given values, and the JSON Schema."""
+"""Tests of pipeline inputs: declarations, validation of supplied values, and the JSON Schema."""
 
 import json
 import re
@@ -34,7 +34,7 @@ def declared(**inputs: object) -> Inputs:
 
 
 def checked(declaration: dict[str, Any], value: object) -> object:
-    """The value that the one input has, or the messages."""
+    """Return the converted value of a single input, or its error messages."""
     result = check_inputs(declared(x=declaration), {"x": value})
     return [fault.message for fault in result.faults] or plain(result.values["x"])
 
@@ -172,15 +172,15 @@ def test_values_are_converted_to_the_type_of_the_input(
         ({}, "a" * 65_537, ["the input 'x' has 65537 characters; the limit is 65536 bytes"]),
         ({}, "ä" * 40_000, ["the input 'x' has 80000 bytes; the limit is 65536 bytes"]),
     ],
-    ids=count(),  # some of them are too long to be their own names
+    ids=count(),  # some values are too long for test IDs
 )
-def test_a_fault_names_the_expected_and_the_given_value(
+def test_error_states_the_expected_and_the_actual_value(
     declaration: dict[str, Any], value: object, messages: list[str]
 ) -> None:
     assert checked(declaration, value) == messages
 
 
-def test_all_faults_of_all_inputs_are_reported_at_once_with_their_places() -> None:
+def test_all_input_errors_are_reported_together_with_positions() -> None:
     given = {"tag": "1", "replicas": "99", "share": True, "dry": "no", "hosts": ["a", "B", 3], "evn": "x"}
     findings = refused(DEPLOY, None, given)
     assert [(finding["path"], finding["line"], finding["code"]) for finding in findings] == [
@@ -199,7 +199,7 @@ def test_all_faults_of_all_inputs_are_reported_at_once_with_their_places() -> No
     assert all(finding["hint"] for finding in findings)
 
 
-def test_defaults_are_applied_and_parameters_say_where_they_came_from() -> None:
+def test_defaults_are_applied_and_origins_are_recorded() -> None:
     step = only_step(DEPLOY, env="staging", replicas="3")
     assert step.script == "deploy staging v1 3 false a b"
     assert {one.name: (one.value, one.origin) for one in step.parameters} == {
@@ -211,7 +211,7 @@ def test_defaults_are_applied_and_parameters_say_where_they_came_from() -> None:
     }
 
 
-def test_a_value_and_its_spelling_as_text_make_the_same_plan() -> None:
+def test_value_and_its_string_form_give_the_same_plan() -> None:
     texts = {"env": "staging", "replicas": "3", "dry": "true", "hosts": "x, y"}
     assert plan_of(DEPLOY, None, texts) == plan_of(
         DEPLOY, None, {"env": "staging", "replicas": 3, "dry": True, "hosts": ["x", "y"]}
@@ -234,7 +234,7 @@ def test_a_required_input_with_a_default_may_be_omitted() -> None:
 
 
 @pytest.mark.parametrize("inputs", ["", "inputs: {x: {required: true}}\n"])
-def test_a_value_that_no_document_could_hold_is_reported_once(inputs: str) -> None:
+def test_unrepresentable_value_is_reported_once(inputs: str) -> None:
     text = f"name: a\nimage: i\n{inputs}run: echo {{{{ .x }}}}\n"
     assert [finding["code"] for finding in refused(text, None, {"x": 10**70})] == ["bad-parameter"]
 
@@ -259,10 +259,10 @@ def test_without_inputs_every_parameter_is_accepted() -> None:
         assert only_step(text + nothing, x="2", y=[1]).script == "echo 2 [1]"
 
 
-# --- beside `with` ---------------------------------------------------------------------------------------------
+# --- together with `with` ---
 
 
-def test_values_in_with_can_use_inputs_and_cannot_be_given() -> None:
+def test_with_values_can_use_inputs_but_cannot_be_overridden() -> None:
     text = "name: a\nimage: i\ninputs: {env: {default: dev}}\nwith: {host: '{{ .env }}.example.org'}\n"
     text += "run: ping {{ .host }}\n"
     assert only_step(text).script == "ping dev.example.org"
@@ -303,13 +303,13 @@ def test_an_optional_input_without_a_value_needs_a_default_in_the_template() -> 
     assert only_step(text.replace(".x }}", ".x | default('none') }}")).script == "echo none"
 
 
-# --- used by another definition ---------------------------------------------------------------------------------
+# --- called from another pipeline ---
 
 ACTIONS = {"Deploy": DEPLOY}
 USE = "name: Use\nuses:\n  main:\n    - dep: Deploy\n      with: {env: staging%s}\n"
 
 
-def test_the_with_beside_a_dep_is_converted_to_the_types_of_the_action() -> None:
+def test_with_of_a_dep_is_converted_to_the_input_types() -> None:
     step = only_step(USE % ", replicas: '3', dry: true, hosts: x", ACTIONS)
     assert step.script == "deploy staging v1 3 true x"
     assert {one.name: one.origin for one in step.parameters} == {
@@ -321,7 +321,7 @@ def test_the_with_beside_a_dep_is_converted_to_the_types_of_the_action() -> None
     }
 
 
-def test_faults_in_a_with_beside_a_dep_are_reported_at_their_place() -> None:
+def test_errors_in_with_of_a_dep_have_their_positions() -> None:
     text = "name: Use\nuses:\n  main:\n    - dep: Deploy\n      with:\n        replicas: 99\n"
     text += "        hosts: [a, B]\n        tga: v2\n"
     findings = refused(text, ACTIONS)
@@ -340,7 +340,7 @@ def test_faults_in_a_with_beside_a_dep_are_reported_at_their_place() -> None:
     ]
 
 
-def test_a_fault_inside_an_action_names_the_action() -> None:
+def test_error_inside_an_action_names_the_action() -> None:
     actions = ACTIONS | {"Middle": USE % ", dry: maybe"}
     (finding,) = refused("name: Top\nuses: {main: [{dep: Middle}]}\n", actions)
     assert (finding["action"], finding["line"], finding["path"]) == ("Middle", 5, "uses.main[0].with.dry")
@@ -364,7 +364,7 @@ def test_lint_lists_required_inputs_only() -> None:
     assert (found.findings, found.parameters_needed) == ((), ("env",))
 
 
-def test_lint_reports_wrong_values_beside_a_dep() -> None:
+def test_lint_reports_invalid_inputs_of_a_dep() -> None:
     found = lint(USE % ", dry: maybe", actions=library(ACTIONS))
     assert [(finding.severity, finding.path) for finding in found.findings] == [("error", "uses.main[0].with.dry")]
     found = lint(USE % ", tga: '{{ .later }}', dry: '{{ .later }}'", actions=library(ACTIONS))
@@ -433,7 +433,7 @@ def test_the_total_size_of_values_is_limited() -> None:
     ]
 
 
-def test_the_number_of_reported_faults_is_limited() -> None:
+def test_number_of_reported_errors_is_limited() -> None:
     text = json.dumps({"name": "a", "run": "x", "inputs": {f"x{number}": {"type": "int"} for number in range(100)}})
     with pytest.raises(PistageError) as caught:
         declared_inputs(text)
@@ -443,8 +443,8 @@ def test_the_number_of_reported_faults_is_limited() -> None:
     assert len(check_inputs(inputs, {str(number): 1 for number in range(10_000)}).faults) == limits.FINDINGS_MAX
 
 
-def test_matching_patterns_spends_the_fuel_of_the_plan() -> None:
-    """Ten thousand uses of an action, each with a long text: refused rather than matched for minutes."""
+def test_pattern_matching_counts_against_the_planning_budget() -> None:
+    """Many uses of an action with a long string each are rejected instead of being matched for minutes."""
     actions = {"P": "name: P\nimage: i\ninputs: {x: {pattern: '^(a|b)*$'}}\nrun: x\n"}
     steps = "".join(f"    - {{dep: P, with: {{x: {'ab' * 25_000}}}}}\n" for _ in range(20))
     top = "".join("    - {dep: Q}\n" for _ in range(20))
@@ -481,7 +481,7 @@ def test_the_schema_has_everything_that_a_form_needs() -> None:
     assert list(schema["properties"]) == ["env", "tag", "replicas", "share", "dry", "hosts"]  # type: ignore[call-overload]
 
 
-def test_the_schema_of_a_definition_without_inputs_allows_any_object() -> None:
+def test_schema_without_inputs_allows_any_object() -> None:
     assert inputs_schema("name: a\nrun: x\nwith: {y: 1}\n") == {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         "title": "a",
@@ -496,7 +496,7 @@ def test_a_faulty_declaration_has_no_schema() -> None:
     assert caught.value.code is Code.INVALID
 
 
-# --- many of both --------------------------------------------------------------------------------------------------
+# --- long names and values ---
 
 
 def test_messages_stay_short_for_long_names_and_values() -> None:

@@ -1,4 +1,4 @@
-"""The key `pull`: where it applies, which agents get it, and how it is imported."""
+"""Tests of the `pull` key: its inheritance, the versions that it requires, and its import from GitLab CI."""
 
 import pytest
 

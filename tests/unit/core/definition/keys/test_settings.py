@@ -1,4 +1,4 @@
-"""The settings that definitions, groups and steps share: their values, and the precedence of the nearest."""
+"""Tests of the settings shared by pipelines, tasks and steps: valid values, and that the nearest setting wins."""
 
 import pytest
 
@@ -94,7 +94,7 @@ def test_constraints_are_split_at_commas_outside_brackets() -> None:
         ("zone in [a, b]", (("zone", "in", ("a", "b")),)),
     ],
 )
-def test_agent_takes_a_text_a_list_or_a_mapping(
+def test_agent_accepts_a_string_a_list_or_a_mapping(
     agent: str, expected: tuple[tuple[str, str, tuple[str, ...]], ...]
 ) -> None:
     found = leaf(f"agent: {agent}").constraints
@@ -159,7 +159,7 @@ uses:
 """
 
 
-def test_settings_beside_a_dep_win_over_the_action_and_those_over_the_callers_group() -> None:
+def test_dep_settings_override_the_action_which_overrides_the_caller() -> None:
     text = (
         "name: a\nenv: {A: caller, B: caller, Z: caller}\nworkdir: /caller\nuser: caller\nagent: zone=a\nuses:\n"
         "  main:\n    - {dep: Act, env: {A: beside, D: beside}}\n"
@@ -271,7 +271,7 @@ def test_environment_values_keep_their_spelling() -> None:
 
 
 @pytest.mark.parametrize("name", ["PISTAGE_RUN_ID", "PISTAGE_", "pistage_x", "Pistage_Token"])
-def test_a_document_cannot_set_variables_that_begin_with_pistage(name: str) -> None:
+def test_variables_that_start_with_pistage_are_reserved(name: str) -> None:
     for text in (
         f"name: a\nimage: i\nrun: x\nenv: {{{name}: 1}}\n",
         f"name: a\nuses: {{main: {{env: {{{name}: 1}}, steps: [{{image: i, run: x}}]}}}}\n",
@@ -293,12 +293,12 @@ def test_priority_and_queue_are_set_in_the_plan() -> None:
         "triggers",
     ],
 )
-def test_keys_of_missing_features_are_refused_not_ignored(key: str) -> None:
+def test_key_of_an_unsupported_feature_is_rejected(key: str) -> None:
     (finding,) = refused(f"name: a\nimage: i\nrun: x\n{key}: {{a: b}}\n")
     assert (finding["code"], finding["message"]) == ("not-yet", f"'{key}' is not supported yet")
 
 
-def test_the_containers_of_a_task_share_their_workspace_if_its_group_or_its_definition_says_so() -> None:
+def test_shared_workspace_is_set_by_the_task_or_the_pipeline() -> None:
     text = """
 name: a
 image: i
@@ -313,7 +313,7 @@ uses:
     assert finding["message"].startswith("workspace must be shared or own")
 
 
-def test_an_action_whose_containers_share_files_is_refused_in_a_task_whose_containers_do_not() -> None:
+def test_action_with_a_shared_workspace_needs_one_in_its_caller() -> None:
     actions = {"B": "name: B\nworkspace: shared\nuses: {main: [{image: i, run: x}, {image: j, run: x}]}\n"}
     text = "name: a\nuses:\n  main:\n    - dep: B\n"
     [finding] = refused(text, actions)

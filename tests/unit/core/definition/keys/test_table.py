@@ -1,4 +1,4 @@
-"""The declarations of keys have none of the mistakes with which a value would be lost without a finding."""
+"""Tests of the table of pipeline keys, for declaration mistakes that would silently drop a value."""
 
 from collections import Counter
 from dataclasses import fields
@@ -8,12 +8,12 @@ from pistage.core.definition.keys.table import EVERYWHERE, KEYS, ROOTS, TASKS
 from pistage.core.plans.plan import Plan, Step, Task
 
 
-def test_a_name_is_declared_once_for_a_place() -> None:
+def test_each_key_is_declared_once_per_placement() -> None:
     declared = Counter((key.name, place) for key in KEYS for place in KeyPlacement if place in key.places)
     assert [one for one, times in declared.items() if times > 1] == []
 
 
-def test_a_key_sets_a_field_that_its_places_reach() -> None:
+def test_each_key_sets_a_field_reachable_from_its_placements() -> None:
     reach = {Plan: ROOTS, Task: ROOTS | TASKS, Step: EVERYWHERE}
     for key in KEYS:
         if key.sets is not None:

@@ -1,4 +1,4 @@
-"""Expanding actions: steps, images and containers."""
+"""Tests of expanding actions into steps, images and containers, and of conditions evaluated during planning."""
 
 import pytest
 
@@ -24,7 +24,7 @@ def group(*steps: str) -> str:
     return "name: a\nuses:\n  main:\n" + "".join(f"    - {step}\n" for step in steps)
 
 
-def test_groups_become_tasks_with_their_steps_in_order() -> None:
+def test_tasks_and_steps_keep_their_order() -> None:
     plan = plan_of("name: a\nuses:\n  b: [{image: alpine, run: x}, {run: y}]\n  a: [{image: alpine, run: z}]\n")
     assert [(task.name, [step.script for step in task.steps()]) for task in plan.tasks] == [
         ("b", ["x", "y"]),
@@ -40,7 +40,7 @@ def test_actions_are_expanded_recursively_and_pinned() -> None:
     assert all(len(pin.sha256) == 64 and pin.version == 1 for pin in plan.pins)
 
 
-def test_dep_with_run_is_rejected_but_wins_in_a_stored_definition() -> None:
+def test_dep_with_run_is_rejected_but_wins_in_a_stored_file() -> None:
     text = group("{dep: Two Steps, run: never}")
     assert [one["code"] for one in refused(text, ACTIONS)] == ["dep-wins"]
     result = make_plan(text, actions=library(ACTIONS), is_stored=True)
@@ -55,30 +55,30 @@ def test_sixteen_levels_of_actions_are_allowed() -> None:
     assert only_step(group("dep: L1"), levels).script == "deep"
 
 
-def test_an_image_beside_dep_replaces_that_of_the_first_step_of_each_group_only() -> None:
+def test_dep_image_replaces_only_that_of_the_first_step_of_each_task() -> None:
     (task,) = plan_of(group("{dep: Two Steps, image: mine}"), ACTIONS).tasks
     assert runs(task) == [("mine", "c1", "a"), ("debian", "c2", "b")]
     (task,) = plan_of(group("{dep: Two Groups, image: mine}"), ACTIONS).tasks
     assert runs(task) == [("mine", "c1", "a"), ("mine", "c2", "b"), ("mine", "c2", "c")]
 
 
-def test_an_image_beside_dep_is_passed_on_if_the_first_step_is_a_dep() -> None:
+def test_dep_image_is_passed_on_to_a_nested_first_dep() -> None:
     (task,) = plan_of(group("{dep: Nested, image: mine}"), ACTIONS).tasks
     assert runs(task) == [("mine", "c1", "a"), ("debian", "c2", "b"), ("last", "c3", "z")]
 
 
-def test_the_outermost_image_beside_a_dep_wins() -> None:
+def test_outermost_dep_image_wins() -> None:
     actions = ACTIONS | {"Own": "name: Own\nuses:\n  main:\n    - {dep: Two Steps, image: inner}\n"}
     assert runs(only_task(group("{dep: Own, image: outer}"), actions))[0][0] == "outer"
     assert runs(only_task(group("dep: Own"), actions))[0][0] == "inner"
 
 
-def test_a_step_without_an_image_continues_in_the_container_before_it() -> None:
+def test_step_without_an_image_continues_in_the_previous_container() -> None:
     task = only_task(group("{image: a, run: '1'}", "run: '2'", "{image: a, run: '3'}", "run: '4'"))
     assert runs(task) == [("a", "c1", "1"), ("a", "c1", "2"), ("a", "c2", "3"), ("a", "c2", "4")]
 
 
-def test_the_image_of_a_group_or_definition_applies_to_first_steps_without_one() -> None:
+def test_task_or_pipeline_image_applies_to_first_steps_without_one() -> None:
     text = "name: a\nimage: base\nuses:\n  one: [{run: x}, {run: y}]\n  two: {image: mine, steps: [{run: z}]}\n"
     text += "  three: [{dep: Two Steps}]\n  four: [{dep: Bare}]\n"
     plan = plan_of(text, ACTIONS)
@@ -93,7 +93,7 @@ def test_after_a_dep_the_next_step_continues_in_the_container_of_main() -> None:
     assert runs(task)[-1] == ("debian", "c2", "after")
 
 
-def test_from_selects_the_group_whose_container_is_continued() -> None:
+def test_from_selects_the_task_whose_container_is_continued() -> None:
     task = only_task(group("dep: Two Groups", "{run: after, from: two}"), ACTIONS)
     assert runs(task)[-1] == ("two", "c2", "after")
     task = only_task(group("dep: Sides", "{run: after, from: side}"), ACTIONS)
@@ -110,7 +110,7 @@ def test_an_action_without_an_image_runs_in_the_callers_container() -> None:
     assert runs(only_task(group("{dep: Bare, image: given}"), ACTIONS)) == [("given", "c1", "bare")]
 
 
-def test_a_dep_of_several_groups_is_a_parallel_block() -> None:
+def test_action_with_several_tasks_becomes_a_parallel_block() -> None:
     task = only_task(group("dep: Two Groups"), ACTIONS)
     (block,) = task.body.children
     assert isinstance(block, Block)
@@ -119,13 +119,13 @@ def test_a_dep_of_several_groups_is_a_parallel_block() -> None:
     assert kinds == [("sequence", "one", 1), ("sequence", "two", 2)]
 
 
-def test_a_dep_of_several_steps_is_a_sequence_of_its_own() -> None:
+def test_action_with_several_steps_becomes_a_sequence() -> None:
     (block,) = only_task(group("dep: Two Steps"), ACTIONS).body.children
     assert isinstance(block, Block)
     assert (block.kind, block.name, len(block.children)) == ("sequence", "Two Steps", 2)
 
 
-def test_groups_of_an_action_with_needs_are_expanded_to_layers() -> None:
+def test_action_tasks_with_needs_are_expanded_to_layers() -> None:
     action = (
         "name: Layers\nuses:\n  last: {needs: [a, b], steps: [{image: i, run: l}]}\n"
         "  a: [{image: i, run: a}]\n  b: [{image: i, run: b}]\n"
@@ -136,7 +136,7 @@ def test_groups_of_an_action_with_needs_are_expanded_to_layers() -> None:
     assert layers == [["a", "b"], ["last"]]
 
 
-def test_run_is_a_shell_script_and_a_list_has_its_lines() -> None:
+def test_run_accepts_a_script_or_a_list_of_lines() -> None:
     assert only_step("name: a\nimage: alpine\nrun: [cd x, make]\n").script == "cd x\nmake"
     step = only_step("name: a\nimage: alpine\nrun: make\n")
     assert (step.entrypoint, step.command, step.workdir) == (None, None, "/workspace")
@@ -158,19 +158,19 @@ def test_async_works_on_a_step_an_action_and_a_dep() -> None:
     assert [node.is_async for node in nodes] == [True, False, True, True]
 
 
-def test_a_step_carries_the_retries_and_scripts_of_on() -> None:
+def test_on_sets_the_retries_and_hooks_of_a_step() -> None:
     on = "{retry: 2, reentry: 'clean {{ .x }}', failed: [report, '{{ .x }}']}"
     step = only_step(f"name: a\nimage: alpine\nrun: x\non: {on}\nwith: {{x: 1}}\n")
     assert (step.retries, step.reentry, step.failed) == (2, ("clean 1",), ("report", "1"))
 
 
-def test_on_beside_a_dep_applies_to_each_of_its_steps_and_wins() -> None:
+def test_on_of_a_dep_overrides_that_of_each_action_step() -> None:
     action = "name: Own\nuses:\n  main:\n    - {image: i, run: a, on: {retry: 1, failed: mine}}\n    - run: b\n"
     task = only_task(group("{dep: Own, on: {retry: 3}}"), {"Own": action})
     assert [(step.retries, step.failed) for step in task.steps()] == [(3, ("mine",)), (3, ())]
 
 
-def test_a_word_in_when_is_left_to_the_run() -> None:
+def test_when_keyword_is_evaluated_during_the_run() -> None:
     task = only_task(group("{image: i, run: x}", "{run: y, when: failure}", "{dep: Two Steps, when: always}"), ACTIONS)
     assert [node.when for node in task.body.children] == [When.SUCCESS, When.FAILURE, When.ALWAYS]
 
@@ -199,7 +199,7 @@ def test_a_condition_in_when_is_decided_while_planning(when: str, runs_it: bool)
         assert step.skip_reason is not None and step.skip_reason.startswith("its condition is false: ")
 
 
-def test_a_template_in_when_may_render_to_a_word() -> None:
+def test_template_in_when_may_render_to_a_keyword() -> None:
     assert only_step(group("{image: i, run: x, when: '{{ .w }}'}") + "with: {w: always}\n").when is When.ALWAYS
 
 
@@ -215,7 +215,7 @@ def test_a_template_in_when_may_render_to_a_word() -> None:
         ".go and (.branch == 'a' or 'b')",
     ],
 )
-def test_a_condition_that_holds_by_a_slip_is_refused(when: str) -> None:
+def test_accidentally_always_true_condition_is_rejected(when: str) -> None:
     text = f'name: a\nimage: i\nrun: x\nwith: {{branch: dev, go: false}}\nwhen: "{when}"\n'
     (finding,) = refused(text)
     assert "is always true" in str(finding["message"])
@@ -226,14 +226,14 @@ def test_a_condition_that_holds_by_a_slip_is_refused(when: str) -> None:
 @pytest.mark.parametrize(
     "when", ["(.branch or 'main') == 'main'", ".branch == 'a' or true", "{{ .branch == 'dev' or 'failure' }}"]
 )
-def test_a_value_behind_or_may_be_meant(when: str) -> None:
+def test_intentional_literal_after_or_is_accepted(when: str) -> None:
     assert not lint(f'name: a\nimage: i\nrun: x\nwith: {{branch: dev}}\nwhen: "{when}"\n', actions=None).findings
 
 
 @pytest.mark.parametrize(
     "block", ["{{ .go }}", "{% if .go %}yes{% endif %}", "{% if .go %}\n  true\n  {% else %}\n  false\n  {% endif %}"]
 )
-def test_the_line_ends_of_a_block_do_not_make_a_condition_true(block: str) -> None:
+def test_newlines_in_a_block_do_not_make_a_condition_true(block: str) -> None:
     text = f"name: a\nimage: i\nrun: x\nwhen: |\n  {block}\n"
     assert only_task(text, go=False).skip_reason is not None
     assert only_task(text, go=True).skip_reason is None
@@ -241,12 +241,12 @@ def test_the_line_ends_of_a_block_do_not_make_a_condition_true(block: str) -> No
 
 @pytest.mark.parametrize("when", [".publish", ".publish != false", "not (.publish == false)"])
 @pytest.mark.parametrize("given", ["false\r", "false\n", " False ", "false\u00a0"])
-def test_false_is_false_with_blanks_or_a_line_end_around_it(when: str, given: str) -> None:
+def test_false_with_surrounding_whitespace_is_false(when: str, given: str) -> None:
     assert only_task(f"name: a\nimage: i\nrun: x\nwhen: {when}\n", publish=given).skip_reason is not None
 
 
 @pytest.mark.parametrize("when", [".a == 1 && .b == 2", "$BRANCH == 'main'", ".a = 1", ".a == \u2018main\u2019"])
-def test_a_condition_that_cannot_be_read_is_shown_how_to_write_one(when: str) -> None:
+def test_unparsable_condition_gets_an_example_as_hint(when: str) -> None:
     (finding,) = refused(f"name: a\nimage: i\nrun: x\nwhen: {when}\n")
     assert str(finding["message"]).startswith("the condition")
     assert ".branch == 'main' and not .dry" in str(finding["hint"])
@@ -292,7 +292,7 @@ def test_steps_are_named_after_their_name_action_or_first_line() -> None:
     assert [step.action for step in task.steps()] == [None, None, "Bare", "Bare", None]
 
 
-def test_an_action_with_the_name_of_the_document_runs_its_registered_text() -> None:
+def test_dep_on_the_own_name_runs_the_registered_action() -> None:
     assert only_step("name: Bare\nuses: {main: [{dep: Bare, image: i}]}\n", ACTIONS).script == "bare"
 
 
@@ -311,22 +311,22 @@ def test_a_plan_of_more_than_four_mebibytes_is_refused() -> None:
     assert [finding["code"] for finding in findings] == ["plan-too-large"]
 
 
-def test_a_small_document_that_expands_to_a_huge_plan_is_refused_at_once() -> None:
+def test_small_file_that_expands_to_a_huge_plan_is_rejected() -> None:
     actions = {"Large": "name: Large\nimage: i\nrun: x\nenv: {" + ", ".join(f"A{n}: 1" for n in range(9000)) + "}\n"}
     (finding,) = refused(group(*["dep: Large"] * 6000), actions)
     assert finding["code"] == "plan-too-large"
 
 
 @pytest.mark.parametrize("word", ["no", "Off", "n"])
-def test_a_condition_that_holds_by_a_word_of_denial_is_warned_of(word: str) -> None:
+def test_truthy_value_such_as_no_or_off_gets_a_warning(word: str) -> None:
     text = f"name: a\nimage: i\nrun: x\nwith: {{publish: {word}}}\nwhen: .publish\n"
     (finding,) = lint(text, actions=None).findings
     assert (finding.code, finding.hint) == ("odd-condition", "use the value false to skip it")
 
 
-def test_a_line_end_of_windows_in_a_text_of_json_does_not_reach_the_shell() -> None:
+def test_crlf_in_a_json_string_does_not_reach_the_shell() -> None:
     assert only_step('{"name": "a", "image": "i", "run": "cd src\\r\\nmake\\r\\n"}').script == "cd src\nmake\n"
 
 
-def test_an_image_in_the_quotes_of_an_office_program_is_told_of() -> None:
+def test_image_in_typographic_quotes_is_reported() -> None:
     assert "office-quotes" in [finding.code for finding in lint("name: a\nimage: “i”\nrun: x\n", actions=None).findings]

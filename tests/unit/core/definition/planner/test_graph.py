@@ -1,4 +1,4 @@
-"""Dependency graphs, and the resources that a task reserves."""
+"""Tests of task dependency graphs, and of the resources that a task reserves."""
 
 from pistage.core.definition.planner.graph import layers_of, upstream_of
 from pistage.core.plans.plan import Resources, When
@@ -16,7 +16,7 @@ def test_upstream_is_transitive() -> None:
     assert upstream_of("a", needs) == frozenset()
 
 
-def test_needs_between_groups_become_needs_between_tasks() -> None:
+def test_needs_are_deduplicated_in_the_plan() -> None:
     plan = plan_of(
         "name: a\nuses:\n  one: [{image: i, run: x}]\n  two: {needs: one, steps: [{image: i, run: x}]}\n"
         "  three: {needs: [one, two, one], when: always, steps: [{image: i, run: x}]}\n"
@@ -28,7 +28,7 @@ def test_needs_between_groups_become_needs_between_tasks() -> None:
     ]
 
 
-def test_a_task_that_needs_a_skipped_group_waits_for_the_needs_of_that_group() -> None:
+def test_task_inherits_the_needs_of_a_skipped_dependency() -> None:
     plan = plan_of(
         "name: a\nimage: i\nwith: {check: false}\nuses:\n  build: [{run: x}]\n  docs: [{run: x}]\n"
         "  lint: {needs: build, when: '{{ .check }}', steps: [{run: x}]}\n"
@@ -91,7 +91,7 @@ def test_reservations_of_parallel_branches_add_up() -> None:
     )
 
 
-def test_a_container_that_is_used_again_counts_in_between() -> None:
+def test_reused_container_stays_reserved_between_its_steps() -> None:
     two = "name: Two\nuses:\n  main: [" + BIG + "]\n  side: [" + BIG + "]\n"
     held = reservation("dep: Two", "{run: again, from: main}", SMALL, actions={"Two": two})
     assert held.cpus_milli == 4000

@@ -1,4 +1,4 @@
-"""An action asks for its secrets only while it shares nothing with its caller."""
+"""Tests of action isolation: an action can use secrets bound to it only if it shares nothing with its caller."""
 
 from tests.support.claims import each
 from tests.support.core.definition.documents import plan_of
@@ -44,7 +44,7 @@ def verdicts(uses: str, top: str = "") -> set[tuple[str, str]]:
         ("a: [{dep: Cached}], b: {image: mine, run: x, cache: {paths: [tools], key: k}}", "", "Cached"),
     ],
 )
-def test_what_a_caller_does_apart_from_an_action_takes_nothing_away(uses: str, top: str, action: str) -> None:
+def test_unrelated_work_of_the_caller_keeps_the_action_isolated(uses: str, top: str, action: str) -> None:
     assert verdicts(uses, top) == {(action, "")}
 
 
@@ -75,12 +75,12 @@ def test_what_a_caller_does_apart_from_an_action_takes_nothing_away(uses: str, t
         ("a: [{dep: Cached}, {image: mine, run: x, cache: {paths: [tools], key: k}}]", "", "shares the caches"),
     ],
 )
-def test_what_a_caller_shares_with_an_action_is_named(uses: str, top: str, shared: str) -> None:
+def test_sharing_with_the_caller_ends_isolation_with_a_reason(uses: str, top: str, shared: str) -> None:
     [(action, said)] = verdicts(uses, top)
     assert action == "" and shared in said
 
 
-def test_a_use_with_more_than_parameters_is_a_caller_to_the_others() -> None:
+def test_customized_call_of_an_action_counts_as_the_caller() -> None:
     found = verdicts("a: [{dep: Stored}], b: [{dep: Stored, env: {PATH: /mine}}]")
     assert {said for _, said in found} == {
         "Stored shares the volume 'data' with its caller",

@@ -1,4 +1,4 @@
-"""Lint without parameters and actions, planning, and the names of documents."""
+"""Tests of linting with missing parameters or actions, of planning examples, and of pipeline names."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from pistage.predefined import example, predefined_actions
 from tests.support.core.definition.documents import library, plan_of, planned, refused, seed, seed_actions, sound
 
 
-def test_a_document_without_its_parameters_passes_lint_which_lists_them() -> None:
+def test_lint_accepts_and_lists_missing_parameters() -> None:
     result = lint(
         "name: a\nimage: '{{ .image }}'\nrun: echo {{ .b }} {{ .c | default('x') }} {{ .d }}\nwith: {d: 1}\n",
         actions=None,
@@ -20,7 +20,7 @@ def test_a_document_without_its_parameters_passes_lint_which_lists_them() -> Non
     assert (result.name, result.dialect, result.normalised) == ("a", "pistages", None)
 
 
-def test_lint_also_lists_parameters_that_only_a_branch_needs() -> None:
+def test_lint_lists_parameters_used_only_in_conditional_text() -> None:
     result = lint("name: a\nimage: i\nrun: '{% if .a %}{{ .b }}{% endif %}'\n", actions=None)
     assert result.parameters_needed == ("a", "b")
 
@@ -57,7 +57,7 @@ def test_lint_does_not_judge_values_that_depend_on_missing_parameters() -> None:
     assert result.parameters_needed == ("x",)
 
 
-def test_a_parameter_missing_beside_a_dep_is_a_warning_in_lint() -> None:
+def test_missing_parameter_of_a_dep_is_a_lint_warning() -> None:
     result = lint("name: a\nuses: {main: [{dep: Clone Repo}]}\n", actions=library(seed_actions()))
     assert [(finding.severity, finding.code, finding.action) for finding in result.findings] == [
         ("warning", "missing-parameter", "Clone Repo")
@@ -70,7 +70,7 @@ def test_a_missing_parameter_that_is_passed_on_is_listed_once() -> None:
     assert (result.findings, result.parameters_needed) == ((), ("url",))
 
 
-def test_a_document_is_registered_under_its_name() -> None:
+def test_pipeline_name_is_read_from_the_file() -> None:
     assert document_name(seed("clone-repo-or-pistages")) == "Clone Repo, Pistages if omitted"
     assert document_name(seed("build-with-repo")) == "Build Pistages"
     with pytest.raises(PistageError) as caught:
@@ -99,7 +99,7 @@ def test_every_example_can_be_planned(name: str) -> None:
     assert all(finding.code in {"deeper-keys", "not-yet"} for finding in result.findings)
 
 
-def test_the_demo_is_a_small_graph_that_needs_no_image_of_its_own() -> None:
+def test_demo_is_a_small_graph_that_uses_only_alpine() -> None:
     plan = plan_of(example("demo").text)
     assert {task.name: task.needs for task in plan.tasks} == {
         "prepare": (),
@@ -110,7 +110,7 @@ def test_the_demo_is_a_small_graph_that_needs_no_image_of_its_own() -> None:
     assert {context.image for task in plan.tasks for context in task.contexts} == {"alpine"}
 
 
-def test_an_unknown_example_is_refused_with_the_names_of_the_others() -> None:
+def test_unknown_example_error_lists_the_available_examples() -> None:
     with pytest.raises(PistageError) as caught:
         example("nothing")
     assert caught.value.code is Code.NOT_FOUND
@@ -134,7 +134,7 @@ def test_predefined_scripts_read_their_parameters_from_the_environment() -> None
         assert nasty in step.env.values()
 
 
-def test_a_group_with_a_command_of_its_own_is_one_step() -> None:
+def test_task_with_an_inline_command_has_one_step() -> None:
     keys = "needs: first\n    when: always\n    retry: 3\n    env: {A: b}\n    outputs: [v]\n    "
     parts = (
         "run: x\n    image: busybox\n    cache: {paths: [/c], key: k}",
@@ -144,7 +144,7 @@ def test_a_group_with_a_command_of_its_own_is_one_step() -> None:
     assert plan_of(f"{text}{parts[0]}\n") == plan_of(f"{text}steps:\n      - {parts[1]}\n")
 
 
-def test_a_group_that_is_one_step_may_use_an_action_or_a_script() -> None:
+def test_single_step_task_may_use_an_action_or_a_script() -> None:
     actions = {"Say": "name: Say\nimage: alpine\nrun: echo {{ .text }}\n"}
     (said,) = plan_of("name: a\nuses: {main: {dep: Say, with: {text: hello}}}\n", actions).tasks
     assert [step.script for step in said.steps()] == ["echo hello"]
@@ -153,12 +153,12 @@ def test_a_group_that_is_one_step_may_use_an_action_or_a_script() -> None:
 
 
 @pytest.mark.parametrize("command", ["run: x", "dep: Say"])
-def test_a_group_has_steps_or_a_command(command: str) -> None:
+def test_task_cannot_have_both_steps_and_a_command(command: str) -> None:
     (finding,) = refused(f"name: a\nuses: {{main: {{{command}, steps: [{{image: i, run: x}}]}}}}\n")
     assert finding["code"] == "misplaced-key"
 
 
-def test_groups_can_share_what_stands_under_a_note() -> None:
+def test_tasks_can_share_an_anchor_under_an_x_key() -> None:
     text = """
 name: a
 x-node: &node

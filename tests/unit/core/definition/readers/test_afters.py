@@ -1,4 +1,4 @@
-"""The key `after` of a definition: valid and invalid values."""
+"""Tests of the `after` key, which starts a downstream run: valid and invalid values."""
 
 import pytest
 
@@ -48,7 +48,7 @@ def test_invalid_values_of_after_are_refused(text: str, message: str) -> None:
     assert message in finding.message
 
 
-def test_after_belongs_to_the_root_of_a_definition() -> None:
+def test_after_is_valid_only_at_the_top_level() -> None:
     text = "name: D\nimage: busybox\nuses:\n  main:\n    - run: echo\n      after: Build\n"
     (finding,) = lint(text, actions=None).findings
     assert "'after'" in finding.message

@@ -1,4 +1,4 @@
-"""The key `approve`, in both dialects and in actions, and the inputs that it declares."""
+"""Tests of the `approve` key in YAML, pipeline JSON and actions, and of approval inputs."""
 
 import json
 
@@ -25,7 +25,7 @@ def codes(text: str, actions: dict[str, str] | None = None) -> list[object]:
     return [finding["code"] for finding in refused(text, actions) if finding["severity"] == "error"]
 
 
-def test_true_takes_all_defaults_and_false_asks_nobody() -> None:
+def test_true_uses_the_defaults_and_false_disables_approval() -> None:
     assert only_task(ONE + "approve: true").approval == Approval(timeout_s=7 * 86_400)
     assert only_task(ONE + "approve: false").approval is None
 
@@ -56,13 +56,13 @@ def test_both_dialects_read_every_key() -> None:
         ("{inputs: {a: {secret: true}}}", "secret-value"),
     ],
 )
-def test_what_might_let_the_wrong_person_decide_is_an_error_even_in_a_stored_text(approve: str, code: str) -> None:
+def test_invalid_approval_is_an_error_even_in_a_stored_file(approve: str, code: str) -> None:
     found = lint(f"{ONE}approve: {approve}\n", actions=None, is_stored=True).errors
     assert [finding.code for finding in found] == [code]
 
 
 @pytest.mark.parametrize("text", ["approve: true\nuses: {g: [{run: x}]}", "uses: {g: [{run: x, approve: true}]}"])
-def test_it_is_never_ignored_in_another_place(text: str) -> None:
+def test_misplaced_approve_is_an_error_even_in_a_stored_file(text: str) -> None:
     found = lint(f"name: a\nimage: i\n{text}\n", actions=None, is_stored=True).errors
     assert [finding.code for finding in found] == ["misplaced-key"]
 
@@ -76,18 +76,18 @@ def test_the_task_that_uses_an_action_waits_for_its_approval() -> None:
     assert only_task("name: a\ndep: Outer\n", through).approval == expected
 
 
-def test_an_action_that_the_plan_skips_asks_nobody() -> None:
+def test_skipped_action_needs_no_approval() -> None:
     text = "name: a\nimage: i\nuses: {main: [{run: x}, {dep: Deploy, when: false, with: {to: prod}}]}\n"
     assert only_task(text, DEPLOY).approval is None
 
 
-def test_a_run_does_not_start_behind_an_approval() -> None:
+def test_start_node_cannot_bypass_an_approval() -> None:
     assert planned(GATED, start_node="gate").plan.tasks[0].approval is not None
     with pytest.raises(PistageError, match="comes after the approval of 'gate'"):
         planned(GATED, start_node="deploy")
 
 
-def test_the_message_may_name_outputs_but_no_leg_and_no_secret() -> None:
+def test_message_may_use_outputs_but_not_matrix_values_or_secrets() -> None:
     text = (ROOT / "docs/guides/approvals.md").read_text(encoding="utf-8").split("```yaml\n")[1].split("```")[0]
     made = planned(text)
     assert made.findings == ()
@@ -98,26 +98,26 @@ def test_the_message_may_name_outputs_but_no_leg_and_no_secret() -> None:
     assert codes(secret) == ["secret-value"]
 
 
-def test_a_run_has_only_so_many() -> None:
+def test_number_of_approvals_per_run_is_limited() -> None:
     groups = "".join(f"  g{n}: {{run: x, approve: true}}\n" for n in range(limits.APPROVALS_OF_RUN_MAX + 1))
     assert codes(f"name: a\nimage: i\nuses:\n{groups}") == ["plan-too-large"]
 
 
 @pytest.mark.parametrize("key", ["approve: true", "notify: {to: chat, on: approval}"])
-def test_older_masters_get_neither_the_plan_nor_the_text(key: str) -> None:
+def test_approvals_are_rejected_with_older_masters(key: str) -> None:
     command = SubmitRun(run_id="r", project="default", owner="o", plan=plan_of(ONE + key), source="")
     assert versions.version_of(command) == 4
     assert [one.code for one in lint(ONE + key, actions=None, knows_approvals=False).errors] == ["not-yet"]
 
 
-def test_a_notice_of_approvals_is_asked_for_by_name() -> None:
+def test_approval_notifications_must_be_requested_explicitly() -> None:
     notify = "notify: [{to: a, on: [approval, failed]}, {to: b, on: always}]"
     asking, always = plan_of(ONE + notify).notify
     assert asking == Notify(to="a", on=(End.FAILED,), on_approval=True)
     assert not always.on_approval
 
 
-def test_inputs_are_checked_and_become_texts() -> None:
+def test_inputs_are_validated_and_converted_to_strings() -> None:
     inputs = "{n: {type: integer, max: 5, required: true}, dry: {type: boolean, default: true}, note: }"
     approval = only_task(f"{ONE}approve: {{inputs: {inputs}}}").approval
     assert approval is not None

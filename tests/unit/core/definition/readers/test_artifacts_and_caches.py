@@ -1,4 +1,4 @@
-"""Which files a task keeps and begins with: what a plan says of them, what lint refuses, what is known late."""
+"""Tests of the `artifacts`, `files`, `reports` and `cache` keys: planning, errors and runtime expressions."""
 
 import json
 
@@ -66,13 +66,13 @@ def test_an_artifact_is_a_path_a_list_or_a_mapping() -> None:
     )
 
 
-def test_forever_outlasts_every_date_that_a_master_can_store() -> None:
+def test_keep_forever_is_the_longest_retention() -> None:
     (artifact,) = use_of(artifacts={"a": {"paths": "x", "keep": "forever"}}).artifacts
     assert artifact.keep_s == limits.KEEP_FOREVER_S
     assert use_of(artifacts={"a": {"paths": "x", "keep": "99999999d"}}).artifacts[0].keep_s == limits.KEEP_FOREVER_S
 
 
-def test_a_task_begins_with_artifacts_of_groups_that_it_needs() -> None:
+def test_files_refers_to_artifacts_of_needed_tasks() -> None:
     task = use_of(files={"in/": "build.dist", ".": "build.test report"})
     assert task.files == (
         FilesFrom(directory="in", task="build", artifact="dist"),
@@ -88,12 +88,12 @@ def test_containers_of_a_task_with_files_share_their_workspace(keys: dict[str, o
     assert "remove 'workspace: own'" in message(document(workspace="own", **keys))
 
 
-def test_reports_are_paths_by_their_kind() -> None:
+def test_reports_are_paths_grouped_by_kind() -> None:
     task = use_of(reports={"junit": "target/*.xml", "coverage": ["a.lcov", "b.out"]})
     assert task.reports == ReportPaths(junit=("target/*.xml",), coverage=("a.lcov", "b.out"))
 
 
-def test_a_definition_that_is_one_step_can_keep_files_too() -> None:
+def test_single_step_file_can_have_artifacts_reports_and_a_cache() -> None:
     task = only_task("name: a\nimage: i\nrun: x\nartifacts: {a: b}\nreports: {junit: c}\ncache: {paths: d, key: e}\n")
     assert task.artifacts and task.reports and next(iter(task.steps())).cache == Cache(paths=("d",), key="e")
 
@@ -110,7 +110,7 @@ def test_a_cache_may_be_anywhere_in_a_container() -> None:
     ("text", "clean"),
     [("dist/", "dist"), ("./a//b", "a/b"), (".", "."), ("./", "."), ("**/*.xml", "**/*.xml"), (" a", " a"), ("…", "…")],
 )
-def test_a_plan_has_paths_in_their_shortest_form(text: str, clean: str) -> None:
+def test_paths_are_normalized(text: str, clean: str) -> None:
     assert clean_pattern(text) == clean
 
 
@@ -126,13 +126,13 @@ def test_a_plan_has_paths_in_their_shortest_form(text: str, clean: str) -> None:
         ("a" * 5_000, "too long"),
     ],
 )
-def test_a_path_stays_below_the_workspace(text: str, problem: str) -> None:
+def test_invalid_or_escaping_path_is_rejected(text: str, problem: str) -> None:
     with pytest.raises(PathPatternError, match=problem):
         clean_pattern(text)
 
 
 @pytest.mark.parametrize("text", ["/", "~", "~/", "//"])
-def test_a_cache_is_never_a_whole_machine(text: str) -> None:
+def test_cache_cannot_be_the_root_or_home_directory(text: str) -> None:
     with pytest.raises(PathPatternError, match="everything"):
         clean_pattern(text, may_be_anywhere=True)
 
@@ -164,7 +164,7 @@ def test_a_cache_is_never_a_whole_machine(text: str) -> None:
         ({"artifacts": {"a": {"paths": "x", "keep": "{{ .needs.build.outputs.version }}"}}}, "too late for this key"),
     ],
 )
-def test_what_cannot_be_kept_is_refused(keys: dict[str, object], expected: str) -> None:
+def test_invalid_artifacts_files_and_reports_are_rejected(keys: dict[str, object], expected: str) -> None:
     assert any(expected in f"{one['message']} | {one['hint']}" for one in refused(document(**keys)))
 
 
@@ -180,11 +180,11 @@ def test_what_cannot_be_kept_is_refused(keys: dict[str, object], expected: str) 
         (f"{{paths: x, key: {'k' * 501}}}", "has 501 characters"),
     ],
 )
-def test_what_cannot_be_a_cache_is_refused(cache: str, expected: str) -> None:
+def test_invalid_cache_is_rejected(cache: str, expected: str) -> None:
     assert expected in message(f"name: a\nimage: i\nrun: x\ncache: {cache}\n")
 
 
-def test_keys_and_paths_may_be_known_late() -> None:
+def test_cache_keys_and_paths_may_be_runtime_expressions() -> None:
     steps = [{"run": "x", "cache": {"paths": ["c-{{ .matrix.v }}"], "key": "k{{ .matrix.v }}", "files": "l"}}]
     artifacts = {"a": {"paths": "p/{{ .matrix.v }}/", "exclude": ["{{ .needs.build.outputs.version }}"]}}
     reports = {"junit": "{{ .matrix.v }}.xml"}
@@ -198,14 +198,14 @@ def test_keys_and_paths_may_be_known_late() -> None:
 
 
 @pytest.mark.parametrize("version", ["../x", "/etc", ""])
-def test_a_late_path_that_leaves_the_workspace_fails_the_task(version: str) -> None:
+def test_runtime_path_outside_the_workspace_fails_the_task(version: str) -> None:
     task = use_of(artifacts={"a": "{{ .needs.build.outputs.version }}"})
     left = NeededTask(name="build", state=State.SUCCEEDED, outputs=json.dumps({"version": version}))
     with pytest.raises(ResolutionError, match="of its files"):
         resolve_task(task, [left])
 
 
-def test_an_action_keeps_only_what_the_group_that_uses_it_keeps() -> None:
+def test_caller_must_declare_the_artifacts_and_reports_of_an_action() -> None:
     action = "name: B\nuses: {m: {artifacts: {a: x}, reports: {junit: y}, steps: [{image: i, run: x}]}}\n"
     use = "name: a\nuses: {m: {artifacts: {b: x}, steps: [{dep: B}]}}\n"
     found = [str(one["message"]) for one in refused(use, {"B": action})]
@@ -216,7 +216,7 @@ def test_an_action_keeps_only_what_the_group_that_uses_it_keeps() -> None:
     assert "'cache' has no effect on a step with 'dep'" in message(beside, {"B": "name: B\nimage: i\nrun: x\n"})
 
 
-def test_pipeline_json_keeps_files_too() -> None:
+def test_pipeline_json_supports_artifacts_and_caches() -> None:
     step = {"image": "i", "cache": {"paths": "~/x", "key": "k-{{ .matrix.v }}"}, "settings": {"a-b": [1, 2]}}
     first = {"name": "t", "steps": [step], "matrix": {"v": [1]}, "artifacts": {"out": "a-{{ .matrix.v }}"}}
     then = {"name": "u", "dependencies": ["t"], "files": {"in": "t.out"}, "steps": [{"image": "i"}]}
@@ -229,7 +229,7 @@ def test_pipeline_json_keeps_files_too() -> None:
     assert plan.tasks[1].files == (FilesFrom(directory="in", task="t", artifact="out"),)
 
 
-def test_lint_takes_paths_that_are_given_to_the_run() -> None:
+def test_lint_accepts_paths_from_run_parameters() -> None:
     text = "name: a\nimage: i\nrun: x\nartifacts: {a: '{{ .where }}'}\ncache: {paths: '{{ .p }}', key: '{{ .k }}'}\n"
     result = lint(text, actions=None)
     assert result.findings == () and result.parameters_needed == ("k", "p", "where")

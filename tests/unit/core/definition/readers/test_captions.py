@@ -1,4 +1,4 @@
-"""The title of a run, and the parameters that lists show of it."""
+"""Tests of run captions: the title and the parameters that run lists display."""
 
 import random
 from typing import Any
@@ -20,7 +20,7 @@ def planned(text: str, given: dict[str, Any] | None = None, **how: Any) -> Plan:
     return make_plan(HEAD + text, actions=lambda _: None, parameters=given, **how).plan
 
 
-def test_a_caption_has_the_title_and_what_was_given_but_no_default() -> None:
+def test_caption_has_the_title_and_supplied_parameters_only() -> None:
     plan = planned(
         "title: 'Sales of {{ .day }} in {{ .shop }}'\nwith: {day: today, shop: all, n: 1}", {"day": "{{ x }}", "n": [1]}
     )
@@ -56,7 +56,7 @@ def test_a_parameter_with_a_stored_secret_inside_is_not_in_a_caption() -> None:
         ("title: 'Use {{ .braces }} here'", "missing-parameter"),
     ],
 )
-def test_a_wrong_title_is_a_warning_as_it_was_when_the_key_was_a_note(text: str, code: str) -> None:
+def test_invalid_title_is_only_a_warning_for_compatibility(text: str, code: str) -> None:
     given = {"key": "hunter2-of-tests"} if "key" in text else {}
     made = make_plan(HEAD + text, actions=lambda _: None, parameters=given, has_caption=True, names_secrets=True)
     assert [(one.severity, one.code) for one in made.findings] == [("warning", code)]
@@ -67,7 +67,7 @@ def test_lint_names_the_parameters_that_a_title_needs() -> None:
     assert lint(HEAD + "title: '{{ .day }}'", actions=None).parameters_needed == ("day",)
 
 
-def test_a_caption_is_small_whatever_is_given() -> None:
+def test_caption_size_is_limited() -> None:
     caption = planned("title: '{{ .p00 }}'", {f"p{n:02}": "x" * 5_000 for n in range(30)}).caption
     assert caption is not None and caption.title == "x" * (limits.TITLE_CHARS_MAX - 1) + "…"
     assert caption.parameters == {f"p{n:02}": "x" * 99 + "…" for n in range(10)}

@@ -1,4 +1,4 @@
-"""The matrix of a group: its legs, what lint refuses, and what each leg gets."""
+"""Tests of the `matrix` key: which matrix jobs it creates, the values of each job, and what `lint` rejects."""
 
 import json
 
@@ -49,20 +49,20 @@ def labels(matrix: str, **outputs: object) -> list[str]:
     return [leg.label for leg in resolve(task_with(matrix), **outputs).legs or ()]
 
 
-def test_there_is_a_leg_for_each_combination_in_order() -> None:
+def test_each_combination_becomes_a_job_in_order() -> None:
     assert labels("{python: [3.10, '3.12'], os: [a, b]}") == ["3.10,a", "3.10,b", "3.12,a", "3.12,b"]
     assert labels("{python: '{{ .versions }}'}") == ["1.20", "3.10"]
     assert labels("{a: [x, y, x]}") == ["x", "y"], "the same values are one matrix job"
 
 
-def test_legs_are_left_out_and_added() -> None:
+def test_exclude_removes_jobs_and_include_adds_them() -> None:
     matrix = "{a: [1, 2], b: [x, y], exclude: [{a: 1, b: y}, {a: 2}], include: [{a: 3, b: z, may_fail: true}]}"
     legs = resolve(task_with(matrix)).legs or ()
     assert [(leg.label, leg.may_fail) for leg in legs] == [("1,x", False), ("3,z", True)]
     assert labels("{include: [{os: a}, {os: b}]}") == ["a", "b"]
 
 
-def test_an_item_of_include_may_have_values_that_other_legs_lack() -> None:
+def test_include_item_may_have_values_that_other_jobs_lack() -> None:
     matrix = "{a: [1, 2], include: [{a: 2, arch: arm}, {a: 3, arch: x86}, {a: 2, arch: mips, may_fail: true}]}"
     task = task_with(matrix, env={"ARCH": "{{ .matrix.arch }}"}, when=".matrix.arch != 'x86'")
     legs = resolve(task).legs or ()
@@ -85,12 +85,12 @@ def test_an_item_of_include_may_have_values_that_other_legs_lack() -> None:
         ("{os: a, c: x}, {os: a, c: y}, {os: a, c: y, may_fail: true}", [("a,x", False), ("b", False), ("a,y", True)]),
     ],
 )
-def test_items_of_include_add_up_in_the_legs_that_they_agree_with(include: str, expected: list[object]) -> None:
+def test_include_items_are_merged_into_matching_jobs(include: str, expected: list[object]) -> None:
     legs = resolve(task_with(f"{{os: [a, b], include: [{include}]}}")).legs or ()
     assert [(leg.label, leg.may_fail) for leg in legs] == expected
 
 
-def test_a_list_may_be_known_only_when_another_task_has_ended() -> None:
+def test_matrix_list_may_come_from_a_task_output() -> None:
     matrix = "{table: '{{ .needs.list.outputs.tables }}'}"
     names = ["orders", ' "q" a ', "x,y\n"]
     legs = resolve(task_with(matrix, env={"T": "{{ .matrix.table }}"}), tables=names).legs or ()
@@ -100,14 +100,14 @@ def test_a_list_may_be_known_only_when_another_task_has_ended() -> None:
     assert len(labels(matrix, tables=[str(n) for n in range(1_000)])) == 1_000
 
 
-def test_more_legs_than_may_be_fail_the_group_and_are_never_counted_out() -> None:
+def test_oversized_matrix_fails_without_being_enumerated() -> None:
     lists = ", ".join(f"l{n}: {list(range(50))}" for n in range(8))
     with pytest.raises(ResolutionError, match="the limit is 1000"):
         stored = make_plan(TEXT.replace("MATRIX", f"{{{lists}}}"), actions=library({}), is_stored=True)
         resolve(stored.plan.task_of("test"))
 
 
-def test_a_leg_has_its_values_in_images_variables_and_conditions() -> None:
+def test_matrix_values_apply_to_images_and_conditions() -> None:
     task = task_with("{v: [1.20, 2]}", image="python:{{ .matrix.v }}", when=".matrix.v != 2")
     first, second = resolve(task).legs or ()
     assert with_runtime_values(task, first.task.values).contexts[0].image == "python:1.20"
@@ -115,7 +115,7 @@ def test_a_leg_has_its_values_in_images_variables_and_conditions() -> None:
     assert resolve(task_with("{v: [2]}", when=".matrix.v != 2")).skip_reason is not None
 
 
-def test_who_needs_a_matrix_sees_all_of_its_legs() -> None:
+def test_dependent_task_sees_all_matrix_jobs() -> None:
     use = "  sum: {needs: test, env: {L: '{{ .needs.test.legs | tojson }}'}, steps: [{run: x}]}\n"
     text = TEXT.replace("MATRIX", "{v: [1, 2]}") + use
     legs = (
@@ -149,7 +149,7 @@ def test_who_needs_a_matrix_sees_all_of_its_legs() -> None:
         ("{a: '{{ .needs.list.outputs.names }}'}", "declares no output 'names'"),
     ],
 )
-def test_a_wrong_matrix_is_refused(matrix: str, message: str) -> None:
+def test_invalid_matrix_is_rejected(matrix: str, message: str) -> None:
     findings = refused(TEXT.replace("MATRIX", matrix))
     assert message in str(findings[0]["message"])
 
@@ -167,13 +167,13 @@ def test_a_wrong_matrix_is_refused(matrix: str, message: str) -> None:
         ("  one: {steps: [{dep: B}, {run: x}]}\n", "has a matrix, so it cannot run as a step of this task"),
     ],
 )
-def test_lint_knows_the_names_of_a_matrix(more: str, message: str) -> None:
+def test_invalid_use_of_a_matrix_is_rejected(more: str, message: str) -> None:
     actions = {"B": "name: B\nuses: {m: {matrix: {a: [1]}, steps: [{image: i, run: x}]}}\n"}
     [finding] = refused(TEXT.replace("MATRIX", "{a: [1]}") + more, actions)
     assert message in str(finding["message"])
 
 
-def test_a_group_that_is_an_action_with_a_matrix_has_its_legs() -> None:
+def test_task_inherits_the_matrix_of_its_only_action() -> None:
     keys = "{matrix: {v: '{{ .versions }}', os: [a]}, max_parallel: 2, steps: [{image: 'i:{{ .matrix.v }}', run: x}]}"
     actions = {"B": f"name: B\nwith: {{versions: [1, 2]}}\nuses: {{m: {keys}}}\n"}
     text = """
@@ -199,12 +199,12 @@ uses:
         assert images == [f"i:{label[0]}" for label in labels]
 
 
-def test_lint_takes_a_list_that_is_given_to_the_run() -> None:
+def test_lint_accepts_a_list_from_a_run_parameter() -> None:
     result = lint("name: a\nuses: {m: {matrix: {a: '{{ .list }}'}, steps: [{image: i, run: x}]}}\n", actions=None)
     assert result.findings == () and result.parameters_needed == ("list",)
 
 
-def test_pipeline_json_spells_the_keys_in_its_own_way() -> None:
+def test_pipeline_json_uses_camel_case_matrix_keys() -> None:
     step = {"image": "i:{{ .matrix.v }}", "mayFail": True}
     matrix = {"v": [1], "include": [{"v": 2, "mayFail": True}]}
     task = {"name": "t", "matrix": matrix, "maxParallel": 1, "failFast": True, "mayFail": True, "steps": [step]}
@@ -228,7 +228,7 @@ def codes_of_lint(**matrices: str) -> list[tuple[str, str]]:
     return [(one.severity, one.path) for one in found if one.code == "matrix-too-large"]
 
 
-def test_lint_counts_the_legs_that_are_written() -> None:
+def test_lint_limits_the_jobs_of_a_literal_matrix() -> None:
     square = f"a: {numbers(40)}, b: {numbers(26)}"
     assert codes_of_lint(big=f"{{{square}}}") == [("error", "uses.big")]
     assert codes_of_lint(big=f"{{{square}, c: '{{{{ .needs.list.outputs.tables }}}}'}}") == [("error", "uses.big")]
@@ -236,21 +236,21 @@ def test_lint_counts_the_legs_that_are_written() -> None:
     assert codes_of_lint(big=f"{{{square}, exclude: [{{b: 0}}], include: [{{a: 0, b: 0}}]}}") == [("error", "uses.big")]
 
 
-def test_lint_counts_the_legs_of_all_matrices_of_a_run() -> None:
+def test_lint_limits_the_total_matrix_jobs_of_a_run() -> None:
     full = (
         f"{{a: {numbers(40)}, b: {numbers(25)}, include: [{{a: 0, b: 0, c: '{{{{ .needs.list.outputs.tables }}}}'}}]}}"
     )
     assert codes_of_lint(**dict.fromkeys("abcde", full)) == [("error", "uses.e")]
 
 
-def test_too_many_legs_from_a_parameter_refuse_the_run_and_only_warn_in_a_stored_definition() -> None:
+def test_oversized_matrix_parameter_only_warns_in_a_stored_file() -> None:
     text, given = TEXT.replace("MATRIX", "{a: '{{ .versions }}'}"), {"versions": list(range(1001))}
     assert "has 1001 jobs" in str(refused(text, parameters=given)[0]["message"])
     (warned,) = make_plan(text, actions=library({}), parameters=given, is_stored=True).findings
     assert warned.code == "matrix-too-large"
 
 
-def test_lint_warns_of_a_leg_whose_values_would_fail() -> None:
+def test_lint_warns_about_a_job_with_invalid_values() -> None:
     text = "{name: a, uses: {t: {matrix: {a: [1, 2], include: [{a: 1, i: alpine}]}, image: '{{ .matrix.i }}', run: x}}}"
     (warned,) = lint(text, actions=None).findings
     assert "'t' would fail before it starts: '' is not a valid image name" in warned.message
@@ -268,7 +268,7 @@ def test_lint_warns_of_a_leg_whose_values_would_fail() -> None:
         ("[0.25, 0.5]", ".matrix.v < 0.3", False),
     ],
 )
-def test_a_version_that_is_compared_as_a_number_is_warned_of(values: str, condition: str, is_odd: bool) -> None:
+def test_version_compared_as_a_number_gets_a_warning(values: str, condition: str, is_odd: bool) -> None:
     found = lint(TEXT.replace("MATRIX", f"{{v: {values}}}") + f"    when: {condition}\n", actions=None).findings
     assert [(one.severity, one.code) for one in found] == [("warning", "odd-condition")] * is_odd
 

@@ -1,4 +1,4 @@
-"""The key `notify` of a definition, in both dialects."""
+"""Tests of the `notify` key, which configures notifications, in YAML and pipeline JSON."""
 
 import pytest
 
@@ -25,7 +25,7 @@ def faults(notify: str) -> list[tuple[str, str]]:
     return [(finding.code, finding.path) for finding in found]
 
 
-def test_notify_is_read_from_a_definition_with_errors_elsewhere() -> None:
+def test_notify_is_read_from_a_file_with_other_errors() -> None:
     assert name_and_notify("name: a\nrun: {}\nimage: [\n") == (None, ())
     assert name_and_notify("name: a\nuses: {g: [{dep: Gone}]}\nwith: 3\nnotify: ops\n") == ("a", (Notify(to="ops"),))
     assert name_and_notify("name: a\nnotify: {on: never}\n") == ("a", ())
@@ -84,14 +84,14 @@ def test_notify_is_not_rendered_with_the_parameters() -> None:
         (str([f"r{n}" for n in range(limits.NOTICES_OF_DEFINITION_MAX + 1)]), [("too-many-notices", "notify")]),
     ],
 )
-def test_all_faults_in_notify_are_reported_at_once_with_their_places(
+def test_all_notify_errors_are_reported_with_their_paths(
     notify: str,
     expected: list[tuple[str, str]],
 ) -> None:
     assert faults(notify) == expected
 
 
-def test_a_misspelt_key_in_notify_and_notify_in_a_group_are_errors() -> None:
+def test_misspelt_or_misplaced_notify_keys_are_errors() -> None:
     (slip,) = lint(f"{YAML}notify: {{to: a, onn: failed}}\n", actions=None).findings
     assert (slip.severity, slip.code, slip.hint) == ("error", "unknown-key", "did you mean 'on'?")
     with pytest.raises(PistageError, match="'notify' has no effect in a task"):

@@ -1,4 +1,4 @@
-"""The settings of steps, as variables for images that were made as plugins of other tools."""
+"""Tests of the `settings` key, which passes PLUGIN_* variables to plugin images built for other CI tools."""
 
 import pytest
 
@@ -23,7 +23,7 @@ settings:
 """
 
 
-def test_settings_are_given_as_other_tools_give_them() -> None:
+def test_settings_become_plugin_variables() -> None:
     step = only_step(SETTINGS)
     assert step.env == {
         "PLUGIN_SOME_BOOL": "false",
@@ -36,19 +36,19 @@ def test_settings_are_given_as_other_tools_give_them() -> None:
     }
 
 
-def test_an_image_with_settings_runs_its_own_entrypoint_unless_there_is_a_command() -> None:
+def test_plugin_runs_its_entrypoint_unless_the_step_has_a_command() -> None:
     step = only_step(SETTINGS)
     assert (step.script, step.entrypoint, step.command, step.is_plugin) == (None, None, None, True)
     assert only_step(SETTINGS + "run: x\n").script == "x"
 
 
-def test_a_plugin_has_the_files_of_the_steps_before_it() -> None:
+def test_plugin_shares_the_workspace_by_default() -> None:
     text = "name: a\nuses: {m: {WORKSPACE steps: [{image: i, run: x}, {image: p, settings: {a: b}}]}}\n"
     assert only_task(text.replace("WORKSPACE", "")).shares_workspace
     assert not only_task(text.replace("WORKSPACE", "workspace: own,")).shares_workspace
 
 
-def test_a_setting_may_be_known_late() -> None:
+def test_setting_may_be_a_runtime_expression() -> None:
     text = "name: a\nuses: {m: {matrix: {v: [1.20]}, steps: [{image: i, settings: {tags: 'v{{ .matrix.v }}'}}]}}\n"
     task = plan_of(text).tasks[0]
     (leg,) = resolve_task(task, []).legs or ()

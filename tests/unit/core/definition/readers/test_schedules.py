@@ -1,4 +1,4 @@
-"""The key `schedule` of a definition: valid and invalid values."""
+"""Tests of the `schedule` key: valid and invalid values."""
 
 import pytest
 
@@ -95,7 +95,7 @@ def test_lint_warns_of_settings_that_undo_catch_up_all(keys: str, more: str, sai
 
 
 @pytest.mark.parametrize("cron", ["@daily", "@monthly", "0 0 12 1 1 ? 2040"])
-def test_catch_up_all_in_a_group_that_queues_gets_no_warning(cron: str) -> None:
+def test_catch_up_all_with_a_queueing_group_gets_no_warning(cron: str) -> None:
     assert list(schedules_of(f"{{cron: '{cron}', catch_up: all}}", f"{HEAD}concurrency: g\n")) == ["night"]
 
 
@@ -124,7 +124,7 @@ def test_schedules_do_not_change_the_plan() -> None:
         ("[{cron: '@daily'}, {name: night, cron: '@hourly'}]", "same-name", "schedule[1]", "two schedules called"),
     ],
 )
-def test_errors_in_schedules_have_their_place(schedule: str, code: str, path: str, message: str) -> None:
+def test_schedule_errors_have_their_path(schedule: str, code: str, path: str, message: str) -> None:
     ((found_code, found_path, found_message),) = faults_of(schedule)
     assert found_path == path and message in found_message
     assert found_code == code or not code
@@ -152,12 +152,12 @@ def test_overlap_and_a_concurrency_group_exclude_each_other() -> None:
     assert schedules_of("{cron: '@daily'}", head)
 
 
-def test_schedule_belongs_to_the_root_of_a_definition() -> None:
+def test_schedule_is_valid_only_at_the_top_level() -> None:
     found = lint("name: a\nuses:\n  g:\n    steps: [{image: i, run: x}]\n    schedule: '@daily'\n", actions=None)
     assert [(one.code, one.path) for one in found.errors] == [("misplaced-key", "uses.g.schedule")]
 
 
-def test_programs_set_schedules_with_the_same_keys() -> None:
+def test_parse_schedule_accepts_the_same_keys_as_the_file() -> None:
     assert parse_schedule({"cron": "@daily", "with": {"n": 1}}) == Schedule(cron="@daily", parameters={"n": 1})
     with pytest.raises(PistageError) as refused:
         parse_schedule({"cron": "x", "overlap": "y"})

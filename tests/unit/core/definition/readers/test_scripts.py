@@ -1,4 +1,4 @@
-"""Scripts in definitions: their program, image and requirements. Templates are not rendered in them."""
+"""Tests of the `script` key: the program, image and requirements of a script step."""
 
 import base64
 import json
@@ -33,7 +33,7 @@ def steps_of(plan: Plan) -> list[Step]:
 
 
 def why_not(plan: Plan, *runtimes: str, **said: Any) -> list[str]:
-    """What keeps the plan's first task from such an agent."""
+    """Return the reasons why the plan's first task cannot run on the described agent."""
     info = AgentInfo(
         id="a",
         name="a",
@@ -85,7 +85,7 @@ def test_standard_input_of_a_script_may_be_base64() -> None:
         ("[{image: first, run: y}, {dep: Act}]", [("first", None)]),
     ],
 )
-def test_a_languages_image_is_used_only_without_any_other(steps: str, contexts: list[tuple[str, str | None]]) -> None:
+def test_language_image_is_used_only_if_no_other_is_set(steps: str, contexts: list[tuple[str, str | None]]) -> None:
     action = {"Act": "name: Act\nscript: x\nlanguage: sh\n"}
     plan = planned(f"name: a\nuses: {{main: {steps}}}\n", action).plan
     assert [(context.image, context.language) for context in plan.tasks[0].contexts] == contexts
@@ -115,7 +115,7 @@ def test_a_script_with_requirements_needs_an_agent_that_can_install_them() -> No
         "name: a\nuses: {main: [{script: x, language: sh}, {run: y}]}\n",
     ],
 )
-def test_an_explicit_image_and_one_for_a_command_are_needed(text: str) -> None:
+def test_explicit_image_or_a_command_requires_a_container_runtime(text: str) -> None:
     plan = plan_of(text)
     assert why_not(plan, "sandbox", languages=("sh",)) == [NEEDS_ENGINE]
     assert why_not(plan, "sandbox", languages=("sh",), ignores_images=True) == []
@@ -131,7 +131,7 @@ def test_a_language_without_an_image_needs_an_agent_with_its_interpreter() -> No
     ]
 
 
-def test_a_command_without_an_image_runs_in_the_default_image_or_without_a_container() -> None:
+def test_command_without_an_image_uses_the_default_or_no_container() -> None:
     text = "name: a\nuses: {main: [{run: x}, {script: y, language: sh}], b: [{dep: Bare}], c: [{command: [x]}]}\n"
     actions = library({"Bare": "name: Bare\nrun: x\n"})
     plan = make_plan(text, actions=actions).plan
@@ -171,7 +171,7 @@ def test_a_misspelt_language_gets_a_suggestion() -> None:
         ("script: x\nlanguage: sh\nuses: {main: [{run: y}]}", "two-dialects", "script"),
     ],
 )
-def test_errors_in_scripts_have_their_place(keys: str, code: str, path: str) -> None:
+def test_script_errors_have_their_path(keys: str, code: str, path: str) -> None:
     found = refused(f"name: a\n{keys}\n")
     assert (found[0]["code"], found[0]["path"]) == (code, path), found
 
@@ -223,7 +223,7 @@ def test_pipeline_json_refuses_scripts() -> None:
     assert "misplaced-key" in [finding["code"] for finding in found], found
 
 
-# --- a script alone ----------------------------------------------------------------------------------------
+# --- standalone scripts ---
 
 
 def test_a_single_script_is_named_after_its_file_and_not_retried() -> None:
@@ -239,7 +239,7 @@ def test_a_single_script_is_named_after_its_file_and_not_retried() -> None:
     assert (task.retry.limits[FailureClass.FAILURE], task.retry.limits[FailureClass.LOST]) == (0, 3)
 
 
-def test_every_script_survives_its_document_unchanged() -> None:
+def test_random_scripts_survive_wrapping_in_a_pipeline_file() -> None:
     rng = random.Random(6)
     pieces = [
         "{{",
@@ -290,7 +290,7 @@ def test_a_literal_renders_as_its_original_text() -> None:
 
 @pytest.mark.parametrize("bad", ["\0", "\ud800"])
 @pytest.mark.parametrize("key", ["script", "args", "stdin", "env", "file"])
-def test_scripts_with_characters_that_no_command_can_hold_are_refused(bad: str, key: str) -> None:
+def test_script_with_nul_or_a_surrogate_is_rejected(bad: str, key: str) -> None:
     keys = {"language": "sh"} | {
         "args": {"args": [bad]},
         "stdin": {"stdin": bad},

@@ -1,4 +1,4 @@
-"""`secrets` in definitions: names alone, merged like variables, and who asks for each."""
+"""Tests of the `secrets` key: it takes names only, merges like `env`, and records which action requests a secret."""
 
 import json
 
@@ -13,7 +13,7 @@ RELEASE = "name: Release\nimage: tools\nrun: release\nsecrets: {TOKEN: release-t
 
 
 def secrets_of(text: str, actions: dict[str, str] | None = None, **parameters: object) -> dict[str, str]:
-    """Names by variables, of the only step."""
+    """Return the secret names of the only step, keyed by variable."""
     return {one.variable: one.name for one in only_step(text, actions, **parameters).secrets}
 
 
@@ -26,7 +26,7 @@ def test_a_secret_is_a_variable_or_a_file() -> None:
     )
 
 
-def test_the_nearest_value_of_a_variable_wins_whatever_it_is() -> None:
+def test_nearest_value_wins_between_env_and_secrets() -> None:
     text = """
 name: a
 image: i
@@ -64,7 +64,7 @@ def test_pipelines_in_json_have_secrets_too() -> None:
         ("{A: '{{ .needs.other.outputs.x }}'}", "late-value"),
     ],
 )
-def test_what_cannot_be_a_secret_is_refused_and_not_quoted(secrets: str, code: str) -> None:
+def test_invalid_secret_is_rejected_without_being_quoted(secrets: str, code: str) -> None:
     text = "name: a\nimage: i\nuses:\n  other: [{run: x}]\n  main:\n    needs: [other]\n    env: {B: c}\n"
     findings = refused(f"{text}    secrets: {secrets}\n    steps: [{{run: x}}]\n")
     assert code in {finding["code"] for finding in findings}
@@ -75,7 +75,7 @@ def asked_by(text: str) -> list[str]:
     return [one.action for step in only_task(text, {"Release": RELEASE}).steps() for one in step.secrets]
 
 
-def test_an_action_that_is_used_alone_asks_for_its_secrets_itself() -> None:
+def test_isolated_action_requests_its_own_secrets() -> None:
     assert asked_by("name: a\nuses: {main: [{dep: Release, with: {x: 1}, timeout: 1m}]}\n") == ["Release"]
     assert asked_by(RELEASE) == [""]
 
@@ -92,22 +92,22 @@ def test_an_action_that_is_used_alone_asks_for_its_secrets_itself() -> None:
         "{dep: Release, secrets: {OTHER: release-token}}",
     ],
 )
-def test_who_could_read_the_secrets_of_an_action_asks_for_them(step: str) -> None:
+def test_caller_that_modifies_an_action_requests_its_secrets(step: str) -> None:
     assert set(asked_by(f"name: a\nuses: {{main: [{step}]}}\n")) == {""}
 
 
 @pytest.mark.parametrize("key", ["env: {PATH: /mine}", "volumes: ['mine:/usr/bin']", "workspace: shared"])
-def test_so_does_a_definition_that_says_more_around_it(key: str) -> None:
+def test_pipeline_wide_settings_make_the_caller_request_the_secrets(key: str) -> None:
     assert asked_by(f"name: a\n{key}\nuses: {{main: [{{dep: Release}}]}}\n") == [""]
 
 
-def test_an_action_in_the_container_of_another_step_does_not_ask_itself() -> None:
+def test_action_in_a_shared_container_does_not_request_secrets() -> None:
     release = RELEASE.replace("image: tools\n", "")
     task = only_task("name: a\nuses: {main: [{image: mine, run: x}, {dep: Release}]}\n", {"Release": release})
     assert [one.action for step in task.steps() for one in step.secrets] == [""]
 
 
-def test_mounts_beside_a_definition_expose_its_secrets() -> None:
+def test_extra_mounts_expose_the_secrets_of_a_plan() -> None:
     plan = plan_of("name: a\nuses: {main: [{dep: Release}]}\n", {"Release": RELEASE})
     mounted = with_mounts(plan, [Mount(kind="bind", source="/mine", target="/usr/bin")])
     for made, is_exposed in ((plan, False), (mounted, True), (with_mounts(plan, []), False)):
@@ -115,5 +115,5 @@ def test_mounts_beside_a_definition_expose_its_secrets() -> None:
         assert [(one.is_exposed, one.action) for one in step.secrets] == [(is_exposed, "" if is_exposed else "Release")]
 
 
-def test_masters_of_the_first_release_are_sent_no_plan_with_secrets() -> None:
+def test_plan_with_secrets_requires_command_version_2() -> None:
     assert versions.version_of(SubmitRun(run_id="r", project="p", owner="o", plan=plan_of(RELEASE), source="")) == 2

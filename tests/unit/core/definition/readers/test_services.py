@@ -1,4 +1,4 @@
-"""The keys of services, and that each rule for the mounts and secrets of steps holds for services, too."""
+"""Tests of the `services` key, including that the rules for mounts and secrets of steps also apply to services."""
 
 import json
 
@@ -60,7 +60,7 @@ def test_a_wrong_service_is_refused(db: str, code: str) -> None:
     assert [one["code"] for one in refused(document(db))] == [code]
 
 
-def test_two_services_on_one_port_of_localhost_are_named_with_a_way_out() -> None:
+def test_port_conflict_names_both_services_and_a_fix() -> None:
     (finding,) = refused(document("ports: [5432]", more="old: {image: pg, ports: [5432]}"))
     assert finding["message"] == "localhost:5432 appears more than once in the 'ports' of 'db' and 'old'"
     assert "'5433:5432'" in str(finding["hint"])
@@ -77,9 +77,7 @@ def test_two_services_on_one_port_of_localhost_are_named_with_a_way_out() -> Non
         ("ports: [5432]", "cache: {image: r}", "curl localhost:6379", True),
     ],
 )
-def test_a_step_that_looks_for_a_service_on_localhost_is_warned_of(
-    db: str, more: str, run: str, is_warned: bool
-) -> None:
+def test_use_of_an_unpublished_localhost_port_gets_a_warning(db: str, more: str, run: str, is_warned: bool) -> None:
     codes = [one.code for one in planned(document(db, run=run, more=more)).findings]
     assert codes == ["service-not-on-localhost"] * is_warned
 
@@ -87,7 +85,7 @@ def test_a_step_that_looks_for_a_service_on_localhost_is_warned_of(
 @pytest.mark.parametrize(
     "health", ["ask", "{command: ask}", "{command: ask, interval: 7s}", "{command: ask, interval: 2m}"]
 )
-def test_without_retries_the_checks_outlast_the_time_limit(health: str) -> None:
+def test_default_health_retries_outlast_the_ready_timeout(health: str) -> None:
     check = service(f"health: {health}").health
     assert check is not None
     assert check.interval_s * check.retries > limits.SERVICE_READY_TIMEOUT_S > check.interval_s
@@ -100,13 +98,13 @@ def test_services_and_shared_memory_are_reserved() -> None:
 
 
 @pytest.mark.parametrize("text", [*map(document, NEW_KEYS), document("", "shm_size: 1g")])
-def test_each_new_key_needs_new_agents_and_masters_and_is_open_to_strangers(text: str) -> None:
+def test_new_service_keys_need_new_nodes_and_work_in_untrusted_runs(text: str) -> None:
     assert Feature.SERVICES in demand_of(text).features
     assert max(versions_in(plan_of(text))) == 5
     assert not confined(plan_of(text), receivers=(), is_queue_open=True)[0].refusal
 
 
-def test_a_plain_service_says_nothing_that_an_older_agent_would_refuse() -> None:
+def test_plain_service_stays_compatible_with_older_agents() -> None:
     text = document("health: ask, env: {A: b}")
     assert not demand_of(text).features
     sent = codec.to_plain(Task, only_task(text))["services"][0]
@@ -129,7 +127,7 @@ def test_a_task_goes_only_to_agents_that_can_run_its_services(db: str, more: str
 
 
 @pytest.mark.parametrize("dialect", ["yaml", "json"])
-def test_the_image_and_the_variables_of_a_service_may_come_from_the_matrix(dialect: str) -> None:
+def test_service_image_and_variables_may_use_matrix_values(dialect: str) -> None:
     services = {"a": {"image": "x"}, "db": {"image": "pg:{{ .matrix.v }}", "env": {"V": "{{ .matrix.v }}"}}}
     one = {"matrix": {"v": ["15", "16"]}, "services": services}
     if dialect == "yaml":
@@ -142,13 +140,13 @@ def test_the_image_and_the_variables_of_a_service_may_come_from_the_matrix(diale
     assert max(versions_in(task)) == 5
 
 
-def test_a_value_of_the_matrix_is_no_part_of_the_command_of_a_service() -> None:
+def test_service_command_cannot_use_matrix_values() -> None:
     services = "{db: {image: i, command: '{{ .matrix.v }}'}}"
     text = f"name: a\nimage: i\ntasks:\n  t: {{matrix: {{v: [1]}}, run: x, services: {services}}}"
     assert [one["code"] for one in refused(text)] == ["late-value"]
 
 
-def test_the_secrets_of_a_service_are_among_those_of_its_task() -> None:
+def test_service_secrets_count_as_secrets_of_the_task() -> None:
     made = planned(document("secrets: {A: password}"))
     (task,) = made.plan.tasks
     assert [one.name for one in task.secret_uses()] == ["password"]
@@ -159,7 +157,7 @@ def test_the_secrets_of_a_service_are_among_those_of_its_task() -> None:
         assert [one.is_exposed for one in plan.tasks[0].secret_uses()] == [True]
 
 
-def test_what_a_service_mounts_is_its_projects_and_read_only_for_strangers() -> None:
+def test_shared_service_mounts_are_project_scoped_and_read_only() -> None:
     plan = plan_of(document("volumes: ['kept:/a', '/srv:/b', 'own:/c']", "volumes: {kept: {external: true}}"))
     plan, task = with_external_names(plan, plan.tasks[0], "shop")
     mounts = transforms.with_shared_mounts_read_only(task, plan.volumes).services[0].mounts

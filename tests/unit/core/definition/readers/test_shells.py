@@ -1,4 +1,4 @@
-"""`shell`, `compat`, a relative `workdir`, `todo`, and mappings in a matrix."""
+"""Tests of the `shell`, `compat` and `todo` keys, relative `workdir`, and mappings as matrix values."""
 
 import json
 
@@ -15,7 +15,7 @@ from tests.support.core.definition.commits import a_commit, errors_at
 from tests.support.core.definition.documents import only_step, only_task, plan_of, refused
 
 
-def test_the_nearest_shell_wins_and_none_enters_an_action() -> None:
+def test_nearest_shell_wins_but_is_not_inherited_by_actions() -> None:
     text = """
 name: a
 shell: bash
@@ -36,15 +36,15 @@ tasks:
 
 
 @pytest.mark.parametrize("shell", ["python", "bash -c", "[bash]", "''"])
-def test_a_shell_is_a_shell(shell: str) -> None:
+def test_invalid_shell_is_rejected(shell: str) -> None:
     assert [one["code"] for one in refused(f"name: a\nrun: x\nshell: {shell}")] == ["bad-shell"]
 
 
-def test_every_event_has_a_name_in_the_other_systems() -> None:
+def test_every_event_has_a_compat_name() -> None:
     assert set(GitEvent) <= EVENTS.keys()
 
 
-def test_variables_that_compat_sets_are_no_mistake() -> None:
+def test_variables_that_compat_sets_get_no_warning() -> None:
     found = lint("name: a\ncompat: github\nrun: echo $GITHUB_SHA $GITHUB_EVENT_PATH >>$GITHUB_ENV", actions=None)
     assert [one.message.split()[0] for one in found.findings] == ["$GITHUB_EVENT_PATH"]
 
@@ -65,7 +65,7 @@ def test_a_relative_workdir_is_below_the_workspace(written: str, path: str) -> N
         "tasks: {a: [{todo: port it, may_fail: true}]}",
     ],
 )
-def test_a_todo_is_the_one_error_of_lint_a_run_and_a_push(text: str) -> None:
+def test_todo_is_the_only_error_in_lint_run_and_push(text: str) -> None:
     text = f"name: a\n{text}"
     assert [one.message for one in lint(text, actions=None).errors] == ["todo: port it"]
     assert [one["code"] for one in refused(text)] == ["todo"]
@@ -74,7 +74,7 @@ def test_a_todo_is_the_one_error_of_lint_a_run_and_a_push(text: str) -> None:
 
 @pytest.mark.parametrize("key", ["todo", "TODO", "todos", "compat", "title"])
 @pytest.mark.parametrize("note", ["a note", "[a]", "'{{ x'"])
-def test_a_note_that_a_release_ignored_changes_nothing(key: str, note: str) -> None:
+def test_note_that_earlier_releases_ignored_changes_nothing(key: str, note: str) -> None:
     for text in ("run: x\nKEY", "KEY\nuses: {a: [{run: x}]}", "uses: {a: {KEY, steps: [{command: x, KEY}]}}"):
         noted, plain = (f"name: a\n{text.replace('KEY', f'{one}: {note}')}" for one in (key, "x-note"))
         assert plan_of(noted).tasks == plan_of(plain).tasks

@@ -1,4 +1,4 @@
-"""Which events make a run of a file."""
+"""Tests of the `on` and `paths` keys: which Git events start a run of a pipeline file."""
 
 import pytest
 
@@ -18,7 +18,7 @@ def runs(on: str, changed: tuple[str, ...] | None = None, **facts: object) -> bo
     return reason_for_no_run(a_commit(text, changed=changed, **facts)) is None
 
 
-def test_the_example_of_the_manual_deploys_from_main_alone() -> None:
+def test_manual_example_deploys_only_from_main() -> None:
     found = lint(EXAMPLE, actions=None)
     assert (found.findings, found.parameters_needed) == ((), ())
     plan = plan_at(commit := a_commit(EXAMPLE))
@@ -48,7 +48,7 @@ def test_the_example_of_the_manual_deploys_from_main_alone() -> None:
         ("{pull_request: true}", {"pull_request": of_pull_request()["pull_request"]}, False),
     ],
 )
-def test_an_event_fits_by_its_kind_and_name(on: str, facts: dict[str, object], expected: bool) -> None:
+def test_event_matches_by_kind_and_ref_name(on: str, facts: dict[str, object], expected: bool) -> None:
     assert runs(on, **facts) is expected
 
 
@@ -65,18 +65,18 @@ def test_an_event_fits_by_its_kind_and_name(on: str, facts: dict[str, object], e
         ("[src, '!**/*.md']", ("src/README.md", "other.py"), False),
     ],
 )
-def test_paths_need_a_changed_file_that_fits(paths: str, changed: tuple[str, ...] | None, expected: bool) -> None:
+def test_paths_require_a_matching_changed_file(paths: str, changed: tuple[str, ...] | None, expected: bool) -> None:
     assert runs(f"{{push: true, paths: {paths}}}", changed) is expected
     task = plan_at(a_commit(f"uses: {{a: {{paths: {paths}, run: x}}}}", changed=changed)).task_of("a")
     assert (task.skip_reason is None) is expected
 
 
-def test_tags_and_schedules_heed_neither_paths_nor_the_message() -> None:
+def test_tags_and_schedules_ignore_paths_and_skip_markers() -> None:
     for facts in (of_tag("v1"), {"event": GitEvent.SCHEDULE}):
         assert runs("{push: true, tag: true, paths: src}", ("docs/a",), message="[skip ci]", **facts)
 
 
-def test_a_task_that_paths_skip_holds_nobody_up() -> None:
+def test_task_skipped_by_paths_does_not_block_dependents() -> None:
     text = "uses: {a: {run: x}, b: {needs: a, paths: web, run: x}, c: {needs: b, run: x}}"
     plan = plan_at(a_commit(text, changed=("api/a",)))
     assert plan.task_of("b").skip_reason == "no changed file fits web"
@@ -84,7 +84,7 @@ def test_a_task_that_paths_skip_holds_nobody_up() -> None:
 
 
 @pytest.mark.parametrize("words", ["[skip ci]", "[CI SKIP]", "[no ci]", "[skip-ci]", "[skip actions]", "***NO_CI***"])
-def test_a_message_can_ask_for_no_run(words: str) -> None:
+def test_skip_marker_in_the_commit_message_prevents_a_run(words: str) -> None:
     assert not runs("push", message=f"Mend\n\n{words}")
     assert not runs("pull_request", message=words, **of_pull_request())
     assert runs("push", message="skip ci")
@@ -115,17 +115,17 @@ def test_a_message_can_ask_for_no_run(words: str) -> None:
         ("{schedule: [{cron: '0 0 * * *'}]}", "at the top level"),
     ],
 )
-def test_a_mistake_in_on_says_what_to_write_and_makes_a_failed_run(on: str, hint: str) -> None:
+def test_invalid_on_gets_a_hint_and_fails_the_run(on: str, hint: str) -> None:
     for work in (WORK, "run: x\n"):
         text = f"name: a\non: {on}\n{work}"
         (error,) = lint(text, actions=None).errors
         assert hint in (error.hint or "") and error.line == 2
         assert reason_for_no_run(a_commit(text, branch="other")) is None
         assert errors_at(a_commit(text), is_stored=True) == [error]
-        assert make_plan(text, actions=library({}), is_stored=True).plan.tasks  # releases ignored it
+        assert make_plan(text, actions=library({}), is_stored=True).plan.tasks  # earlier releases ignored `on`
 
 
-def test_a_definition_of_one_step_has_both_meanings_of_on() -> None:
+def test_on_in_a_single_step_file_takes_events_and_retry() -> None:
     assert reason_for_no_run(a_commit("on: {retry: 2}\nrun: x")) == "it has no 'on'"
     commit = a_commit("on: {push: main, retry: 2}\nrun: x")
     assert reason_for_no_run(commit) is None
@@ -134,6 +134,6 @@ def test_a_definition_of_one_step_has_both_meanings_of_on() -> None:
     assert only_task("name: a\non: {retry: 2}\nrun: x").retry == Retry()
 
 
-def test_a_file_with_on_retries_failures_only_if_it_says_so() -> None:
+def test_file_with_on_does_not_retry_failures_by_default() -> None:
     assert set(plan_at(a_commit(f"on: push\n{WORK}")).tasks[0].retry.limits) == {FailureClass.LOST, FailureClass.PULL}
     assert plan_at(a_commit(f"on: push\nretry: 2\n{WORK}")).tasks[0].retry.limits[FailureClass.FAILURE] == 2

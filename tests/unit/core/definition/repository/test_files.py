@@ -1,4 +1,4 @@
-"""The files of a commit: their names, checkouts, and other files in `dep`."""
+"""Tests of pipeline files in a repository: their names, checkouts, and `dep` references to other files."""
 
 import pytest
 
@@ -10,14 +10,14 @@ from tests.support.core.definition.documents import library, only_task
 DEPLOY = "name: Deploy\nimage: i\nsecrets: {KEY: key}\nrun: ./deploy.sh\n"
 
 
-def test_a_file_without_a_name_is_called_by_its_stem() -> None:
+def test_unnamed_pipeline_is_named_after_its_file() -> None:
     plan = plan_at(a_commit("concurrency: 1\nrun: x"))
     assert plan.concurrency is not None and plan.name == plan.concurrency.group == "shop/prices/ci"
     assert plan_at(a_commit("run: x", repository="")).name == "ci"
     assert lint("on: push\nrun: x", actions=None).findings == ()
 
 
-def test_tasks_begin_in_a_checkout_unless_they_say_otherwise() -> None:
+def test_tasks_get_a_checkout_by_default() -> None:
     text = "checkout: {depth: 0}\nuses: {a: [run: x], b: {checkout: false, run: x}, c: {checkout: {lfs: true}, run: x}}"
     assert [(task.checkout, task.shares_workspace) for task in plan_at(a_commit(text)).tasks] == [
         (Checkout(depth=0), True),
@@ -42,16 +42,16 @@ def test_tasks_begin_in_a_checkout_unless_they_say_otherwise() -> None:
         ("dep: ./ci.yaml", "dep-cycle"),
     ],
 )
-def test_what_a_file_cannot_have_is_an_error(text: str, code: str) -> None:
+def test_key_that_is_invalid_in_a_repository_is_an_error(text: str, code: str) -> None:
     assert [one.code for one in errors_at(a_commit(text), is_stored=True)] == [code]
 
 
-def test_a_stored_definition_goes_on_with_keys_that_releases_ignored() -> None:
+def test_stored_file_still_ignores_keys_that_releases_ignored() -> None:
     text = "name: a\nuses: {a: {checkout: self, paths: {a: b}, run: x}}"
     assert make_plan(text, actions=library({}), is_stored=True).plan.tasks[0].checkout is None
 
 
-def test_an_action_keeps_its_secrets_only_in_a_task_without_a_checkout() -> None:
+def test_action_is_isolated_only_in_a_task_without_a_checkout() -> None:
     text = "uses: {a: {dep: Deploy}, b: {checkout: false, dep: Deploy}}"
     shared, alone = (next(task.steps()).secrets[0] for task in plan_at(a_commit(text), {"Deploy": DEPLOY}).tasks)
     assert shared.action == "" and "'checkout: false'" in shared.shared
@@ -71,23 +71,23 @@ def test_a_registered_action_uses_no_file_of_its_caller() -> None:
     assert [one.code for one in errors_at(commit, {"A": "name: A\ndep: ./b.yaml"})] == ["file-in-action"]
 
 
-def test_outside_of_a_commit_an_action_may_be_called_like_a_file() -> None:
+def test_action_name_may_resemble_a_path_outside_a_repository() -> None:
     assert next(only_task("name: a\ndep: ./b", {"./b": "name: ./b\nrun: y"}).steps()).script == "y"
 
 
-def test_a_dep_is_relative_to_its_own_file_and_has_the_facts() -> None:
+def test_called_file_has_relative_deps_and_the_git_context() -> None:
     files = {"lib/a.yaml": "uses: {main: [dep: ./b.yaml, dep: ../b.yaml]}", "lib/b.yaml": "run: echo {{ .git.event }}"}
     task = plan_at(a_commit("dep: ./lib/a.yaml", files | {"b.yaml": "run: top"})).tasks[0]
     assert [(step.script, step.action) for step in task.steps()] == [("echo push", "./lib/b.yaml"), ("top", "./b.yaml")]
 
 
-def test_a_slip_in_another_file_is_an_error_that_names_that_file() -> None:
+def test_error_in_a_called_file_names_that_file() -> None:
     (error,) = errors_at(a_commit("dep: ./lib/a.yaml", {"lib/a.yaml": "run: x\niamge: i"}))
     assert error.in_file(FILE).startswith(".pistage/lib/a.yaml:2: ")
     (error,) = errors_at(a_commit("dep: ./a.yaml", {"a.yaml": "dep: ./lib/../b.yaml", "b.yaml": "dep: ./a.yaml"}))
     assert error.in_file(FILE).startswith(".pistage/b.yaml:1: actions have a circular dependency")
 
 
-def test_lint_without_the_other_files_warns_of_them() -> None:
+def test_lint_warns_about_called_files_that_it_cannot_read() -> None:
     (finding,) = lint("on: push\ndep: ./a.yaml", actions=None).findings
     assert (finding.severity, finding.code) == ("warning", "unknown-file")

@@ -1,4 +1,4 @@
-"""Warnings about an `on` or a `paths` that can hardly ever match."""
+"""Tests of warnings about `on` and `paths` filters that are unlikely ever to match."""
 
 import pytest
 
@@ -56,7 +56,7 @@ def findings_of(on: str) -> tuple[Finding, ...]:
         ("{push: false, tag: false, pull_request: false, paths: src}", "set one to true"),
     ],
 )
-def test_lint_warns_of_an_on_that_cannot_match_and_says_what_to_write(on: str, hint: str) -> None:
+def test_filter_that_cannot_match_gets_a_warning_with_a_hint(on: str, hint: str) -> None:
     (found,) = findings_of(on)
     assert found.severity == "warning" and found.path.startswith("on") and hint in str(found.hint)
 
@@ -92,6 +92,6 @@ def test_the_paths_of_a_task_are_checked_too() -> None:
     assert (found.severity, found.path) == ("warning", "uses.test.paths")
 
 
-def test_a_branch_that_really_has_such_a_name_still_runs() -> None:
+def test_branch_with_a_suspicious_name_still_runs() -> None:
     commit = a_commit(f"on: {{push: origin/main}}\n{WORK}", branch="origin/main")
     assert reason_for_no_run(commit) is None and not plan_at(commit).refusal

@@ -1,4 +1,4 @@
-"""Filters agree with a plain model of their patterns, and their cost is bounded."""
+"""Tests of ref and path filters against a naive matcher, and of their bounded cost."""
 
 from fnmatch import fnmatchcase
 from random import Random
@@ -26,7 +26,7 @@ def passes(patterns: tuple[str, ...], name: str, *, is_whole: bool) -> bool:
     return is_taken
 
 
-def test_filters_agree_with_a_model_that_tries_every_way() -> None:
+def test_filters_agree_with_a_naive_matcher() -> None:
     rng = Random(1)
     parts = ["a", "b", "ab", "*", "**", "a*", "*b", "*a*b", "?", "[ab]", "[!a]*", "a.b"]
     taken = 0
@@ -41,7 +41,7 @@ def test_filters_agree_with_a_model_that_tries_every_way() -> None:
     assert 600 < taken < 2400
 
 
-def test_any_text_is_a_pattern_or_a_finding() -> None:
+def test_random_input_yields_a_pattern_or_an_error() -> None:
     rng = Random(2)
     for _ in range(1000):
         node = ScalarNode(text="".join(rng.choices("ab*?[]!/.-^\\{},~ \n", k=rng.randint(0, 7))))
@@ -52,7 +52,7 @@ def test_any_text_is_a_pattern_or_a_finding() -> None:
             assert one is None or one.takes("a/b") <= one.takes_a_file_of(["a/b"]) or node.text[0] == "!"
 
 
-def test_patterns_that_would_backtrack_for_ever_end() -> None:
+def test_pathological_patterns_terminate() -> None:
     assert not NameFilter(("*a" * 100 + "*b",)).takes("a" * 4000)
     assert not NameFilter(("**/a/" * 40 + "b",)).takes_a_file_of(["a/" * 2000 + "c"])
 

@@ -1,4 +1,4 @@
-"""Passwords of registries are taken out of definitions, and nothing else is changed."""
+"""Tests of removing registry passwords from pipeline files without changing anything else."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def hidden(text: str) -> tuple[str, list[str]]:
 
 
 @pytest.mark.parametrize("seed", range(100))
-def test_any_password_in_json_is_taken_out(seed: int) -> None:
+def test_random_password_is_removed_from_json(seed: int) -> None:
     random = Random(seed)
     password = "".join(random.choices("ab \"'\\/\n\t{}:,#é\u202e😀", k=random.randint(1, 12)))
     written = json.dumps(password, ensure_ascii=seed % 2 == 0)
@@ -56,7 +56,7 @@ def test_any_password_in_json_is_taken_out(seed: int) -> None:
 )
 @pytest.mark.parametrize("line_end", ["\n", "\r\n"])
 @pytest.mark.parametrize("behind", ["    serveraddress: r\n- x\n", "- x\n", "# a comment\n", ""])
-def test_any_spelling_in_yaml_is_taken_out(written: str, behind: str, line_end: str) -> None:
+def test_password_is_removed_in_every_yaml_style(written: str, behind: str, line_end: str) -> None:
     text = f"\ufeffname: a\nsteps:\n- authConfig:\n    username: u\n    password: {written}\n{behind}"
     text = text.replace("\n", line_end)
     made, passwords = hidden(text)
@@ -66,7 +66,7 @@ def test_any_spelling_in_yaml_is_taken_out(written: str, behind: str, line_end: 
     assert after == before
 
 
-def test_one_that_is_repeated_is_taken_out_once() -> None:
+def test_aliased_password_is_removed_once() -> None:
     text = "a: &a\n  authConfig: &c {username: u, password: &p secret}\nb: {authConfig: {password: *p}}\nc: *a\n"
     made, passwords = hidden(f"{text}d:\n  authConfig:\n    <<: *c\n")
     assert passwords == ["secret"]
@@ -74,14 +74,14 @@ def test_one_that_is_repeated_is_taken_out_once() -> None:
 
 
 @pytest.mark.parametrize("key", ["Password", "pass_word", "auth", "IdentityToken", "registry_token"])
-def test_whatever_lets_somebody_in_is_taken_out(key: str) -> None:
+def test_every_credential_key_is_removed(key: str) -> None:
     text = f"authConfig: {{username: u, {key}: secret}}\n"
     made, passwords = hidden(text)
     assert (made, passwords) == (text.replace("secret", '"given:password:1"'), ["secret"])
     assert not has_passwords(made)
 
 
-def test_several_are_taken_out_of_one_line() -> None:
+def test_several_passwords_are_removed_from_one_line() -> None:
     text = "{a: {authConfig: {password: one}}, b: {auth_config: {password: two}}, c: {authConfig: {password: }}}\n"
     made, passwords = hidden(text)
     assert sorted(passwords) == ["one", "two"]
@@ -92,11 +92,11 @@ def test_several_are_taken_out_of_one_line() -> None:
 @pytest.mark.parametrize(
     "text", ["authConfig: [", "run: authConfig", '{"authConfig": {"password": "given:password:0"}}', ""]
 )
-def test_other_texts_stay_as_they_are(text: str) -> None:
+def test_file_without_passwords_is_unchanged(text: str) -> None:
     assert hidden(text)[0] == text
 
 
-def test_one_that_has_a_name_is_taken_out_unless_it_is_needed_elsewhere() -> None:
+def test_anchored_password_is_removed_unless_used_elsewhere() -> None:
     login = "x-login: &login\n  username: u\n  password: &p secret\n"
     for text in (
         f"{login}a: {{authConfig: *login}}\nb: {{authConfig: {{password: *p}}}}\n",

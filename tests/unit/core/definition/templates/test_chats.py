@@ -1,4 +1,4 @@
-"""Messages for chats: their shapes and sizes, and that a stranger's text neither mentions nor links."""
+"""Tests of chat notifications (Slack, Teams, Discord, Mattermost): format, size, and no injected mentions or links."""
 
 import json
 import random
@@ -50,11 +50,11 @@ def payload(chat: NoticeFormat, **run: Any) -> Any:
         ("https://example.org/hooks/ci?to=/hooks/" + "a" * 26, "json", "json"),
     ],
 )
-def test_a_url_tells_its_format(url: str, new: str, known: str) -> None:
+def test_chat_format_is_detected_from_the_url(url: str, new: str, known: str) -> None:
     assert (format_at(url, is_new=True), format_at(url, is_new=False)) == (new, known)
 
 
-def test_each_chat_gets_the_same_words_and_the_link_in_its_own_shape() -> None:
+def test_each_chat_gets_the_same_content_in_its_own_format() -> None:
     run = {"name": "CI", "title": "Release 2", "parameters": {"day": "monday"}, "duration_s": 75.2}
     lines = ["task 'main': exit code 1", "Release 2", "main at 0000000 by test:", "day=monday", "took 1m 15s"]
     text, link = (block["text"] for block in payload("slack", **run)["blocks"])
@@ -70,7 +70,7 @@ def test_each_chat_gets_the_same_words_and_the_link_in_its_own_shape() -> None:
     assert payload("slack", name="CI", state="succeeded", is_fixed=True)["text"] == "CI#1 is fixed"
 
 
-def test_no_text_of_a_run_mentions_links_or_exceeds_a_limit() -> None:
+def test_hostile_run_text_cannot_mention_link_or_exceed_limits() -> None:
     rng, parser = random.Random(1), MarkdownIt()
 
     def text() -> str:

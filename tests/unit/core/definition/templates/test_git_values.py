@@ -1,4 +1,4 @@
-"""`.git`: nothing sets the facts of a commit, and their texts never become code."""
+"""Tests of `.git` in templates: the Git context cannot be overridden, and its free text never becomes code."""
 
 import shlex
 
@@ -18,7 +18,7 @@ def value_of(expression: str, **facts: object) -> str:
     return step.env["A"]
 
 
-def test_templates_have_the_facts() -> None:
+def test_templates_can_read_the_git_context() -> None:
     assert (
         value_of(".git.repository ~ ' ' ~ .git.ref ~ ' ' ~ .git.short_commit") == "shop/prices refs/heads/main aaaaaaa"
     )
@@ -28,12 +28,12 @@ def test_templates_have_the_facts() -> None:
     assert plan.concurrency is not None and plan.concurrency.group == "ci-main-push"
 
 
-def test_without_a_pull_request_its_facts_are_false_and_empty() -> None:
+def test_pull_request_fields_are_empty_without_a_pull_request() -> None:
     names = ("", ".is_fork", ".base")
     assert [value_of(f".git.pull_request{name}") for name in names] == ["false", "false", ""]
 
 
-def test_facts_go_with_late_values_and_stay_text() -> None:
+def test_git_values_stay_literal_in_runtime_expressions() -> None:
     env = "env: {A: '{{ .matrix.n }}{{ .git.pull_request.base }}{{ .git.author }}'}"
     text = "uses: {a: {matrix: {n: [1]}, run: x, " + env + "}}"
     (leg,) = resolve_task(plan_at(a_commit(text, author=HOSTILE)).tasks[0], []).legs or ()
@@ -49,7 +49,7 @@ def test_facts_go_with_late_values_and_stay_text() -> None:
         (".git.branch.name", ".git.branch has no fields"),
     ],
 )
-def test_a_name_that_no_commit_has_is_an_error_in_lint_too(name: str, hint: str) -> None:
+def test_unknown_git_field_is_an_error_in_lint_and_planning(name: str, hint: str) -> None:
     text = f"on: push\nwhen: {name} == 'a'\nrun: x"
     (error,) = lint(text, actions=None).errors
     assert hint in (error.hint or "") and errors_at(a_commit(text)) == [error]
@@ -64,7 +64,7 @@ def test_a_name_that_no_commit_has_is_an_error_in_lint_too(name: str, hint: str)
         "uses: {a: [{dep: A, with: {git: {branch: main}}}]}",
     ],
 )
-def test_no_parameter_hides_the_facts(text: str) -> None:
+def test_parameter_cannot_shadow_the_git_context(text: str) -> None:
     errors = errors_at(a_commit(text), {"A": "name: A\nwhen: .git.branch == 'main'\nrun: x"})
     assert {one.code for one in errors} == {"hidden-name"}
 
@@ -76,12 +76,12 @@ def test_no_parameter_hides_the_facts(text: str) -> None:
         (".git.event in ['push', 'pr']", "the events are push, tag, pull_request, schedule, local, manual"),
     ],
 )
-def test_a_fact_is_not_compared_with_a_text_that_it_never_has(condition: str, hint: str) -> None:
+def test_comparison_with_an_impossible_value_is_an_error(condition: str, hint: str) -> None:
     assert [one.hint for one in lint(f"on: push\nwhen: {condition}\nrun: x", actions=None).errors] == [hint]
     assert lint(f"name: a\nwith: {{git: {{branch: a, event: b}}}}\nwhen: {condition}\nrun: x", actions=None).is_ok
 
 
-def test_git_is_a_parameter_like_others_only_outside_of_a_commit() -> None:
+def test_git_is_an_ordinary_parameter_outside_a_repository() -> None:
     text = "name: a\nrun: echo {{ .git.branch }}"
     assert next(only_task(text, git={"branch": "b"}).steps()).script == "echo b"
     assert lint(text, actions=None).parameters_needed == ("git",)
@@ -106,17 +106,17 @@ def test_git_is_a_parameter_like_others_only_outside_of_a_commit() -> None:
         "uses: {a: [{dep: Plain, with: {text: '{{ .git.message }}'}}]}",
     ],
 )
-def test_free_text_is_no_part_of_a_script(text: str) -> None:
+def test_free_text_in_a_script_is_rejected(text: str) -> None:
     actions = {"Plain": "name: Plain\ninputs: {text: {type: string}}\nrun: echo {{ .text }}"}
     assert [one.code for one in errors_at(a_commit(text, message=HOSTILE), actions)] == ["free-text"]
 
 
-def test_lint_names_the_variable_for_a_free_text() -> None:
+def test_lint_suggests_the_variable_for_free_text() -> None:
     (error,) = lint("on: push\nrun: echo {{ .git.branch }}", actions=None).errors
     assert error.hint == 'write "$PISTAGE_GIT_BRANCH"'
 
 
-def test_a_script_may_have_fixed_facts_and_what_depends_on_others() -> None:
+def test_script_may_use_safe_fields_and_test_free_text() -> None:
     text = "run: x {{ .git.short_commit }} {{ 'a' if .git.branch == 'main' else 'b' }}{% if .git.tag %} c{% endif %}"
     assert next(plan_at(a_commit(text)).tasks[0].steps()).script == "x aaaaaaa a"
 

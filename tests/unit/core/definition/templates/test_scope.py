@@ -1,4 +1,4 @@
-"""Which value a parameter has, and which origin is recorded."""
+"""Tests of parameter scopes: which value wins, and which origin is recorded."""
 
 import pytest
 
@@ -35,14 +35,14 @@ with: {x: definition}
 """
 
 
-def test_at_the_root_given_parameters_override_the_definition_and_steps_override_both() -> None:
+def test_step_values_override_run_parameters_which_override_defaults() -> None:
     assert x_of(ROOT) == ("echo definition", "with of the definition")
     assert x_of(ROOT, x="given") == ("echo given", "given to the run")
     assert x_of(GROUP) == ("echo step", "with of the step")
     assert x_of(GROUP, x="given") == ("echo step", "with of the step")
 
 
-def test_the_with_beside_a_dep_overrides_that_of_the_action_and_its_steps() -> None:
+def test_with_of_a_dep_overrides_the_action_and_its_steps() -> None:
     use = "name: a\nuses:\n  main:\n    - dep: Say\n"
     assert x_of(use, {"Say": ACTION}) == ("echo action", "with of action Say")
     assert x_of(use, {"Say": INNER}) == ("echo step of action", "with of a step of action Say")
@@ -51,7 +51,7 @@ def test_the_with_beside_a_dep_overrides_that_of_the_action_and_its_steps() -> N
     assert x_of(beside, {"Say": INNER}) == ("echo beside", "with beside dep Say")
 
 
-def test_the_with_beside_a_dep_is_rendered_in_the_callers_scope() -> None:
+def test_with_of_a_dep_is_rendered_in_the_scope_of_the_caller() -> None:
     text = "name: a\nuses:\n  main:\n    - dep: Say\n      with: {x: '{{ .x }}!'}\nwith: {x: mine}\n"
     assert x_of(text, {"Say": ACTION}) == ("echo mine!", "with beside dep Say")
 
@@ -79,7 +79,7 @@ def test_a_null_in_with_is_a_parameter_without_a_value() -> None:
     assert only_step(text, x="1").script == "echo 1"
 
 
-def test_a_null_beside_a_dep_keeps_the_default() -> None:
+def test_null_in_with_of_a_dep_keeps_the_default() -> None:
     text = "name: a\nuses:\n  main:\n    - dep: Say\n      with: {x: null}\n"
     assert x_of(text, {"Say": ACTION}) == ("echo action", "with of action Say")
 
@@ -130,7 +130,7 @@ def test_parameters_of_a_step_with_the_same_variable_are_an_error() -> None:
     [object(), {1: 2}, 10**70, "a\0b", "\ud800", b"bytes", "x" * (2**20 + 1)],
     ids=lambda value: type(value).__name__,
 )
-def test_a_given_value_that_no_document_could_hold_is_refused(value: object) -> None:
+def test_unrepresentable_parameter_value_is_rejected(value: object) -> None:
     (finding,) = refused("name: a\nimage: alpine\nrun: x\n", None, {"x": value})
     assert finding["code"] == "bad-parameter"
 

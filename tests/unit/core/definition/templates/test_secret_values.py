@@ -1,4 +1,4 @@
-"""Secret inputs: no plan and no message has their values, wherever these go."""
+"""Tests that the values of secret inputs never appear in a plan or a message."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ASKS = "name: Deploy\nimage: i\ninputs: {token: {secret: true}}\n"
 
 
 def given(text: str, actions: dict[str, str] | None = None, **parameters: object) -> tuple[Step, dict[str, str]]:
-    """The only step, whose secrets are named by the length of their values; and these values by their names."""
+    """Return the only step and the secret values by name. A secret's name contains the length of its value."""
     planned = make_plan(
         text,
         actions=library(actions or {}),
@@ -33,14 +33,14 @@ def names_of(step: Step) -> dict[str, str]:
     return {one.variable: one.name for one in step.secrets}
 
 
-def test_a_step_has_a_secret_input_as_a_secret_variable() -> None:
+def test_secret_input_becomes_a_secret_variable() -> None:
     step, values = given(ASKS + "run: deploy\n", token=VALUE)
     assert names_of(step) == {"PISTAGE_PARAM_TOKEN": "given:26"}
     assert values == {"given:26": VALUE}
     assert [(one.name, one.value) for one in step.parameters] == [("token", "***")]
 
 
-def test_texts_that_are_made_of_it_are_secret_too() -> None:
+def test_strings_derived_from_a_secret_input_are_secret() -> None:
     text = """
 name: Deploy
 image: i
@@ -59,7 +59,7 @@ run: deploy
     assert step.env == {"HOST": "example.org"}
 
 
-def test_it_can_be_passed_on_to_an_action() -> None:
+def test_secret_input_can_be_passed_to_an_action() -> None:
     text = ASKS + "uses: {main: [{dep: Inner, with: {password: '{{ .token }}'}}]}\n"
     declares = "name: Inner\nimage: i\ninputs: {password: {secret: true, min_length: 3}}\nrun: x\n"
     for action in (declares, "name: Inner\nimage: i\nwith: {password: }\nrun: x $PISTAGE_PARAM_PASSWORD\n"):
@@ -81,7 +81,7 @@ def test_it_can_be_passed_on_to_an_action() -> None:
         "run: x\nservices: {db: {image: i, env: {PASSWORD: '{{ .token }}'}}}\n",
     ],
 )
-def test_it_cannot_be_where_everybody_could_read_it(where: str) -> None:
+def test_secret_input_is_rejected_in_publicly_visible_keys(where: str) -> None:
     text = ASKS.replace("image: i\n", "" if "image: '" in where else "image: i\n") + where
     findings = refused(text, parameters={"token": "hunter2"})
     assert [one["code"] for one in findings] == ["secret-value"]
@@ -91,7 +91,7 @@ def test_it_cannot_be_where_everybody_could_read_it(where: str) -> None:
 
 @pytest.mark.parametrize("key", ["env", "settings", "with"])
 @pytest.mark.parametrize("written", ["'A={{ .token }}'", "['A={{ .token }}']"])
-def test_an_error_about_its_place_does_not_quote_it(key: str, written: str) -> None:
+def test_error_about_a_misplaced_secret_does_not_quote_it(key: str, written: str) -> None:
     findings = refused(f"{ASKS}run: x\n{key}: {written}\n", parameters={"token": "hunter2"})
     assert "hunter2" not in str(findings)
 
@@ -106,21 +106,21 @@ def test_a_stored_secret_can_be_a_parameter() -> None:
     step, _ = given("name: a\nuses: {m: [{dep: Deploy, with: {token: {from_secret: deploy-token}}}]}\n", inner)
     assert names_of(step) == {"PISTAGE_PARAM_TOKEN": "deploy-token"}
     (finding,) = refused(ASKS + "env: {GH: 'x{{ .token }}'}\nrun: x\n", parameters={"token": stored})
-    assert finding["code"] == "wrong-input"  # who gives the parameter may not name secrets
+    assert finding["code"] == "wrong-input"  # this caller may not refer to stored secrets
 
 
-def test_a_secret_that_is_named_by_a_parameter_is_not_asked_for_by_the_text_that_gets_it() -> None:
+def test_secret_named_by_a_run_parameter_counts_as_exposed() -> None:
     default = "name: Deploy\nimage: i\ninputs: {token: {secret: true, default: {from_secret: a}}}\nrun: x\n"
     assert [one.is_exposed for one in given(default)[0].secrets] == [False]
     assert [one.is_exposed for one in given(default, token={"from_secret": "a"})[0].secrets] == [True]
 
 
-def test_who_gives_parameters_names_stored_secrets_only_if_that_is_allowed() -> None:
+def test_parameters_name_stored_secrets_only_with_permission() -> None:
     step = only_step("name: a\nimage: i\nrun: x $PISTAGE_PARAM_BODY\n", None, body={"from_secret": "deploy-token"})
     assert step.secrets == ()
 
 
-def test_a_value_that_everybody_can_read_is_refused() -> None:
+def test_publicly_readable_value_of_a_secret_input_is_rejected() -> None:
     inner = {"Deploy": ASKS + "run: x\n"}
     text = "name: a\nuses: {m: [{dep: Deploy, with: {token: hunter2}}]}\n"
     assert [one["code"] for one in refused(text, inner)] == ["secret-value"]
@@ -133,7 +133,7 @@ def test_a_value_that_everybody_can_read_is_refused() -> None:
     assert "store it with pistage secret set NAME" in finding["hint"]
 
 
-def test_a_wrong_value_is_not_shown() -> None:
+def test_validation_error_does_not_show_the_secret() -> None:
     text = ASKS.replace("secret: true", "secret: true, pattern: '^[a-z]+$'") + "run: x\n"
     (finding,) = refused(text, parameters={"token": "hunter2"})
     assert "hunter2" not in str(finding)
@@ -143,7 +143,7 @@ def test_a_wrong_value_is_not_shown() -> None:
 
 
 @pytest.mark.parametrize("declared", ["{type: integer}", "{type: list}", "{type: enum, options: ['4711']}", "{}"])
-def test_it_stays_secret_as_an_input_of_any_type(declared: str) -> None:
+def test_secret_stays_secret_as_an_action_input_of_any_type(declared: str) -> None:
     actions = {"Inner": f"name: Inner\nimage: i\ninputs: {{pin: {declared}}}\nrun: x\n"}
     step, values = given(ASKS + "uses: {main: [{dep: Inner, with: {pin: '{{ .token }}'}}]}\n", actions, token="4711")
     assert [(one.name, one.value) for one in step.parameters] == [("pin", "***")]
@@ -154,7 +154,7 @@ def test_it_stays_secret_as_an_input_of_any_type(declared: str) -> None:
     "declared",
     ["type: boolean", "type: integer", "pattern: '^a$'", "type: enum, options: [a]", "max_length: 3"],
 )
-def test_an_action_that_refuses_it_does_not_show_it(declared: str) -> None:
+def test_action_input_error_does_not_show_the_secret(declared: str) -> None:
     actions = {"Inner": f"name: Inner\nimage: i\ninputs: {{pin: {{{declared}}}}}\nrun: x\n"}
     text = ASKS + "uses: {main: [{dep: Inner, with: {pin: '{{ .token }}'}}]}\n"
     (finding,) = refused(text, actions, {"token": "hunter2"})
@@ -163,7 +163,7 @@ def test_an_action_that_refuses_it_does_not_show_it(declared: str) -> None:
 
 
 @pytest.mark.parametrize("template", [".token | int", ".names[.token]", ".host[.token]"])
-def test_a_template_that_fails_does_not_show_it(template: str) -> None:
+def test_template_error_does_not_show_the_secret(template: str) -> None:
     text = ASKS + f"with: {{names: {{a: b}}, host: h}}\nenv: {{A: '{{{{ {template} }}}}'}}\nrun: x\n"
     (finding,) = refused(text, parameters={"token": "hunter2"})
     assert "hunter2" not in str(finding)
@@ -173,24 +173,24 @@ def test_a_template_that_fails_does_not_show_it(template: str) -> None:
 @pytest.mark.parametrize(
     "template", [".token or .other", ".token | default(.other, true)", ".token if .token else .other"]
 )
-def test_a_stored_secret_counts_as_there(template: str) -> None:
+def test_stored_secret_is_truthy_in_templates(template: str) -> None:
     text = f"name: a\nimage: i\nenv: {{A: '{{{{ {template} }}}}'}}\nrun: x $PISTAGE_PARAM_OTHER\n"
     step, _ = given(text, token={"from_secret": "mine"}, other={"from_secret": "another"})
     assert names_of(step)["A"] == "mine"
 
 
-def test_a_text_that_no_variable_can_hold_is_refused() -> None:
+def test_oversized_secret_variable_is_rejected_without_quoting() -> None:
     text = ASKS + "env: {A: '{{ .token }}{{ .token }}{{ .token }}'}\nrun: x\n"
     (finding,) = refused(text, parameters={"token": "hunter2" * 9_000})
     assert "hunter2" not in str(finding)
 
 
-def test_a_default_that_stands_in_the_definition_is_no_secret() -> None:
+def test_literal_default_in_a_template_is_not_secret() -> None:
     step, values = given(ASKS + "env: {A: '{{ .token | default(\"none\") }}'}\nrun: x\n")
     assert (step.env, step.secrets, values) == ({"A": "none"}, (), {})
 
 
-def test_a_schedule_in_the_definition_names_a_stored_secret() -> None:
+def test_schedule_must_use_a_stored_secret_for_a_secret_input() -> None:
     def scheduled(token: str) -> str:
         return ASKS + f"schedule: {{cron: '0 3 * * *', with: {{token: {token}}}}}\nrun: x\n"
 

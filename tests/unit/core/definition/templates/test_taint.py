@@ -1,4 +1,7 @@
-"""A value from a runner or a payload is refused where a shell would read it as code, and nowhere else."""
+"""Tests against script injection from values that a user with the `runner` role or a webhook payload supplies.
+
+A value is rejected only where a shell would read it as code, or where it would choose an image's publisher.
+"""
 
 import json
 from typing import Any
@@ -91,7 +94,7 @@ def is_refused(
         ({"dep": "Say", "with": {"text": '"{{ .v | q }}"'}}, "a;b", "$(b)"),
     ],
 )
-def test_a_value_is_refused_by_the_syntax_of_its_place(step: Any, harmless: object, code: object) -> None:
+def test_value_is_rejected_if_it_is_code_in_its_shell_context(step: Any, harmless: object, code: object) -> None:
     assert (is_refused(step, harmless), is_refused(step, code)) == (False, True)
     assert not is_refused(step, code, foreign=()), "an editor may give anything"
 
@@ -113,7 +116,7 @@ def test_a_value_is_refused_by_the_syntax_of_its_place(step: Any, harmless: obje
         {"dep": "Do", "with": {"command": "echo {{ .v | q }} && true"}},
     ],
 )
-def test_any_value_may_go_where_it_is_only_data(step: Any) -> None:
+def test_any_value_is_accepted_where_it_is_only_data(step: Any) -> None:
     assert not is_refused(step, HOSTILE)
 
 
@@ -121,7 +124,7 @@ def test_any_value_may_go_where_it_is_only_data(step: Any) -> None:
     ("declared", "is_code"),
     [({"default": "a; b"}, False), ({"type": "enum", "options": ["a; b", "c"]}, False), ({"pattern": ".*"}, True)],
 )
-def test_only_texts_that_the_author_wrote_may_be_code(declared: dict[str, Any], is_code: bool) -> None:
+def test_only_values_written_by_the_author_may_be_code(declared: dict[str, Any], is_code: bool) -> None:
     assert is_refused("echo {{ .v }}", "a; b", inputs={"v": declared}) is is_code
 
 
@@ -140,7 +143,7 @@ def test_only_texts_that_the_author_wrote_may_be_code(declared: dict[str, Any], 
         ("echo {{ .v }}", {"type": "enum", "options": ["a"]}, False),
     ],
 )
-def test_lint_warns_of_an_input_with_free_text_that_is_not_quoted(step: Any, declared: Any, warns: bool) -> None:
+def test_lint_warns_about_an_unquoted_free_text_input(step: Any, declared: Any, warns: bool) -> None:
     found = lint(text_of(step, inputs={"v": declared}), actions=action)
     assert (found.is_ok, "unquoted-input" in [one.code for one in found.findings]) == (True, warns)
 
@@ -162,7 +165,7 @@ def test_lint_warns_of_an_input_with_free_text_that_is_not_quoted(step: Any, dec
         ("{{ .v }}app", "", False),
     ],
 )
-def test_a_value_does_not_choose_who_publishes_an_image(image: str, value: str, is_code: bool) -> None:
+def test_value_cannot_choose_the_publisher_of_an_image(image: str, value: str, is_code: bool) -> None:
     for task in (
         {"run": "x", "image": image},
         {"run": "x", "services": {"db": {"image": image}}},
@@ -177,12 +180,12 @@ def test_a_value_does_not_choose_who_publishes_an_image(image: str, value: str, 
 
 
 @pytest.mark.parametrize("declared", [{"default": "a/b"}, {"options": ["a/b"]}, {"pattern": "^a/[a-z]+$"}])
-def test_the_author_may_say_which_images_can_be_given(declared: dict[str, Any]) -> None:
+def test_input_declaration_can_allow_specific_images(declared: dict[str, Any]) -> None:
     assert not is_refused({"run": "x", "image": "{{ .v }}"}, "a/b", inputs={"v": declared}, secrets={"KEY": "key"})
 
 
 @pytest.mark.parametrize(
     "access", [{"id_tokens": {"WHO": {"audience": "a"}}}, {"deploys": "production"}, {"volumes": ["/srv:/srv"]}]
 )
-def test_a_chosen_image_gets_no_access_to_what_outlasts_its_run(access: dict[str, Any]) -> None:
+def test_supplied_image_is_rejected_with_privileged_access(access: dict[str, Any]) -> None:
     assert is_refused("", "a/b", uses={"main": {"run": "x", "image": "{{ .v }}"} | access}, code="free-text")

@@ -1,4 +1,4 @@
-"""Templates: syntax, rendered values, and limits on time and size."""
+"""Tests of templates: syntax, rendered values, and limits on time and size."""
 
 import time
 
@@ -123,7 +123,7 @@ def test_rendered_values_are_never_rendered_again() -> None:
         ({"a": 1}, '{"a": 1}'),
     ],
 )
-def test_values_given_by_programs_render_as_in_a_document(value: object, written: str) -> None:
+def test_python_values_render_like_values_from_a_file(value: object, written: str) -> None:
     assert script_of("{{ .x }}", x=value) == written
 
 
@@ -182,7 +182,7 @@ BOMBS = [
 
 
 @pytest.mark.parametrize("text", BOMBS, ids=lambda text: text[:40])
-def test_a_template_that_would_make_a_huge_text_is_refused_at_once(text: str) -> None:
+def test_expensive_or_unsafe_template_is_rejected_quickly(text: str) -> None:
     started = time.process_time()
     with pytest.raises(TemplateError) as caught:
         rendered(text)

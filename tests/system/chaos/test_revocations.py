@@ -1,4 +1,4 @@
-"""What is revoked just before the leader dies is revoked on the masters that are left."""
+"""Tests that access revoked just before the leader is killed stays revoked on the remaining masters."""
 
 import asyncio
 from pathlib import Path
@@ -19,7 +19,7 @@ async def done(api: Api, method: str, path: str, **given: object) -> dict:
     return said
 
 
-async def test_a_revocation_holds_while_logs_are_followed_and_the_leader_changes(tmp_path: Path) -> None:
+async def test_revocation_survives_a_leader_change_and_ends_log_streams(tmp_path: Path) -> None:
     async with a_group(tmp_path, Shape(agents=0)) as group:
         assert group.http is not None
         leader = await group.leader()
@@ -31,7 +31,7 @@ async def test_a_revocation_holds_while_logs_are_followed_and_the_leader_changes
             await done(root, "PUT", f"/members/{name}", json={"role": "editor"})
             made = await done(root, "POST", "/tokens", json={"user": name})
             people[name] = UserApi(follower, made["id"], made["token"])
-        run = await root.submit()  # that of a user would be cancelled with their role, and end the streams
+        run = await root.submit()  # a user's own run would be cancelled with their role, which would end the streams
         streams = [await one.get(f"{RUNS}/{run['id']}/logs?follow=1") for one in people.values()]
         await done(root, "PUT", "/members/lowered", json={"role": "viewer"})
         await done(root, "DELETE", "/members/removed")

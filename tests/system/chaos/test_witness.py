@@ -1,4 +1,4 @@
-"""The witness says when it began and that it still runs, and what is told of many of them is right."""
+"""Tests of the witness script, with which chaos tests record when each attempt started and how long it ran."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.chaos import cutting, witness
 from tests.support.chaos.group import until
 
 
-async def test_a_witness_shows_when_it_started_and_until_when_it_ran(tmp_path: Path) -> None:
+async def test_witness_records_its_start_and_last_sign_of_life(tmp_path: Path) -> None:
     before_s = witness.now_s()
     process = await asyncio.create_subprocess_exec(
         "/bin/sh",
@@ -37,10 +37,10 @@ async def test_a_witness_shows_when_it_started_and_until_when_it_ran(tmp_path: P
             await process.wait()
 
 
-def test_a_number_that_a_stranger_has_now_is_no_sign_of_life() -> None:
+def test_pid_reused_by_another_process_does_not_count_as_alive() -> None:
     assert not witness.Signs(fence=1, agent="a1", pid=os.getpid(), started_s=0.01, last_s=1.0).is_alive
 
 
 @pytest.mark.parametrize(("new_s", "gap_s"), [(2.5, 1.5), (0.25, -0.75)])
-def test_the_gap_is_from_the_old_ones_last_sign_to_the_new_ones_start(new_s: float, gap_s: float) -> None:
+def test_gap_spans_from_the_old_attempt_to_the_start_of_the_new(new_s: float, gap_s: float) -> None:
     assert cutting.Trial(kind="both ways", old_s=1.0, new_s=new_s).gap_s == gap_s

@@ -1,4 +1,4 @@
-"""The simulator of commits: some seeds in every run of the tests, 100,000 events by night, and its mutants."""
+"""Runs the CI simulator, with a few seeds by default and 100,000 events nightly, and checks that it detects mutants."""
 
 import subprocess
 import sys
@@ -18,7 +18,8 @@ from tests.support.raft_simulator import mutating
 pytestmark = pytest.mark.usefixtures("in_background")
 
 SEEDS = nightly.seeds(9, 400)
-#: What 400 seeds must reach, about half of what they do: seeds in which nothing happens prove nothing.
+#: The minimum count of each situation in 400 seeds, about half of the actual count. Seeds in which nothing happens
+#: prove nothing.
 REACHED_BY_400 = {
     "failure fought": 500,
     "green": 14_000,
@@ -33,7 +34,7 @@ REACHED_BY_400 = {
     "shell": 300,
 }
 DEPLOYING_SEEDS = nightly.seeds(3, 32)
-#: The same for 32 seeds with deployments.
+#: The minimum counts for 32 seeds with deployments.
 DEPLOYED_BY_32 = {
     "deployed": 400,
     "deployed after a newer run": 8,
@@ -61,7 +62,7 @@ DEPLOYED_BY_32 = {
     "failure behind a gate": 3,
 }
 REUSING_SEEDS = nightly.seeds(2, 60)
-#: The same for 60 seeds with reuse.
+#: The minimum counts for 60 seeds with reuse.
 REUSED_BY_60 = {
     "compared with a fresh run": 45_000,
     "hit": 2_400,
@@ -95,7 +96,7 @@ REUSED_BY_60 = {
     "run removed": 20,
 }
 GENERATING_SEEDS = nightly.seeds(6, 120)
-#: The same for 120 seeds with generated pipelines.
+#: The minimum counts for 120 seeds with generated pipelines.
 GENERATED_BY_120 = {
     "backfill": 35,
     "cache restored": 700,
@@ -120,7 +121,7 @@ GENERATED_BY_120 = {
     "skip": 350,
     "skip behind a supplier": 80,
 }
-#: Faults of release 0.4.0 that appear only where two keys meet, with the invariant that each one violates.
+#: Bugs of release 0.4.0 that appear only when two pipeline keys are combined, with the invariant that each violates.
 WHERE_KEYS_MEET = {
     "a-supplier-never-changes": "skip",
     "reuse-hides-the-date": "inputs",
@@ -138,7 +139,7 @@ def test_no_commit_is_green_without_proof() -> None:
 
 
 @pytest.mark.timeout(nightly.seeds(900, 14_400))
-def test_no_environment_goes_backwards_and_no_deployments_overlap() -> None:
+def test_deployments_never_go_backwards_or_overlap() -> None:
     report = runs.run(range(DEPLOYING_SEEDS), mode="deploys")
     assert report.failures == []
     assert nightly.idle(report.reached, DEPLOYED_BY_32, DEPLOYING_SEEDS / 32) == {}
@@ -166,7 +167,7 @@ def test_the_reference_interpreter_imports_nothing_of_pistage() -> None:
     assert done.stdout == "[]\n"
 
 
-def test_the_modelled_listing_is_that_of_git(tmp_path: Path) -> None:
+def test_simulated_file_listing_matches_git(tmp_path: Path) -> None:
     forge = SimForge(tmp_path, ForgeKind.GITEA)
     *_, contents = builds.near_misses(builds.building_contents(Random(0)))
     command = ["git", "-C", str(tmp_path), "ls-tree", "-r", "-z", commit := forge.commit(contents)]
@@ -174,12 +175,12 @@ def test_the_modelled_listing_is_that_of_git(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", ["", *nightly.only("deploys", "reuse", "pipelines")])
-def test_a_seed_plays_the_same_history_twice(mode: str) -> None:
+def test_same_seed_produces_the_same_history(mode: str) -> None:
     assert runs.run([1], events=100, mode=mode) == runs.run([1], events=100, mode=mode)
 
 
 @pytest.mark.parametrize("mutant", mutants.MUTANTS, ids=lambda mutant: mutant.name)
-def test_a_mutant_still_stands_in_the_source(mutant: mutants.Mutant) -> None:
+def test_mutant_still_applies_to_the_source(mutant: mutants.Mutant) -> None:
     ((module, old, new),) = mutant.edits
     compile(mutating.mutated(mutating.source_of(module).read_text(encoding="utf-8"), [(old, new)]), module, "exec")
 

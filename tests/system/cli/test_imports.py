@@ -1,4 +1,4 @@
-"""Commands answer at once, and masters and agents start soon, because their imports are limited."""
+"""Tests that CLI commands, masters and agents avoid slow imports, so that they start quickly."""
 
 import os
 import subprocess
@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.cli.fake_master import FakeMaster
 
-#: What takes longer to import than a master takes to answer, or belongs to a cluster.
+#: Modules that take longer to import than a master takes to respond, or that only servers need.
 HEAVY = {
     "aiohttp",
     "aiosqlite",
@@ -56,22 +56,22 @@ print(code, *sorted({HEAVY!r} & set(sys.modules)), file=sys.stderr)
         "script -",
     ],
 )
-def test_a_verb_that_asks_a_master_imports_nothing_heavy(master: FakeMaster, command: str) -> None:
+def test_client_command_imports_nothing_heavy(master: FakeMaster, command: str) -> None:
     argv = [sys.executable, "-c", PROGRAM, *command.split(), "--server", master.url]
-    if command.startswith("script"):  # what follows the file is the script's
+    if command.startswith("script"):  # arguments after the file belong to the script
         argv = [sys.executable, "-c", PROGRAM, "script", "--server", master.url, "-"]
     done = subprocess.run(argv, input="true", capture_output=True, text=True, timeout=240, check=True)
     assert done.stderr.splitlines()[-1] == "0"
 
 
-def test_a_list_of_runs_imports_no_reader_of_output(master: FakeMaster) -> None:
+def test_ps_does_not_import_the_log_reader(master: FakeMaster) -> None:
     program = PROGRAM.replace(repr(HEAVY), repr({"pistage.client.logs", "pistage.client.values"}))
     argv = [sys.executable, "-c", program, "ps", "--server", master.url]
     done = subprocess.run(argv, capture_output=True, text=True, timeout=240, check=True)
     assert done.stderr.splitlines()[-1] == "0"
 
 
-#: What neither a master nor an agent needs before somebody asks for it.
+#: Modules that masters and agents import only on demand.
 ASKED_FOR = {
     "aiodocker",
     "click",
@@ -92,7 +92,7 @@ ASKED_FOR = {
     "pistage.master.sso.provider",
     "pistage.master.tls",
 }
-#: What only masters need.
+#: Modules that only masters need.
 OF_MASTERS = {
     "aiohttp.web",
     "aiosqlite",
@@ -110,7 +110,7 @@ OF_MASTERS = {
     ("service", "absent"),
     [("pistage.master.service", ASKED_FOR | {"pistage.agent"}), ("pistage.agent.service", ASKED_FOR | OF_MASTERS)],
 )
-def test_a_service_imports_only_its_own(service: str, absent: set[str]) -> None:
+def test_master_and_agent_import_only_the_modules_they_need(service: str, absent: set[str]) -> None:
     program = f"""
 import sys
 import {service}
@@ -120,7 +120,7 @@ print(*sorted({absent!r} & set(sys.modules)))
     assert done.stdout.split() == []
 
 
-def test_a_run_without_a_server_imports_nothing_that_it_does_not_use(tmp_path: Path) -> None:
+def test_local_run_imports_no_unused_modules(tmp_path: Path) -> None:
     absent = ASKED_FOR - {"click", "pistage.cli.screen", "pistage.cli.commands"}
     program = PROGRAM.replace(repr(HEAVY), repr(absent))
     environ = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "PISTAGE_DATA_DIR": str(tmp_path / "data")}
@@ -132,7 +132,7 @@ def test_a_run_without_a_server_imports_nothing_that_it_does_not_use(tmp_path: P
     assert done.stderr.splitlines()[-1] == "0"
 
 
-def test_an_engine_without_a_socket_is_found_missing_without_its_client(tmp_path: Path) -> None:
+def test_missing_engine_socket_is_detected_without_importing_aiodocker(tmp_path: Path) -> None:
     program = f"""
 import asyncio, sys
 from pistage.cli.local.probes import probe_engine

@@ -1,4 +1,4 @@
-"""Refused addresses, compared with what Python calls private."""
+"""Compares the addresses that SSRF protection blocks with those that Python's `ipaddress` considers private."""
 
 import random
 from ipaddress import IPv4Address, ip_network
@@ -8,7 +8,7 @@ from pistage.core.ssrf import AddressRules
 NONE = AddressRules()
 
 
-def test_whatever_python_calls_private_is_refused_too() -> None:
+def test_every_address_that_python_considers_private_is_blocked() -> None:
     rng = random.Random(7)
     inside = [ip_network(text) for text in ("10.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "fe80::/10", "fc00::/7")]
     for _ in range(20_000):

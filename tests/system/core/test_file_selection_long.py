@@ -1,4 +1,4 @@
-"""Random selections on random trees of files."""
+"""Randomized tests of file selection patterns against a reference matcher based on `fnmatch`."""
 
 from fnmatch import fnmatchcase
 from random import Random
@@ -9,8 +9,8 @@ from pistage.core.paths.selection import Selection
 
 
 @pytest.mark.parametrize("seed", range(300))
-def test_a_walk_by_the_selection_misses_nothing(seed: int) -> None:
-    """Names of one pattern mean what `fnmatch` says, and every directory above a file that is meant is entered."""
+def test_directory_walk_reaches_every_selected_file(seed: int) -> None:
+    """Each pattern segment matches as in `fnmatch`, and the walk enters every directory above a selected file."""
     rng = Random(seed)
     names = ["a", "b", "ab", ".a", "a.b", "abab"]
     pattern = "/".join(

@@ -1,4 +1,4 @@
-"""Random URLs and templates of notices."""
+"""Fuzz tests of notification URLs and body templates."""
 
 import random
 from urllib.parse import urlsplit
@@ -53,11 +53,11 @@ def test_accepted_urls_have_the_same_host_for_every_parser() -> None:
             sent = URL(url, encoded=True)
             assert sent.raw_host == urlsplit(url).hostname, url
             assert sent.user is None and sent.scheme in {"http", "https"}
-            literal_in(sent.raw_host or "")  # is a name or an address
+            literal_in(sent.raw_host or "")  # must not raise: the host is a name or an address
     assert passed > 1_000
 
 
-def test_random_notice_templates_respect_the_size_limit() -> None:
+def test_random_notification_templates_respect_the_size_limit() -> None:
     rng = random.Random(11)
     pieces = [
         "{{",

@@ -1,4 +1,4 @@
-"""The engine that the end-to-end tests run their steps on."""
+"""Fixtures for the end-to-end tests, including the Docker engine that runs their steps."""
 
 from __future__ import annotations
 

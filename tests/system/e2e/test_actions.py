@@ -1,4 +1,4 @@
-"""The predefined actions as users call them, with `dep`: in containers, on servers that the tests start."""
+"""End-to-end tests of the predefined actions, called with `dep` in containers, against servers that the tests start."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from tests.support.predefined.machine import Machine
 
 pytestmark = [pytest.mark.engine]
 
-#: What no shell, template, query or protocol may take for anything but text.
+#: A string that every shell, template, query and protocol must treat as plain text.
 HOSTILE = "a 'b' \"c\" $(id) `id` $HOME \\ {{ .x }} <!here> & é;|"
 
 
 @pytest.fixture(scope="module")
 def serving(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Processes, ActionServers]]:
-    """A master, an agent and the servers, for all tests here: their start takes longer than a test."""
+    """Start a master, an agent and the servers once for the module, because starting them takes longer than a test."""
     address = require_engine("pistage-actions:1")
     owned = Processes(tmp_path_factory.mktemp("actions"))
     packages = owned.directory / "packages"
@@ -51,7 +51,7 @@ def servers(serving: tuple[Processes, ActionServers]) -> ActionServers:
 
 @pytest.fixture
 def machine(tmp_path: Path, servers: ActionServers) -> Machine:
-    """For actions as plain processes, with the logins of the servers."""
+    """Return a machine that runs actions without containers and has the servers' credentials."""
     made = Machine(tmp_path)
     made.env |= {"SSH_PRIVATE_KEY": servers.key, "SSH_KNOWN_HOSTS": f"* {servers.known_hosts}"}
     made.env |= {
@@ -64,13 +64,13 @@ def machine(tmp_path: Path, servers: ActionServers) -> Machine:
 
 
 class Runner:
-    """Runs steps one after the other, in one task whose containers share their files."""
+    """Runs steps in sequence, in one task with a shared workspace."""
 
     def __init__(self, api: Api, network: str) -> None:
         self.api, self.network = api, network
 
     async def __call__(self, *steps: dict[str, Any] | str, **env: str) -> tuple[str, str, str]:
-        """How the run ended, and its output on both streams. A text is a step that runs it in a shell."""
+        """Run the steps and return the run's state, stdout and stderr. A string is a shell step."""
         listed = [{"run": step, "image": "alpine"} if isinstance(step, str) else step for step in steps]
         document = {
             "name": "a",
@@ -93,7 +93,7 @@ async def run(serving: tuple[Processes, ActionServers]) -> AsyncIterator[Runner]
 
 
 def raw(text: str) -> str:
-    """Text for `with`, where braces are templates."""
+    """Escape a string for `with`, where braces would otherwise start a template."""
     return f"{{% raw %}}{text}{{% endraw %}}"
 
 
@@ -105,7 +105,7 @@ def may_fail(of: dict[str, Any]) -> dict[str, Any]:
     return of | {"may_fail": True}
 
 
-async def test_messages_arrive_as_they_were_written(run: Runner, servers: ActionServers) -> None:
+async def test_chat_messages_arrive_unchanged(run: Runner, servers: ActionServers) -> None:
     http = f"http://{servers.host}"
     done = await run(
         step("Post to Slack", text=raw(HOSTILE)),
@@ -149,7 +149,7 @@ async def test_the_status_of_a_commit_is_set(run: Runner, servers: ActionServers
         assert request["headers"]["Authorization"] == f"{scheme} of-{service}"
 
 
-async def test_a_refusal_is_told_without_the_credential(run: Runner, servers: ActionServers) -> None:
+async def test_slack_errors_do_not_reveal_the_credential(run: Runner, servers: ActionServers) -> None:
     advice = "put the address of an incoming webhook into it, with 'secrets' of this step"
     malformed = "SLACK_WEBHOOK_URL is not the address of a webhook\n"
     cases = {
@@ -164,7 +164,7 @@ async def test_a_refusal_is_told_without_the_credential(run: Runner, servers: Ac
     assert done == [("failed", "", said) for said in cases.values()]
 
 
-async def test_a_token_is_not_sent_where_a_server_leads(run: Runner, servers: ActionServers) -> None:
+async def test_token_is_not_sent_to_a_redirect_target(run: Runner, servers: ActionServers) -> None:
     given = {"service": "github", "repo": "a/b", "commit": "1" * 40, "state": "success"}
     status = step("Set Commit Status", **given, api=f"http://{servers.host}/moved")
     state, _, err = await run(status, GITHUB_TOKEN=TOKEN)
@@ -172,7 +172,7 @@ async def test_a_token_is_not_sent_where_a_server_leads(run: Runner, servers: Ac
     assert await servers.received("/elsewhere") == []
 
 
-async def test_a_mail_arrives_with_its_files(run: Runner, servers: ActionServers) -> None:
+async def test_mail_arrives_with_its_attachments(run: Runner, servers: ActionServers) -> None:
     given = {"server": servers.host, "from": "Ada <ada@example.org>", "to": ["b@example.org", "c@example.org"]}
     done = await run(
         'printf %s "$CERTIFICATE" >ca.pem; printf "a\\0b" >"a file.bin"',
@@ -190,7 +190,7 @@ async def test_a_mail_arrives_with_its_files(run: Runner, servers: ActionServers
     assert (file.get_filename(), file.get_content()) == ("a file.bin", b"a\0b")
 
 
-async def test_files_go_to_s3_and_come_back(run: Runner, servers: ActionServers) -> None:
+async def test_files_round_trip_through_s3(run: Runner, servers: ActionServers) -> None:
     store = {"endpoint": f"http://{servers.host}:9000"}
     done = await run(
         "mkdir -p 'a dir/below'; echo 1 >'a dir/one'; echo 2 >'a dir/below/$(id)'; echo 3 >a:b",
@@ -207,14 +207,14 @@ async def test_files_go_to_s3_and_come_back(run: Runner, servers: ActionServers)
     assert PASSWORD not in "".join(done)
 
 
-def test_a_login_for_mail_may_have_any_letters(machine: Machine, servers: ActionServers) -> None:
+def test_mail_login_may_contain_non_ascii_characters(machine: Machine, servers: ActionServers) -> None:
     machine.env |= {"SSL_CERT_FILE": str(machine.write("ca.pem", servers.certificate))}
     given = {"server": servers.host, "from": "a@example.org", "to": ["b@example.org"], "subject": "x"}
     machine.env |= {"SMTP_USERNAME": "zoë", "SMTP_PASSWORD": "wrong é"}
     assert machine.run("Send Mail", **given).has_failed_with("refused SMTP_USERNAME and SMTP_PASSWORD: 535")
 
 
-def test_s3_is_given_some_file_and_every_changed_one(machine: Machine, servers: ActionServers) -> None:
+def test_s3_transfer_requires_a_file_and_copies_every_change(machine: Machine, servers: ActionServers) -> None:
     store, there = {"endpoint": f"http://{servers.host}:9000"}, "s3://shop/-a[1] *,é"
     machine.shell("mkdir -p dist/empty")
     assert machine.run("Upload to S3", source="dist", target=there, **store).has_failed_with("no file to upload")
@@ -226,7 +226,7 @@ def test_s3_is_given_some_file_and_every_changed_one(machine: Machine, servers: 
     assert machine.shell("cat dist/back") == "2\n"
 
 
-def test_ssh_copies_some_file_by_its_very_name(machine: Machine, servers: ActionServers) -> None:
+def test_ssh_copy_treats_file_names_literally(machine: Machine, servers: ActionServers) -> None:
     there, name = {"host": servers.host, "user": "root"}, "-a[1] *{b,c}\\'$x é"
     machine.shell("mkdir -p dist/empty")
     assert machine.run("Copy by SSH", **there, source="dist", target="/srv").has_failed_with("no file to copy")
@@ -241,7 +241,7 @@ def test_ssh_copies_some_file_by_its_very_name(machine: Machine, servers: Action
     machine.output("Clone Repository", repo=f"root@{servers.host}:/srv/work/private.git", login="key")
 
 
-def test_statements_reach_a_database_as_they_were_written(machine: Machine, servers: ActionServers) -> None:
+def test_sql_statements_reach_the_database_unchanged(machine: Machine, servers: ActionServers) -> None:
     there = {"host": servers.host, "user": "ada"}
     assert machine.output("Run SQL on MySQL", **there, sql="select hex('\r\n') a", format="tabs") == "a\n0D0A\n"
     machine.write("bad.sql", "select nothing;")
@@ -323,14 +323,14 @@ async def test_sql_runs_on_mysql(run: Runner, servers: ActionServers) -> None:
     assert (state, "MYSQL_PWD is not set" in err) == ("failed", True)
 
 
-async def test_a_port_is_waited_for(run: Runner, servers: ActionServers) -> None:
+async def test_wait_for_port_succeeds_only_if_the_port_is_open(run: Runner, servers: ActionServers) -> None:
     state, out, _ = await run(step("Wait for Port", host=servers.host, port=5432))
     assert (state, out.startswith("port 5432 of ")) == ("succeeded", True)
     state, _, err = await run(step("Wait for Port", host=servers.host, port=1, seconds=1))
     assert (state, "nothing listens on port 1 of" in err) == ("failed", True)
 
 
-async def test_json_is_checked_by_its_syntax_and_by_a_schema(run: Runner) -> None:
+async def test_validate_json_checks_syntax_and_schema(run: Runner) -> None:
     making = """
       mkdir -p data/below
       echo '{"id": 1}' >data/one.json; echo '{"id": "1"}' >'data/below/[1].json'
@@ -354,7 +354,7 @@ async def test_json_is_checked_by_its_syntax_and_by_a_schema(run: Runner) -> Non
     ]
 
 
-async def test_csv_is_checked_by_its_columns_and_values(run: Runner) -> None:
+async def test_validate_csv_checks_columns_and_values(run: Runner) -> None:
     making = """
       printf 'id;name\\n1;Ada\\n2;"Bo\\nb"\\n' >good.csv
       printf 'id;name\\n1;Ada\\n1;\\n2\\n' >bad.csv
@@ -417,8 +417,8 @@ async def test_files_are_fetched_packed_and_read_by_scripts(run: Runner, servers
     assert sent["body"] == {"text": HOSTILE}
 
 
-async def test_large_tools_are_called_with_what_was_given(run: Runner) -> None:
-    """Programs of their names stand in for them, and print how they were called."""
+async def test_external_tools_get_the_right_arguments(run: Runner) -> None:
+    """Stubs with the same names replace the tools and print their arguments."""
     arguments = ["A=b $(id)", 'C=\'", "\\n\n']
     password = "cGFzczp3b3JkIG9mIHRoZSB0ZXN0cw"
     done = await run(
@@ -447,7 +447,7 @@ async def test_large_tools_are_called_with_what_was_given(run: Runner) -> None:
     ]
 
 
-async def test_no_image_is_built_whose_files_would_go_into_the_workspace(run: Runner) -> None:
+async def test_image_build_that_copies_into_the_workspace_is_rejected(run: Runner) -> None:
     making = """
       printf 'FROM a AS b\\nWORKDIR /workspace\\nCOPY . .\\n' >Dockerfile
       printf 'FROM a\\nWORKDIR /workspace\\nCOPY --from=b a /a\\n' >>Dockerfile

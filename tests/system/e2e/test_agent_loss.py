@@ -1,4 +1,6 @@
-"""Agents that are killed in the middle of their containers: taken up again in time, tried elsewhere if not."""
+"""End-to-end tests of agents that die while containers run: a prompt restart adopts them, or tasks are retried
+elsewhere.
+"""
 
 from __future__ import annotations
 
@@ -36,17 +38,15 @@ pytestmark = [pytest.mark.engine]
 
 COUNT = nightly.seeds(4, 10)
 SLOTS = ("--slots", str(COUNT), "--cpus", "8", "--memory", "4Gi", "--stop-grace", "1s")
-#: Long enough for an agent that is alive on a slow machine, with so many containers to start.
+#: Long enough for a live agent to start this many containers on a slow machine.
 LEASE = "10s"
 COUNTS = {"name": "Counting", "image": "busybox", "retry": 0, "run": COUNTING}
-#: The first attempt waits to be let go, whoever tries it again does not.
+#: The first attempt waits until the test releases it. Later attempts finish immediately.
 STAYING = COUNTS | {"run": f"[ $PISTAGE_ATTEMPT = 1 ] || exec echo again; {COUNTING}"}
 
 
 @pytest.mark.nightly("tests/system/agent/test_crash.py")
-async def test_an_agent_killed_in_the_middle_of_its_containers_adopts_all_and_runs_none_twice(
-    tmp_path: Path, engine: Any
-) -> None:
+async def test_killed_agent_adopts_all_containers_and_runs_none_twice(tmp_path: Path, engine: Any) -> None:
     async with (
         a_fleet(tmp_path, socket=engine.socket) as (fleet, api),
         the_engine(engine.socket, is_followed=True) as docker,
@@ -58,15 +58,16 @@ async def test_an_agent_killed_in_the_middle_of_its_containers_adopts_all_and_ru
         def happened(action: str) -> list[str]:
             return docker.happened(action, "pistage.cluster", fleet.cluster_id)
 
-        await until(lambda: len(happened("start")) > COUNT // 3)  # the others are made, or assigned, or not even that
+        # The others are only created, only assigned, or still queued.
+        await until(lambda: len(happened("start")) > COUNT // 3)
         fleet.kill("d1")
         fleet.again("d1")
         await until(lambda: len(happened("start")) == COUNT)
-        fleet.start_agent(*SLOTS, name="d2", runtime="docker")  # there would be room elsewhere
+        fleet.start_agent(*SLOTS, name="d2", runtime="docker")  # a second agent has capacity for retries
         await connected(api, "d2")
         await let_end(docker, *run_ids[:2])
         fleet.kill("d1")
-        await let_end(docker, *run_ids[2:5])  # while nobody looks
+        await let_end(docker, *run_ids[2:5])  # while the agent is down
         fleet.again("d1")
         await connected(api, "d1")
         await let_end(docker, *run_ids[5:])
@@ -80,15 +81,13 @@ async def test_an_agent_killed_in_the_middle_of_its_containers_adopts_all_and_ru
             assert (step["stdout_bytes"], step["stdout_sha256"]) == (len(output), hashlib.sha256(output).hexdigest())
             containers.add(step["container"])
         assert len(containers) == COUNT
-        await until(lambda: len(happened("destroy")) == COUNT)  # which the engine tells last
+        await until(lambda: len(happened("destroy")) == COUNT)  # the engine's last event for a container
         for action in ("create", "start", "die"):
             assert sorted(Counter(happened(action)).values()) == [1] * COUNT, action
         await none_left(docker, fleet.cluster_id)
 
 
-async def test_what_a_dead_agent_ran_is_done_elsewhere_and_what_it_comes_back_with_is_refused(
-    tmp_path: Path, engine: Any
-) -> None:
+async def test_tasks_of_a_dead_agent_are_retried_and_its_results_rejected(tmp_path: Path, engine: Any) -> None:
     flags = ("--lease", LEASE, "--heartbeat", "500ms")
     async with (
         a_fleet(tmp_path, master_flags=flags, socket=engine.socket) as (fleet, api),
@@ -101,8 +100,9 @@ async def test_what_a_dead_agent_ran_is_done_elsewhere_and_what_it_comes_back_wi
         run_ids = await submit_batch(api, STAYING, [{}] * COUNT)
         await until(lambda: len(docker.happened("start", "pistage.agent", dead)) == COUNT)
         fleet.kill("d1")
-        await let_end(docker, *run_ids[::2])  # before their agent is lost, or after; the others run on
-        fleet.start_agent(*SLOTS, name="d2", runtime="host")  # on the same engine, it would remove them as orphans
+        await let_end(docker, *run_ids[::2])  # before or after their agent is declared lost; the others continue
+        # On the same engine, this agent would remove them as orphans.
+        fleet.start_agent(*SLOTS, name="d2", runtime="host")
         runs = await all_ended(api, run_ids)
         for run in runs:
             first, second = attempts_of(run)
@@ -131,9 +131,7 @@ async def test_what_a_dead_agent_ran_is_done_elsewhere_and_what_it_comes_back_wi
 
 
 @pytest.mark.nightly("tests/system/agent/session/test_lease.py")
-async def test_an_agent_that_stood_still_for_longer_than_its_lease_gives_up_what_went_on_elsewhere(
-    tmp_path: Path, engine: Any
-) -> None:
+async def test_agent_suspended_beyond_its_lease_abandons_reassigned_tasks(tmp_path: Path, engine: Any) -> None:
     flags = ("--lease", LEASE, "--heartbeat", "500ms")
     async with (
         a_fleet(tmp_path, master_flags=flags, socket=engine.socket) as (fleet, api),
@@ -146,7 +144,7 @@ async def test_an_agent_that_stood_still_for_longer_than_its_lease_gives_up_what
         await until(lambda: len(docker.happened("start", "pistage.agent", still)) == COUNT)
         with stopped(fleet.running["d1"]):
             fleet.start_agent(*SLOTS, name="d2", runtime="docker")
-            await let_end(docker, *run_ids[::2])  # it has results to tell
+            await let_end(docker, *run_ids[::2])  # the suspended agent will have results to report
             runs = await all_ended(api, run_ids)
         await none_left(docker, fleet.cluster_id)
         await connected(api, "d1", "d2")
@@ -159,7 +157,7 @@ async def test_an_agent_that_stood_still_for_longer_than_its_lease_gives_up_what
             )
 
 
-async def test_what_a_drained_agent_runs_is_gone_before_it_is_begun_elsewhere(tmp_path: Path, engine: Any) -> None:
+async def test_drained_task_is_removed_before_it_starts_elsewhere(tmp_path: Path, engine: Any) -> None:
     async with (
         a_fleet(tmp_path, socket=engine.socket) as (fleet, api),
         the_engine(engine.socket, is_followed=True) as docker,
@@ -188,7 +186,7 @@ async def test_what_a_drained_agent_runs_is_gone_before_it_is_begun_elsewhere(tm
 
 @contextmanager
 def stopped(process: subprocess.Popen[bytes]) -> Iterator[None]:
-    """As if its machine had been suspended."""
+    """Pause the process, as if its machine were suspended."""
     process.send_signal(signal.SIGSTOP)
     try:
         yield
@@ -197,7 +195,7 @@ def stopped(process: subprocess.Popen[bytes]) -> Iterator[None]:
 
 
 async def late_results(api: Api, agent_id: str, runs: list[dict[str, Any]]) -> set[str]:
-    """Tell, as the agent that was lost, that each first attempt succeeded after all; those that are refused."""
+    """Report, as the lost agent, that each first attempt succeeded, and return the IDs of the rejected attempts."""
     at = wire.now_ms()
     result = Result(state=State.SUCCEEDED, exit_code=0)
     async with an_agent(api, agent_id, incarnation="late") as (ghost, _):
@@ -207,7 +205,7 @@ async def late_results(api: Api, agent_id: str, runs: list[dict[str, Any]]) -> s
 
 
 class foreign_containers:  # noqa: N801 - used as a context manager is
-    """What somebody else started on the engine, with labels much like ours; the ids of what runs."""
+    """A context manager that starts unrelated containers with labels similar to Pistage's, and returns their IDs."""
 
     def __init__(self, docker: EngineClient, fleet: Fleet) -> None:
         self._docker = docker
@@ -234,7 +232,7 @@ class foreign_containers:  # noqa: N801 - used as a context manager is
 
 
 async def none_left(docker: EngineClient, cluster_id: str) -> None:
-    """No container of the cluster is on the engine; agents remove them just after the end of their runs."""
+    """Wait until the engine has no container of the cluster. Agents remove them just after their runs finish."""
 
     async def is_clean() -> bool:
         return not await docker.containers(f"pistage.cluster={cluster_id}")

@@ -1,4 +1,6 @@
-"""Three masters with TLS and an archive lose all disks, and come back by the commands of the manual."""
+"""End-to-end test of disaster recovery: three masters with TLS and an archive are restored with the manual's
+commands.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,9 @@ USE = {"name": "Use", "secrets": {"TOKEN": "token"}, "run": 'test "$TOKEN" = "of
 
 
 class Site(Processes):
-    """Masters as `cluster init` configures them, an agent that joins by a line, and the manual's commands for them."""
+    """Masters configured by `cluster init`, an agent that uses a join token, and the manual's commands adapted to
+    them.
+    """
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -56,7 +60,7 @@ class Site(Processes):
         return out.decode()
 
     def of_manual(self, command: str, master: str = "master-1") -> list[str]:
-        """The first command of the manual's section on backups that matches, for this site."""
+        """Return the first matching command from the manual's backup section, adapted to this site."""
         section = (ROOT / "docs/operations/backup.md").read_text(encoding="utf-8").partition("## Back up")[2]
         found = re.search(rf"pistage ({command}[^&#\n`]*)", "".join(re.findall(r"```.*?```", section, re.DOTALL)))
         assert found is not None, command
@@ -70,7 +74,10 @@ class Site(Processes):
         return shlex.split(re.sub("|".join(places), lambda place: str(places[place[0]]), found[1]))
 
     async def until_voting(self, count: int) -> None:
-        """The command is asked only when all masters listen: before that it would take the CPU that they need."""
+        """Wait until the cluster has a leader and `count` voters.
+
+        The status command runs only once all masters listen, because earlier it would take CPU time that they need.
+        """
 
         async def do_all_listen() -> bool:
             for name, port in zip(MASTERS, self.ports, strict=True):
@@ -109,7 +116,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
         print(f"--- {name}\n{site.log_of(name)[-3000:]}")
 
 
-async def test_three_masters_lose_all_disks_and_come_back_by_the_manual(site: Site, tmp_path: Path) -> None:
+async def test_cluster_is_restored_by_the_manual_after_losing_all_disks(site: Site, tmp_path: Path) -> None:
     await site.configure()
     for name in MASTERS:
         site.serve(name)
@@ -120,7 +127,7 @@ async def test_three_masters_lose_all_disks_and_come_back_by_the_manual(site: Si
     await site.ask("secret", "set", "token", stdin=b"of all disks")
     await site.run(BUILD | {"env": {"FIRST": "1"}})
     await until(lambda: len(list(tmp_path.glob("master-*/logs/*/*.sealed"))) == 3)
-    while not any(tmp_path.glob("master-*/logs/*/*.stub")):  # a master looks after the archive when it starts
+    while not any(tmp_path.glob("master-*/logs/*/*.stub")):  # a master archives logs when it starts
         for name in MASTERS:
             site.kill(name)
             site.serve(name)
@@ -149,5 +156,5 @@ async def test_three_masters_lose_all_disks_and_come_back_by_the_manual(site: Si
     blocks = {path.name for path in tmp_path.glob("master-1/files/*/*")}
     await until(lambda: {path.name for path in tmp_path.glob("master-[23]/files/*/*")} == blocks)
     await until(lambda: len(list(tmp_path.glob("master-[23]/logs/*/index"))) >= 4)
-    site.kill("master-1")  # the others have got everything from it
+    site.kill("master-1")  # the other masters have replicated all its data
     await site.assert_whole()

@@ -1,6 +1,6 @@
-"""The autoscaling recipe serves a burst from zero back to zero, while agents and the leader are killed.
+"""End-to-end test of the autoscaling recipe: a burst scales from zero and back while agents and the leader are killed.
 
-The oracle is what the steps and the machines write down themselves.
+The results are checked against files that the steps and the machines write themselves.
 """
 
 import os
@@ -34,7 +34,7 @@ exec {shlex.join(program.PISTAGE)} serve --role agent --runtime host --allow-hos
 
 
 def machines_in(directory):
-    """The process ids and the exit codes of the agents, by name."""
+    """Return the agents' process IDs and exit codes, by name."""
     log = (directory / "scaler.log").read_text()
     return (dict(re.findall(rf"agent=(\S+) {words}(-?\d+)", log)) for words in ("started pid=", "exited with "))
 
@@ -60,7 +60,7 @@ def scaling(fleet):
             print((fleet.directory / "scaler.log").read_text()[-6000:])
 
 
-async def test_one_task_agents_serve_a_burst_and_leave_nothing(tmp_path):
+async def test_single_use_agents_serve_a_burst_and_scale_back_to_zero(tmp_path):
     def written(name):
         return [tuple(line.split()) for line in (tmp_path / name).read_text().splitlines()]
 

@@ -1,4 +1,4 @@
-"""A year of a schedule is backfilled by real processes while the leader is killed. The steps themselves tell."""
+"""End-to-end test of backfilling a year of a schedule while leaders are killed. The steps record their own dates."""
 
 from datetime import UTC, date, datetime, time, timedelta
 from pathlib import Path
@@ -11,7 +11,7 @@ from tests.support.chaos.group import Shape, a_group, until
 
 PATH = "/api/v1/schedules/Orders"
 BERLIN = ZoneInfo("Europe/Berlin")
-# The first of June, which lies between the two kills, lasts until the regular run has ended.
+# The run for June 1, which falls between the two kills, lasts until the regular run has finished.
 TEXT = """
 name: Orders
 image: busybox
@@ -26,13 +26,15 @@ run: |
 
 
 def line_of(day: date, at: time) -> str:
-    """The first copy of a time that the clocks show twice, and 03:00 for one that they skip."""
+    """Return the expected line for a day, using the first occurrence of a repeated time and 03:00 for a skipped
+    time.
+    """
     shown = datetime.combine(day, at, BERLIN).astimezone(UTC).astimezone(BERLIN)
     return f"{day} {(shown if shown.hour == at.hour else shown.replace(minute=0, second=0)).isoformat()}"
 
 
 @pytest.mark.nightly("tests/system/master/triggers/test_backfills_over_time.py")
-async def test_a_year_runs_in_order_beside_the_regular_run_although_two_leaders_are_killed(tmp_path: Path) -> None:
+async def test_year_long_backfill_runs_in_order_despite_leader_kills(tmp_path: Path) -> None:
     loaded = tmp_path / "loaded"
     loaded.touch()
     async with a_group(tmp_path, Shape(agents=1)) as group:
@@ -55,6 +57,6 @@ async def test_a_year_runs_in_order_beside_the_regular_run_although_two_leaders_
     assert (shown["backfill"]["state"], shown["backfill"]["succeeded"]) == ("finished", 365)
     days = [date(2025, 1, 1) + timedelta(days=number) for number in range(365)]
     assert loaded.read_text().splitlines() == [line_of(day, due.time()) for day in days]
-    # The schedule catches up on nothing, so a late time would be `missed`.
+    # The schedule has no catch-up, so a delayed occurrence would be `missed`.
     assert (shown["last"]["outcome"], shown["last"]["run"]["state"]) == ("ran", "succeeded")
     assert (tmp_path / "regular").read_text() == f"{due.date()} {due.isoformat()}\n"

@@ -1,4 +1,4 @@
-"""The state is kept elsewhere, and comes back: out of a snapshot, or out of the one master that is left."""
+"""End-to-end tests of restoring a cluster from a snapshot or from its only surviving master."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.e2e.processes import until
 
 
 async def joins_all(masters: Masters, ask: Asking, names: list[str], voters: int) -> None:
-    """Each of these joins the group of those who run, and votes in the end."""
+    """Join each named master to the running cluster, and wait until the cluster has `voters` voters."""
     for name in names:
         code, said = await masters.offline("join", name, "--replace")
         assert code == 0, said
@@ -20,7 +20,7 @@ async def joins_all(masters: Masters, ask: Asking, names: list[str], voters: int
 
 
 @pytest.mark.nightly("tests/system/e2e/test_all_disks_lost.py")
-async def test_a_snapshot_taken_under_load_is_the_beginning_of_a_new_group(tmp_path: Path) -> None:
+async def test_snapshot_taken_under_load_restores_into_a_new_raft_group(tmp_path: Path) -> None:
     async with a_group(tmp_path) as (masters, ask):
         await ask.submit(50)
         saved = set(ask.submitted)
@@ -32,7 +32,7 @@ async def test_a_snapshot_taken_under_load_is_the_beginning_of_a_new_group(tmp_p
         assert sorted(path.name for path in masters.directory.glob("*backup*")) == ["state.backup"]
         for name in masters.founders:
             masters.kill(name)
-        ask.submitted = saved  # what came after the snapshot is not in it
+        ask.submitted = saved  # runs submitted after the snapshot are not in it
         fresh = masters.add()
         code, told = await masters.offline("restore", fresh, "state.backup")
         assert code == 0, told
@@ -46,7 +46,7 @@ async def test_a_snapshot_taken_under_load_is_the_beginning_of_a_new_group(tmp_p
         await ask.all_is_there(4)
 
 
-async def test_the_one_that_is_left_goes_on_alone_and_the_old_group_cannot_talk_to_it(tmp_path: Path) -> None:
+async def test_sole_survivor_recovers_and_rejects_the_old_masters(tmp_path: Path) -> None:
     async with a_group(tmp_path) as (masters, ask):
         await ask.submit(50)
         await ask.all_is_there()
@@ -63,7 +63,7 @@ async def test_the_one_that_is_left_goes_on_alone_and_the_old_group_cannot_talk_
         assert (after["cluster_id"], after["group_id"] == before["group_id"]) == (before["cluster_id"], False)
         assert after["node"] not in {master["id"] for master in before["masters"]}
         await ask.submit(20, "m1")
-        # Those that were thought lost come up again: not one of them gets through to the new group.
+        # The masters that were presumed lost return. None of them can reach the new Raft group.
         masters.serve("m2")
         await until(lambda: "belongs to another cluster" in masters.log_of("m2"))
         view = await ask.cluster("m1")

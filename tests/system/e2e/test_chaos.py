@@ -1,4 +1,4 @@
-"""Masters and agents killed again and again under a stream of submissions: each run is there once, whole, run once."""
+"""Chaos test: masters and agents are killed repeatedly during submissions, and every run must execute exactly once."""
 
 import asyncio
 import json
@@ -38,7 +38,9 @@ EXPECTED = "".join([f"a{n}\n" for n in range(1, 11)] + [f"b{n}\n" for n in range
 
 
 async def submit_all(api: Api) -> list[str]:
-    """Ids of the runs; a submission that is not answered is made again under its key."""
+    """Submit the runs and return their IDs. A submission without a response is retried with the same idempotency
+    key.
+    """
     made: list[str] = []
     while len(made) < RUNS:
         key = {"Idempotency-Key": f"chaos-{len(made)}"}
@@ -47,7 +49,7 @@ async def submit_all(api: Api) -> list[str]:
         except (aiohttp.ClientError, TimeoutError):
             status, run = 503, None
         assert status in {200, 201, 503}, run
-        if status == 503:  # it is killed, or does not lead yet
+        if status == 503:  # the master is down or is not the leader yet
             await asyncio.sleep(0.2)
         else:
             made.append(run["id"])
@@ -66,7 +68,7 @@ async def kill_at_random(owned: Processes, api: Api, chance: random.Random, flag
             owned.start_master()
         if "agent" in victims:
             owned.start_agent(*flags)
-        await until(lambda: has_agent(api))  # to kill a process that still imports would show nothing
+        await until(lambda: has_agent(api))  # killing a process that is still importing would prove nothing
 
 
 def states_of(run: dict[str, Any]) -> list[str]:
@@ -76,7 +78,9 @@ def states_of(run: dict[str, Any]) -> list[str]:
 @pytest.mark.parametrize("runtime", ["docker", *nightly.only("oci")])
 @pytest.mark.parametrize("seed", [1])
 @pytest.mark.nightly("tests/system/e2e/test_recovery.py")
-async def test_nothing_is_lost_doubled_or_left_behind(tmp_path: Path, engine: Engine, seed: int, runtime: str) -> None:
+async def test_random_kills_cause_no_lost_or_duplicate_runs(
+    tmp_path: Path, engine: Engine, seed: int, runtime: str
+) -> None:
     flags = (*SLOTS, *(oci_flags() if runtime == "oci" else ()))
     async with a_cluster(tmp_path, agent_flags=flags) as (owned, api), leaving_nothing(tmp_path / "agent"):
         made, _ = await asyncio.gather(submit_all(api), kill_at_random(owned, api, random.Random(seed), flags))

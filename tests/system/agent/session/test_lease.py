@@ -1,4 +1,6 @@
-"""The lease: an agent stops its work if no master answers, whatever its clock does."""
+"""Tests of the agent's lease: the agent stops its tasks if no master responds in time, even across suspends and
+restarts.
+"""
 
 import asyncio
 import json
@@ -33,7 +35,7 @@ def a_lease(directory: Path, clock: Clock, ends: list[Expiry], *, boot: str = "t
     return Lease(directory / "lease", ends.append, now=clock, boot=lambda: boot)
 
 
-def test_a_lease_runs_from_when_the_answered_heartbeat_was_sent(tmp_path: Path) -> None:
+def test_lease_starts_when_the_acknowledged_heartbeat_was_sent(tmp_path: Path) -> None:
     clock, ends = Clock(), []
     lease = a_lease(tmp_path, clock, ends)
     lease.check()
@@ -48,11 +50,11 @@ def test_a_lease_runs_from_when_the_answered_heartbeat_was_sent(tmp_path: Path) 
     assert ends == [Expiry(unanswered_s=20.5, grace_s=2.0)]
 
 
-def test_an_answer_after_the_lease_expired_is_too_late(tmp_path: Path) -> None:
+def test_response_after_expiry_does_not_save_the_lease(tmp_path: Path) -> None:
     clock, ends = Clock(), []
     lease = a_lease(tmp_path, clock, ends)
     lease.renew(1000.0, length_s=20.0)
-    clock.at = 1100.0  # the machine slept; then its heart beat, and was answered
+    clock.at = 1100.0  # the machine was suspended, and then a heartbeat was acknowledged
     lease.renew(1099.0)
     assert [end.unanswered_s for end in ends] == [100.0]
     assert ends[0].grace_s < 0
@@ -60,7 +62,7 @@ def test_an_answer_after_the_lease_expired_is_too_late(tmp_path: Path) -> None:
     assert len(ends) == 1
 
 
-def test_an_old_answer_does_not_shorten_the_lease(tmp_path: Path) -> None:
+def test_stale_response_does_not_shorten_the_lease(tmp_path: Path) -> None:
     clock, ends = Clock(1010.0), []
     lease = a_lease(tmp_path, clock, ends)
     lease.renew(1010.0, length_s=20.0)
@@ -70,7 +72,7 @@ def test_an_old_answer_does_not_shorten_the_lease(tmp_path: Path) -> None:
     assert ends == []
 
 
-def test_a_lease_survives_the_agent_but_not_a_reboot(tmp_path: Path) -> None:
+def test_lease_survives_an_agent_restart_but_not_a_reboot(tmp_path: Path) -> None:
     clock, ends = Clock(), []
     a_lease(tmp_path, clock, ends).renew(1000.0, length_s=20.0)
     clock.at = 1021.0
@@ -106,7 +108,7 @@ BEATING = "trap '' TERM; echo >> {beat}; echo on; while :; do echo >> {beat}; sl
 
 
 async def until_still(beat: Path, timeout_s: float) -> None:
-    """Until nothing writes to `beat` any more: for a second, for a busy machine may keep a writer from it for less."""
+    """Wait until `beat` has not grown for a second. A busy machine may stall a live writer for a shorter time."""
     async with asyncio.timeout(timeout_s):
         sizes = [-1]
         while len(sizes) < 5 or len(set(sizes[-5:])) > 1:
@@ -114,7 +116,7 @@ async def until_still(beat: Path, timeout_s: float) -> None:
             await asyncio.sleep(0.25)
 
 
-async def test_without_a_master_work_is_stopped_when_the_lease_ends_and_said_to_be_lost(
+async def test_tasks_are_stopped_and_lost_when_the_lease_expires(
     master: FakeMaster, start_agent: StartAgent, tmp_path: Path
 ) -> None:
     master.lease_s = 3.0
@@ -138,11 +140,13 @@ async def test_without_a_master_work_is_stopped_when_the_lease_ends_and_said_to_
     master.check_output(stubborn.attempt_id)
 
 
-async def test_all_output_of_a_command_that_ended_before_the_lease_is_kept(
+async def test_command_that_exited_before_lease_expiry_loses_no_logs(
     master: FakeMaster, start_agent: StartAgent, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("pistage.agent.runtimes.process.child._WIDE_PIPE_BYTES", limits.MIB)  # it holds all of it
-    monkeypatch.setattr("pistage.agent.runtimes.process.child._PIPE_BYTES", 2)  # from the first read, however small
+    # The pipe holds all the output.
+    monkeypatch.setattr("pistage.agent.runtimes.process.child._WIDE_PIPE_BYTES", limits.MIB)
+    # Widen the pipe from the first read, however small.
+    monkeypatch.setattr("pistage.agent.runtimes.process.child._PIPE_BYTES", 2)
     master.lease_s = 5.0
     agent = await start_agent("host")
     agent._outbox._bytes_max = 64 * limits.KIB
@@ -171,7 +175,7 @@ async def test_all_output_of_a_command_that_ended_before_the_lease_is_kept(
     assert len(master.stdout(assign.attempt_id)) == 900_003
 
 
-async def test_a_master_that_answers_all_but_heartbeats_has_no_quorum(
+async def test_lease_expires_if_a_connected_master_ignores_heartbeats(
     master: FakeMaster, start_agent: StartAgent
 ) -> None:
     master.lease_s = 3.0
@@ -189,7 +193,7 @@ async def test_a_master_that_answers_all_but_heartbeats_has_no_quorum(
 async def test_an_attempt_that_ended_before_the_lease_expired_keeps_its_result(
     master: FakeMaster, start_agent: StartAgent, tmp_path: Path
 ) -> None:
-    master.lease_s = 6.0  # the command ends within it
+    master.lease_s = 6.0  # the command exits within the lease
     agent = await start_agent("host")
     go = tmp_path / "go"
     assign = await master.assign(task(script(f"echo on; while [ ! -e {go} ]; do sleep 0.02; done; echo off; exit 7")))
@@ -204,9 +208,7 @@ async def test_an_attempt_that_ended_before_the_lease_expired_keeps_its_result(
     assert master.stdout(assign.attempt_id) == b"on\noff\n"
 
 
-async def test_an_agent_that_stood_still_for_a_lease_ends_its_work_before_it_is_answered_again(
-    master: FakeMaster, tmp_path: Path
-) -> None:
+async def test_agent_suspended_beyond_its_lease_stops_its_tasks(master: FakeMaster, tmp_path: Path) -> None:
     master.lease_s = 3.0
     settings: dict[str, object] = {
         "data_dir": tmp_path / "agent",
@@ -221,18 +223,18 @@ async def test_an_agent_that_stood_still_for_a_lease_ends_its_work_before_it_is_
         await master.until(lambda: b"on" in master.stdout(assign.attempt_id))
         assert process._process is not None
         os.kill(process._process.pid, signal.SIGSTOP)
-        await asyncio.sleep(4.0)  # the standstill itself
+        await asyncio.sleep(4.0)  # longer than the lease
         os.kill(process._process.pid, signal.SIGCONT)
         end = await master.finished(assign, timeout_s=60)
         assert end.result.state is State.LOST
         assert "no master answered for" in end.result.reason
-        # It is itself again: what comes now is done.
+        # The agent has recovered and runs new tasks.
         assert (await master.run(task(script("true")))).result.state is State.SUCCEEDED
 
 
 @pytest.mark.engine
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own process", "exec"])
-async def test_an_agent_killed_and_started_without_a_master_ends_adopted_containers_in_time(
+async def test_agent_restarted_without_a_master_enforces_the_old_lease(
     master: FakeMaster, tmp_path: Path, engine: str, is_shared: bool
 ) -> None:
     master.lease_s = 6.0
@@ -257,7 +259,7 @@ async def test_an_agent_killed_and_started_without_a_master_ends_adopted_contain
 
 
 @pytest.mark.engine
-async def test_a_container_that_ignores_signals_is_killed_soon_after_the_lease(
+async def test_container_ignoring_sigterm_is_killed_soon_after_lease_expiry(
     master: FakeMaster, start_agent: StartAgent, engine: str
 ) -> None:
     master.lease_s = 4.0

@@ -1,4 +1,4 @@
-"""`pistage debug` as a process, on a real terminal and on pipes."""
+"""Tests of `pistage debug` as a real process, on a pseudo-terminal and on pipes."""
 
 import fcntl
 import os
@@ -20,7 +20,7 @@ from tests.support.waiting import until
 
 
 class AtTerminal:
-    """A verb whose controlling terminal is a new one."""
+    """A CLI command that runs with a new pseudo-terminal as its controlling terminal."""
 
     def __init__(self, environ: Mapping[str, str], *words: str) -> None:
         self.keys, self.theirs = os.openpty()
@@ -45,7 +45,7 @@ class AtTerminal:
         await until(is_shown)
 
     async def exit_code(self) -> int:
-        """Its terminal must be as it was."""
+        """Wait for the command, assert that it restored the terminal modes, and return its exit code."""
         await until(lambda: self.process.poll() is not None)
         assert termios.tcgetattr(self.theirs) == self.modes
         return self.process.returncode
@@ -66,13 +66,13 @@ def at_terminal(environ: Mapping[str, str], *words: str) -> Iterator[AtTerminal]
 
 @pytest.fixture
 async def environ(tmp_path: Path) -> AsyncIterator[dict[str, str]]:
-    """For a cluster in which Waits#1 runs."""
+    """Yield the environment variables for a cluster in which Waits#1 is running."""
     async with a_master(tmp_path / "master") as api, at_work(api, tmp_path):
         own = {"PISTAGE_SERVER": api.url, "PISTAGE_TOKEN": TOKEN, "TERM": "vt100", "HOME": str(tmp_path)}
         yield {name: value for name, value in os.environ.items() if not name.startswith("PISTAGE_")} | own
 
 
-async def test_a_terminal_passes_size_keys_and_code_and_is_always_restored(environ: dict[str, str]) -> None:
+async def test_terminal_relays_size_keys_and_exit_code_then_is_restored(environ: dict[str, str]) -> None:
     with at_terminal(environ, "debug", "Waits#1") as verb:
         await verb.shows(b"runs as the agent's user on the agent's machine")
         await verb.shows(b"main vt100 24 91", after=b"PS1='[$?] '; echo $PISTAGE_TASK $TERM $(stty size)\n")
@@ -96,7 +96,7 @@ async def test_a_terminal_passes_size_keys_and_code_and_is_always_restored(envir
         assert await verb.exit_code() == 2
 
 
-async def test_a_command_has_three_exact_streams_and_the_run_shows_the_mark(environ: dict[str, str]) -> None:
+async def test_piped_command_has_exact_streams_and_marks_the_run_debugged(environ: dict[str, str]) -> None:
     data = bytes(range(256)) * 4_000
     words = ["debug", "Waits#1/main", "--", "sh", "-c", r"cat; printf 'a\r\n\033' >&2; exit 9"]
     assert await program.call(words, environ, stdin=data) == (9, data, b"a\r\n\x1b")

@@ -1,4 +1,4 @@
-"""`init` and `example`: definitions to begin with, that run as they are written and never replace a file."""
+"""Tests of `pistage init` and `pistage example`, which write working starter pipelines and never overwrite a file."""
 
 import json
 import subprocess
@@ -13,9 +13,7 @@ from pistage.core.definition import ActionText, lint, make_plan
 from pistage.predefined import example, examples, predefined_actions
 
 
-def test_init_writes_a_pipeline_that_needs_nothing_and_says_what_to_do_next(
-    capsys: pytest.CaptureFixture[str], tmp_path: Path
-) -> None:
+def test_init_writes_a_self_contained_pipeline(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert execute(["init", str(tmp_path / "new" / "one")]) == 0
     file = tmp_path / "new" / "one" / "pipeline.yaml"
     found = lint(file.read_text(encoding="utf-8"), actions=None)
@@ -23,7 +21,7 @@ def test_init_writes_a_pipeline_that_needs_nothing_and_says_what_to_do_next(
     assert f"pistage run {file}" in capsys.readouterr().err
 
 
-def test_the_schema_that_init_tells_of_lets_its_pipeline_through(
+def test_pipeline_from_init_matches_the_schema(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -35,7 +33,7 @@ def test_the_schema_that_init_tells_of_lets_its_pipeline_through(
     Draft202012Validator(json.loads(capsys.readouterr().out)).validate(yaml.safe_load(text))
 
 
-def test_init_writes_here_unless_it_is_told_where(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_init_defaults_to_the_current_directory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
     assert execute(["init"]) == 0
     assert [file.name for file in tmp_path.iterdir()] == ["pipeline.yaml"]
@@ -48,7 +46,7 @@ def test_init_writes_here_unless_it_is_told_where(monkeypatch: pytest.MonkeyPatc
         (["example", "copy", "demo", "pipeline.yaml"], "pistage example copy demo FILE"),
     ],
 )
-def test_a_file_that_is_there_stays_as_it_is(
+def test_existing_file_is_not_overwritten(
     argv: list[str], way_out: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -60,7 +58,7 @@ def test_a_file_that_is_there_stays_as_it_is(
     assert way_out in said
 
 
-def test_a_directory_that_cannot_be_made_is_told_as_such(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_init_reports_a_directory_that_cannot_be_created(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     assert execute(["init", str(tmp_path / "file" / "below")]) == 2
     assert "Not a directory" in capsys.readouterr().err
@@ -88,15 +86,13 @@ def test_an_example_is_copied_under_its_own_name_unless_another_is_given(
     assert (tmp_path / written).read_text() == next(one.text for one in examples() if one.name == words[0])
 
 
-def test_an_example_that_is_not_there_is_told_with_the_one_that_was_meant(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_example_suggests_a_similar_name(capsys: pytest.CaptureFixture[str]) -> None:
     assert execute(["example", "show", "dema"]) == 5
     assert "did you mean 'demo'?" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("before", "parts"), [("HEAD~1", ["web"]), ("HEAD", []), ("", ["api", "web"])])
-def test_the_example_for_a_large_repository_finds_what_has_changed(
-    before: str, parts: list[str], tmp_path: Path
-) -> None:
+def test_monorepo_example_finds_the_changed_directories(before: str, parts: list[str], tmp_path: Path) -> None:
     source, outputs = tmp_path / "source", tmp_path / "outputs"
     outputs.mkdir()
     git = ["git", "-C", str(source), "-c", "user.name=a", "-c", "user.email=a@b"]

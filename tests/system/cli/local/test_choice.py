@@ -1,4 +1,4 @@
-"""Which runtime a run without an engine takes, and what `doctor` says about `oci`."""
+"""Tests of which runtime a local run chooses without a Docker engine, and of the `oci` checks in `pistage doctor`."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def no_engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="module")
 def archives() -> str:
-    """Of a wider scope than `no_engine`, since they come from the engine."""
+    """Return the image archives. They come from the engine, so this fixture has a wider scope than `no_engine`."""
     return ",".join(engine_images()["image_archives"])
 
 
@@ -40,14 +40,14 @@ async def chosen(directory: Path) -> RuntimeChoice:
     return await choose_runtime(None, home=LocalDataDir(directory))
 
 
-async def test_without_a_registry_it_is_the_sandbox_and_the_note_says_why(tmp_path: Path) -> None:
+async def test_sandbox_is_chosen_with_a_note_if_no_registry_is_reachable(tmp_path: Path) -> None:
     choice = await chosen(tmp_path)
     assert choice.runtime == "sandbox"
     assert "no engine answers at" in choice.note
     assert "oci: alpine:3 cannot be pulled from http://127.0.0.1:" in choice.note
 
 
-async def test_a_silent_registry_is_waited_for_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unresponsive_registry_is_probed_only_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setenv("PISTAGE_REGISTRY_MIRRORS", f"docker.io=http://127.0.0.1:{silent.getsockname()[1]}")
         first = await chosen(tmp_path)
@@ -58,7 +58,7 @@ async def test_a_silent_registry_is_waited_for_once(tmp_path: Path, monkeypatch:
             silent.accept()
 
 
-async def test_it_is_oci_once_the_image_can_be_had_and_stays_so_without_the_registry(
+async def test_oci_is_chosen_for_good_once_the_image_is_available(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.cli.local.oci_probes._REGISTRY_S", 120.0)  # the machine may be busy
@@ -73,14 +73,14 @@ async def test_it_is_oci_once_the_image_can_be_had_and_stays_so_without_the_regi
     assert await chosen(tmp_path) == choice
 
 
-async def test_it_is_the_sandbox_for_a_mount_that_has_the_data_directory(tmp_path: Path) -> None:
+async def test_sandbox_is_chosen_if_a_mount_contains_the_data_directory(tmp_path: Path) -> None:
     choice = await choose_runtime(None, home=LocalDataDir(tmp_path / "data"), open_paths=[str(tmp_path)])
     assert choice.runtime == "sandbox"
     assert f"oci: cannot mount {tmp_path}: it contains the runtime's data" in choice.note
 
 
 @pytest.mark.engine
-def test_a_user_who_names_no_runtime_is_refused_nothing_that_the_sandbox_runs(tmp_path: Path, archives: str) -> None:
+def test_automatically_chosen_oci_accepts_whatever_the_sandbox_runs(tmp_path: Path, archives: str) -> None:
     text = """
 name: Modest
 image: 'nonroot:1'
@@ -98,7 +98,7 @@ run: echo "I am $(id -u)"
         assert said in done.stderr
 
 
-def test_a_full_disk_is_named_as_the_reason_why_oci_does_not_start(tmp_path: Path) -> None:
+def test_full_disk_is_reported_when_oci_cannot_start(tmp_path: Path) -> None:
     fill = 'mount -t tmpfs -o size=1m small "$0"; head -c 2000000 /dev/zero >"$0/ballast" || exec "$@"'
     (agent := LocalDataDir(tmp_path).agent_dir).mkdir()
     (agent / "oci").mkdir()
@@ -110,7 +110,7 @@ def test_a_full_disk_is_named_as_the_reason_why_oci_does_not_start(tmp_path: Pat
     assert "hint: free space there" in done.stderr
 
 
-def test_doctor_tells_a_user_what_oci_lacks_and_leaves_nothing(tmp_path: Path) -> None:
+def test_doctor_lists_missing_oci_features_without_leaving_files(tmp_path: Path) -> None:
     home = tmp_path / "home"
     words = [*as_ordinary_user(home, has_subordinate_ids=False, has_tun=False), *PISTAGE, "doctor", "-o", "json"]
     environ = {name: os.environ[name] for name in ("PATH", "DOCKER_HOST")}

@@ -1,4 +1,4 @@
-"""`doctor` changes nothing on the machine."""
+"""Tests that `pistage doctor` changes nothing on the machine."""
 
 import json
 import os
@@ -19,7 +19,7 @@ needs_oci = pytest.mark.skipif(os.geteuid() != 0 or not find_programs(), reason=
 
 @pytest.fixture(scope="module")
 def engine() -> str:
-    """Of a wider scope than the fixture that clears the environment."""
+    """Return the engine's address. This fixture has a wider scope than the one that clears the environment."""
     return require_engine()
 
 
@@ -28,7 +28,7 @@ def files_in(top: Path) -> dict[Path, bytes | None]:
 
 
 @needs_oci
-async def test_it_finds_an_image_for_oci_and_leaves_all_directories_as_they_were(tmp_path: Path) -> None:
+async def test_oci_image_check_leaves_all_directories_unchanged(tmp_path: Path) -> None:
     places = {name: tmp_path / name for name in ("HOME", "TMPDIR", "PISTAGE_DATA_DIR")}
     for place in places.values():
         place.mkdir()
@@ -44,7 +44,7 @@ async def test_it_finds_an_image_for_oci_and_leaves_all_directories_as_they_were
 
 
 @needs_oci
-def test_it_starts_no_container_where_that_would_move_processes(
+def test_no_container_is_started_if_it_would_move_cgroup_processes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("pistage.agent.runtimes.oci.cgroups.would_move_processes", lambda: True)
@@ -54,9 +54,9 @@ def test_it_starts_no_container_where_that_would_move_processes(
 
 
 @pytest.mark.engine
-async def test_the_engine_finds_an_image_without_pulling_it(engine: str) -> None:
+async def test_docker_image_check_does_not_pull_the_image(engine: str) -> None:
     async with FakeRegistry.serving() as registry:
         there = registry.push("small", [Layer.of(entry("file"))])
-        for _ in range(2):  # the second time the engine would have it
+        for _ in range(2):  # a pull would show in the second check
             assert (await probes.probe_image(there, engine)).reason == "available in the registry"
         assert not (await probes.probe_image(f"{registry.address}/missing", engine)).is_usable

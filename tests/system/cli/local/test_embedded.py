@@ -1,4 +1,4 @@
-"""`run`, `dev` and `serve` as real processes, with steps as plain processes."""
+"""Tests of `pistage run`, `dev` and `serve` as real processes, with steps that run without containers."""
 
 import contextlib
 import json
@@ -30,7 +30,7 @@ HELD = "name: Held\nimage: alpine\nretry: 0\nrun: while [ ! -e {gate} ]; do slee
 
 
 class Shell:
-    """Runs `pistage` as a user with a home of her own would."""
+    """Runs `pistage` as a user would, in a temporary home directory."""
 
     def __init__(self, home: Path, capture: pytest.CaptureFixture[bytes]) -> None:
         self.home, self._capture = home, capture
@@ -53,7 +53,7 @@ class Shell:
         return done
 
     def inside(self, *argv: str, code: int = 0) -> subprocess.CompletedProcess[bytes]:
-        """The same in this process, for a command that only prepares a test or looks at its result."""
+        """Run a command in this process. Use it for commands that only set up a test or inspect its result."""
         with mock.patch.dict(os.environ, self.env, clear=True), contextlib.chdir(self.home):
             done = subprocess.CompletedProcess(argv, execute(argv), *self._capture.readouterr())
         assert done.returncode == code, done.stderr.decode()
@@ -76,7 +76,7 @@ class Shell:
         return name
 
     def held(self, name: str = "held.yaml") -> str:
-        """A definition whose step waits until `gate` is made."""
+        """Write a pipeline file whose step waits until the file `gate` exists."""
         return self.file(name, HELD.format(gate=self.home / "gate"))
 
     def open_gate(self) -> None:
@@ -93,7 +93,7 @@ def shell(tmp_path: Path, capsysbinary: pytest.CaptureFixture[bytes]) -> Iterato
 
 
 def wait_for(process: subprocess.Popen[bytes], text: str) -> str:
-    """Read stderr up to the line that holds `text`; all that was read."""
+    """Read stderr up to the line that contains `text`, and return everything read."""
     assert process.stderr is not None
     read = ""
     while text not in read:
@@ -103,7 +103,7 @@ def wait_for(process: subprocess.Popen[bytes], text: str) -> str:
     return read
 
 
-def test_a_one_command_run_needs_nothing_and_leaves_what_can_be_looked_at(shell: Shell) -> None:
+def test_local_run_needs_no_setup_and_can_be_inspected_afterwards(shell: Shell) -> None:
     done = shell("run", "--runtime", "host", shell.file("demo.yaml", DEMO))
     assert sorted(done.stdout.decode().splitlines()) == [
         "first/say | hello",
@@ -120,7 +120,7 @@ def test_a_one_command_run_needs_nothing_and_leaves_what_can_be_looked_at(shell:
     assert shell.inside("logs", "Demo#2", code=5).stdout == b""
 
 
-def test_a_failing_run_is_1_and_a_wrong_document_is_2_with_its_place(shell: Shell) -> None:
+def test_failed_run_exits_1_and_invalid_pipeline_exits_2(shell: Shell) -> None:
     failing = shell.file("failing.yaml", "name: F\nretry: 0\nrun: exit 7\n")
     done = shell("run", "--runtime", "host", failing, code=1)
     assert b"7" in done.stderr
@@ -147,7 +147,7 @@ def test_a_second_run_joins_the_cluster_of_the_first(shell: Shell) -> None:
 GATED = "name: Gated\napprove: {message: Go?, inputs: {to: }}\nrun: echo to $APPROVAL_TO\n"
 
 
-def test_a_run_that_waits_for_an_approval_says_what_to_type_in_another_terminal(shell: Shell) -> None:
+def test_run_waiting_for_approval_prints_the_approve_command(shell: Shell) -> None:
     run = shell.start("run", "--runtime", "host", shell.file("gated.yaml", GATED))
     command = "pistage approve 'Gated#1/main'"
     assert "Go?" in wait_for(run, command)
@@ -160,7 +160,7 @@ def test_a_run_that_waits_for_an_approval_says_what_to_type_in_another_terminal(
     assert b"with to = prod" in shell.inside("show", "Gated#1").stdout
 
 
-def test_a_run_that_was_left_waiting_for_an_approval_holds_up_no_other(shell: Shell) -> None:
+def test_abandoned_run_waiting_for_approval_blocks_no_other_run(shell: Shell) -> None:
     left = shell.start("run", "--wait", "--runtime", "host", shell.file("gated.yaml", GATED))
     wait_for(left, "pistage approve")
     left.kill()
@@ -170,14 +170,14 @@ def test_a_run_that_was_left_waiting_for_an_approval_holds_up_no_other(shell: Sh
     assert b"Gated#1/main is rejected" in shell.inside("approve", "Gated#1/main", "--reject").stderr
 
 
-def test_a_run_that_this_machine_can_never_take_says_why_and_is_6(shell: Shell) -> None:
+def test_run_that_this_machine_cannot_schedule_exits_6(shell: Shell) -> None:
     shell.file("gpu.yaml", "name: Gpu\nimage: alpine\nrun: 'true'\nagent: gpu=true\n")
     done = shell("run", "--runtime", "host", "gpu.yaml", code=6)
     assert b"task main: waits: " in done.stderr and b"label gpu=true is missing" in done.stderr
     assert json.loads(shell.inside("show", "Gpu#1", "-o", "json").stdout)["state"] == "cancelled"
 
 
-def test_docker_that_was_asked_for_and_is_not_there_is_said_at_once(shell: Shell) -> None:
+def test_explicit_docker_runtime_without_an_engine_fails_immediately(shell: Shell) -> None:
     done = shell("run", "--runtime", "docker", shell.file("demo.yaml", DEMO), code=7)
     assert b"error: --runtime docker: no engine answers at unix:///" in done.stderr
     assert b"queued" not in done.stderr
@@ -203,7 +203,7 @@ def test_an_interrupted_embedded_run_is_cancelled(shell: Shell) -> None:
     assert json.loads(shell.inside("show", "Held#1", "-o", "json").stdout)["state"] == "cancelled"
 
 
-def test_a_run_whose_cluster_was_killed_is_taken_up_by_the_next_one(shell: Shell) -> None:
+def test_run_of_a_killed_cluster_is_taken_over_by_the_next_cluster(shell: Shell) -> None:
     run = shell.start("run", "--runtime", "host", shell.held())
     wait_for(run, "step main")
     run.kill()
@@ -215,7 +215,7 @@ def test_a_run_whose_cluster_was_killed_is_taken_up_by_the_next_one(shell: Shell
     assert {run["state"] for run in json.loads(shell.inside("ps", "-o", "json").stdout)} <= {"succeeded", "lost"}
 
 
-def test_a_reader_that_goes_away_is_no_failure_to_shout_about(shell: Shell) -> None:
+def test_closed_pipe_exits_141_without_a_bug_report(shell: Shell) -> None:
     shell.inside("run", "--runtime", "host", shell.file("seq.yaml", "name: Seq\nimage: a\nrun: seq 300000\n"))
     logs = shell.start("logs", "Seq#1")
     assert logs.stdout is not None
@@ -227,7 +227,7 @@ def test_a_reader_that_goes_away_is_no_failure_to_shout_about(shell: Shell) -> N
     assert b"bug of Pistage" not in err
 
 
-def test_dev_is_found_by_the_other_verbs_and_stops_cleanly(shell: Shell) -> None:
+def test_other_commands_find_a_running_dev_cluster(shell: Shell) -> None:
     shell.env["PISTAGE_LISTEN"] = "127.0.0.1:0"  # the usual port may be taken here
     dev = shell.start("dev", "--runtime", "host")
     link = wait_for(dev, "/login#").split("open ")[-1].split("/login#")
@@ -254,7 +254,7 @@ def test_dev_is_found_by_the_other_verbs_and_stops_cleanly(shell: Shell) -> None
     assert not (shell.home / ".local/share/pistage/endpoint.json").exists()
 
 
-def test_a_mounted_directory_is_open_to_a_running_dev_until_it_ends(shell: Shell) -> None:
+def test_mount_permission_lasts_only_until_dev_stops(shell: Shell) -> None:
     doctor = subprocess.run(
         [sys.executable, "-m", "pistage", "doctor", "-o", "json"], env=shell.env, capture_output=True, check=False
     )
@@ -274,7 +274,7 @@ def test_a_mounted_directory_is_open_to_a_running_dev_until_it_ends(shell: Shell
         dev.communicate(timeout=240)
 
 
-def test_a_dev_that_is_put_to_sleep_does_not_give_up_its_own_work(shell: Shell) -> None:
+def test_dev_lease_is_long_enough_to_survive_a_suspend(shell: Shell) -> None:
     dev = shell.start("dev", "--runtime", "host", "--listen", "127.0.0.1:0")
     wait_for(dev, "everything else")
     detached = shell("run", "--detach", shell.held())
@@ -286,7 +286,7 @@ def test_a_dev_that_is_put_to_sleep_does_not_give_up_its_own_work(shell: Shell) 
     assert shell("wait", "Held#1").stdout == b"Held#1 succeeded\n"
 
 
-def test_a_token_is_asked_for_and_a_wrong_one_is_4(shell: Shell) -> None:
+def test_missing_or_wrong_token_exits_4(shell: Shell) -> None:
     dev = shell.start("dev", "--runtime", "host", "--listen", "127.0.0.1:0", "--token", "right")
     url = wait_for(dev, "everything else").split("pistage dev: ")[1].split(",")[0]
     assert shell("ps", "--server", url, "--token", "right").returncode == 0
@@ -294,8 +294,8 @@ def test_a_token_is_asked_for_and_a_wrong_one_is_4(shell: Shell) -> None:
         shell("ps", "--server", url, *argv, code=4)
 
 
-def test_logs_go_on_byte_for_byte_when_the_master_is_killed_and_started_again(shell: Shell) -> None:
-    """kill -9 in the middle of a stream: the same CLI process prints what came before and after it, once."""
+def test_followed_logs_are_exact_across_a_master_restart(shell: Shell) -> None:
+    """The master gets SIGKILL mid-stream. One CLI process prints the lines from before and after exactly once."""
     token = shell.file("token", "a token")
     master_argv = ["serve", "--role", "master", "--token-file", token, "--data-dir", "m"]
     master = shell.start(*master_argv, "--listen", "127.0.0.1:0")
@@ -337,7 +337,7 @@ def test_logs_go_on_byte_for_byte_when_the_master_is_killed_and_started_again(sh
         assert process.returncode == 0
 
 
-def test_the_demo_prints_from_its_first_line_on_and_ends(shell: Shell) -> None:
+def test_demo_prints_from_its_first_line_and_exits(shell: Shell) -> None:
     dev = shell.start("dev", "--demo", "--exit", "--runtime", "host", "--listen", "127.0.0.1:0")
     assert dev.stdout is not None
     assert b"hello" in dev.stdout.readline()
@@ -345,7 +345,7 @@ def test_the_demo_prints_from_its_first_line_on_and_ends(shell: Shell) -> None:
     assert dev.returncode == 0
 
 
-def test_a_guest_whose_cluster_is_interrupted_says_how_to_go_on_and_holds_nobody_up(shell: Shell) -> None:
+def test_run_that_joined_an_interrupted_cluster_explains_how_to_resume(shell: Shell) -> None:
     first = shell.start("run", "--runtime", "host", shell.held())
     wait_for(first, "step main")
     second = shell.start("run", shell.held("other.yaml"))
@@ -359,7 +359,7 @@ def test_a_guest_whose_cluster_is_interrupted_says_how_to_go_on_and_holds_nobody
     assert json.loads(shell.inside("ps", "--limit", "1", "-o", "json").stdout)[0]["state"] == "running"
 
 
-def test_a_full_disk_under_stdout_is_no_bug_of_ours(shell: Shell) -> None:
+def test_full_disk_on_stdout_is_not_reported_as_a_bug(shell: Shell) -> None:
     shell.inside("run", "--runtime", "host", shell.file("demo.yaml", DEMO))
     with Path("/dev/full").open("wb") as full:
         done = subprocess.run(

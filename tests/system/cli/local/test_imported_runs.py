@@ -1,4 +1,4 @@
-"""`pistage import`, and runs of what it writes, with steps as plain processes."""
+"""Tests that pipelines converted by `pistage import` behave like their originals when run on the `host` runtime."""
 
 import os
 import re
@@ -35,7 +35,7 @@ def seen_in(printed: str) -> list[str]:
     return sorted(re.findall(r"(?m)(?:^|\| )saw (.*)", printed))
 
 
-def test_a_workflow_runs_as_it_would_at_github(call: Call) -> None:
+def test_imported_workflow_behaves_as_on_github(call: Call) -> None:
     Path(".github/workflows/ci.yml").write_text(GITHUB)
     code, printed = call("import")
     assert code == 0 and "dropped: 'test' with runs-on windows-latest" in printed, printed
@@ -44,14 +44,14 @@ def test_a_workflow_runs_as_it_would_at_github(call: Call) -> None:
     assert (code, seen_in(printed)) == (1, sorted([*expected, "full full", "a  b"])), printed
 
 
-def test_a_pipeline_runs_as_it_would_at_gitlab(call: Call) -> None:
+def test_imported_pipeline_behaves_as_on_gitlab(call: Call) -> None:
     Path(".gitlab-ci.yml").write_text(GITLAB)
     assert call("import")[0] == 0
     code, printed = call("run", *HOST)
     assert (code, seen_in(printed)) == (1, ["after alone", "before main before main tracked", "the failure"]), printed
 
 
-def test_a_line_of_a_crontab_runs_as_it_would_in_cron(call: Call) -> None:
+def test_imported_crontab_line_behaves_as_in_cron(call: Call) -> None:
     Path("mine").write_text(CRONTAB)
     Path("system").write_text("@daily nobody-else true\n")
     assert call("import", "mine")[0] == call("import", "--system", "system")[0] == 0
@@ -61,7 +61,7 @@ def test_a_line_of_a_crontab_runs_as_it_would_in_cron(call: Call) -> None:
     assert code == 1 and "an agent that runs as nobody-else" in printed
 
 
-def test_nothing_is_overwritten_and_a_todo_does_not_run(call: Call) -> None:
+def test_import_never_overwrites_and_its_todos_block_the_run(call: Call) -> None:
     Path(".github/workflows/a.yml").write_text(workflow("{uses: a/b@v1}, {run: 'echo ${{ secrets.KEY }}'}"))
     code, printed = call("import")
     assert code == 1 and "a.yml:3: todo: 'a/b'" in printed and "pistage secret set key" in printed

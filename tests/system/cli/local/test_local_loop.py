@@ -1,4 +1,6 @@
-"""The loop in a working tree: names of runs and caches, partial runs, resuming with edits, and failed tests."""
+"""Tests of local development in a working tree: run and cache names, partial runs, resuming with edits, and test
+reports.
+"""
 
 import asyncio
 import json
@@ -17,7 +19,7 @@ from tests.support.waiting import until
 
 
 class Laptop:
-    """A `pistage dev` with steps as plain processes, and commands that run in this process."""
+    """A developer's machine: `pistage dev` on the `host` runtime, with CLI commands that run in this process."""
 
     def __init__(self, home: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
         self._home, self._monkeypatch, self._capsys = home, monkeypatch, capsys
@@ -54,7 +56,7 @@ def laptop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captu
         dev.wait(120)
 
 
-def test_trees_have_names_and_caches_of_their_own_and_short_names_still_work(laptop: Laptop) -> None:
+def test_each_working_tree_has_its_own_run_names_and_caches(laptop: Laptop) -> None:
     cached = (
         "cache: {paths: [kept], key: k}\nrun: mkdir -p kept; touch kept/$(cat me); echo $PISTAGE_RUN_NAME $(ls kept).\n"
     )
@@ -72,7 +74,7 @@ def test_trees_have_names_and_caches_of_their_own_and_short_names_still_work(lap
     assert [laptop.json("cache", "rm", name)["count"] for name in ("shop/CI", "CI")] == [1, 2]
 
 
-def test_a_partial_run_has_what_it_needs_and_is_no_result_of_its_pipeline(laptop: Laptop) -> None:
+def test_partial_run_includes_dependencies_but_is_no_pipeline_result(laptop: Laptop) -> None:
     tasks = """
 notify: {url: 'http://127.0.0.1:1/', on: [succeeded]}
 tasks:
@@ -105,7 +107,7 @@ tasks:
     assert [one["started_by"]["name"] for one in laptop.json("ps", "--name", "Next")] == ["shop/CI#4"]
 
 
-def test_a_resume_brings_in_edits_and_keeps_what_steps_made(laptop: Laptop) -> None:
+def test_resume_applies_edits_without_losing_files_from_steps(laptop: Laptop) -> None:
     steps = """
 tasks:
   main:
@@ -141,7 +143,7 @@ tasks:
     assert laptop.json("cache", "ls") == []
 
 
-def test_show_names_failed_tests_as_text_and_has_the_coverage(laptop: Laptop) -> None:
+def test_show_lists_failed_tests_and_coverage(laptop: Laptop) -> None:
     cases = "".join(f'<testcase name="t{at}&#10;x"><failure message="2 != 3"/></testcase>' for at in range(12))
     files = {"j.xml": f"<testsuite>{cases}</testsuite>", "lcov.info": "SF:a\nDA:1,1\nDA:2,0\nend_of_record\n"}
     laptop.tree("shop", "reports: {junit: j.xml, coverage: lcov.info}\nrun: |\n  sh -c '\n  exit 1'\n", files)
@@ -151,7 +153,7 @@ def test_show_names_failed_tests_as_text_and_has_the_coverage(laptop: Laptop) ->
     assert "coverage 50% (1 of 2 lines)" in said
 
 
-def test_results_are_reused_by_the_files_as_they_are_and_why_names_an_edit(laptop: Laptop) -> None:
+def test_reuse_follows_uncommitted_edits(laptop: Laptop) -> None:
     top = laptop.tree("shop", "reuse: {paths: [api]}\nrun: ls -A; cat api/a", {"api/a": "one", "web/w": ""})
     (top / "api/link").symlink_to("a")
     (top / os.fsdecode(b"api/\xff")).touch(0o755)
@@ -177,8 +179,8 @@ def test_results_are_reused_by_the_files_as_they_are_and_why_names_an_edit(lapto
     assert "its result was removed" in reason()
 
 
-def test_an_edit_between_the_key_and_the_checkout_leaves_no_result(laptop: Laptop, tmp_path: Path) -> None:
-    """The second job of the matrix has its key already when the first edits the tree."""
+def test_edit_between_reuse_key_and_checkout_stores_no_result(laptop: Laptop, tmp_path: Path) -> None:
+    """The second matrix job already has its reuse key when the first job edits the tree."""
     job = f"matrix: {{n: [1, 2]}}, max_parallel: 1, run: 'cat a; echo new >{tmp_path}/shop/a'"
     top = laptop.tree("shop", f"tasks:\n  test: {{reuse: true, {job}}}", {"a": "old\n"})
     laptop.says("run")

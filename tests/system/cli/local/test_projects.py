@@ -20,9 +20,9 @@ from tests.support.git.server import WorkingTree
 
 pytestmark = [pytest.mark.engine, pytest.mark.nightly("tests/integration/cli/local/test_init_templates.py")]
 
-ENGINE = os.environ.get("DOCKER_HOST", "")  # each test begins without it
+ENGINE = os.environ.get("DOCKER_HOST", "")  # read at import, because a fixture clears it for each test
 Call = Callable[..., tuple[int, str]]
-#: The official images that the files must name, and the real image that stands for each.
+#: The official images that the generated files must name, with the local test image that replaces each.
 IMAGES = {
     "python:3.13": "python",
     "python:3.11": "python",
@@ -66,7 +66,7 @@ def write_pipeline(verb: str, project: Project, call: Call, image: str = "") -> 
 
 
 def run(project: Project, call: Call, runtime: str, *, is_broken: bool) -> str:
-    """Run the pipeline, check that it ends as it should and why, and return what it printed."""
+    """Run the pipeline, assert that it has the expected result and reason, and return its output."""
     source = project.files[project.source]
     Path(project.source).write_text(source.replace("a + b", "a - b") if is_broken else source)
     code, printed = call("run", "--plain", "--runtime", runtime)
@@ -77,14 +77,14 @@ def run(project: Project, call: Call, runtime: str, *, is_broken: bool) -> str:
 
 
 @pytest.mark.parametrize("name", ["python", "node", "go", "c"])
-def test_the_file_of_init_blames_a_broken_test_and_keeps_its_cache(name: str, runtime: str, call: Call) -> None:
+def test_init_pipeline_reports_a_broken_test_and_stores_its_cache(name: str, runtime: str, call: Call) -> None:
     write_pipeline("init", PROJECTS[name], call)
     run_red_and_green(PROJECTS[name], call, runtime)
 
 
 @pytest.mark.parametrize("runtime", ["docker"], indirect=True)
 @pytest.mark.parametrize("marker", TOOLCHAINS)
-def test_every_other_template_of_init_does_so_too(marker: str, runtime: str, call: Call) -> None:
+def test_remaining_init_templates_fail_and_pass_with_the_code(marker: str, runtime: str, call: Call) -> None:
     assert {one.marker for one in STARTERS} - TOOLCHAINS.keys() == {"package.json", "go.mod", "poetry.lock"}
     require_engine(REAL_TOOLS)
     write_pipeline("init", TOOLCHAINS[marker], call, REAL_TOOLS)
@@ -92,7 +92,7 @@ def test_every_other_template_of_init_does_so_too(marker: str, runtime: str, cal
 
 
 def run_red_and_green(project: Project, call: Call, runtime: str) -> None:
-    # Red comes first: what the second run finds in the cache was stored by a run that failed.
+    # The failing run is first, so that the second run's cache hit proves that failed runs store their cache.
     for is_broken, cache, tests in ((True, "miss", "1 passed, 1 failed"), (False, "hit", "2 passed")):
         printed = run(project, call, runtime, is_broken=is_broken)
         assert not project.has_cache or set(re.findall(r"cache \w+-\w+: (hit|miss)", printed)) == {cache}, printed

@@ -1,4 +1,4 @@
-"""`pistage run` in working trees, as real processes, with steps as plain processes."""
+"""Tests of `pistage run` in Git working trees, as a real process on the `host` runtime."""
 
 import asyncio
 import os
@@ -37,7 +37,7 @@ def state_of(top: Path) -> dict[Path, tuple[int, int]]:
     return {path: (path.lstat().st_mtime_ns, path.lstat().st_size) for path in top.rglob("*")}
 
 
-async def test_it_runs_the_files_as_they_are_and_changes_none(tmp_path: Path) -> None:
+async def test_run_uses_uncommitted_files_without_changing_the_tree(tmp_path: Path) -> None:
     tree = WorkingTree(tmp_path / "tree")
     tree.commit({"tracked.txt": "old\n", ".gitignore": "ignored.txt\n", ".pistage/ci.yaml": CI, "sub/file": ""})
     failing = "name: First\non: push\nrun: exit 1\n"
@@ -61,7 +61,7 @@ async def test_it_runs_the_files_as_they_are_and_changes_none(tmp_path: Path) ->
     assert state_of(tree.directory) == before
 
 
-async def test_one_lasting_cluster_runs_the_files_of_each_tree(tmp_path: Path) -> None:
+async def test_one_dev_cluster_serves_several_working_trees(tmp_path: Path) -> None:
     environ = {"HOME": str(tmp_path), "PATH": os.environ["PATH"]}
     endpoint = tmp_path / ".local/share/pistage/endpoint.json"
     with (tmp_path / "log").open("wb") as log:

@@ -1,4 +1,4 @@
-"""Random five-field expressions fire at the same times as in cronsim, and as in a daemon that checks every minute."""
+"""Differential tests of cron expressions against cronsim and against a model daemon that checks every minute."""
 
 import random
 from datetime import UTC, datetime, timedelta
@@ -13,7 +13,8 @@ from tests.support import nightly
 from tests.support.core.cron.clocks import instant
 from tests.support.core.cron.naive import changes, invented, walk
 
-#: With what is odd about the first four: half an hour; an hour less in Ramadan; change at midnight; a day left out.
+#: Time zones and years. The first four are unusual: a half-hour shift, a shift during Ramadan, a shift at midnight, and
+#: a skipped day.
 PLACES = [
     ("Australia/Lord_Howe", 2023),
     ("Africa/Casablanca", 2024),
@@ -23,8 +24,9 @@ PLACES = [
     ("America/New_York", 2025),
     ("Asia/Tehran", 2020),
 ]
-#: Where cronsim 2.8 and Debian's cron part for what has a star in the minute or hour: by half an hour it is thrown out
-#: of step until the next day, and where midnight does not exist it fires though the clock never showed 0 o'clock.
+#: Zones where cronsim 2.8 differs from Debian's cron for expressions with a star in the minute or hour. After a
+#: half-hour shift it is out of step until the next day, and where midnight does not exist it triggers although the
+#: clock never showed 00:00.
 CRONSIM_ERRS_IN = {"Australia/Lord_Howe", "America/Sao_Paulo", "Asia/Tehran"}
 KNOWN = [
     "* * * * *",
@@ -49,7 +51,7 @@ KNOWN = [
 
 
 def cronsim_times(text: str, zone: ZoneInfo, after: datetime, count: int) -> list[int]:
-    """What cronsim says up to 2199, as milliseconds, once where it says one instant for several skipped times."""
+    """Return cronsim's times up to 2199 in milliseconds, merging the duplicates that it gives for skipped times."""
     times: list[int] = []
     for when in CronSim(text, after.astimezone(zone)):
         if len(times) >= count or when.year > YEAR_LAST:
@@ -69,19 +71,19 @@ def compare_with_cronsim(rng: random.Random, rounds: int, count: int) -> None:
         name, year = rng.choice([*PLACES, ("UTC", 2026)])
         text, zone = invented(rng, is_sparse=rng.random() < 0.5), zone_named(name)
         after = datetime(year, 1, 1, tzinfo=UTC) + timedelta(minutes=rng.randrange(4 * 525_960))
-        if after.astimezone(zone).fold:  # cronsim forgets which of two hours it begins in
+        if after.astimezone(zone).fold:  # cronsim ignores which of two repeated hours it starts in
             continue
         if name in CRONSIM_ERRS_IN and parse_cron(text).is_wildcard:
             continue
         assert ours(text, zone, after, count) == cronsim_times(text, zone, after, count), (text, name, after)
 
 
-def test_random_expressions_fire_when_cronsim_says() -> None:
+def test_random_expressions_match_cronsim() -> None:
     compare_with_cronsim(random.Random(6), 150, 15)
 
 
 @pytest.mark.parametrize(("name", "year"), PLACES)
-def test_around_a_clock_change_everything_fires_as_with_cronsim_and_with_a_daemon(name: str, year: int) -> None:
+def test_times_around_clock_changes_match_cronsim_and_a_daemon(name: str, year: int) -> None:
     zone, rng = zone_named(name), random.Random(name)
     found = changes(zone, year, year + 1)
     assert found
@@ -95,7 +97,7 @@ def test_around_a_clock_change_everything_fires_as_with_cronsim_and_with_a_daemo
                 assert cronsim_times(text, zone, start - timedelta(seconds=1), len(times)) == times, (text, name)
 
 
-def test_six_fields_fire_when_cronsim_says_where_no_clock_changes() -> None:
+def test_six_field_expressions_match_cronsim_in_utc() -> None:
     rng, zone = random.Random(61), zone_named("UTC")
     for _ in range(60):
         text = f"{rng.choice(['0', '30', '*/20', '5,7', '*'])} {invented(rng)}"
@@ -103,12 +105,12 @@ def test_six_fields_fire_when_cronsim_says_where_no_clock_changes() -> None:
         assert ours(text, zone, after, 10) == cronsim_times(text, zone, after, 10), text
 
 
-def test_thousands_of_random_expressions_fire_when_cronsim_says() -> None:
+def test_thousands_of_random_expressions_match_cronsim() -> None:
     compare_with_cronsim(random.Random(7), nightly.seeds(1_000, 6_000), 25)
 
 
 @pytest.mark.parametrize(("name", "year"), nightly.sample(PLACES, every=7))
-def test_years_of_every_minute_fire_as_a_daemon_would(name: str, year: int) -> None:
+def test_whole_years_match_a_daemon_that_checks_every_minute(name: str, year: int) -> None:
     zone, rng = zone_named(name), random.Random(f"{name} of {year}")
     start, end = datetime(year, 1, 1, tzinfo=UTC), datetime(year + nightly.seeds(1, 4), 1, 1, tzinfo=UTC)
     texts = {*KNOWN[2:], *(invented(rng, is_sparse=True) for _ in range(60))}
@@ -117,7 +119,7 @@ def test_years_of_every_minute_fire_as_a_daemon_would(name: str, year: int) -> N
         assert list(times_between(parse_cron(text), zone, after_ms, until_ms, 10**7)) == times, (text, name)
 
 
-def test_cronsim_and_the_parser_refuse_the_same_fields() -> None:
+def test_parser_rejects_the_fields_that_cronsim_rejects() -> None:
     rng, refused = random.Random(62), 0
     for _ in range(600):
         fields = invented(rng).split()

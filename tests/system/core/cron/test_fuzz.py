@@ -1,4 +1,6 @@
-"""Random crontabs are refused, or parse to an expression whose next time is found fast."""
+"""Fuzz tests of the cron parser: a random string is rejected, or parses to an expression whose next time is found
+quickly.
+"""
 
 import random
 import time
@@ -9,7 +11,7 @@ from pistage.core.cron.local_times import days_in
 from tests.support import nightly
 from tests.support.core.cron.naive import invented
 
-TEXT_S_MAX = 10.0  # of our own CPU time: what takes longer hangs
+TEXT_S_MAX = 10.0  # CPU time of this process; anything slower counts as a hang
 ZONES = ["UTC", "Europe/Berlin", "Australia/Lord_Howe", "Pacific/Apia", "America/Sao_Paulo"]
 QUARTZ = [
     *("0 0 12 * * ?", "0 15 10 ? * 6L 2002-2199", "0 0/5 14,18 * * ?", "0 15 10 L-3W * ?", "0 0 0 LW 2 ?"),
@@ -23,7 +25,7 @@ PIECES = [
 
 
 def written(rng: random.Random) -> str:
-    """Garbage, or something sound with some of it changed, doubled, moved or left out."""
+    """Return garbage, or a valid expression with parts changed, duplicated, moved or deleted."""
     kind = rng.random()
     if kind < 0.15:
         return "".join(rng.choice(PIECES) for _ in range(rng.randrange(40)))
@@ -47,7 +49,7 @@ def written(rng: random.Random) -> str:
 
 
 def survives(rng: random.Random, rounds: int) -> tuple[int, int]:
-    """How many were taken and how many refused; anything else fails, and so does what takes long."""
+    """Parse random strings and return the numbers accepted and rejected. Fail on any other error or on a slow parse."""
     taken = refused = 0
     zones = [zone_named(name) for name in ZONES]
     for _ in range(rounds):

@@ -1,4 +1,4 @@
-"""Random schedules over long times."""
+"""Randomized tests of schedules over long periods, with every catch-up mode."""
 
 import random
 
@@ -12,7 +12,7 @@ MINUTE = 60_000
 
 
 @each("seed", range(40))
-def test_every_time_is_decided_exactly_once_in_any_mode(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_occurrence_is_run_or_counted_as_missed_exactly_once(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(schedules, "COUNTED_MAX", 10_000)
     chance = random.Random(seed)
     cron = chance.choice(["* * * * *", "*/7 * * * *", "0 * * * *", "*/20 * * * * *", "30 2 * * *", "0 3,17 29 * *"])

@@ -1,4 +1,4 @@
-"""Random documents, half broken and half invented, are planned or refused, and never crash."""
+"""Fuzz tests of pipeline files: mutated or generated files are planned or rejected, and never crash the planner."""
 
 import random
 import time
@@ -16,7 +16,7 @@ from tests.support.core.definition.wrong import ACTIONS, WRONG
 SOUND = [*sound().values(), *predefined_actions().values()]
 BASES = [*SOUND, *SOUND, *(w.text for w in WRONG if isinstance(w.text, str) and len(w.text) < 5000)]
 LIBRARY = library(predefined_actions() | seed_actions() | ACTIONS)
-SECONDS_MAX = 30  # of our own processor time: what is looked for is a document that takes minutes
+SECONDS_MAX = 30  # CPU time of this process; the aim is to catch files that take minutes
 
 TOKENS = [
     *"{}[]:,-#&*!|>'\"%@`?\\\n\t ",
@@ -142,7 +142,7 @@ def _flow(rng: random.Random, depth: int) -> str:
 
 
 def definition_invented(rng: random.Random, text: str) -> str:
-    """Sound at the top, so that what is below is reached."""
+    """Generate a pipeline file that is valid at the top level, so that the deeper checks are reached."""
     keys = rng.sample(KEYS, rng.randrange(5))
     extra = "".join(f"{key}: {_flow(rng, 2)}\n" for key in keys if key not in ("name", "uses", "run", "image"))
     steps = "".join(
@@ -165,7 +165,10 @@ RARE: list[Callable[[random.Random, str], str | bytes]] = [scalar_swollen, deepl
 
 
 def survives(text: str | bytes) -> bool:
-    """Whether the document made a plan; anything but a refusal fails the test, with the document in its message."""
+    """Return whether the file was planned.
+
+    Any error other than a rejection fails the test, with the file in the message.
+    """
     started = time.process_time()
     try:
         lint(text, actions=LIBRARY)
@@ -183,18 +186,18 @@ def survives(text: str | bytes) -> bool:
 
 
 @pytest.mark.parametrize("start", range(0, nightly.seeds(1_000, 10_000), 1000))
-def test_a_thousand_random_documents_are_planned_or_refused(start: int) -> None:
+def test_a_thousand_random_pipeline_files_are_planned_or_rejected(start: int) -> None:
     planned = sum(survives(document_of(number)) for number in range(start, start + 1000))
     assert planned > 20, "the mutations break everything: nothing beyond reading is tested"
 
 
-def test_two_hundred_random_documents_are_planned_or_refused() -> None:
+def test_two_hundred_random_pipeline_files_are_planned_or_rejected() -> None:
     for number in range(100_000, 100_200):
         survives(document_of(number))
 
 
 def document_of(number: int) -> str | bytes:
-    """Document `number`, the same on every machine."""
+    """Return the random pipeline file with this number, which is identical on every machine."""
     rng = random.Random(number)
     mutate = rng.choice(RARE) if number % 25 == 0 else rng.choice(MUTATIONS)
     text = mutate(rng, rng.choice(BASES) or "a")
@@ -203,7 +206,7 @@ def document_of(number: int) -> str | bytes:
     return text
 
 
-def test_every_truncation_of_an_example_is_planned_or_refused() -> None:
+def test_every_truncation_of_an_example_is_planned_or_rejected() -> None:
     text = example("build-and-test").text
     for end in range(0, len(text), 7):
         survives(text[:end])

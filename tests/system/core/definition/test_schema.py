@@ -1,6 +1,6 @@
-"""The JSON Schema of definitions says what `lint` says, as far as a schema can.
+"""Tests that the JSON Schema for pipeline files agrees with `lint`, as far as a schema can.
 
-It is held against every definition that is shipped or stands in a test, and against random edits of them.
+The inputs are all pipeline files that are shipped or appear in a test, and random edits of them.
 """
 
 import ast
@@ -30,7 +30,7 @@ from tests.support.paths import TESTS
 SCHEMA = definition_schema()
 VALIDATOR = Draft202012Validator(SCHEMA)
 ACTIONS = library(predefined_actions() | seed_actions())
-#: What is wrong with the shape of a document, which a schema can say; other codes are about what its values mean.
+#: Codes of structural errors, which a schema can detect. Other codes concern the meaning of values.
 OF_SHAPE = {
     "empty",
     "misplaced-key",
@@ -50,8 +50,8 @@ OF_SHAPE = {
     "unknown-key",
     "wrong-kind",
 }
-#: A schema cannot compute sizes and durations, nor know whether a word in `when` names a parameter; and an editor
-#: reads `.nan` as a number.
+#: Errors that a schema cannot detect. It cannot compute sizes and durations, or know whether a word in `when` names a
+#: parameter, and an editor reads `.nan` as a number.
 BEYOND = (
     "must be a duration up to 7d",
     "must be a size of at least 6m",
@@ -61,7 +61,7 @@ BEYOND = (
 
 
 def plain(node: Node | None) -> Any:
-    """A document as an editor has it."""
+    """Convert a document to the plain values that an editor would validate."""
     match node:
         case MapNode():
             return {key: plain(item) for key, item in node.entries.items()}
@@ -79,7 +79,7 @@ def plain(node: Node | None) -> Any:
 
 @cache
 def written() -> dict[str, str]:
-    """Definitions, and where they stand: shipped, or as a text in a test."""
+    """Return all pipeline files that are shipped or appear as a string in a test, each with its origin."""
     found = {text: name for name, text in {**sound(), **predefined_actions()}.items()}
     found |= dict.fromkeys(re.findall(r"(?ms)^```yaml\n(.*?)^```", TEXT), "the manual")
     found |= {wrong.text: wrong.name for wrong in WRONG if isinstance(wrong.text, str)}
@@ -92,7 +92,7 @@ def written() -> dict[str, str]:
 
 @cache
 def judged() -> tuple[tuple[str, Lint, bool], ...]:
-    """Each definition that can be read, what `lint` says, and whether the schema lets it through."""
+    """Return the origin, the `lint` result and the schema's verdict for each readable pipeline file."""
     found = []
     for text, where in written().items():
         document = read_document(text, LintReport())
@@ -105,24 +105,24 @@ def is_misshapen(found: Lint) -> bool:
     return any(error.code in OF_SHAPE and not any(words in error.message for words in BEYOND) for error in found.errors)
 
 
-def test_the_schema_of_definitions_is_valid_json_schema() -> None:
+def test_pipeline_schema_is_valid_json_schema() -> None:
     Draft202012Validator.check_schema(SCHEMA)
     assert json.loads(json.dumps(SCHEMA)) == SCHEMA
 
 
-def test_documents_without_findings_match_the_schema() -> None:
+def test_files_without_diagnostics_match_the_schema() -> None:
     fine = [(where, is_valid) for where, found, is_valid in judged() if not found.findings]
     assert len(fine) > 150
     assert [where for where, is_valid in fine if not is_valid] == []
 
 
-def test_documents_with_errors_of_form_do_not_match_the_schema() -> None:
+def test_files_with_structural_errors_do_not_match_the_schema() -> None:
     wrong = [(where, is_valid) for where, found, is_valid in judged() if is_misshapen(found)]
     assert len(wrong) > 100
     assert [where for where, is_valid in wrong if is_valid] == []
 
 
-def test_a_definition_may_say_where_its_schema_is() -> None:
+def test_pipeline_file_may_have_a_schema_key() -> None:
     for text in ('{"$schema": "schema.json", "name": "a", "image": "b", "run": "c"}', PIPELINE):
         assert lint(text, actions=None).findings == ()
         assert VALIDATOR.is_valid(json.loads(text))
@@ -157,14 +157,14 @@ KEYS = sorted({key for part in SCHEMA["$defs"].values() for key in part.get("pro
 
 
 def places(value: Any) -> Iterator[tuple[Any, Any]]:
-    """Every mapping and list below `value`, with each of its keys."""
+    """Yield every mapping and list in `value`, paired with each of its keys or indexes."""
     for key in list(value) if isinstance(value, dict) else range(len(value)) if isinstance(value, list) else ():
         yield value, key
         yield from places(value[key])
 
 
 def edited(document: Any, rng: random.Random) -> Any:
-    """A copy with one value replaced, one key taken out, added, or misspelt."""
+    """Return a copy with one value replaced, or one key removed, added or misspelled."""
     copy = json.loads(json.dumps(document))
     holder, key = rng.choice(list(places(copy)))
     match rng.randrange(4) if isinstance(holder, dict) else 0:
@@ -192,7 +192,7 @@ def test_the_schema_agrees_with_lint_after_random_edits(seed: int) -> None:
         assert not (is_valid and is_misshapen(found)), (text, list(map(str, found.errors)))
 
 
-def test_the_schema_takes_tasks_or_uses_but_not_both() -> None:
+def test_schema_accepts_tasks_or_uses_but_not_both() -> None:
     tasks = {"a": {"run": "x"}}
     assert VALIDATOR.is_valid({"name": "a", "tasks": tasks})
     assert VALIDATOR.is_valid({"name": "a", "uses": tasks})

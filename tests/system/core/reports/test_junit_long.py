@@ -1,4 +1,4 @@
-"""Random JUnit reports, read in pieces."""
+"""Randomized tests of reading JUnit reports in chunks."""
 
 import random
 from xml.sax.saxutils import escape, quoteattr
@@ -9,7 +9,7 @@ from tests.support.core.reports.reading import counts, read
 
 
 @pytest.mark.parametrize("seed", range(50))
-def test_random_reports_are_counted_in_pieces_of_any_size(seed: int) -> None:
+def test_random_reports_give_the_same_result_for_any_chunk_size(seed: int) -> None:
     rng = random.Random(seed)
     ends = [rng.choice(["passed", "failed", "skipped"]) for _ in range(rng.randrange(300))]
     bodies = {"passed": "<system-out>ok</system-out>", "skipped": "<skipped/>"}

@@ -1,4 +1,4 @@
-"""The summary of an attempt's reports is bounded, whatever they hold; tests that passed on a repeat are known by it."""
+"""Tests of the summary of an attempt's test reports: its contents, its size limit and the detection of flaky tests."""
 
 import json
 from typing import Any
@@ -11,7 +11,7 @@ from pistage.core.reports.junit import FAILURES_MAX
 
 
 def summary(*ends: str, text: str = "", coverage: str = "") -> dict[str, Any]:
-    """The summary of tests that are named by their place, and ended like this."""
+    """Return the summary of tests with these results. Each test is named after its position."""
     results, report = JUnitResults(), CoverageReport()
     bodies = {"failed": f"<failure message='{text}'>{text}</failure>", "skipped": "<skipped/>"}
     tests = "".join(f"<testcase name='t{n}{text}'>{bodies.get(end, '')}</testcase>" for n, end in enumerate(ends))
@@ -37,7 +37,7 @@ def test_a_summary_has_the_counts_and_the_coverage() -> None:
 
 
 @pytest.mark.parametrize("text", ["a" * 10_000, "日" * 10_000, "\\" * 10_000, "\n" * 10_000 + "x"])
-def test_a_summary_is_never_larger_than_a_master_keeps(text: str) -> None:
+def test_summary_never_exceeds_the_size_limit(text: str) -> None:
     made = summary(*["failed"] * 500, text=text)
     assert made["tests"]["failed"] == 500
     assert 0 < len(made["failures"]) <= FAILURES_MAX
@@ -54,7 +54,7 @@ def test_a_summary_is_never_larger_than_a_master_keeps(text: str) -> None:
         (["passed"], ["failed"], []),
     ],
 )
-def test_a_test_passed_on_a_repeat_if_it_ran_again_and_did_not_fail(
+def test_failed_test_is_flaky_only_if_it_reran_and_passed(
     first: list[str], second: list[str], repeated: list[str]
 ) -> None:
     assert passed_on_repeat([summary(*first)], summary(*second)) == repeated
@@ -62,7 +62,7 @@ def test_a_test_passed_on_a_repeat_if_it_ran_again_and_did_not_fail(
     assert passed_on_repeat([], summary(*second)) == []
 
 
-def test_a_summary_says_that_it_is_incomplete_even_without_a_test() -> None:
+def test_summary_without_tests_can_be_marked_incomplete() -> None:
     nothing = json.loads(summary_of(JUnitResults(is_incomplete=True), CoverageReport()))
     assert nothing["tests"] == {"passed": 0, "failed": 0, "skipped": 0, "time_s": 0.0, "is_incomplete": True}
     assert passed_on_repeat([summary("failed"), nothing], summary("passed")) == ["t0"]

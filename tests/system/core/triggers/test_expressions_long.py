@@ -1,4 +1,4 @@
-"""Random texts as expressions on a payload."""
+"""Fuzz tests of the expressions that select values from a webhook payload."""
 
 import random
 import string
@@ -8,7 +8,7 @@ from pistage.core.triggers.expressions import ExpressionError, find, parse_expre
 from tests.support.core.triggers.payloads import PAYLOAD
 
 
-def test_random_texts_parse_or_raise_an_expression_error() -> None:
+def test_random_strings_parse_or_raise_an_expression_error() -> None:
     rng = random.Random(6)
     alphabet = string.printable + "?.[]{}\"'é\ud800\0"
     pieces = ["ref", "commits", "[0]", "[1]", ".", "??", " ", '"x"', "null", "1e999", "-0", "{{", "__class__", "\\"]

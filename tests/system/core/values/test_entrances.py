@@ -1,4 +1,4 @@
-"""A value gives the same plan from every source, and random bytes never crash a reader."""
+"""Tests that a parameter value gives the same plan from every source, and that random bytes never crash a parser."""
 
 import json
 import random
@@ -16,7 +16,7 @@ from pistage.core.values.nodes import UnreadableError
 from pistage.core.values.parameters import from_stored, loads, read_parameters, to_stored, value_of_flag
 from pistage.core.values.text import NoTextError, decode_text
 
-#: Everything that a template can do with a value shows here.
+#: A pipeline file whose plan reveals everything that a template can do with a value.
 DOCUMENT = """
 name: a
 image: i
@@ -28,7 +28,7 @@ uses:
     - {run: echo, when: .x}
 with: {x: absent}
 """
-#: As plain scalars of YAML, spelled as people spell them.
+#: Plain YAML scalars, spelled as users would write them.
 SPELLED = (
     "false",
     "False",
@@ -75,7 +75,7 @@ SPELLED = (
 
 
 def entrances(spelled: str) -> dict[str, Callable[[], Any]]:
-    """What each makes of `x`, for a value that a plain scalar of YAML spells."""
+    """Return a function for each source of parameters that passes this plain YAML scalar as `x`."""
     value = value_of_flag(spelled)
     ways = {
         "flag": lambda: {"x": value},
@@ -92,7 +92,9 @@ def entrances(spelled: str) -> dict[str, Callable[[], Any]]:
 
 
 def _requested(parameters: dict[str, Any]) -> dict[str, Any]:
-    """Over HTTP: as an object, or as the text that stands for one."""
+    """Round-trip the parameters through an HTTP request, which sends them as an object or as a string that encodes
+    one.
+    """
     return read_parameters(loads(dumps({"with": to_request(parameters)}))["with"])
 
 
@@ -124,7 +126,7 @@ def test_an_input_of_type_string_keeps_the_spelling(spelled: str, written: str) 
         assert planned(given(), text.replace("DEFAULT", "none")) == [(written, None)]
 
 
-def test_random_values_survive_a_request_and_the_state() -> None:
+def test_random_values_round_trip_through_requests_and_storage() -> None:
     rng = random.Random(13)
     for _ in range(300):
         given = {f"x{number}": _value(rng, 3) for number in range(rng.randrange(4))}
@@ -154,7 +156,7 @@ def _value(rng: random.Random, depth: int) -> Any:
             return {f"k{number}": _value(rng, depth - 1) for number in range(rng.randrange(4))}
 
 
-def test_random_bytes_are_decoded_or_refused() -> None:
+def test_random_bytes_are_decoded_or_rejected() -> None:
     rng = random.Random(17)
     sound = [DOCUMENT.encode(), dumps({"a": [1, {"b": "c"}], "d": None}).encode(), "a: é\nb: [1, 2]\n".encode("utf-16")]
     signs = [*b"{}[]:,-#&*!|>'\"%@`?\\\n\t \0", *b"ab01"]

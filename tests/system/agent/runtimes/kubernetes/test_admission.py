@@ -1,4 +1,7 @@
-"""Namespaces that change pods: injected containers, LimitRanges, assigned ids, pull secrets. And drained nodes."""
+"""Tests of the `kubernetes` runtime on a real cluster whose admission control changes or rejects pods.
+
+They cover injected containers, LimitRanges, assigned user IDs, pull secrets and drained nodes.
+"""
 
 import asyncio
 import json
@@ -39,7 +42,7 @@ PLAIN = task(script("true"))
 
 
 async def eventually(claim: Callable[[], Awaitable[object]]) -> None:
-    """Admission and authorization read caches, which follow a change after a moment."""
+    """Poll until `claim` holds. Admission and authorization read caches, which lag briefly behind a change."""
     async with asyncio.timeout(WAIT_S):
         while True:
             with suppress(KubernetesError):
@@ -63,7 +66,9 @@ async def doctor(namespace: Namespace, **more: Any) -> list[str]:
 
 
 async def limit(namespace: Namespace, *items: dict[str, Any]) -> None:
-    """Make a LimitRange of each item, and wait until all are enforced: the last one leaves a mark on pods."""
+    """Create a LimitRange for each item, and wait until all are enforced, which a final marker LimitRange shows on
+    pods.
+    """
     marker = {"defaultRequest": {"ephemeral-storage": "1234"}}
     kind = {"apiVersion": "v1", "kind": "LimitRange", "metadata": {"generateName": "sizes"}}
     await namespace.create(*(kind | {"spec": {"limits": [{"type": "Container"} | one]}} for one in (*items, marker)))
@@ -83,7 +88,7 @@ def cpu(**bounds: str) -> dict[str, Any]:
     return {key: {"cpu": amount} for key, amount in bounds.items()}
 
 
-async def test_injected_containers_do_not_decide_a_result_and_one_that_blocks_is_named(
+async def test_injected_container_fails_a_task_only_if_it_blocks_the_pod(
     master: FakeMaster, start_agent: StartAgent, namespace: Namespace
 ) -> None:
     absent = a_container("absent", "true", image="busybox:missing")
@@ -110,13 +115,13 @@ async def test_injected_containers_do_not_decide_a_result_and_one_that_blocks_is
         assert said in await doctor(namespace)
 
 
-async def test_doctor_finds_a_webhook_that_takes_process_1_from_the_supervisor(namespace: Namespace) -> None:
+async def test_doctor_detects_a_webhook_that_shares_the_process_namespace(namespace: Namespace) -> None:
     async with a_webhook(namespace, lambda _, spec: spec.update(shareProcessNamespace=True)):
         assert "BAD a pod is admitted with shareProcessNamespace" in await doctor(namespace)
 
 
 @by_night
-async def test_init_containers_are_waited_for_until_they_keep_failing(
+async def test_init_containers_are_awaited_unless_they_keep_failing(
     master: FakeMaster, start_agent: StartAgent, namespace: Namespace
 ) -> None:
     shared = {"volumeMounts": [{"name": "workspace-c1", "mountPath": "/w"}]}
@@ -155,7 +160,7 @@ async def test_init_containers_are_waited_for_until_they_keep_failing(
 
 @by_night
 @pytest.mark.parametrize("is_own", [True, False])
-async def test_a_limit_on_ephemeral_storage_fails_the_task_if_it_is_its_own_and_else_its_container_is_named(
+async def test_ephemeral_storage_eviction_fails_a_task_only_for_its_own_limit(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace, tmp_path: Path, is_own: bool
 ) -> None:
     small = {"resources": {"limits": {"ephemeral-storage": "2Mi"}}}
@@ -169,7 +174,7 @@ async def test_a_limit_on_ephemeral_storage_fails_the_task_if_it_is_its_own_and_
 
 
 @by_night
-async def test_an_eviction_for_a_disk_limit_is_recognized_though_the_pod_has_succeeded(
+async def test_disk_limit_eviction_is_detected_even_if_the_pod_succeeded(
     master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent, namespace: Namespace, tmp_path: Path
 ) -> None:
     template = template_file(tmp_path, {"volumes": [{"name": "workspace", "emptyDir": {"sizeLimit": "1Mi"}}]})
@@ -193,7 +198,9 @@ async def test_an_eviction_for_a_disk_limit_is_recognized_though_the_pod_has_suc
         ([cpu(min="300m") | {"type": "Pod"}, {"min": {"memory": "64Mi"}}], "300m | 300m 0 | 300m | 800m"),
     ],
 )
-async def test_pods_are_fitted_to_limit_ranges(namespace: Namespace, items: list[Any], expected: str) -> None:
+async def test_pod_resources_are_adjusted_to_limit_ranges(
+    namespace: Namespace, items: list[Any], expected: str
+) -> None:
     await limit(namespace, *items)
     served = replace(reserving(200), services=(Service(name="db", image="busybox"),))
     works = PLAIN, served, reserving(5), replace(PLAIN, resources=Resources(cpus_milli=800))
@@ -209,7 +216,7 @@ async def test_the_only_limit_of_a_pod_is_raised_to_the_minimum_for_pods(namespa
     assert [one["resources"].get("limits", {}).get("cpu") for one in pod["spec"]["containers"]] == [None, "300m"]
 
 
-async def test_a_new_limit_range_counts_at_once_and_a_refusal_says_what_to_do(namespace: Namespace) -> None:
+async def test_new_limit_range_applies_immediately_with_helpful_errors(namespace: Namespace) -> None:
     settings = AgentConfig(kubeconfig=namespace.kubeconfig)
     api = KubernetesApi(find_access(settings, {}))
     try:
@@ -233,7 +240,7 @@ async def test_a_new_limit_range_counts_at_once_and_a_refusal_says_what_to_do(na
     assert "a pod with a service is refused" in bad and "let the agent's Role list limitranges" in bad
 
 
-async def test_a_volume_outside_a_limit_range_names_the_setting(
+async def test_error_for_a_volume_outside_a_limit_range_names_the_setting(
     master: FakeMaster, start_agent: StartAgent, namespace: Namespace
 ) -> None:
     await limit(namespace, {"type": "PersistentVolumeClaim", "max": {"storage": "1Mi"}})
@@ -242,7 +249,7 @@ async def test_a_volume_outside_a_limit_range_names_the_setting(
     assert "set kubernetes_volume_size" in (await master.run(work, volumes=(Volume(name="v"),))).result.reason
 
 
-async def test_ids_that_a_namespace_assigns_are_left_to_it(
+async def test_user_ids_assigned_by_the_namespace_are_used(
     master: FakeMaster, start_agent: StartAgent, namespace: Namespace
 ) -> None:
     def assign_ids(name: str, spec: dict[str, Any]) -> str | None:
@@ -265,7 +272,7 @@ async def test_ids_that_a_namespace_assigns_are_left_to_it(
         assert (await doctor(namespace, kubernetes_user=1000))[-1].endswith("1000 is out of range")
 
 
-async def test_a_step_can_name_a_user_in_a_range_of_ten_digits(
+async def test_step_can_run_as_a_ten_digit_user_id(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace
 ) -> None:
     await start_agent(**settings_in(restricted))
@@ -274,7 +281,7 @@ async def test_a_step_can_name_a_user_in_a_range_of_ten_digits(
     assert "(kubernetes_security)" in (await master.run(task(script("true", user=str(2**31))))).result.reason
 
 
-async def test_a_policy_that_needs_the_login_of_a_pod_gets_it(namespace: Namespace) -> None:
+async def test_admission_policy_sees_the_pull_secret_of_a_pod(namespace: Namespace) -> None:
     def verify_image(_: str, spec: dict[str, Any]) -> str | None:
         if spec["containers"][0]["securityContext"].setdefault("runAsUser", ASSIGNED) != ASSIGNED:
             return "out of range"
@@ -284,7 +291,7 @@ async def test_a_policy_that_needs_the_login_of_a_pod_gets_it(namespace: Namespa
         assert (await admitted(namespace, PLAIN, "login"))["spec"]["imagePullSecrets"] == [{"name": "login"}]
 
 
-async def test_a_login_is_added_to_the_pull_secrets_of_the_service_account(
+async def test_registry_login_is_added_to_the_service_account_pull_secrets(
     master: FakeMaster, start_agent: StartAgent, namespace: Namespace, tmp_path: Path
 ) -> None:
     async def has_secret() -> bool:
@@ -303,7 +310,11 @@ async def test_a_login_is_added_to_the_pull_secrets_of_the_service_account(
 
 
 def database_image(cluster: Cluster) -> str:
-    """It has no USER, and directories of user 70: an open one that is empty, one with a database, and a closed one."""
+    """Push an image without `USER` and return its name.
+
+    User 70 owns three directories: a world-writable empty one, one with a database, and one that others cannot write
+    to.
+    """
     shell = Path(shutil.which("busybox") or "").read_bytes()
     files = [entry(f"bin/{name}", shell, mode=0o755) for name in ("sh", "stat", "ls", "id")]
     files.append(entry("etc/passwd", b"postgres:x:70:70::/:/bin/sh\n"))
@@ -313,12 +324,12 @@ def database_image(cluster: Cluster) -> str:
     config = {"Env": ["PATH=/bin", "PGDATA=/empty"], "Volumes": {"/closed": {}}, "WorkingDir": "/closed"}
     about = {"os": "linux", "config": config, "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]}}
     stored = pusher.blob("owned-data", json.dumps(about | {"architecture": "amd64"}).encode(), CONFIG)
-    tag = stored["digest"][-12:]  # nodes keep what they have pulled
+    tag = stored["digest"][-12:]  # a unique tag, because nodes cache pulled images
     pusher.manifest("owned-data", tag, config=stored, layers=[layer])
     return f"registry.example.org/owned-data:{tag}"
 
 
-async def test_a_database_gets_a_directory_that_it_owns_or_is_told_which_user_it_needs(
+async def test_database_service_gets_a_usable_directory_or_a_user_hint(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace
 ) -> None:
     image = await asyncio.to_thread(database_image, restricted.cluster)
@@ -340,7 +351,7 @@ async def test_a_database_gets_a_directory_that_it_owns_or_is_told_which_user_it
     assert (await master.finished(fresh)).result.state is State.SUCCEEDED
 
 
-async def test_a_database_whose_user_has_no_name_gets_a_role_for_its_health_check(
+async def test_database_with_an_unnamed_user_gets_pguser_for_its_health_check(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace
 ) -> None:
     image = await asyncio.to_thread(database_image, restricted.cluster)
@@ -355,7 +366,7 @@ async def test_a_database_whose_user_has_no_name_gets_a_role_for_its_health_chec
     assert result.state is State.SUCCEEDED, result.reason
 
 
-async def test_pods_have_a_controller_for_a_drain_also_after_a_restart_of_their_agent(
+async def test_pods_are_drainable_even_after_an_agent_restart(
     master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent, restricted: Namespace
 ) -> None:
     agent = await start_agent(**settings_in(restricted))
@@ -374,7 +385,7 @@ async def test_pods_have_a_controller_for_a_drain_also_after_a_restart_of_their_
 
 
 @pytest.mark.nightly("tests/system/agent/runtimes/kubernetes/test_admission.py")
-async def test_a_drain_evicts_a_task_unless_a_budget_protects_it(
+async def test_node_drain_evicts_a_task_unless_a_disruption_budget_applies(
     master: FakeMaster, start_agent: StartAgent, namespace: Namespace, spare_node: SpareNode, tmp_path: Path
 ) -> None:
     there = spare_node.placement | {"nodeSelector": {"kubernetes.io/hostname": spare_node.name}}

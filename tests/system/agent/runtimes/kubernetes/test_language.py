@@ -1,4 +1,6 @@
-"""What a definition can say, in pods: images, users, services, volumes, files, limits, and what is refused."""
+"""Tests of pipeline features on a real Kubernetes cluster: images, users, services, volumes, files, limits and
+rejections.
+"""
 
 import json
 from dataclasses import replace
@@ -75,7 +77,7 @@ async def test_files_caches_outputs_and_scripts_pass_through_pods(
     assert master.stdout(succeeded(await master.run(second, files=files))) == b"app\nkept\n750\n"
 
 
-async def test_entrypoints_come_from_the_registry_and_images_need_no_shell(
+async def test_entrypoints_are_read_from_the_registry_without_a_shell(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace
 ) -> None:
     await start_agent(**settings_in(restricted))
@@ -94,7 +96,7 @@ async def test_entrypoints_come_from_the_registry_and_images_need_no_shell(
     assert master.stdout(attempt, "5") == b"/workspace\n", "Git takes a workspace that is not the user's own"
 
 
-async def test_a_login_is_a_secret_only_while_its_image_is_pulled(
+async def test_pull_secret_exists_only_while_the_image_is_pulled(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace, tmp_path: Path
 ) -> None:
     always = template_file(tmp_path, {"containers": [{"name": "step", "imagePullPolicy": "Always"}]})
@@ -114,7 +116,7 @@ async def test_a_login_is_a_secret_only_while_its_image_is_pulled(
     succeeded(await master.finished(right))
 
 
-async def test_restricted_pods_have_one_user_no_token_and_nothing_of_other_containers(
+async def test_restricted_containers_are_unprivileged_and_isolated(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace
 ) -> None:
     await start_agent(**settings_in(restricted, kubernetes_user=1234))
@@ -134,7 +136,7 @@ async def test_restricted_pods_have_one_user_no_token_and_nothing_of_other_conta
     assert "run as user 1234" in master.events[0].notes[0]
 
 
-async def test_what_the_steps_of_a_container_leave_running_ends_with_the_last_of_them(
+async def test_background_processes_end_with_the_last_step_of_a_container(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace
 ) -> None:
     await start_agent(**settings_in(restricted))
@@ -143,7 +145,7 @@ async def test_what_the_steps_of_a_container_leave_running_ends_with_the_last_of
     succeeded(await master.run(task(*steps, shares_workspace=True, timeout_s=240.0)))
 
 
-async def test_with_root_allowed_steps_have_the_users_that_they_and_their_images_name(
+async def test_baseline_security_honors_step_and_image_users(
     master: FakeMaster, start_agent: StartAgent, baseline: Namespace
 ) -> None:
     await start_agent(**settings_in(baseline, kubernetes_security="baseline"))
@@ -168,7 +170,7 @@ async def test_with_root_allowed_steps_have_the_users_that_they_and_their_images
     assert end.result.reason == "step 6: nobody-there: its image has no such user or group"
 
 
-async def test_services_are_reached_by_name_once_healthy_and_their_failures_are_told(
+async def test_service_is_reachable_by_name_or_its_failure_is_reported(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace
 ) -> None:
     await start_agent(**settings_in(restricted))
@@ -185,7 +187,7 @@ async def test_services_are_reached_by_name_once_healthy_and_their_failures_are_
     assert unhealthy.result.reason == "service web is not healthy: not yet"
 
 
-async def test_a_service_answers_on_localhost_as_its_user_and_has_a_log(
+async def test_service_has_localhost_ports_its_user_and_a_log(
     master: FakeMaster, start_agent: StartAgent, baseline: Namespace
 ) -> None:
     await start_agent(**settings_in(baseline, kubernetes_security="baseline"))
@@ -204,7 +206,7 @@ async def test_a_service_answers_on_localhost_as_its_user_and_has_a_log(
     assert master.stdout(attempt_id, service_step(0)) == b"serves\n"
 
 
-async def test_a_volume_is_a_claim_that_the_tasks_of_a_run_share_until_it_ends(
+async def test_volume_is_a_claim_shared_until_the_run_finishes(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace
 ) -> None:
     agent = await start_agent(**settings_in(restricted))
@@ -219,7 +221,7 @@ async def test_a_volume_is_a_claim_that_the_tasks_of_a_run_share_until_it_ends(
     await all_deleted(restricted, agent.agent_id)
 
 
-async def test_a_claim_counts_once_against_a_quota_and_is_not_replaced_by_an_empty_one(
+async def test_claim_is_created_only_once_per_run(
     master: FakeMaster, start_agent: StartAgent, namespace: Namespace
 ) -> None:
     await namespace.kubectl("create", "quota", "one", "--hard=persistentvolumeclaims=1")
@@ -254,10 +256,10 @@ async def test_requirements_are_installed_in_the_pod(
     assert master.stdout(succeeded(end)).startswith(b"/pistage/packages/")
 
 
-async def test_a_task_with_gpus_gets_the_resource_and_the_template_of_its_labels(
+async def test_gpu_task_gets_the_gpu_resource_and_matching_pod_templates(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace, kubernetes: Cluster, tmp_path: Path
 ) -> None:
-    """The resource is one that the node only claims to have."""
+    """The GPU is a fake extended resource that the node only advertises."""
     resource = await claimed_resource(kubernetes, 2)
     parts = {key: {"tolerations": [{"key": key, "operator": "Exists"}]} for key in ("gpu", "spot", "large")}
     template = template_file(tmp_path, {}, **parts)
@@ -273,7 +275,7 @@ async def test_a_task_with_gpus_gets_the_resource_and_the_template_of_its_labels
     succeeded(await master.finished(assign))
 
 
-async def test_what_a_pod_cannot_have_is_declared_and_refused(
+async def test_features_unsupported_in_pods_are_advertised_and_rejected(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace
 ) -> None:
     await start_agent(**settings_in(restricted))

@@ -1,4 +1,4 @@
-"""What holds whatever breaks: output is exact, a pod ends its steps by itself, and nothing is left behind."""
+"""Tests of the `kubernetes` runtime under faults, on a real cluster: exact logs, self-fencing pods and no leftovers."""
 
 import hashlib
 import shutil
@@ -20,10 +20,10 @@ pytestmark = pytest.mark.kubernetes
 PART_BYTES = 50_000_000
 
 
-async def test_200_mb_arrive_exact_while_the_agent_is_killed_the_exec_is_cut_and_the_api_server_restarts(
+async def test_200_mb_of_logs_survive_agent_exec_and_api_server_failures(
     master: FakeMaster, restricted: Namespace, spare_api_server: SpareApiServer, tmp_path: Path
 ) -> None:
-    """Each fault comes while a part is on its way, and the step prints the next only after it."""
+    """Each fault occurs while one part is in transit, and the step prints the next part only afterwards."""
     kubeconfig = restricted.write_kubeconfig(tmp_path / "kubeconfig", spare_api_server.url)
     parts = f"for n in 0 1 2 3; do until [ -e go$n ]; do sleep 0.1; done; head -c {PART_BYTES} /dev/urandom; done"
     text = f"touch go0; mkfifo copy; sha256sum <copy >&2 & {{ {parts}; }} | tee copy; wait"
@@ -54,7 +54,7 @@ async def test_200_mb_arrive_exact_while_the_agent_is_killed_the_exec_is_cut_and
         await all_deleted(restricted, info_of(master).id)
 
 
-async def test_a_pod_ends_its_steps_when_its_agent_is_away_and_keeps_what_they_printed(
+async def test_pod_stops_its_steps_without_an_agent_but_retains_logs(
     master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent, restricted: Namespace
 ) -> None:
     agent = await start_agent(**settings_in(restricted, kubernetes_lease=20))
@@ -69,7 +69,7 @@ async def test_a_pod_ends_its_steps_when_its_agent_is_away_and_keeps_what_they_p
     assert master.stdout(assign.attempt_id) == b"on\nlater\n"
 
 
-async def test_a_command_without_a_trailer_has_no_result_and_takes_all_of_its_pod_along(
+async def test_killed_supervisor_loses_every_step_of_the_pod(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace
 ) -> None:
     await start_agent(**settings_in(restricted))
@@ -80,7 +80,7 @@ async def test_a_command_without_a_trailer_has_no_result_and_takes_all_of_its_po
     assert {one.result.state for one in master.steps_of(end.attempt_id).values()} == {State.LOST}
 
 
-async def test_nothing_is_left_of_an_agent_that_never_comes_back(
+async def test_objects_of_an_agent_that_never_returns_are_deleted(
     master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent, restricted: Namespace
 ) -> None:
     agent = await start_agent(**settings_in(restricted, kubernetes_abandon_after=25))
@@ -97,7 +97,7 @@ async def test_nothing_is_left_of_an_agent_that_never_comes_back(
     await restricted.until(kinds, lambda found: not of_agent(found, agent.agent_id))
 
 
-async def test_an_agent_sweeps_what_it_does_not_know_and_takes_its_job_along_when_it_stops(
+async def test_agent_deletes_unknown_objects_at_start_and_its_job_at_stop(
     master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent, restricted: Namespace, tmp_path: Path
 ) -> None:
     agent = await start_agent(**settings_in(restricted))

@@ -1,4 +1,6 @@
-"""A node runs the image that the registry has under a tag, and its cached copy if the agent's lookup fails."""
+"""Tests that a Kubernetes node runs a tag's current image, or its cached copy if the agent cannot reach the
+registry.
+"""
 
 import asyncio
 import json
@@ -22,7 +24,7 @@ from tests.support.ports import free_port
 pytestmark = pytest.mark.kubernetes
 
 
-async def test_a_moved_tag_is_pulled_and_an_outage_falls_back(
+async def test_moved_tag_is_pulled_unless_the_registry_is_unreachable(
     master: FakeMaster,
     start_agent: StartAgent,
     stop_agent: StopAgent,

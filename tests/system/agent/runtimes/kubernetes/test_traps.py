@@ -1,6 +1,6 @@
-"""Where Kubernetes misleads: its execs, logs, phases, variables, watches, events and quotas.
+"""Tests of Kubernetes pitfalls on a real cluster: execs, logs, pod phases, variables, watches, events and quotas.
 
-What a node that dies or is cut off does is in tests/system/e2e/test_kubernetes.py.
+Failed and partitioned nodes are tested in tests/system/e2e/test_kubernetes.py.
 """
 
 import asyncio
@@ -62,7 +62,7 @@ async def test_a_slow_reader_gets_the_end_of_the_output(
     )
 
 
-async def test_no_line_is_rotated_away_merged_or_changed_and_none_is_in_the_log_of_the_pod(
+async def test_step_output_is_exact_and_bypasses_the_pod_log(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace
 ) -> None:
     await start_agent(**settings_in(restricted))
@@ -75,7 +75,7 @@ async def test_no_line_is_rotated_away_merged_or_changed_and_none_is_in_the_log_
     await master.finished(assign)
 
 
-async def test_a_step_that_ends_well_when_its_pod_is_evicted_or_deleted_is_lost(
+async def test_step_is_lost_if_its_pod_is_evicted_even_with_exit_code_0(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace
 ) -> None:
     agent = await start_agent(**settings_in(restricted, stop_grace=120))
@@ -84,7 +84,7 @@ async def test_a_step_that_ends_well_when_its_pod_is_evicted_or_deleted_is_lost(
     for assign in (evicted, deleted, quit_):
         await printed(master, assign, b"on")
     (status,) = (await pod_of(restricted, quit_))["status"]["containerStatuses"]
-    os.kill(first_process_of(status["containerID"].rpartition("/")[2]), signal.SIGQUIT)  # some images' STOPSIGNAL
+    os.kill(first_process_of(status["containerID"].rpartition("/")[2]), signal.SIGQUIT)  # the STOPSIGNAL of some images
     eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod_name(evicted)}}
     path = f"/api/v1/namespaces/{restricted.name}/pods/{pod_name(evicted)}/eviction"
     await restricted.kubectl("create", f"--raw={path}", "--filename=-", stdin=json.dumps(eviction))
@@ -100,7 +100,7 @@ async def test_a_step_that_ends_well_when_its_pod_is_evicted_or_deleted_is_lost(
     await all_deleted(restricted, agent.agent_id)
 
 
-async def test_a_pod_that_is_preempted_is_lost(
+async def test_preempted_pod_loses_the_attempt(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace, tmp_path: Path
 ) -> None:
     name, cluster = f"only-{new_id().lower()}", restricted.cluster
@@ -121,7 +121,7 @@ async def test_a_pod_that_is_preempted_is_lost(
         await cluster.kubectl("delete", "priorityclass", name)
 
 
-async def test_a_command_does_not_stall_while_nobody_reads_it_and_its_pod_is_adopted(
+async def test_command_continues_without_an_agent_until_its_pod_is_adopted(
     master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent, restricted: Namespace
 ) -> None:
     agent = await start_agent(**settings_in(restricted))
@@ -137,7 +137,7 @@ async def test_a_command_does_not_stall_while_nobody_reads_it_and_its_pod_is_ado
     master.check_output(assign.attempt_id)
 
 
-async def test_variables_and_words_arrive_unchanged_at_any_size_and_are_in_no_specification(
+async def test_variables_and_arguments_arrive_intact_outside_the_pod_spec(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace
 ) -> None:
     await start_agent(**settings_in(restricted))
@@ -152,10 +152,10 @@ async def test_variables_and_words_arrive_unchanged_at_any_size_and_are_in_no_sp
     await master.finished(assign)
 
 
-async def test_a_watch_that_has_expired_is_an_error_though_it_is_answered_with_200(
+async def test_expired_watch_is_an_error_despite_http_200(
     restricted: Namespace, spare_api_server: SpareApiServer, tmp_path: Path
 ) -> None:
-    """A server knows no versions from before its start. The cluster's first one may still know them all."""
+    """The spare API server knows no resource versions from before its start. The main one may still know them all."""
     kubeconfig = restricted.write_kubeconfig(tmp_path / "kubeconfig", spare_api_server.url)
     api = KubernetesApi(find_access(AgentConfig(kubeconfig=kubeconfig), {}))
     try:
@@ -166,7 +166,7 @@ async def test_a_watch_that_has_expired_is_an_error_though_it_is_answered_with_2
     assert refusal.value.status == 410
 
 
-async def test_what_only_events_say_is_told_and_waiting_does_not_count_against_the_timeout(
+async def test_wait_reason_from_events_is_reported_without_timing_out(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace, tmp_path: Path
 ) -> None:
     name = f"later-{new_id().lower()}"
@@ -175,7 +175,7 @@ async def test_what_only_events_say_is_told_and_waiting_does_not_count_against_t
     await start_agent(**settings_in(restricted, kubernetes_template=template_file(tmp_path, spec)))
     hasty = await master.assign(task(script("true"), timeout_s=1.0))
     patient = await master.assign(task(script("cat /keys/key")))
-    for assign in (hasty, patient):  # events are asked for after several seconds
+    for assign in (hasty, patient):  # the agent requests events only after several seconds
         await waits_for(master, assign, f'secret "{name}" not found')
     assert master.end_of(hasty) is None
     await master.send(Cancel(attempt_id=hasty.attempt_id, reason="enough"))
@@ -185,7 +185,7 @@ async def test_what_only_events_say_is_told_and_waiting_does_not_count_against_t
     assert [one.reason for one in master.events if one.kind == "attempt_waits"][-1] == ""
 
 
-async def test_a_pod_without_a_node_or_a_claim_waits_until_its_queue_timeout_and_pending_pods_are_bounded(
+async def test_unschedulable_pods_wait_up_to_the_pending_limit(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace
 ) -> None:
     agent = await start_agent(**settings_in(restricted, kubernetes_pending_max=2))
@@ -206,7 +206,7 @@ async def test_a_pod_without_a_node_or_a_claim_waits_until_its_queue_timeout_and
     await all_deleted(restricted, agent.agent_id)
 
 
-async def test_a_quota_is_the_capacity_counts_a_reservation_once_and_is_waited_for(
+async def test_resource_quota_sets_the_capacity_and_delays_excess_pods(
     master: FakeMaster, start_agent: StartAgent, namespace: Namespace
 ) -> None:
     await namespace.kubectl("create", "quota", "all", "--hard=requests.cpu=150m,requests.memory=1Gi,pods=7")
@@ -230,7 +230,7 @@ async def test_a_quota_is_the_capacity_counts_a_reservation_once_and_is_waited_f
     assert [(await master.finished(one)).result.state for one in (first, second)] == [State.SUCCEEDED] * 2
 
 
-async def test_a_kill_for_memory_is_oom_also_where_it_takes_the_whole_container(
+async def test_oom_kill_is_reported_even_if_the_whole_container_dies(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace
 ) -> None:
     """On cgroup v1 the kernel kills one process. The test then kills process 1, as the kernel does on cgroup v2."""
@@ -263,7 +263,7 @@ def first_process_of(container_id: str) -> int:
 
 
 @pytest.mark.nightly("tests/system/agent/runtimes/kubernetes/test_traps.py")
-async def test_a_pod_that_is_evicted_for_a_full_workspace_fails_with_that_reason(
+async def test_eviction_for_a_full_workspace_fails_the_task(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace, tmp_path: Path
 ) -> None:
     template = template_file(tmp_path, {"volumes": [{"name": "workspace", "emptyDir": {"sizeLimit": "1Mi"}}]})

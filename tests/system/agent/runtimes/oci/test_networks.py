@@ -1,4 +1,7 @@
-"""Who reaches whom, with real namespaces on a machine of the test's own. The stories have the assertions."""
+"""Tests of container networking on the `oci` runtime, with real network namespaces in an isolated environment.
+
+The assertions are in `tests.support.agent.runtimes.network_stories`.
+"""
 
 from __future__ import annotations
 
@@ -37,21 +40,21 @@ def went_wrong(story: str, home: Path, user: Sequence[str] = ()) -> str:
 
 
 @pytest.mark.parametrize("is_root", [True, False], ids=["root", "user"])
-def test_a_container_reaches_its_networks_and_outside_but_no_others_and_no_loopback(home: Path, is_root: bool) -> None:
+def test_container_reaches_only_its_networks_and_the_outside(home: Path, is_root: bool) -> None:
     assert not went_wrong("reach", home, () if is_root else as_ordinary_user(home))
 
 
-def test_networks_outlive_the_agent_are_swept_and_come_back_after_their_processes_are_killed(home: Path) -> None:
+def test_networks_survive_agent_restarts_and_killed_processes(home: Path) -> None:
     assert not went_wrong("restart", home, as_ordinary_user(home, has_subordinate_ids=False))
 
 
-def test_without_a_way_out_networks_work_and_the_agent_says_what_it_lacks(home: Path) -> None:
+def test_networks_work_without_outbound_access(home: Path) -> None:
     assert not went_wrong("closed", home, as_ordinary_user(home, has_tun=False))
 
 
-def test_many_containers_at_once_have_addresses_of_their_own_and_the_way_out(home: Path) -> None:
+def test_concurrent_containers_get_unique_addresses_and_outbound_access(home: Path) -> None:
     assert not went_wrong("crowd", home)
 
 
-def test_the_way_out_leaves_the_mounts_of_the_machine_alone(home: Path) -> None:
+def test_outbound_networking_does_not_change_host_mounts(home: Path) -> None:
     assert not went_wrong("mounts", home)

@@ -1,4 +1,4 @@
-"""The runtime oci: what a step sees and may do, its mounts, and what is left when agents and containers end."""
+"""Tests of the `oci` runtime with real containers: isolation, privileges, mounts, and cleanup after crashes."""
 
 import asyncio
 import hashlib
@@ -29,7 +29,7 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.engine, pytest.mark.root]
 
-#: What a step can find out about its own rights. Each line begins with what it tells.
+#: A script that prints a step's privileges. The first word of each line names the property.
 RIGHTS = r"""
 grep -E '^(Cap...|Seccomp|NoNewPrivs|Groups|Umask):' /proc/self/status | tr -d :
 find /dev \( -type b -o -type c \) | sed 's/^/device /'
@@ -75,7 +75,7 @@ async def rights_of(master: FakeMaster) -> list[dict[str, set[str]]]:
     return found
 
 
-async def test_a_step_has_no_right_that_the_engine_would_not_give(
+async def test_step_has_no_more_privileges_than_under_docker(
     master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent, engine: str, tmp_path: Path
 ) -> None:
     first = await start_agent("docker", engine=engine, data_dir=tmp_path / "docker")
@@ -86,7 +86,8 @@ async def test_a_step_has_no_right_that_the_engine_would_not_give(
     machine = {str(path.readlink()) for path in Path("/proc/self/ns").iterdir()}
     for given, most in zip(ours, engines, strict=True):
         assert given.pop("closed") >= {path for path in most.pop("closed") if "/cgroup/" not in path}
-        assert len(given.pop("namespace") & machine) <= len(most.pop("namespace") & machine) <= 1  # that of cgroups
+        # Only the cgroup namespace may be shared.
+        assert len(given.pop("namespace") & machine) <= len(most.pop("namespace") & machine) <= 1
         assert given == most
         assert given["Seccomp"] == {"2"} and "may" not in given
 
@@ -105,7 +106,7 @@ async def test_a_step_sees_only_its_own_processes_and_files(master: FakeMaster, 
 
 
 @pytest.mark.usefixtures("agent")
-async def test_a_step_cannot_make_the_agent_read_a_file_of_the_machine(master: FakeMaster, tmp_path: Path) -> None:
+async def test_step_cannot_make_the_agent_read_a_host_file(master: FakeMaster, tmp_path: Path) -> None:
     (tmp_path / "open/out").write_text("private\n")
     (tmp_path / "open/err").write_text("private\n")
     files = f"mkdir /.pistage/2; ln -s {tmp_path}/open/out {tmp_path}/open/err /.pistage/2/"
@@ -116,22 +117,20 @@ async def test_a_step_cannot_make_the_agent_read_a_file_of_the_machine(master: F
 
 
 @pytest.mark.usefixtures("agent")
-async def test_a_user_that_the_image_lacks_is_named(master: FakeMaster) -> None:
+async def test_user_missing_from_the_image_is_reported(master: FakeMaster) -> None:
     end = await master.run(task(script("true", user="ada")))
     assert end.result.reason == "step 1: ada: its image has no such user or group"
 
 
 @pytest.mark.usefixtures("agent")
-async def test_a_step_that_kills_all_it_can_ends_and_the_next_one_runs(master: FakeMaster) -> None:
+async def test_next_step_runs_after_a_step_kills_all_processes(master: FakeMaster) -> None:
     end = await master.run(task(script("kill -9 -1 1; sleep 600", may_fail=True), script("echo too", id="2")))
     assert (master.steps_of(end.attempt_id)["1"].result.exit_code, end.result.state) == (137, State.SUCCEEDED)
     assert master.stdout(end.attempt_id, "2") == b"too\n"
 
 
 @pytest.mark.usefixtures("agent")
-async def test_binds_are_checked_as_for_an_engine_and_never_reach_the_agents_own(
-    master: FakeMaster, tmp_path: Path
-) -> None:
+async def test_bind_mounts_are_restricted_and_exclude_the_agent_data(master: FakeMaster, tmp_path: Path) -> None:
     shared = tmp_path / "open"
     (shared / "link").symlink_to("/etc")
     await said_by(master, mounting("echo written >/there/file", shared))
@@ -145,7 +144,7 @@ async def test_binds_are_checked_as_for_an_engine_and_never_reach_the_agents_own
 
 
 @pytest.mark.usefixtures("agent")
-async def test_a_directory_that_is_replaced_after_its_check_is_not_mounted(
+async def test_directory_replaced_after_its_check_is_not_mounted(
     master: FakeMaster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     checked, run = tmp_path / "open/checked", runc.Runc.run
@@ -163,7 +162,7 @@ async def test_a_directory_that_is_replaced_after_its_check_is_not_mounted(
 
 
 @pytest.mark.usefixtures("agent")
-async def test_what_only_an_engine_has_is_refused(master: FakeMaster) -> None:
+async def test_docker_only_network_and_volume_options_are_rejected(master: FakeMaster) -> None:
     joining = with_contexts(task(script("true")), networks=(Attachment(network="n"),))
     cases = [
         (joining, {"networks": (Network(name="n", is_external=True),)}, "is external"),
@@ -180,7 +179,7 @@ async def test_what_only_an_engine_has_is_refused(master: FakeMaster) -> None:
         assert end.result.failure is FailureClass.REFUSED and word in end.result.reason, word
 
 
-async def test_volumes_go_with_their_run_or_at_the_next_start_and_external_ones_stay(
+async def test_volumes_are_removed_after_their_run_unless_external(
     master: FakeMaster, agent: AgentService, start_agent: StartAgent, stop_agent: StopAgent, tmp_path: Path
 ) -> None:
     volumes, (released, forgotten) = tmp_path / "agent/oci/volumes", (new_id(), new_id())
@@ -215,7 +214,7 @@ async def test_requirements_are_installed_once_and_cannot_be_changed(master: Fak
 
 
 @pytest.mark.usefixtures("agent")
-async def test_output_that_ends_at_a_full_disk_has_a_gap_there(master: FakeMaster, tmp_path: Path) -> None:
+async def test_log_cut_off_by_a_full_disk_ends_with_a_gap(master: FakeMaster, tmp_path: Path) -> None:
     (disk := tmp_path / "agent/oci/attempts").mkdir(exist_ok=True)
     await call_tool(["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", str(disk)])
     try:
@@ -229,7 +228,7 @@ async def test_output_that_ends_at_a_full_disk_has_a_gap_there(master: FakeMaste
     master.check_output(end.attempt_id)
 
 
-async def test_an_agent_that_can_start_no_container_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_broken_runc_fails_startup_with_its_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     broken = tmp_path / "runc"
     said = 'time="0" level=warning msg="no count" error="no file"\ntime="0" level=error msg="not \\"here\\""'
     broken.write_text(f"#!/bin/sh\necho '{said}' >&2; exit 1\n")
@@ -243,7 +242,7 @@ async def test_an_agent_that_can_start_no_container_says_why(tmp_path: Path, mon
     assert not containers_in(tmp_path)
 
 
-async def test_what_a_loss_of_power_has_left_of_a_container_is_removed(
+async def test_container_state_left_by_a_power_loss_is_removed(
     start_agent: StartAgent, stop_agent: StopAgent, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as earlier:
@@ -257,15 +256,13 @@ async def test_what_a_loss_of_power_has_left_of_a_container_is_removed(
         assert not state.exists()
 
 
-async def test_the_directory_of_containers_is_closed_whoever_has_made_it(
-    start_agent: StartAgent, tmp_path: Path
-) -> None:
+async def test_existing_container_directory_is_made_private(start_agent: StartAgent, tmp_path: Path) -> None:
     (tmp_path / "agent/oci").mkdir(mode=0o755, parents=True)
     async with an_oci_agent(start_agent, tmp_path):
         assert (tmp_path / "agent/oci").stat().st_mode & 0o777 == 0o700
 
 
-#: Its last byte is the first of a trailer.
+#: A script whose last byte of output is also the first byte of a trailer.
 UNSEEN = r"""
 echo on; until [ -e /.pistage/go ]; do sleep 0.05; done
 { head -c 300000 /dev/urandom; printf '\001'; } | tee /tmp/copy; sha256sum </tmp/copy >&2
@@ -286,7 +283,7 @@ def check_unseen(master: FakeMaster, assign: Assign) -> None:
 
 
 @pytest.mark.parametrize("is_root", [True, False], ids=["root", "ordinary user"])
-async def test_the_next_agent_process_goes_on_with_what_runs_and_removes_the_rest(
+async def test_restarted_agent_resumes_live_containers_and_removes_the_rest(
     master: FakeMaster, tmp_path: Path, is_root: bool
 ) -> None:
     async with an_oci_process(master, tmp_path, is_root=is_root) as process:
@@ -315,10 +312,8 @@ async def test_the_next_agent_process_goes_on_with_what_runs_and_removes_the_res
     assert not list(Path("/sys/fs/cgroup").glob(f"*/pistage/{unwanted.attempt_id}*"))
 
 
-async def test_an_ordinary_user_mounts_read_only_from_a_file_system_with_restrictions(
-    master: FakeMaster, tmp_path: Path
-) -> None:
-    """Such as /tmp under systemd, and /home on many machines."""
+async def test_rootless_read_only_mount_works_on_a_nosuid_file_system(master: FakeMaster, tmp_path: Path) -> None:
+    """Examples are /tmp under systemd, and /home on many machines."""
     (home := tmp_path / "home").mkdir()
     await call_tool(["mount", "-t", "tmpfs", "-o", "nosuid,nodev,noatime", "tmpfs", str(home)])
     try:
@@ -332,15 +327,13 @@ async def test_an_ordinary_user_mounts_read_only_from_a_file_system_with_restric
 
 
 async def end_container(tmp_path: Path, assign: Assign) -> None:
-    """As an administrator would."""
+    """Kill the attempt's container with runc, as an administrator would."""
     (state,) = tmp_path.glob("agent/oci/runc-*")
     await call_tool([find_programs()[0], "--root", str(state), "kill", f"{assign.attempt_id}-c1", "KILL"])
     await until(lambda: not os.path.lexists(state / f"{assign.attempt_id}-c1"))
 
 
-async def test_a_user_without_subordinate_ids_runs_what_is_roots_and_refuses_the_rest(
-    master: FakeMaster, tmp_path: Path
-) -> None:
+async def test_user_without_subordinate_ids_can_run_only_root_steps(master: FakeMaster, tmp_path: Path) -> None:
     async with an_oci_process(master, tmp_path, is_root=False, has_subordinate_ids=False):
         steps = [script("echo kept >file"), replace(program("cat file -; id -u", stdin=b"in\n", id="2"), context="c2")]
         assert await said_by(master, task(*steps, shares_workspace=True), "2") == "kept\nin\n0\n"

@@ -1,4 +1,4 @@
-"""Root for root, and a namespace that outlives the agent for an ordinary user."""
+"""Tests of how the `oci` runtime gets root: directly, or rootless through a user namespace that outlives the agent."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def agent(user: list[str], script: str) -> Any:
     return json.loads(ended.stdout)
 
 
-def test_the_next_agent_process_of_a_user_finds_the_mounts_and_removes_files_of_other_owners(home: Path) -> None:
+def test_restarted_rootless_agent_rejoins_its_user_namespace(home: Path) -> None:
     user = as_ordinary_user(home)
     first = agent(user, "cd $1; id -u; mkdir mounted; mount -t tmpfs t mounted; touch mounted/a own; chown 1000 own")
     assert first == {"said": "0\n", "seen": ["a"], "lacks": [], "no": ""}
@@ -58,7 +58,7 @@ def test_the_next_agent_process_of_a_user_finds_the_mounts_and_removes_files_of_
     assert not (home / "tree").exists()
 
 
-def test_a_user_without_subordinate_ids_is_root_alone_and_is_told_what_to_do(home: Path) -> None:
+def test_missing_subordinate_ids_allow_only_root_and_give_a_hint(home: Path) -> None:
     found = agent(as_ordinary_user(home, has_subordinate_ids=False), "id -u; touch $1/own")
     assert found["said"] == "0\n"
     assert (home / "own").stat().st_uid == USER.pw_uid
@@ -68,12 +68,12 @@ def test_a_user_without_subordinate_ids_is_root_alone_and_is_told_what_to_do(hom
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-async def test_root_needs_no_process_and_no_prefix(home: Path) -> None:
+async def test_root_needs_no_namespace_holder(home: Path) -> None:
     root = await Privileges.open(home)
     assert (root.prefix, root.lacks, root.seen(home), home.exists()) == ((), (), home, False)
 
 
-def test_a_holder_is_found_until_it_ends_but_not_by_a_copy_nor_as_another_process(home: Path) -> None:
+def test_namespace_holder_is_not_confused_with_a_copy_or_reused_pid(home: Path) -> None:
     file = home / "user.pid"
     holder = NamespaceHolder.start(file, holder_command(file))
     assert NamespaceHolder.find(file) == holder
@@ -85,7 +85,7 @@ def test_a_holder_is_found_until_it_ends_but_not_by_a_copy_nor_as_another_proces
     assert NamespaceHolder.find(file) is None
 
 
-def test_a_holder_that_cannot_begin_says_why(home: Path) -> None:
+def test_namespace_holder_reports_why_it_cannot_start(home: Path) -> None:
     file = home / "user.pid"
     with pytest.raises(ToolError, match="no room"):
         NamespaceHolder.start(file, holder_command(file, "echo no room >&2; false"))

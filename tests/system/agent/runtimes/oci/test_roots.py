@@ -1,4 +1,4 @@
-"""The runtime oci: the root directory that a container gets from an image, whatever that has in it."""
+"""Tests of the root file system that the `oci` runtime builds from images with unusual contents."""
 
 import tarfile
 from dataclasses import replace
@@ -40,7 +40,7 @@ async def words_of(master: FakeMaster, image: str, text: str, *targets: str) -> 
     return master.stdout(end.attempt_id).decode().split()
 
 
-async def test_links_of_an_image_move_no_mount_and_it_gets_the_files_of_an_engine(
+async def test_symlinks_in_an_image_cannot_redirect_mounts(
     master: FakeMaster, start_agent: StartAgent, tmp_path: Path
 ) -> None:
     moved = [link(name, f"/elsewhere/{name}") for name in ("proc", "sys", "dev", ".pistage")]
@@ -56,7 +56,7 @@ async def test_links_of_an_image_move_no_mount_and_it_gets_the_files_of_an_engin
         assert await words_of(master, "owned:1", "stat -c %u /etc") == ["7"]
 
 
-async def test_a_volume_that_an_image_only_declares_is_a_directory_for_steps_and_services(
+async def test_volume_declared_by_an_image_exists_as_a_directory(
     master: FakeMaster, start_agent: StartAgent, tmp_path: Path
 ) -> None:
     archive = image_with(tmp_path, "store", Volumes={"/var/lib/store": {}})

@@ -1,4 +1,4 @@
-"""The sandbox: isolation from the host and removal of leftovers, with both wrappers."""
+"""Tests of the `sandbox` runtime's isolation from the host and its cleanup, with both bubblewrap and unshare."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -71,9 +71,9 @@ async def test_a_sandbox_sees_the_hosts_programs(master: FakeMaster) -> None:
 
 
 @pytest.mark.usefixtures("agent")
-async def test_only_the_command_heeds_the_variables_of_its_step(master: FakeMaster, tmp_path: Path) -> None:
+async def test_step_variables_affect_only_the_command(master: FakeMaster, tmp_path: Path) -> None:
     env = {"PATH": "/nowhere", "spring.datasource.url": "x y", "V0": "", "LD_DEBUG": "files"}
-    env["LD_DEBUG_OUTPUT"] = str(tmp_path / "loaded")  # only a program outside of the sandbox could write there
+    env["LD_DEBUG_OUTPUT"] = str(tmp_path / "loaded")  # only a program outside the sandbox could write there
     step = Step(id="1", name="1", context="c1", entrypoint=("/usr/bin/env",), env=env, workdir="/workspace/new")
     end = await master.run(task(step))
     assert end.result.state is State.SUCCEEDED, end.result.reason
@@ -83,7 +83,7 @@ async def test_only_the_command_heeds_the_variables_of_its_step(master: FakeMast
 
 
 @pytest.mark.usefixtures("agent")
-async def test_a_volume_is_a_directory_of_the_run(master: FakeMaster, tmp_path: Path) -> None:
+async def test_volume_is_a_directory_shared_within_a_run(master: FakeMaster, tmp_path: Path) -> None:
     mount = Mount(kind="volume", source="data", target="/data/here")
     run = {"run_id": new_id(), "volumes": (Volume(name="data"),)}
     first = with_contexts(task(script("echo kept > /data/here/file")), mounts=(mount,))
@@ -98,7 +98,7 @@ async def test_a_volume_is_a_directory_of_the_run(master: FakeMaster, tmp_path: 
     await until(lambda: not list(volumes.iterdir()))
 
 
-async def test_a_directory_of_the_host_is_mounted_where_just_that_is_listed(
+async def test_host_directory_is_mounted_only_if_listed_exactly(
     wrapper: Wrapper, master: FakeMaster, start_agent: StartAgent, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def found(root: Path) -> Wrapper:
@@ -130,7 +130,7 @@ WRITES = with_contexts(
 
 
 @pytest.mark.usefixtures("agent")
-async def test_a_volume_goes_with_the_last_attempt_of_a_run_that_is_over(master: FakeMaster, tmp_path: Path) -> None:
+async def test_volume_is_removed_after_the_last_attempt_of_a_finished_run(master: FakeMaster, tmp_path: Path) -> None:
     assign = await master.assign(WRITES, **VOLUME)
     await master.until(lambda: b"on" in master.stdout(assign.attempt_id))
     volume = tmp_path / "agent" / "workspaces" / "volumes" / assign.run_id
@@ -142,9 +142,7 @@ async def test_a_volume_goes_with_the_last_attempt_of_a_run_that_is_over(master:
 
 
 @pytest.mark.usefixtures("agent")
-async def test_a_volume_goes_also_where_its_run_ended_while_no_master_was_there(
-    master: FakeMaster, tmp_path: Path
-) -> None:
+async def test_volume_is_removed_if_its_run_finished_while_disconnected(master: FakeMaster, tmp_path: Path) -> None:
     assign = await master.assign(WRITES, **VOLUME)
     await master.until(lambda: b"on" in master.stdout(assign.attempt_id))
     master.unwanted.add(assign.attempt_id)
@@ -154,7 +152,7 @@ async def test_a_volume_goes_also_where_its_run_ended_while_no_master_was_there(
 
 
 @pytest.mark.usefixtures("agent")
-async def test_a_fault_of_ours_in_a_removal_ends_nothing_else(
+async def test_internal_error_in_cleanup_does_not_stop_the_agent(
     master: FakeMaster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def faulty(*_: object) -> None:
@@ -168,19 +166,19 @@ async def test_a_fault_of_ours_in_a_removal_ends_nothing_else(
 
 
 @pytest.mark.usefixtures("agent")
-async def test_a_tree_is_removed_whatever_its_modes_and_names(master: FakeMaster, tmp_path: Path) -> None:
+async def test_workspace_is_removed_despite_odd_modes_and_names(master: FakeMaster, tmp_path: Path) -> None:
     text = (
         "mkdir -p a/b 'odd\nname'; echo x > a/b/file; ln -s /etc link; mkfifo pipe; ln -s .. up; chmod 000 a/b; "
         "chmod 500 a; chmod 000 'odd\nname'; touch -- -rf"
     )
     end = await master.run(task(script(text)))
     assert end.result.state is State.SUCCEEDED, master.stderr(end.attempt_id)
-    await master.run(task(script("true")))  # the removal of the first is over before this one is acknowledged
+    await master.run(task(script("true")))  # the first workspace is removed before this task is acknowledged
     left = [path.name for path in (tmp_path / "agent" / "workspaces").iterdir() if path.name == end.attempt_id]
     assert left == []
 
 
-#: In a mount namespace of its own, where a disk is mounted below a directory that sandboxes see.
+#: A script for a private mount namespace that mounts a disk below a directory visible to sandboxes.
 MOUNTS = """
 mount -t tmpfs above /opt && mkdir /opt/disk && mount -t tmpfs disk /opt/disk || exit 3
 exec "$@"
@@ -211,7 +209,7 @@ async def test_disks_mounted_below_visible_directories_are_read_only_too(
         ({}, {"mounts": (Mount(kind="bind", source="/etc", target="/e"),)}, "list just that directory in bind_paths"),
     ],
 )
-async def test_unsupported_features_are_refused_by_name(
+async def test_unsupported_features_are_rejected_by_name(
     master: FakeMaster, start_agent: StartAgent, changes: dict[str, object], context: dict[str, object], word: str
 ) -> None:
     await start_agent("sandbox")
@@ -220,14 +218,14 @@ async def test_unsupported_features_are_refused_by_name(
     assert word in end.result.reason
 
 
-async def test_an_image_is_refused_unless_images_are_ignored(master: FakeMaster, start_agent: StartAgent) -> None:
+async def test_image_is_rejected_unless_images_are_ignored(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent("sandbox", ignore_images=False)
     end = await master.run(task(script("true")))
     assert end.result.failure is FailureClass.REFUSED
     assert "cannot run busybox" in end.result.reason
 
 
-async def test_ignored_images_are_said_loudly(master: FakeMaster, start_agent: StartAgent) -> None:
+async def test_ignored_images_are_reported_in_a_note(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent("sandbox")
     await master.run(task(script("true")))
     assert "images are ignored" in master.events[0].notes[0]  # type: ignore[union-attr]
@@ -241,7 +239,7 @@ async def test_a_missing_sandbox_is_explained(tmp_path: Path, monkeypatch: pytes
 
 
 @pytest.mark.usefixtures("agent")
-async def test_a_shell_has_a_terminal_and_no_more_files_than_its_step(master: FakeMaster) -> None:
+async def test_debug_shell_has_a_terminal_inside_the_sandbox(master: FakeMaster) -> None:
     assign = await master.assign(task(script("sleep 1000")))
     text = "stty size </dev/tty; test -w /usr || test -e /home || echo closed"
     async with master.shell(assign, "sh", "-c", text, terminal=ShellTerminal(rows=3, columns=9, name="dumb")) as shell:

@@ -1,4 +1,4 @@
-"""The supervisor's `forward`, as built for each architecture: every byte arrives, in both directions."""
+"""Tests of port forwarding by the supervisor's `forward` command, as built for each architecture."""
 
 import asyncio
 import os
@@ -21,7 +21,7 @@ EMULATED = {"386": "i386", "amd64": "x86_64", "arm64": "aarch64"}
 
 @pytest.fixture(params=sorted(supervisor.programs()))
 def program(request: pytest.FixtureRequest, tmp_path: Path) -> list[str]:
-    """The words that run a copy of it, by whose path its processes are found."""
+    """Return the command that runs a copy of the supervisor. The copy's path identifies its processes."""
     file = supervisor.of_this_machine().with_name(request.param)
     emulator = f"qemu-{EMULATED.get(request.param, request.param)}-static"
     if file != supervisor.of_this_machine() and shutil.which(emulator) is None:
@@ -32,7 +32,7 @@ def program(request: pytest.FixtureRequest, tmp_path: Path) -> list[str]:
 
 @pytest.fixture
 async def target(program: list[str]) -> AsyncIterator[int]:
-    """The port of a server that answers with all that it has got, backwards, once the client has closed its half."""
+    """Yield the port of a server that returns all received bytes in reverse once the client half-closes."""
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write((await reader.read())[::-1])
@@ -72,7 +72,7 @@ def free_ports(count: int) -> list[int]:
     return ports
 
 
-async def test_connections_are_relayed_whole_and_side_by_side(program: list[str], target: int) -> None:
+async def test_concurrent_connections_are_relayed_completely(program: list[str], target: int) -> None:
     local, other, closed = free_ports(3)
     ports = ServicePort(local=other, target=closed), ServicePort(local=local, target=target)
     sent = [Random(size).randbytes(size) for size in (0, 1, 32_768, 32_769, 3_000_000)]
@@ -82,6 +82,6 @@ async def test_connections_are_relayed_whole_and_side_by_side(program: list[str]
         assert await exchange(other, b"") == b"", "where no service listens, the connection is closed"
 
 
-async def test_a_port_that_is_taken_is_named(program: list[str], target: int) -> None:
+async def test_port_in_use_is_named_in_the_error(program: list[str], target: int) -> None:
     said = f"port {target}: Address already in use\n".encode()
     assert await forward(program, ServicePort(local=target, target=1)) == (1, said)

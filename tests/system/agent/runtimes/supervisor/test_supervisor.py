@@ -1,4 +1,4 @@
-"""The supervisor: built from the current sources, for every architecture, without dependencies."""
+"""Tests of the supervisor, the static binary that runs commands in containers, as built for every architecture."""
 
 import errno
 import hashlib
@@ -28,12 +28,12 @@ from tests.support.paths import ROOT
 
 HERE = Path(supervisor.__file__).parent
 SOURCES = ROOT / "supervisor"
-#: What an executable says of its machine, by the engine's name of the architecture.
+#: The ELF machine number for each of Docker's architecture names.
 MACHINES = {"386": 3, "ppc64le": 21, "s390x": 22, "arm": 40, "amd64": 62, "arm64": 183, "riscv64": 243}
-#: What qemu calls a machine, where engines call it something else.
+#: QEMU's names for architectures, where they differ from Docker's.
 EMULATED = {"386": "i386", "amd64": "x86_64", "arm64": "aarch64"}
 _OF_THIS_MACHINE = supervisor.of_this_machine()
-_LOADED_BY = 3  # the program header that names a loader, which an image need not have
+_LOADED_BY = 3  # the ELF header type that names a dynamic loader, which an image may lack
 
 
 def test_the_supervisor_was_built_from_the_current_sources() -> None:
@@ -57,14 +57,14 @@ def test_the_supervisor_exists_for_each_architecture_and_is_static(architecture:
     assert os.access(file, os.X_OK)
 
 
-def test_an_architecture_that_it_was_not_built_for_is_named() -> None:
+def test_unsupported_architecture_is_named_in_the_error() -> None:
     with pytest.raises(ExecutionError, match="the architecture mips64le"):
         supervisor.archive("mips64le")
 
 
 @pytest.fixture(params=sorted(MACHINES, key=lambda name: HERE / name != _OF_THIS_MACHINE))
 def program(request: pytest.FixtureRequest) -> list[str]:
-    """The words that run it as built for an architecture: by an emulator, unless this machine is one of those."""
+    """Return the command that runs the supervisor for an architecture, through an emulator unless it is native."""
     file = HERE / request.param
     if file == _OF_THIS_MACHINE:
         return [str(file)]
@@ -72,7 +72,7 @@ def program(request: pytest.FixtureRequest) -> list[str]:
     return [needed(emulator, "qemu-user-static"), str(file)]
 
 
-async def test_a_shell_gets_a_terminal_of_its_size(program: list[str], tmp_path: Path) -> None:
+async def test_shell_gets_a_terminal_of_the_requested_size(program: list[str], tmp_path: Path) -> None:
     pipes = ShellChild(ProcessSpec(argv=[*program, "shell"], env={}, directory=tmp_path))
     try:
         shell = SupervisedShell(ShellLauncher(pipes=pipes, env={}, workdir="/"))
@@ -87,7 +87,7 @@ async def test_a_shell_gets_a_terminal_of_its_size(program: list[str], tmp_path:
 
 
 def needed(name: str, package: str) -> str:
-    """The path of a program that is installed; skips the test without it, but fails in CI."""
+    """Return the path of an installed program. If it is missing, skip the test, or fail in CI."""
     if (path := shutil.which(name)) is not None:
         return path
     complaint = f"{name} is not installed: apt-get install {package}"
@@ -96,7 +96,7 @@ def needed(name: str, package: str) -> str:
     pytest.skip(complaint)
 
 
-#: Runs a script in a place like a container, where "$@" is the program; gives what it printed.
+#: A function that runs a script in a container-like sandbox, with the supervisor as "$@", and returns its stdout.
 Inside = Callable[..., str]
 
 
@@ -115,12 +115,13 @@ def inside(program: list[str], tmp_path: Path) -> Inside:
     def run(script: str, *, is_first: bool = False) -> str:
         whole = [words[0], *["--as-pid-1"] * is_first, *words[1:], script, "sh", *program[:-1], "/program"]
         printed = subprocess.run(whole, stdout=subprocess.PIPE, text=True, check=True, timeout=300).stdout
-        return re.sub(r":\d+,\d+\n", "\n", printed)  # the usage, which a trailer has if the command took long enough
+        # Drop the resource usage, which a trailer has if the command ran long enough.
+        return re.sub(r":\d+,\d+\n", "\n", printed)
 
     return run
 
 
-def test_a_container_gets_its_directories_and_ends_when_told(inside: Inside, tmp_path: Path) -> None:
+def test_init_creates_directories_and_exits_on_sigterm(inside: Inside, tmp_path: Path) -> None:
     user, group = (1234, 2345) if os.getuid() == 0 else (0, 0)
     (tmp_path / "etc/passwd").write_text(f"root:x:0:0::/:/bin/sh\n\nbuilder:x:{user}:7::/:/bin/sh\n")
     (tmp_path / "etc/group").write_text(f"root:x:0:\ncrew:x:{group}:builder\n")
@@ -134,7 +135,7 @@ def test_a_container_gets_its_directories_and_ends_when_told(inside: Inside, tmp
     assert inside(script) == f"{opened * 3}755 {user}:{group}\n755 0:0\n0\n"
 
 
-def test_what_a_command_prints_is_kept_and_ends_with_its_code(inside: Inside) -> None:
+def test_command_output_is_spooled_with_an_exit_code_trailer(inside: Inside) -> None:
     script = r"""
         : >/.pistage/ready; echo input >in; printf 'cat; echo error >&2; exit 7' >tool; chmod +x tool
         PATH=/nowhere:/data:$PATH "$@" run key nonce /data in tool >out 2>err
@@ -146,12 +147,12 @@ def test_what_a_command_prints_is_kept_and_ends_with_its_code(inside: Inside) ->
     assert inside(script) == f"7\n{out}{err}{out}{err}word{out[3:]}1\nword{err[14:]}"
 
 
-def test_much_output_comes_whole_to_a_slow_reader(inside: Inside) -> None:
+def test_large_output_reaches_a_slow_reader_completely(inside: Inside) -> None:
     script = ': >/.pistage/ready; "$@" run key nonce / /dev/null seq 200000 | (sleep 0.1; cat)'
     assert inside(script) == "".join(f"{number}\n" for number in range(1, 200001)) + "\x01nonce:0\n"
 
 
-def test_a_spool_is_read_from_beyond_what_32_bits_count(inside: Inside) -> None:
+def test_spool_is_readable_at_offsets_beyond_4_gib(inside: Inside) -> None:
     script = """
         mkdir /.pistage/key; echo 1 >/.pistage/key/pid; truncate -s 5G /.pistage/key/out; echo end >>/.pistage/key/out
         "$@" spool key 5368709120 0 word 2>err; echo $?
@@ -159,7 +160,7 @@ def test_a_spool_is_read_from_beyond_what_32_bits_count(inside: Inside) -> None:
     assert inside(script) == "wordend\n0\n"
 
 
-def test_files_are_listed_without_following_links_and_read_only_as_they_were_found(inside: Inside) -> None:
+def test_files_are_listed_with_symlinks_and_read_only_if_unchanged(inside: Inside) -> None:
     script = r"""
         : >/.pistage/ready; mkdir -p a/b; echo text >a/b/file; ln -s /etc a/link; truncate -s 5G large
         touch -d @1000000000.123456789 a/b/file; chmod 640 a/b/file; stat -c '%i %u %g %.9Z' a/b/file
@@ -207,7 +208,7 @@ def test_a_shell_gets_the_stop_signal_after_its_children(inside: Inside) -> None
 
 
 @pytest.mark.parametrize("command", ["sh tool", "sh -c 'sh tool; echo never'"])
-def test_what_a_trap_starts_gets_no_stop_signal(inside: Inside, command: str) -> None:
+def test_process_started_by_a_trap_gets_no_stop_signal(inside: Inside, command: str) -> None:
     script = f"""
         : >/.pistage/ready
         echo 'trap "sleep 0.2 && echo cleaned; exit" TERM; echo on; while :; do sleep 0.01; done' >tool
@@ -218,7 +219,7 @@ def test_what_a_trap_starts_gets_no_stop_signal(inside: Inside, command: str) ->
     assert inside(script) == "1\n"
 
 
-def test_all_of_many_processes_are_killed(inside: Inside) -> None:
+def test_kill_reaches_hundreds_of_child_processes(inside: Inside) -> None:
     script = """
         : >/.pistage/ready
         echo 'trap "" TERM; for each in $(seq 300); do sleep 1000 & done; echo on; wait' >tool
@@ -230,9 +231,7 @@ def test_all_of_many_processes_are_killed(inside: Inside) -> None:
     assert inside(script) == "137\n"
 
 
-def test_in_a_pod_a_command_runs_once_as_its_user_and_has_no_trailer_if_the_pod_is_stopped(
-    inside: Inside, tmp_path: Path
-) -> None:
+def test_pod_command_runs_once_with_no_trailer_if_the_pod_stops(inside: Inside, tmp_path: Path) -> None:
     is_root = os.getuid() == 0
     (tmp_path / "etc/passwd").write_text("root:x:0:0::/root:/bin/sh\nbuilder:x:1234:7::/home/b:/bin/sh\n")
     (tmp_path / "etc/group").write_text("crew:x:88:other,builder\nothers:x:99:builders\n")
@@ -266,7 +265,7 @@ def test_in_a_pod_a_command_runs_once_as_its_user_and_has_no_trailer_if_the_pod_
     assert before <= int(clock) <= 10 * time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
-async def test_a_command_on_the_machine_ends_with_all_that_it_started(
+async def test_killing_a_host_command_kills_all_its_descendants(
     program: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wrapper = tmp_path / "program"

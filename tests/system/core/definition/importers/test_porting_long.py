@@ -1,4 +1,4 @@
-"""Every kind of value under every key of another tool."""
+"""Fuzz tests of `lint` on other CI tools' files, with random values under their keys."""
 
 import random
 
@@ -9,7 +9,7 @@ from tests.support.core.definition.ports import PORTS
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_any_value_under_any_key_of_another_tool_gets_findings_and_no_crash(seed: int) -> None:
+def test_mutated_file_of_another_tool_gets_diagnostics_without_a_crash(seed: int) -> None:
     chance = random.Random(seed)
     values = ["", "x", "5", "[]", "{}", "[a, [b], {c: d}]", "{a: {b: }}", "'${{ a'", "'{{'", "[{}]", "/a", "[~]", "''"]
     for _ in range(100):

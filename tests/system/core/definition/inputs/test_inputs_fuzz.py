@@ -1,4 +1,4 @@
-"""Random values against random declarations of inputs."""
+"""Fuzz tests of pipeline inputs: random values are checked against random declarations."""
 
 import json
 import random
@@ -68,7 +68,7 @@ def random_value(rng: random.Random, *, is_odd: bool = True) -> Any:
 
 
 def random_declaration(rng: random.Random) -> Any:
-    """Sound more often than not: a type and what it has, some of it wrong."""
+    """Return an input declaration with a type and constraints, which is valid more often than not."""
     if rng.random() < 0.05:
         return rng.choice([None, "string", 3, [], {}, {"type": "bool"}, {"typ": "x"}])
     kind = rng.choice(["string", "integer", "number", "boolean", "enum", "list"])
@@ -99,7 +99,7 @@ def random_declaration(rng: random.Random) -> Any:
 
 
 def random_inputs(rng: random.Random) -> Inputs | None:
-    """None where the declaration is refused."""
+    """Return randomly declared inputs, or None if the declaration is rejected."""
     text = json.dumps(
         {"name": "a", "run": "x", "inputs": {f"x{n}": random_declaration(rng) for n in range(rng.randrange(1, 4))}}
     )
@@ -153,9 +153,9 @@ def test_values_that_the_schema_accepts_pass_the_check(start: int, end: int) -> 
             result = check_inputs(inputs, given)
             is_valid = validator.is_valid(given)
             seen[is_valid] += 1
-            if is_valid:  # what a form made of the schema lets through is taken
+            if is_valid:  # anything that a form built from the schema allows is accepted
                 assert not result.faults, (number, given, result.faults)
-            if not result.faults:  # what is taken is, once it is read, as the schema says
+            if not result.faults:  # accepted values match the schema after conversion
                 values = {name: plain(value) for name, value in result.values.items()}
                 assert validator.is_valid(values), (number, given, values)
             elif all(_is_typed(given.get(name), one.domain.type) for name, one in inputs.entries.items()):

@@ -1,4 +1,4 @@
-"""The limit on parsing holds for a plan of very many templates."""
+"""Tests that the limit on template parsing applies to a whole plan with very many templates."""
 
 import time
 
@@ -7,7 +7,7 @@ import pytest
 from pistage.core.definition.templates.template import parse_template
 from pistage.core.definition.templates.values import Fuel, TemplateError
 
-#: Of our own processor time, and far more than is needed: without the bounds it takes minutes, or for ever.
+#: CPU time of this process, far more than is needed. Without the limits, parsing takes minutes or never finishes.
 SECONDS_MAX = 30
 
 

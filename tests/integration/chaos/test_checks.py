@@ -1,4 +1,4 @@
-"""The checks of a chaos session find what they are there to find: known-bad endings, each told by its name."""
+"""Tests that the checks at the end of a chaos test detect and name violations, using known-bad states."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _ATTEMPT = (
 
 
 class State:
-    """A state with two good runs, r1 and r2, made under k1 and k2."""
+    """A state database with two successful runs, r1 and r2, submitted with the idempotency keys k1 and k2."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -51,44 +51,44 @@ def state(tmp_path: Path) -> State:
     return State(tmp_path / "state.db")
 
 
-def test_a_good_ending_is_good(state: State) -> None:
+def test_valid_state_has_no_violations(state: State) -> None:
     assert state.violations() == []
 
 
-def test_an_acknowledged_submission_that_is_lost_is_found(state: State) -> None:
+def test_lost_acknowledged_submission_is_detected(state: State) -> None:
     assert state.violations(k3="r3") == ["k3: acknowledged, and lost"]
 
 
-def test_an_answer_that_named_another_run_is_found(state: State) -> None:
+def test_acknowledgement_with_the_wrong_run_is_detected(state: State) -> None:
     assert state.violations(k2="r9") == ["k2: acknowledged as r9, is r2"]
 
 
-def test_a_run_that_was_made_twice_is_found(state: State) -> None:
+def test_duplicate_run_is_detected(state: State) -> None:
     state.db.execute(_RUN, ("r3", NAME, 3, "succeeded"))
     assert state.violations() == ["run r3: no submission made it"]
 
 
-def test_a_step_that_was_carried_out_twice_is_found(state: State) -> None:
+def test_step_executed_twice_is_detected(state: State) -> None:
     (said,) = state.violations("k1 r1 1\nk2 r2 2\nk2 r2 2\n")
     assert "an attempt of r2 was carried out twice" in said
 
 
-def test_a_second_execution_is_right_where_an_attempt_was_lost(state: State) -> None:
+def test_second_execution_after_a_lost_attempt_is_valid(state: State) -> None:
     state.db.execute(_ATTEMPT, ("a3", "r2", 2, 3, "lost"))
     assert state.violations("k1 r1 1\nk2 r2 2\nk2 r2 3\n") == []
 
 
-def test_an_execution_under_a_fence_that_nobody_gave_is_found(state: State) -> None:
+def test_execution_with_an_unknown_fence_is_detected(state: State) -> None:
     (said,) = state.violations("k1 r1 1\nk2 r2 2\nk2 r2 7\n")
     assert "that the state does not know" in said
 
 
-def test_a_success_that_never_happened_is_found(state: State) -> None:
+def test_success_without_an_execution_is_detected(state: State) -> None:
     (said,) = state.violations("k1 r1 1\n")
     assert "was never carried out" in said
 
 
-def test_a_run_that_failed_and_one_with_two_good_ends_are_found(state: State) -> None:
+def test_failed_run_and_double_success_are_detected(state: State) -> None:
     state.db.execute("UPDATE run SET state = 'failed' WHERE id = 'r1'")
     state.db.execute(_ATTEMPT, ("a3", "r2", 2, 3, "succeeded"))
     first, second, *_ = state.violations("k1 r1 1\nk2 r2 2\nk2 r2 3\n")
@@ -96,7 +96,7 @@ def test_a_run_that_failed_and_one_with_two_good_ends_are_found(state: State) ->
     assert "has 2 attempts that succeeded" in second
 
 
-def test_one_byte_of_difference_in_any_table_is_found(tmp_path: Path) -> None:
+def test_tables_hash_detects_a_one_byte_difference(tmp_path: Path) -> None:
     one, other = State(tmp_path / "one.db"), State(tmp_path / "other.db")
     assert tables_hash(one.path) == tables_hash(other.path)
     other.db.execute("UPDATE attempt SET reason = 'x' WHERE id = 'a2'")
@@ -118,9 +118,7 @@ def test_one_byte_of_difference_in_any_table_is_found(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_what_is_wrong_with_tasks_that_were_started_is_found(
-    state: State, change: str, side: str, said: list[str]
-) -> None:
+def test_violations_in_started_tasks_are_detected(state: State, change: str, side: str, said: list[str]) -> None:
     state.db.execute(change)
     side_file = state.path.with_name("starts")
     side_file.write_text(side)

@@ -1,4 +1,4 @@
-"""Commands can be guessed: the usual spellings are aliases, and help, completion and suggestions know them."""
+"""Tests of CLI command aliases such as `list` for `ls`, and of how help and suggestions show them."""
 
 import click
 import pytest
@@ -32,7 +32,7 @@ def test_an_alias_is_the_same_command(alias: str, name: str) -> None:
 
 
 @pytest.mark.parametrize("pair", [("add", "create"), ("rm", "delete"), ("ls", "list")])
-def test_every_group_with_one_word_of_a_pair_has_both(pair: tuple[str, str]) -> None:
+def test_every_command_group_accepts_both_synonyms(pair: tuple[str, str]) -> None:
     for name in (name for name in COMMAND_TABLE if isinstance(load_command(name), click.Group)):
         assert isinstance(load_command(name), CommandGroup), name
         assert command_of(f"{name} {pair[0]}") is command_of(f"{name} {pair[1]}"), name

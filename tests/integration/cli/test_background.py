@@ -1,4 +1,4 @@
-"""Of the errors of a service and of the block beside it, the one that came first is raised."""
+"""Tests of `run_service_in_thread`: if both the service and the `with` block fail, the earlier error is raised."""
 
 import asyncio
 import threading
@@ -11,7 +11,7 @@ from pistage.background import running
 from pistage.cli.process.background import _ServiceThread, run_service_in_thread
 
 
-def test_a_service_that_is_still_closing_after_its_failure_is_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_earlier_service_failure_is_raised_even_while_it_closes(monkeypatch: pytest.MonkeyPatch) -> None:
     has_begun, is_closing, is_left = threading.Event(), threading.Event(), threading.Event()
     leave = _ServiceThread.leave
 

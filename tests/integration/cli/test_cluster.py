@@ -1,4 +1,4 @@
-"""The verb `cluster`: what it shows of masters that answer or not, and what it refuses."""
+"""Tests of the `cluster` commands against a fake master: status, membership, snapshots, join, recover and restore."""
 
 import hashlib
 import json
@@ -23,7 +23,7 @@ DEAD = "http://127.0.0.1:9"  # nothing listens on the port of `discard`
 
 
 def cluster(url: str, **changed: Any) -> dict[str, Any]:
-    """What master n1 at `url` says: it leads n2, a learner behind it, and n3, that nobody reaches."""
+    """Return the cluster status of leader n1 at `url`, with the lagging learner n2 and the unreachable follower n3."""
     said = {
         "cluster_id": "c",
         "group_id": "g",
@@ -74,7 +74,7 @@ def cluster(url: str, **changed: Any) -> dict[str, Any]:
 
 
 class Group(FakeMaster):
-    """A master of a group, as far as these verbs need one."""
+    """A fake master of a Raft group, with the routes that the `cluster` commands use."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -115,7 +115,7 @@ def names(directory: Path) -> list[str]:
     return sorted(path.name for path in directory.iterdir())
 
 
-def test_status_shows_who_answers_and_how_many_may_fail(
+def test_status_shows_reachability_and_failure_tolerance(
     pistage: Pistage, master: Group, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert pistage("cluster", "status") == 0
@@ -130,7 +130,7 @@ def test_status_shows_who_answers_and_how_many_may_fail(
     assert "the clock of n2 is 1h00m ahead and is ignored" in err
 
 
-def test_masters_that_only_reach_each_other_are_asked_through_the_one_that_answers(
+def test_status_queries_unreachable_masters_through_a_reachable_one(
     pistage: Pistage, master: Group, capsys: pytest.CaptureFixture[str]
 ) -> None:
     master.changed = {"masters": cluster(DEAD)["masters"]}
@@ -150,7 +150,7 @@ def test_a_master_with_a_full_disk_counts_as_failed(
 
 
 @pytest.mark.parametrize("is_open", [True, False])
-def test_status_and_doctor_say_what_it_means_to_have_no_tls(
+def test_status_and_doctor_warn_about_missing_tls(
     pistage: Pistage, master: Group, is_open: bool, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def no_runtimes(*_: object) -> AsyncIterator[doctor.Check]:
@@ -167,21 +167,21 @@ def test_status_and_doctor_say_what_it_means_to_have_no_tls(
 @pytest.mark.parametrize(
     ("url", "is_in_clear"), [("http://ci.example.org", True), ("https://ci.example.org", False), (DEAD, False)]
 )
-def test_the_url_of_a_master_that_says_nothing_tells_whether_it_has_tls(url: str, is_in_clear: bool) -> None:
+def test_tls_of_a_silent_master_is_inferred_from_its_url(url: str, is_in_clear: bool) -> None:
     assert cluster_status.is_unencrypted([{"url": None}, {"url": url}]) is is_in_clear
 
 
 @pytest.mark.parametrize(("fmt", "read"), [("json", json.loads), ("yaml", yaml.safe_load)])
-def test_status_is_data_too(pistage: Pistage, fmt: str, read: Any, capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_supports_json_and_yaml(
+    pistage: Pistage, fmt: str, read: Any, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert pistage("cluster", "status", "-o", fmt) == 0
     picture = read(capsys.readouterr().out)
     assert (picture["leader"], picture["voters"], picture["may_fail"]) == ("n1", 2, -1)
     assert [one["error"] is None for one in picture["masters"]] == [True, False, False]
 
 
-def test_status_without_a_leader_is_what_the_one_asked_sees(
-    pistage: Pistage, master: Group, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_status_reports_a_missing_leader(pistage: Pistage, master: Group, capsys: pytest.CaptureFixture[str]) -> None:
     master.changed = {"leader": None, "leader_url": None, "role": "follower"}
     assert pistage("cluster", "status") == 0
     assert capsys.readouterr().err.startswith("no leader; ")
@@ -200,9 +200,7 @@ def test_leadership_and_membership_are_changed_by_name(
     assert f"master n3 at {DEAD} is removed; voters left: 1" in err
 
 
-def test_a_wrong_token_is_4_and_a_refusal_is_told(
-    pistage: Pistage, master: Group, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_wrong_token_exits_with_4(pistage: Pistage, master: Group, capsys: pytest.CaptureFixture[str]) -> None:
     master.refusal = PistageError(Code.UNAUTHENTICATED, "the cluster token is missing or wrong")
     for verb in (["status"], ["transfer"], ["remove", "n1"], ["snapshot", "f"]):
         assert pistage("cluster", *verb) == 4
@@ -210,7 +208,7 @@ def test_a_wrong_token_is_4_and_a_refusal_is_told(
     assert capsys.readouterr().err.count("the cluster token is missing or wrong") == 4
 
 
-def test_a_snapshot_arrives_whole_or_not_at_all(
+def test_snapshot_is_saved_only_if_intact(
     pistage: Pistage, master: Group, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "backup"
@@ -240,7 +238,7 @@ def offline(verb: str, data: Path, *more: str, peers: str = DEAD) -> int:
 
 
 def whole(data: Path, group_id: str, node_id: str) -> None:
-    """A master that is fine."""
+    """Create the data directory of an intact master."""
     data.mkdir()
     identity = Identity(node_id=node_id, group_id=group_id, founders={node_id: DEAD})
     RaftLog.create(data / "raft.db", identity, raft.Base(config=raft.Membership(voters=(node_id, "n9"))))
@@ -250,39 +248,37 @@ def said(capsys: pytest.CaptureFixture[str]) -> str:
     return capsys.readouterr().err
 
 
-def test_join_needs_peers_that_answer(data: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_join_requires_a_reachable_peer(data: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert offline("join", data, peers="") == 2
     assert "peers names no other master" in said(capsys)
-    assert offline("join", data, peers="http://127.0.0.1:10") == 2  # itself
+    assert offline("join", data, peers="http://127.0.0.1:10") == 2  # its own address
     assert "peers names no other master" in said(capsys)
     assert offline("join", data) == 7
     assert "none of the peers responds: " in said(capsys)
     assert not (data / "raft.db").exists()
 
 
-def test_a_new_master_is_made_ready_and_made_once(
-    master: Group, data: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_join_prepares_a_new_master_idempotently(master: Group, data: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert offline("join", data, peers=f"{master.url},{DEAD}") == 0
     assert "is ready" in said(capsys)
     log = RaftLog(data / "raft.db")
     made = log.identity
     assert (made.group_id, log.base.config.members) == ("g", ())
     log.close()
-    assert offline("join", data, peers=master.url) == 0  # again, for it has not been started
+    assert offline("join", data, peers=master.url) == 0  # may be repeated until the master starts
     log = RaftLog(data / "raft.db")
     assert log.identity == made
     log.close()
 
 
-def test_a_wrong_token_is_told_when_joining(master: Group, data: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_join_reports_a_wrong_token(master: Group, data: Path, capsys: pytest.CaptureFixture[str]) -> None:
     master.refusal = PistageError(Code.UNAUTHENTICATED, "the cluster token is missing or wrong")
     assert offline("join", data, peers=f"{DEAD},{master.url}") == 4
     assert "the cluster token is missing or wrong" in said(capsys)
 
 
 @pytest.mark.parametrize("verb", ["join", "recover"])
-def test_a_master_that_runs_is_left_alone(
+def test_join_and_recover_refuse_a_running_master(
     master: Group, data: Path, verb: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     whole(data, "g", "n1")
@@ -292,7 +288,7 @@ def test_a_master_that_runs_is_left_alone(
 
 
 @pytest.mark.parametrize("verb", [("join",), ("recover", "--force-new")])
-def test_a_directory_of_something_else_is_left_alone(
+def test_join_and_recover_refuse_an_unrelated_directory(
     master: Group, data: Path, verb: tuple[str, ...], capsys: pytest.CaptureFixture[str]
 ) -> None:
     data.mkdir()
@@ -302,7 +298,7 @@ def test_a_directory_of_something_else_is_left_alone(
     assert names(data) == ["photos"]
 
 
-def test_an_intact_master_is_replaced_only_with_the_option_for_it(
+def test_intact_master_is_replaced_only_with_the_replace_option(
     master: Group, data: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     whole(data, "g", "n1")
@@ -316,7 +312,9 @@ def test_an_intact_master_is_replaced_only_with_the_option_for_it(
     assert (data / "logs").exists()
 
 
-def test_join_refuses_a_master_of_another_group(master: Group, data: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_join_refuses_a_master_of_another_cluster(
+    master: Group, data: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     whole(data, "another", "n1")
     assert offline("join", data, peers=master.url) == 2
     assert "of another cluster" in said(capsys)
@@ -328,7 +326,7 @@ def test_a_removed_master_can_join_again_without_replace(master: Group, data: Pa
     assert offline("join", data, peers=master.url) == 0
 
 
-def test_recovery_is_explained_and_refused_unless_it_is_meant(data: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_recover_requires_force_new(data: Path, capsys: pytest.CaptureFixture[str]) -> None:
     whole(data, "g", "n1")
     before = names(data)
     assert offline("recover", data) == 2
@@ -346,13 +344,13 @@ def test_recovery_is_explained_and_refused_unless_it_is_meant(data: Path, capsys
     log.close()
 
 
-def test_a_master_that_knows_no_other_is_recovered(data: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_master_without_peers_can_be_recovered(data: Path, capsys: pytest.CaptureFixture[str]) -> None:
     whole(data, "g", "n1")
     assert offline("recover", data, "--force-new", "--advertise", DEAD, peers="") == 0
     assert "the only master of its cluster" in said(capsys)
 
 
-def test_recover_refuses_an_empty_directory_a_live_group_and_a_shorter_log(
+def test_recover_refuses_no_data_a_live_cluster_or_a_shorter_log(
     master: Group, data: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert offline("recover", data, "--force-new") == 5
@@ -396,7 +394,7 @@ def test_a_snapshot_is_restored_into_an_empty_directory_only(
     assert "is not empty: it holds raft.db" in said(capsys)
 
 
-def test_a_master_that_others_cannot_reach_is_not_made(
+def test_join_on_a_wildcard_address_requires_advertise(
     master: Group, data: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert offline("join", data, "--listen", "0.0.0.0:10", peers=master.url) == 2

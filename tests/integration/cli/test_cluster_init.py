@@ -1,4 +1,4 @@
-"""The files of a new cluster."""
+"""Tests of the configuration files, token and cluster key that `cluster init` writes."""
 
 import base64
 import ssl
@@ -17,7 +17,7 @@ from pistage.master.consensus.bootstrap import founder_of
 from pistage.master.tls.certificates import read_authorities
 
 
-def test_masters_and_commands_can_read_what_is_written(tmp_path: Path) -> None:
+def test_written_files_load_as_master_and_client_configuration(tmp_path: Path) -> None:
     write_configuration(tmp_path / "new", ["10.0.0.1", "ci.example.org:99,http://[fd00::1]"])
     urls = ("https://10.0.0.1:8470", "https://ci.example.org:99", "https://[fd00::1]:8470")
     for number, url in enumerate(urls, 1):
@@ -29,7 +29,7 @@ def test_masters_and_commands_can_read_what_is_written(tmp_path: Path) -> None:
     assert (tmp_path / "new/token").stat().st_mode & 0o007 == (tmp_path / "new/cluster-key").stat().st_mode & 0o077 == 0
 
 
-def test_masters_of_one_machine_are_apart_and_those_on_loopback_are_reached_from_there_alone(tmp_path: Path) -> None:
+def test_masters_on_one_machine_get_separate_ports_and_directories(tmp_path: Path) -> None:
     def written(name: str, *masters: str) -> list[tuple[str, str]]:
         write_configuration(tmp_path / name, masters)
         files = [tmp_path / name / f"master-{number}.yaml" for number in range(1, len(masters) + 1)]
@@ -44,7 +44,7 @@ def test_masters_of_one_machine_are_apart_and_those_on_loopback_are_reached_from
     assert written("many", "10.0.0.1", "10.0.0.2") == [("0.0.0.0:8470", "master")] * 2
 
 
-def test_the_authority_is_printed_for_other_programs_too(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_ca_certificate_is_printed_as_pem(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     write_configuration(tmp_path, ["10.0.0.1"])
     file = str(tmp_path / "cluster-key")
     assert execute(["cluster", "authority", "--pem", file]) == 0
@@ -54,7 +54,7 @@ def test_the_authority_is_printed_for_other_programs_too(tmp_path: Path, capsys:
     assert base64.b64encode(known).decode() == read_authorities(tmp_path / "cluster-key")
 
 
-def test_nothing_is_written_over(tmp_path: Path) -> None:
+def test_existing_files_are_not_overwritten(tmp_path: Path) -> None:
     (tmp_path / "token").write_text("known")
     with pytest.raises(PistageError, match="already has token"):
         write_configuration(tmp_path, ["10.0.0.1"])
@@ -62,7 +62,7 @@ def test_nothing_is_written_over(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("masters", [[], ["10.0.0.1", "http://10.0.0.1:8470"], ["ftp://a"], ["a:port"], ["http://a/b"]])
-def test_an_address_that_is_none_is_refused(tmp_path: Path, masters: list[str]) -> None:
+def test_invalid_master_address_is_rejected(tmp_path: Path, masters: list[str]) -> None:
     with pytest.raises(UsageError):
         write_configuration(tmp_path / "new", masters)
     assert not (tmp_path / "new").exists()

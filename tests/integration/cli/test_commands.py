@@ -1,4 +1,4 @@
-"""Help and usage errors of the verbs."""
+"""Tests of the help and usage errors of CLI commands."""
 
 import subprocess
 import sys
@@ -38,7 +38,7 @@ def test_help_is_the_same_without_docstrings() -> None:
         (["wait", "demo", "--timeout", "soon"], "expected a duration such as 90s, 10m or 1h30m, got 'soon'"),
     ],
 )
-def test_a_usage_error_shows_the_usage_of_its_verb(
+def test_usage_error_shows_the_usage_of_its_command(
     words: list[str], told: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert execute(words) == click.UsageError.exit_code

@@ -1,4 +1,7 @@
-"""Completion: files are left to the shell; runs, actions and examples are completed by name."""
+"""Tests of shell completion against a fake master.
+
+The shell completes files; Pistage completes runs, agents and other names.
+"""
 
 from pathlib import Path
 
@@ -16,7 +19,7 @@ def complete(
     capsys: pytest.CaptureFixture[str],
     tmp_path: Path,
 ):
-    """What a shell is given for the last of these words, as `type,value` lines."""
+    """Return a function that completes the last of the given words and returns the `type,value` lines for the shell."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "first.yaml").write_text("name: First\n")
 
@@ -33,7 +36,7 @@ def complete(
     return ask
 
 
-def test_a_file_is_completed_by_the_shell_and_a_run_by_its_name(complete) -> None:
+def test_files_and_run_names_are_completed(complete) -> None:
     assert complete("run", "fi") == ["file,fi"]
     assert complete("logs", "de") == ["plain,demo#1"]
     assert complete("logs", "x") == []
@@ -47,9 +50,9 @@ def test_a_state_is_completed_after_its_option(complete) -> None:
     assert complete("ps", "--state", "s") == ["plain,succeeded"]
 
 
-def test_what_a_cluster_has_is_completed_by_its_name(complete) -> None:
+def test_names_from_the_cluster_are_completed(complete) -> None:
     assert complete("agent", "drain", "b") == ["plain,box"]
-    assert complete("webhook", "rm", "") == []  # the master refuses
+    assert complete("webhook", "rm", "") == []  # the master responds with an error
 
 
 def test_an_alias_is_completed_if_no_name_matches(complete) -> None:

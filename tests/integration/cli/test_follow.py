@@ -1,4 +1,4 @@
-"""Following a run: plain lines without a terminal, a live graph with one; job output is only text in both."""
+"""Tests of following a run: a live graph on a terminal, plain lines otherwise. Both treat step logs as plain text."""
 
 import io
 import logging
@@ -63,7 +63,7 @@ def drawn(history: list[Event], *, width: int = 100, height: int = 40, chunks: t
     return console.file.getvalue()  # type: ignore[attr-defined, no-any-return]
 
 
-def test_the_graph_shows_what_runs_at_once_side_by_side() -> None:
+def test_graph_shows_concurrent_tasks_side_by_side() -> None:
     picture = drawn(HISTORY).splitlines()
     build = next(line for line in picture if "build" in line)
     assert "lint" in build
@@ -108,7 +108,7 @@ def test_a_reused_task_shows_its_origin_in_place_of_its_steps(capsys: pytest.Cap
     assert capsys.readouterr().err == "task fetch: succeeded: reused from demo#0\n"
 
 
-def test_names_and_output_are_never_markup_nor_commands() -> None:
+def test_markup_and_escape_sequences_in_logs_are_not_interpreted() -> None:
     data = b"[blink]x[/] \x1b]0;owned\x07\x1b[2Jy\n"
     chunk = Chunk(number=0, task="lint", attempt=1, step="1", stream="stdout", at="", data=data)
     picture = drawn(HISTORY, chunks=(chunk,))
@@ -118,7 +118,7 @@ def test_names_and_output_are_never_markup_nor_commands() -> None:
     assert "\x1b]" not in picture
 
 
-def test_a_gap_is_told_where_it_is() -> None:
+def test_log_gap_is_shown_at_its_position() -> None:
     console = Console(file=io.StringIO(), width=100, height=40, force_terminal=True, color_system=None)
     screen = LiveScreen(RunProgress(RUN, PLAN), console)
     common = {"task": "lint", "attempt": 1, "step": "1", "stream": "stdout", "at": ""}
@@ -131,7 +131,7 @@ def test_a_gap_is_told_where_it_is() -> None:
     assert said == ["hea", "[7 bytes are not kept]", "il"]
 
 
-def test_a_last_line_without_a_newline_is_in_the_last_picture() -> None:
+def test_final_line_without_a_newline_is_shown() -> None:
     console = Console(file=io.StringIO(), width=100, height=40, force_terminal=True, color_system=None)
     screen = LiveScreen(RunProgress(RUN, PLAN), console)
     screen.on_chunk(Chunk(number=0, task="lint", attempt=1, step="1", stream="stdout", at="", data=b"one\nlast words"))
@@ -140,7 +140,7 @@ def test_a_last_line_without_a_newline_is_in_the_last_picture() -> None:
     assert "| last words" in console.file.getvalue()  # type: ignore[attr-defined]
 
 
-def test_log_lines_stand_above_the_live_screen() -> None:
+def test_log_messages_are_printed_above_the_live_screen() -> None:
     console = Console(file=io.StringIO(), width=100, height=40, force_terminal=True, color_system=None)
     handler = logging.StreamHandler(sys.stderr)
     before = sys.stderr
@@ -154,7 +154,7 @@ def test_log_lines_stand_above_the_live_screen() -> None:
     assert "the master [red]went away\n" in console.file.getvalue()  # type: ignore[attr-defined]
 
 
-def test_it_is_said_once_how_to_stop_retries_that_nobody_asked_for(capsys: pytest.CaptureFixture[str]) -> None:
+def test_hint_about_default_retries_is_printed_once(capsys: pytest.CaptureFixture[str]) -> None:
     plan = {
         "tasks": [task("a") | {"retry": {"limits": {"failure": 1}}}, task("b") | {"retry": {"limits": {"lost": 3}}}]
     }
@@ -166,7 +166,7 @@ def test_it_is_said_once_how_to_stop_retries_that_nobody_asked_for(capsys: pytes
         assert capsys.readouterr().err.count(f"note: {RETRIES}") == 1
 
 
-def test_both_screens_say_what_to_type_for_as_long_as_a_step_is_held(capsys: pytest.CaptureFixture[str]) -> None:
+def test_both_screens_show_debug_commands_while_a_step_is_held(capsys: pytest.CaptureFixture[str]) -> None:
     held = event("step_held", 5, task="build", step="1", number=1, hold_s=1800, reason="code \x1b[2J2")
     resumed = event("hold_ended", 6, task="build", step="1", outcome="resumed", by="ada")
     with PlainScreen(RunProgress(RUN, PLAN)) as screen:
@@ -180,7 +180,7 @@ def test_both_screens_say_what_to_type_for_as_long_as_a_step_is_held(capsys: pyt
     assert "held" not in drawn([*HISTORY, held, resumed])
 
 
-def test_off_a_terminal_the_verdict_comes_after_the_last_words(capsys: pytest.CaptureFixture[str]) -> None:
+def test_plain_screen_prints_the_result_after_the_last_log_line(capsys: pytest.CaptureFixture[str]) -> None:
     with PlainScreen(RunProgress(RUN, PLAN)) as screen:
         screen.on_chunk(Chunk(number=0, task="lint", attempt=1, step="1", stream="stdout", at="", data=b"last words"))
         screen.on_event(event("run_finished", 2, state="succeeded"))
@@ -192,7 +192,7 @@ def test_off_a_terminal_the_verdict_comes_after_the_last_words(capsys: pytest.Ca
 
 
 @pytest.mark.parametrize(("reason", "said"), [("retries in 2.5 s", "retries in 2.5 s"), ("x: full", "waits: x: full")])
-def test_why_a_task_waits_is_said_once(reason: str, said: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_reason_for_waiting_is_printed_once(reason: str, said: str, capsys: pytest.CaptureFixture[str]) -> None:
     PlainScreen(RunProgress(RUN, PLAN)).on_waiting("build", reason)
     assert capsys.readouterr().err == f"task build: {said}\n"
 
@@ -209,7 +209,7 @@ def test_a_narrow_terminal_stacks_the_panels() -> None:
     assert not any("build" in line and "lint" in line for line in picture)
 
 
-def test_a_failed_step_keeps_its_code_until_the_task_is_tried_again() -> None:
+def test_exit_code_is_shown_until_the_task_is_retried() -> None:
     assert "exit code 2" in drawn(HISTORY[:10])
     assert "exit code 2" not in drawn(HISTORY)
 
@@ -244,7 +244,7 @@ def test_off_a_terminal_events_go_to_stderr_and_output_to_stdout(
     assert "note: images were not used" in err
     assert "note: a: the cache k was not stored" in err
     assert "step a/one: failed after 1.00s: code 3" in err
-    assert "task a: failed\n" in err  # why stands above
+    assert "task a: failed\n" in err  # the reason is printed with the step
     assert "task b: lost: its agent is gone\n" in err
     assert "run demo#1: failed" in err
     assert "pistage logs 'demo#1'" in err
@@ -252,12 +252,12 @@ def test_off_a_terminal_events_go_to_stderr_and_output_to_stdout(
 
 
 @pytest.mark.parametrize("said", ["{from_secret: upload-token}", '{"from_secret":"upload-token"}'])
-def test_a_stored_secret_is_given_by_its_name_on_the_line_too(pistage: Pistage, master: FakeMaster, said: str) -> None:
+def test_with_option_accepts_from_secret(pistage: Pistage, master: FakeMaster, said: str) -> None:
     assert pistage("run", "demo", "--with", f"token={said}", "--with", "note={from_secret: a b}") == 0
     assert master.requests[0][2]["with"] == {"token": {"from_secret": "upload-token"}, "note": "{from_secret: a b}"}
 
 
-def test_detach_prints_the_id_and_leaves(
+def test_detach_prints_the_run_id_and_exits(
     pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     master.state, master.is_held = "running", True
@@ -268,7 +268,7 @@ def test_detach_prints_the_id_and_leaves(
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_an_interrupted_watch_detaches_and_says_how_to_look_again(master: FakeMaster, number: signal.Signals) -> None:
+def test_interrupted_watch_detaches_with_a_hint(master: FakeMaster, number: signal.Signals) -> None:
     master.state, master.is_held = "running", True
     master.events = [{"kind": "step_started", "task": "a", "step": "1", "at": AT.format(0)}]
     watch = subprocess.Popen(
@@ -286,7 +286,7 @@ def test_an_interrupted_watch_detaches_and_says_how_to_look_again(master: FakeMa
     assert watch.returncode == 130
 
 
-def test_the_clock_of_a_run_stops_while_it_only_waits_for_an_approval() -> None:
+def test_elapsed_time_excludes_waiting_for_an_approval() -> None:
     progress = RunProgress(RUN, PLAN)
     asked = {"reason": "waits", "message": "", "command": "pistage approve"}
     for one in (

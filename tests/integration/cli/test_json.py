@@ -1,4 +1,4 @@
-"""Every command that has a result prints it as JSON, and nothing else on standard output."""
+"""Tests that every CLI command with a result can print it as JSON, with nothing else on standard output."""
 
 import json
 
@@ -36,7 +36,7 @@ def test_every_command_has_json_or_a_reason() -> None:
 
 
 @pytest.mark.parametrize("flag", ["--json", "-o json"])
-def test_commands_that_change_something_print_json_alone(verb: Verb, flag: str, tmp_path, monkeypatch) -> None:  # noqa: F811
+def test_modifying_commands_print_only_json(verb: Verb, flag: str, tmp_path, monkeypatch) -> None:  # noqa: F811
     monkeypatch.chdir(tmp_path)
     (tmp_path / "one.yaml").write_text("name: One\nimage: alpine\nrun: 'true'\n")
     (tmp_path / "night.yaml").write_text("name: Night\nschedule: '@daily'\nimage: alpine\nrun: 'true'\n")
@@ -82,7 +82,7 @@ def test_commands_that_change_something_print_json_alone(verb: Verb, flag: str, 
         assert key in json.loads(said.out), line
 
 
-def test_json_waits_for_an_agent_as_the_logs_do(served: Served, verb: Verb, monkeypatch, tmp_path) -> None:  # noqa: F811
+def test_run_with_json_waits_for_an_agent(served: Served, verb: Verb, monkeypatch, tmp_path) -> None:  # noqa: F811
     (tmp_path / "one.yaml").write_text("name: One\nimage: alpine\nrun: 'true'\n")
     monkeypatch.chdir(tmp_path)
     assert verb("run one.yaml --wait --json").code == 6

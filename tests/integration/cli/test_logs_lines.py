@@ -1,4 +1,7 @@
-"""What `logs` shows as lines: clean, whole, each with its origin; nothing that a job prints commands a terminal."""
+"""Tests of the line output of `pistage logs` against a fake master.
+
+Lines are complete and labeled with their step, and escape sequences from steps never reach the terminal.
+"""
 
 import random
 import re
@@ -26,16 +29,16 @@ NASTY = (
 
 @pytest.fixture
 def shown(pistage: Pistage, monkeypatch: pytest.MonkeyPatch) -> Pistage:
-    """Call a verb as on a terminal."""
+    """Return a function that calls a command as if standard output were a terminal."""
 
     def call(*argv: str) -> int:
-        monkeypatch.setattr(sys.stdout, "isatty", lambda: True)  # the stdout of the test is not there before it runs
+        monkeypatch.setattr(sys.stdout, "isatty", lambda: True)  # the captured stdout exists only once the test runs
         return pistage(*argv)
 
     return call
 
 
-def test_logs_on_a_terminal_are_clean_lines_that_say_where_they_come_from(
+def test_terminal_gets_clean_lines_labeled_with_their_step(
     shown: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     master.printed.pieces = [
@@ -55,7 +58,7 @@ def test_logs_on_a_terminal_are_clean_lines_that_say_where_they_come_from(
 
 
 @pytest.mark.parametrize("argv", [[], ["-f"], ["--tail", "9"], ["--grep", "", "--timestamps"], ["--ansi"]])
-def test_nothing_that_a_job_prints_commands_the_terminal(
+def test_escape_sequences_in_logs_never_reach_the_terminal(
     shown: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str], argv: list[str]
 ) -> None:
     master.printed.pieces = [Piece("a", "1", "stdout", NASTY)]
@@ -71,7 +74,7 @@ def test_nothing_that_a_job_prints_commands_the_terminal(
     assert "\ufffd\ufffd gnp.exe markend" in out
 
 
-def test_a_carriage_return_ends_a_line_that_is_shown_but_not_one_that_was_searched_for(
+def test_carriage_return_splits_a_line_except_in_search_results(
     shown: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     master.printed.pieces = [Piece("a", "1", "stdout", b"10%\r100%\r\ndone\n")]
@@ -82,7 +85,7 @@ def test_a_carriage_return_ends_a_line_that_is_shown_but_not_one_that_was_search
     assert capsys.readouterr().out == "10% 100%\n"
 
 
-def test_raw_is_what_the_job_printed(
+def test_raw_prints_the_exact_bytes(
     shown: Pistage, master: FakeMaster, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     master.printed.pieces = [Piece("a", "1", "stdout", NASTY)]
@@ -92,7 +95,7 @@ def test_raw_is_what_the_job_printed(
     assert capfdbinary.readouterr().out == NASTY.split(b"\n")[0] + b"\n"
 
 
-def test_with_ansi_only_colours_are_kept_and_end_with_their_line() -> None:
+def test_ansi_keeps_only_colours_and_resets_them_per_line() -> None:
     assert terminal.coloured("a\x1b[1;31mb\x1b[2Jc") == "a\x1b[1;31mbc\x1b[0m"
     assert terminal.coloured("\x1b[38:2::1:2:3mx") == "\x1b[38:2::1:2:3mx\x1b[0m"
     for other in ("\x1b[>4;1m", "\x1b[?1m", "\x1b[٣m", "\x1b[1;31", "\x1b[99999m", "\x1b[31 m"):
@@ -107,7 +110,7 @@ def test_with_ansi_only_colours_are_kept_and_end_with_their_line() -> None:
         assert bare == kept or kept.endswith("\x1b[0m")
 
 
-def test_a_gap_stands_in_brackets_where_it_is(
+def test_gap_is_shown_in_brackets_at_its_position(
     shown: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     master.printed.pieces = [
@@ -120,7 +123,7 @@ def test_a_gap_stands_in_brackets_where_it_is(
     for argv in ([], ["-f"], ["--limit", "9"]):
         assert shown("logs", "demo#1", *argv) == 0
         assert capsys.readouterr().out.splitlines() == lines
-    assert shown("logs", "demo#1", "--grep", "hea|il", "-E") == 0  # each a line of its own, also where nothing says why
+    assert shown("logs", "demo#1", "--grep", "hea|il", "-E") == 0  # the gap splits the line even though it is not shown
     assert capsys.readouterr().out.splitlines() == ["a/one | hea", "a/one | il"]
 
 
@@ -169,7 +172,7 @@ def test_lines_off_a_terminal_are_clean_too(
     assert capsys.readouterr().out == ""
 
 
-def test_a_line_of_ten_megabytes_is_shown_in_parts_and_never_held() -> None:
+def test_ten_megabyte_line_is_printed_in_parts_with_bounded_memory() -> None:
     progress = RunProgress(RUN, {"tasks": [task("a", step("1", "one"))]})
     common: Any = {"task": "a", "attempt": 1, "step": "1", "stream": "stdout", "at": ""}
     peaks = []

@@ -1,4 +1,4 @@
-"""`logs --grep` without a RUN: what many runs printed, a line each, and where to go on."""
+"""Tests of searching the logs of all runs with `pistage logs --grep`, against a fake master."""
 
 import json
 import sys
@@ -29,9 +29,7 @@ def found(number: int, line: int, text: str, **more: Any) -> dict[str, Any]:
 END = {"kind": "end", "next": None, "runs": 2}
 
 
-def test_each_line_says_which_run_it_is_of(
-    pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_each_match_names_its_run(pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]) -> None:
     master.found = [found(2, 17, "no \x1b[31mspace\rleft"), found(1, 3, "no space"), END]
     assert pistage("logs", "--grep", "no .*", "-E", "-i", "--name", "demo", "--state", "failed", "--limit", "9") == 0
     assert capsys.readouterr() == ("demo#2 a/1 17 | no space left\ndemo#1 a/1 3 | no space\n", "")
@@ -48,7 +46,7 @@ def test_each_line_says_which_run_it_is_of(
     assert capsys.readouterr().out.startswith(f"{AT.format(1)} demo#2 a/1 17 | ")
 
 
-def test_a_search_that_found_more_says_how_to_go_on(
+def test_search_with_more_results_prints_a_cursor(
     pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     master.found = [found(2, 17, "x"), END | {"next": "c.1"}]
@@ -58,7 +56,7 @@ def test_a_search_that_found_more_says_how_to_go_on(
     assert master.queries[-1] == {"grep": "x", "cursor": "c.1", "limit": "1"}
 
 
-def test_a_run_that_cannot_be_searched_is_said_and_keeps_nothing_else_back(
+def test_unsearchable_run_is_reported_without_hiding_other_matches(
     pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     refused = {"kind": "refused", "run": "id2", "name": "demo", "number": 2, "text": "its files are \x1b[2Jdamaged"}
@@ -67,7 +65,7 @@ def test_a_run_that_cannot_be_searched_is_said_and_keeps_nothing_else_back(
     assert capsys.readouterr() == ("demo#1 a/1 3 | x\n", "demo#2: its files are damaged\n")
 
 
-def test_a_search_that_found_nothing_says_where_it_looked(
+def test_search_without_matches_reports_the_number_of_runs(
     pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     master.found = [END]
@@ -75,7 +73,7 @@ def test_a_search_that_found_nothing_says_where_it_looked(
     assert capsys.readouterr() == ("", "no match in 2 runs\n")
 
 
-def test_json_of_a_search_is_what_the_master_says(
+def test_json_search_prints_the_response_unchanged(
     pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     master.found = [found(2, 17, "x\x1b"), END]
@@ -83,7 +81,7 @@ def test_json_of_a_search_is_what_the_master_says(
     assert [json.loads(line) for line in capsys.readouterr().out.splitlines()] == master.found
 
 
-def test_a_long_line_is_shown_in_parts_that_are_clean(
+def test_long_match_is_printed_in_sanitized_parts(
     pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)

@@ -1,4 +1,6 @@
-"""Verbs that show something: data on stdout in the requested format, messages on stderr."""
+"""Tests of `ps`, `show`, `cancel`, `agent` and `action` against a fake master: data goes to stdout, messages to
+stderr.
+"""
 
 import json
 
@@ -21,7 +23,7 @@ def test_ps_prints_a_table_json_yaml_or_names(pistage: Pistage, capsys: pytest.C
     assert capsys.readouterr().out == "01hq\n"
 
 
-def test_show_tells_tasks_and_steps(pistage: Pistage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_show_lists_tasks_and_steps(pistage: Pistage, capsys: pytest.CaptureFixture[str]) -> None:
     assert pistage("show", "demo#1") == 0
     out = capsys.readouterr().out
     assert "demo#1  succeeded after 2.00s" in out
@@ -31,7 +33,7 @@ def test_show_tells_tasks_and_steps(pistage: Pistage, capsys: pytest.CaptureFixt
     assert json.loads(capsys.readouterr().out)["tasks"][0]["name"] == "a"
 
 
-def test_show_tells_how_much_of_the_output_is_not_kept(
+def test_show_reports_missing_log_bytes(
     pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     master.missing = 2
@@ -69,7 +71,7 @@ def test_show_counts_the_tests_of_all_tasks(
         assert [line for line in capsys.readouterr().out.splitlines() if line.startswith("  tests")] == told
 
 
-def test_show_tells_how_to_stop_retries_that_nobody_asked_for(
+def test_show_explains_how_to_disable_default_retries(
     pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     attempts = [{"number": number, "state": "failed", "failure": "failure"} for number in (1, 2)]
@@ -81,7 +83,7 @@ def test_show_tells_how_to_stop_retries_that_nobody_asked_for(
         assert capsys.readouterr().out.count("set `retry: 0` to turn this off") == count
 
 
-def test_show_tells_why_a_task_waits_and_cancel_that_it_is_under_way(
+def test_show_and_cancel_describe_a_run_with_a_waiting_task(
     pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waiting = {"name": "a", "state": "queued", "waiting": "box: draining", "needs": [], "attempts": [], "reason": ""}
@@ -93,7 +95,7 @@ def test_show_tells_why_a_task_waits_and_cancel_that_it_is_under_way(
     assert capsys.readouterr().err == "demo#1 is being cancelled\n"
 
 
-def test_cancel_of_an_ended_run_says_how_it_had_ended(
+def test_cancel_of_a_finished_run_reports_its_result(
     pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     whole = FakeMaster.run
@@ -116,7 +118,7 @@ def test_agents_are_listed_and_drained(
     assert "use the id: ag1, ag2" in capsys.readouterr().err
 
 
-def test_what_an_action_takes_is_printed_as_json_or_yaml(pistage: Pistage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_action_schema_is_printed_as_json_or_yaml(pistage: Pistage, capsys: pytest.CaptureFixture[str]) -> None:
     assert pistage("action", "schema", "Clone Repo") == 0
     assert json.loads(capsys.readouterr().out) == {
         "title": "Clone Repo",

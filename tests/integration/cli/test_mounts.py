@@ -1,4 +1,4 @@
-"""`--mount`: a path of this machine, and where the steps find it."""
+"""Tests of `pistage run --mount`, which makes a local path available to steps, against a fake master."""
 
 from pathlib import Path
 
@@ -7,7 +7,7 @@ import pytest
 from tests.support.cli.fake_master import FakeMaster, Pistage
 
 
-def test_a_relative_path_is_sent_as_what_it_is_here(
+def test_relative_mount_source_is_sent_as_an_absolute_path(
     pistage: Pistage, master: FakeMaster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -1,4 +1,4 @@
-"""The limit on open files is raised for masters, or they warn."""
+"""Tests that a master raises its limit on open files, or warns if it cannot."""
 
 import resource
 from collections.abc import Iterator
@@ -15,7 +15,7 @@ def limits_as_they_were() -> Iterator[None]:
     resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
-def test_a_low_limit_is_raised_and_a_high_one_stays(caplog: pytest.LogCaptureFixture) -> None:
+def test_limit_is_raised_but_never_lowered(caplog: pytest.LogCaptureFixture) -> None:
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (500, hard))
     for wanted in (600, 550):
@@ -24,7 +24,7 @@ def test_a_low_limit_is_raised_and_a_high_one_stays(caplog: pytest.LogCaptureFix
     assert not caplog.records
 
 
-def test_a_warning_tells_of_a_limit_that_cannot_be_raised(caplog: pytest.LogCaptureFixture) -> None:
+def test_limit_that_cannot_be_raised_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     assert hard != resource.RLIM_INFINITY
     assert allow_many_open_files(hard + 1) == hard

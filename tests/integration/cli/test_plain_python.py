@@ -1,4 +1,6 @@
-"""The real program replaces nothing of Python or a library, and has the same classes as the clusters of the tests."""
+"""Tests that the real program monkey-patches neither Python nor a library, and has the same classes as in-process
+tests.
+"""
 
 import json
 import os
@@ -15,7 +17,7 @@ from tests.support.cli import watched_program
 
 @contextmanager
 def watched(report: Path, *argv: str) -> Iterator["subprocess.Popen[str]"]:
-    """The program during the block; then it is stopped, and its report is checked."""
+    """Run the program during the block, then stop it and check its report."""
     environ = {"PATH": os.environ["PATH"], "HOME": str(report.parent), "PISTAGE_DATA_DIR": f"{report}.data"}
     command = [sys.executable, "-P", watched_program.__file__, str(report), *argv]
     pipe = subprocess.PIPE
@@ -39,12 +41,12 @@ def greet(tmp_path: Path, *options: str) -> None:
         assert (run.returncode, printed) == (0, "hello\n"), said
 
 
-def test_a_run_without_a_server_replaces_nothing(tmp_path: Path) -> None:
+def test_local_run_patches_nothing(tmp_path: Path) -> None:
     greet(tmp_path, "--runtime", "host")
     assert "pistage.wire.session:Assign" in json.loads((tmp_path / "run").read_text(encoding="utf-8"))["classes"]
 
 
-def test_a_master_and_an_agent_replace_nothing(tmp_path: Path) -> None:
+def test_master_and_agent_patch_nothing(tmp_path: Path) -> None:
     with watched(tmp_path / "master", "serve", "--role", "master", "--listen", "127.0.0.1:0") as master:
         assert master.stderr is not None
         url = next(found[1] for line in master.stderr if (found := re.search(r"listens url=(\S+)", line)))

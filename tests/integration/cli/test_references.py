@@ -1,4 +1,7 @@
-"""Short names of runs: the end of a name if it is unique, and a pipeline's newest run for commands that only read."""
+"""Tests of short run references in the CLI, against a real master.
+
+A unique suffix of a name selects a run. Read-only commands also accept a pipeline name for its newest run.
+"""
 
 import io
 import json
@@ -32,14 +35,14 @@ def test_a_short_name_finds_its_run(call: Verb, command: str, reference: str, me
     assert f"{run['name']}#{run['number']}" == meant
 
 
-def test_logs_says_which_run_is_the_newest(call: Verb) -> None:
+def test_logs_names_the_newest_run_that_it_selects(call: Verb) -> None:
     said = call("logs Orders")
     assert (said.code, said.err) == (0, "note: using the newest run, Orders#2\n")
     assert "no task 'nothing'" in call("logs CI#2/nothing").err
 
 
 @pytest.mark.parametrize("line", ["cancel Orders", "retry Orders", "priority Orders 5", "pin Orders", "rm Orders"])
-def test_a_command_that_changes_a_run_does_not_take_the_newest(call: Verb, line: str) -> None:
+def test_modifying_command_does_not_select_the_newest_run(call: Verb, line: str) -> None:
     said = call(line)
     assert said.code == 5 and "the newest run is Orders#2" in said.err
 
@@ -51,7 +54,7 @@ def test_a_script_needs_the_full_name_to_change_a_run(call: Verb, line: str) -> 
 
 
 @pytest.mark.parametrize(("answer", "code", "state"), [("y\n", 0, "cancelled"), ("\n", 5, "queued")])
-def test_a_person_confirms_a_short_name_to_change_a_run(
+def test_modifying_a_run_by_short_name_asks_for_confirmation(
     call: Verb, monkeypatch: pytest.MonkeyPatch, answer: str, code: int, state: str
 ) -> None:
     monkeypatch.setattr(terminal, "is_interactive", lambda: True)
@@ -73,7 +76,7 @@ def test_a_number_inside_a_pipeline_name_is_no_run_number(
     assert said.code == 5 and "the newest run is Bug#1/Check#1" in said.err
 
 
-def test_a_reader_is_told_the_full_name(call: Verb) -> None:
+def test_read_only_command_prints_the_full_run_name(call: Verb) -> None:
     assert call("logs CI#2").err == "note: using shop/prices/CI#2\n"
 
 
@@ -83,13 +86,13 @@ def test_an_ambiguous_name_lists_the_candidates(call: Verb) -> None:
 
 
 @pytest.mark.parametrize("line", ["logs shop/prices/CI#9", "logs I#2", "logs %#2", "logs CI#2 --project other"])
-def test_nothing_else_is_found(call: Verb, line: str) -> None:
+def test_unmatched_reference_is_not_found(call: Verb, line: str) -> None:
     assert call("project add other").code == 0
     said = call(line)
     assert said.code == 5 and "pistage ps lists the runs of project " in said.err
 
 
 @pytest.mark.parametrize("name", ["approve", "show", "cancel"])
-def test_an_empty_name_of_a_run_is_named_as_such(call: Verb, name: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_empty_run_name_is_reported_as_empty(call: Verb, name: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert call("ps").code == 0
     assert execute([name, ""]) == 5 and "the name of the run is empty" in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""The overview is instant, every verb has its help, and every error ends as a message, a hint and a code."""
+"""Tests of the CLI's entry point: a fast overview, help for every command, error messages, hints and exit codes."""
 
 import gc
 import io
@@ -28,18 +28,18 @@ print(sorted({HEAVY!r} & set(sys.modules)), file=sys.stderr)
 
 
 @pytest.mark.parametrize("name", COMMAND_TABLE)
-def test_a_verb_of_the_overview_has_its_help(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_command_has_help(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert execute([name, "--help"]) == 0
     assert "Usage: pistage" in capsys.readouterr().out
 
 
-def test_an_unknown_verb_is_a_usage_error_with_the_nearest(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_command_suggests_the_closest_name(capsys: pytest.CaptureFixture[str]) -> None:
     assert execute(["lgos"]) == 2
     assert "did you mean logs?" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("encoding", "printed"), [("ascii", "Büro 夜".encode()), ("latin-1", b"B\xfcro ?")])
-def test_a_locale_that_lacks_a_character_ends_no_command(
+def test_character_missing_from_the_locale_does_not_fail_a_command(
     encoding: str, printed: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "a.yaml").write_text("name: Büro 夜\nrun: make\n", encoding="utf-8")
@@ -64,7 +64,7 @@ def test_an_unknown_run_exits_with_5_a_message_and_a_hint(pistage: Pistage, caps
     assert "hint: look elsewhere" in err
 
 
-def test_without_a_server_and_without_anything_run_it_says_how_to_start(capsys: pytest.CaptureFixture[str]) -> None:
+def test_ps_without_a_server_or_data_explains_how_to_start(capsys: pytest.CaptureFixture[str]) -> None:
     assert execute(["ps"]) == 7
     assert "pistage run FILE" in capsys.readouterr().err
 
@@ -73,20 +73,20 @@ def test_without_a_server_and_without_anything_run_it_says_how_to_start(capsys: 
     ("argv", "code"),
     [(["wait", "demo#1"], 0), (["watch", "demo#1"], 0), (["run", "Clone Repo"], 0), (["cancel", "demo#1"], 0)],
 )
-def test_verbs_of_a_run_that_succeeds(pistage: Pistage, argv: list[str], code: int) -> None:
+def test_commands_exit_with_0_for_a_successful_run(pistage: Pistage, argv: list[str], code: int) -> None:
     assert pistage(*argv) == code
 
 
 @pytest.mark.parametrize(("state", "code"), [("succeeded", 0), ("failed", 1), ("lost", 1), ("cancelled", 3)])
 @pytest.mark.parametrize("verb", ["run", "watch", "wait"])
-def test_the_code_of_a_verb_is_the_end_of_its_run(
+def test_exit_code_reflects_the_result_of_the_run(
     pistage: Pistage, master: FakeMaster, verb: str, state: str, code: int
 ) -> None:
     master.state = state
     assert pistage(verb, "demo#1") == code
 
 
-def test_a_wait_that_times_out_is_8(pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_wait_timeout_exits_with_8(pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]) -> None:
     master.state, master.is_held = "running", True
     assert pistage("wait", "demo#1", "--timeout", "0.1") == 8
     assert "has not finished" in capsys.readouterr().err
@@ -100,14 +100,14 @@ def test_a_wait_that_times_out_is_8(pistage: Pistage, master: FakeMaster, capsys
         (("logs", "My", "First#1"), "needs quotes: 'Night Build#7'"),
     ],
 )
-def test_verbs_of_other_tools_are_answered_with_the_verb_to_use(
+def test_commands_of_other_tools_get_a_suggestion(
     words: tuple[str, ...], told: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert execute(words) == 2
     assert told in capsys.readouterr().err
 
 
-def test_help_is_a_verb_too(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_is_also_a_command(capsys: pytest.CaptureFixture[str]) -> None:
     assert execute(["help", "ps"]) == 0
     assert capsys.readouterr().out.startswith("Usage: pistage ps")
     assert execute(["help", "help"]) == 0
@@ -115,7 +115,7 @@ def test_help_is_a_verb_too(capsys: pytest.CaptureFixture[str]) -> None:
     assert "pistage help COMMAND" in told and "Inspect runs" in told
 
 
-def test_the_overview_begins_with_the_commands_of_a_first_day(capsys: pytest.CaptureFixture[str]) -> None:
+def test_overview_starts_with_the_beginner_commands(capsys: pytest.CaptureFixture[str]) -> None:
     assert execute(["--help"]) == 0
     title, *rows = capsys.readouterr().out.split("\n\n")[3].splitlines()
     assert title == "Get started:"

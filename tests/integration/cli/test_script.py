@@ -1,4 +1,4 @@
-"""The verb `script`: requests, output and exit codes."""
+"""Tests of the `script` command against a fake master: requests, output and exit codes."""
 
 import base64
 import os
@@ -17,7 +17,7 @@ Run = Callable[..., int]
 
 @pytest.fixture
 def run(master: FakeMaster, pistage: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Run]:
-    """Runs `pistage script ARGV` with these bytes, or nothing, on standard input, by a pipe or as a file."""
+    """Yield a function that runs `pistage script ARGV` with the given bytes, or /dev/null, as standard input."""
     monkeypatch.chdir(tmp_path)
     master.plan["tasks"] = [task("main", step("1", "hello.py"))]
     master.printed = Printed([])
@@ -79,7 +79,7 @@ def test_script_sends_only_the_code_by_default(run: Run, master: FakeMaster) -> 
     assert sent(master) == {"script": "print(1)", "file": "hello.py"}
 
 
-def test_standard_input_can_be_the_script_or_left_alone(run: Run, master: FakeMaster) -> None:
+def test_standard_input_can_be_the_script_or_be_ignored(run: Run, master: FakeMaster) -> None:
     assert run("-l", "sh", "-", "x", stdin=b"echo") == 0
     assert sent(master) == {"script": "echo", "file": "script", "language": "sh", "args": ["x"]}
     master.requests.clear()
@@ -87,7 +87,7 @@ def test_standard_input_can_be_the_script_or_left_alone(run: Run, master: FakeMa
     assert "stdin" not in sent(master)
 
 
-def test_more_input_than_is_taken_is_refused(run: Run, master: FakeMaster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_oversized_standard_input_is_rejected(run: Run, master: FakeMaster, capsys: pytest.CaptureFixture[str]) -> None:
     assert run("hello.py", stdin=b"x" * (limits.SCRIPT_BYTES_MAX + 1)) == 2
     assert "standard input has more than 1,048,576 bytes" in capsys.readouterr().err
     assert master.requests == []
@@ -103,7 +103,7 @@ def test_script_prints_only_the_output_of_the_script(
 
 
 def ended(master: FakeMaster, state: str, **attempt: Any) -> None:
-    """The run has ended so."""
+    """Make the fake master report a finished run with this state and these attempt fields."""
     master.state = state
     whole = master.run
 
@@ -131,7 +131,7 @@ ENDS: list[tuple[dict[str, Any], int, str]] = [
 
 
 @pytest.mark.parametrize("end", ENDS, ids=lambda end: f"{end[0].get('failure', 'none')}-{end[1]}")
-def test_script_exits_with_the_scripts_code_and_explains_other_failures(
+def test_exit_code_reflects_how_the_script_ended(
     run: Run, master: FakeMaster, capsys: pytest.CaptureFixture[str], end: tuple[dict[str, Any], int, str]
 ) -> None:
     attempt, code, said = end
@@ -174,7 +174,7 @@ def test_a_script_with_an_unprintable_name_keeps_its_suffix(run: Run, master: Fa
     assert sent(master)["file"] == "script.py"
 
 
-def test_script_prints_its_definition_without_a_server(
+def test_document_option_prints_the_pipeline_without_a_server(
     run: Run, master: FakeMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run("--document", "hello.py", "{{ .x }}") == 0

@@ -1,4 +1,4 @@
-"""What `serve` checks before it changes anything."""
+"""Tests of the checks that `pistage serve` makes before it changes anything."""
 
 from pathlib import Path
 
@@ -9,7 +9,7 @@ from pistage.config.services import AgentConfig
 from pistage.errors import PistageError
 
 
-async def test_an_agent_that_may_not_run_does_not_try_its_join_token(tmp_path: Path) -> None:
+async def test_forbidden_host_runtime_is_rejected_before_joining(tmp_path: Path) -> None:
     with pytest.raises(PistageError, match="the host runtime lets every pipeline"):
         await serve_agent(AgentConfig(data_dir=tmp_path / "agent", runtime="host", join="refused if it were read"))
     assert not (tmp_path / "agent").exists()

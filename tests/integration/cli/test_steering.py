@@ -1,4 +1,4 @@
-"""The verbs `why`, `retry`, `cancel`, `priority`, `queue` and `agent`: requests to the master, and output."""
+"""Tests of the `why`, `retry`, `cancel`, `priority`, `queue` and `agent` commands against a fake master."""
 
 import json
 from typing import Any
@@ -33,14 +33,14 @@ def told(name: str, state: str, **given: Any) -> dict[str, Any]:
 
 
 class SteeredMaster(FakeMaster):
-    """The same, and what is asked by these verbs."""
+    """A fake master with the routes that these commands use."""
 
     def __init__(self) -> None:
         super().__init__()
         self.told: list[dict[str, Any]] = [told("a", "queued", waiting=WAITING)]
         self.is_placeable = True
         self.queues: list[dict[str, Any]] = []
-        self.slots_used = [0]  # what each look at the agents finds; the last one stays
+        self.slots_used = [0]  # one value per poll of the agents; the last one repeats
         self.asked_for: list[tuple[str, str]] = []
 
     def run(self) -> dict[str, Any]:
@@ -91,7 +91,9 @@ def new_master() -> SteeredMaster:
     return SteeredMaster()
 
 
-def test_why_tells_holds_place_and_every_agent(pistage: Pistage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_why_shows_blockers_queue_position_and_every_agent(
+    pistage: Pistage, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert pistage("why", "demo#1") == 0
     lines = [line.strip() for line in capsys.readouterr().out.splitlines()]
     assert lines[1].startswith("a  queued for ")
@@ -106,7 +108,7 @@ def test_why_tells_holds_place_and_every_agent(pistage: Pistage, capsys: pytest.
     assert json.loads(capsys.readouterr().out)["tasks"][0]["waiting"]["turn"]["place"] == 14
 
 
-def test_why_tells_what_each_state_needs(
+def test_why_explains_each_task_state(
     pistage: Pistage, master: SteeredMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     ended = {"number": 1, "agent_name": "box-1", "agent_id": "1", "state": "failed", "reason": "exit code 3"}
@@ -147,7 +149,7 @@ def test_why_of_a_run_that_succeeded_is_one_line(
     assert "the run has a" in capsys.readouterr().err
 
 
-def test_retry_names_the_legs_that_run_again_and_not_their_matrix(
+def test_retry_names_the_matrix_jobs_that_run_again(
     pistage: Pistage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     whole = SteeredMaster.run
@@ -158,7 +160,7 @@ def test_retry_names_the_legs_that_run_again_and_not_their_matrix(
     assert "\n'test:b' had succeeded and will run again" in capsys.readouterr().err
 
 
-def test_retry_asks_for_what_is_wanted_and_follows_the_new_run(
+def test_retry_sends_its_options_and_follows_the_new_run(
     pistage: Pistage, master: SteeredMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for argv, body in (
@@ -188,7 +190,7 @@ def test_one_task_is_cancelled_by_its_name(
 
 
 @pytest.mark.parametrize("how", ["first", "--now", "again"])
-def test_cancel_names_cleanup_steps_and_a_second_cancel_ends_them(
+def test_second_cancel_also_stops_cleanup_steps(
     pistage: Pistage,
     master: SteeredMaster,
     capsys: pytest.CaptureFixture[str],
@@ -204,20 +206,18 @@ def test_cancel_names_cleanup_steps_and_a_second_cancel_ends_them(
     assert "is being cancelled; tidy may clean up for " in capsys.readouterr().err
 
 
-def test_no_clean_up_is_promised_once_its_time_is_over() -> None:
+def test_cleanup_is_not_mentioned_after_its_deadline() -> None:
     run: Any = {"tasks": [{"name": "tidy", "cleanup_until": "2020-01-01T00:00:00Z"}]}
     assert format_cleanup(run) == ""
 
 
-def test_a_priority_is_set_and_one_that_cannot_be_is_refused(
-    pistage: Pistage, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_priority_is_set_within_its_valid_range(pistage: Pistage, capsys: pytest.CaptureFixture[str]) -> None:
     assert pistage("priority", "demo#1", "70") == 0
     assert capsys.readouterr().err == "demo#1: priority 70, was 0\n"
     assert pistage("priority", "demo#1", "1001") == 2
 
 
-def test_a_queue_is_listed_set_in_part_and_removed(
+def test_queue_is_listed_partly_updated_and_removed(
     pistage: Pistage, master: SteeredMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     known = {"name": "q", "priority": 5, "limit": 3, "placing": "pack", "is_set": True, "running": 1, "waiting": 2}
@@ -236,7 +236,7 @@ def test_a_queue_is_listed_set_in_part_and_removed(
         assert pistage("queue", "set", "q", *argv) == 2
 
 
-def test_an_agent_is_drained_until_it_is_idle_or_the_wait_is_over(
+def test_drain_waits_until_the_agent_is_idle_or_the_timeout(
     pistage: Pistage, master: SteeredMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     master.slots_used = [1, 1, 0]
@@ -252,7 +252,9 @@ def test_an_agent_is_drained_until_it_is_idle_or_the_wait_is_over(
     assert "expected a duration such as 90s" in capsys.readouterr().err
 
 
-def test_a_lost_agent_says_why_and_is_removed(pistage: Pistage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_lost_agent_is_listed_with_its_reason_and_can_be_removed(
+    pistage: Pistage, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert pistage("agent", "ls") == 0
     row = capsys.readouterr().out.splitlines()[1]
     for cell in ("lost, draining, deadline passed", "1.2", "0/2", "silent for 20 s"):
@@ -279,7 +281,7 @@ def test_waiting_for_a_task_that_no_agent_can_take_exits_with_6(
     assert pistage("wait", "demo#1", "--timeout", "100ms") == 8
 
 
-def test_run_wait_prints_the_verdict_alone(
+def test_run_wait_prints_only_the_result(
     pistage: Pistage, master: SteeredMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert pistage("run", "Action", "--wait") == 0
@@ -289,6 +291,6 @@ def test_run_wait_prints_the_verdict_alone(
     assert pistage("run", "Action", "--wait", "--detach") == 2
 
 
-def test_ps_takes_a_queue(pistage: Pistage, master: SteeredMaster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_ps_filters_by_queue(pistage: Pistage, master: SteeredMaster, capsys: pytest.CaptureFixture[str]) -> None:
     assert pistage("ps", "--queue", "q") == 0
     assert any(path == "/runs" and "queue=q" in query for path, query in master.asked_for)

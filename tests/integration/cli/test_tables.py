@@ -1,4 +1,4 @@
-"""Tables for people: they fit the terminal, whatever script their names are in; a pipe gets all of it."""
+"""Tests of CLI tables: they are truncated to the terminal width, also with wide characters, but never for a pipe."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from pistage.cli.screen import stdio, terminal
 from tests.support.cli.fake_master import FakeMaster, Pistage
 
 
-def test_the_last_column_is_cut_to_the_terminal_and_wide_signs_take_two_places(
+def test_last_column_is_truncated_by_display_width(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
@@ -22,7 +22,7 @@ def test_a_pipe_gets_every_character(capsys: pytest.CaptureFixture[str]) -> None
     assert capsys.readouterr().out.splitlines()[1] == "x" * 200
 
 
-def test_runs_have_few_columns_on_a_terminal_and_all_where_they_are_asked_for(
+def test_ps_shows_fewer_columns_on_a_terminal_unless_wide(
     pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     every = "RUN     STATE      ELAPSED  CREATED"
@@ -51,7 +51,7 @@ def test_runs_with_long_names_fit_the_terminal(
     assert f"{name}#1" in capsys.readouterr().out
 
 
-def test_ps_and_show_tell_runs_apart(
+def test_ps_and_show_print_parameters_and_titles(
     pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     given = {
@@ -79,7 +79,7 @@ def test_ps_and_show_tell_runs_apart(
     assert terminal.width(row) <= 80 and "Sales xxx" in row
 
 
-def test_the_owner_of_a_push_is_who_pushed(
+def test_owner_of_a_push_run_is_the_pusher(
     pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     git = {

@@ -1,4 +1,4 @@
-"""The verbs `webhook` and `after`, and how `show` says what started a run."""
+"""Tests of the `webhook` and `after` commands, and of how `show` reports what started a run, against a fake master."""
 
 from pathlib import Path
 from typing import Any
@@ -19,13 +19,13 @@ AFTER = {
 
 
 class Triggering(FakeMaster):
-    """Knows webhooks by their names, and one definition that runs after others."""
+    """A fake master with webhooks and one pipeline that has an `after` trigger."""
 
     def __init__(self) -> None:
         super().__init__()
         self.webhooks: dict[str, dict[str, Any]] = {}
         self.after: dict[str, Any] = AFTER
-        self.sets: dict[str, Any] | None = None  # what a submission is answered with, instead of a run
+        self.sets: dict[str, Any] | None = None  # if set, the response to a submission instead of a run
 
     async def handle(self, request: web.Request) -> web.StreamResponse:  # noqa: PLR0911 - a table
         answer = await super().handle(request)
@@ -68,7 +68,7 @@ def triggering(master: FakeMaster) -> Triggering:
     return master
 
 
-def test_a_webhook_is_added_with_a_secret_that_is_printed_alone_on_stdout(
+def test_webhook_add_prints_only_the_secret_on_stdout(
     pistage: Pistage, triggering: Triggering, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "build.yaml"
@@ -109,7 +109,7 @@ def test_a_replaced_webhook_keeps_its_secret_unless_a_file_gives_another(
     assert capsys.readouterr().out == ""
 
 
-def test_a_webhook_is_not_set_while_nobody_can_say_whether_it_is_there(
+def test_webhook_is_not_set_if_the_existence_check_fails(
     pistage: Pistage, triggering: Triggering, capsys: pytest.CaptureFixture[str]
 ) -> None:
     triggering.refusal = PistageError(Code.FORBIDDEN, "not you")
@@ -117,12 +117,12 @@ def test_a_webhook_is_not_set_while_nobody_can_say_whether_it_is_there(
     assert [method for method, *_ in triggering.requests] == ["GET"]
 
 
-def test_a_webhook_may_ask_for_changes_of_files(pistage: Pistage, triggering: Triggering) -> None:
+def test_webhook_can_filter_by_changed_files(pistage: Pistage, triggering: Triggering) -> None:
     assert pistage("webhook", "add", "web", "Build", "--changes", "web/", "--changes", "*.md") == 0
     assert triggering.requests[-1][2]["changes"] == ["web/", "*.md"]
 
 
-def test_a_webhook_says_which_of_its_runs_are_those_of_strangers(pistage: Pistage, triggering: Triggering) -> None:
+def test_webhook_can_mark_runs_as_untrusted(pistage: Pistage, triggering: Triggering) -> None:
     assert pistage("webhook", "add", "build", "Build", "--untrusted", "a.fork=true", "--untrusted", "by=x") == 0
     assert triggering.requests[-1][2]["untrusted"] == {"a.fork": [True], "by": ["x"]}
     assert pistage("webhook", "add", "build", "Build", "--untrusted", "all") == 0
@@ -142,7 +142,7 @@ def test_a_webhook_says_which_of_its_runs_are_those_of_strangers(pistage: Pistag
         ("a=", [""]),
     ],
 )
-def test_a_value_in_a_condition_of_a_webhook_means_what_it_means_elsewhere(
+def test_webhook_condition_values_are_parsed_as_scalars(
     pistage: Pistage, triggering: Triggering, pair: str, wanted: list[Any]
 ) -> None:
     assert pistage("webhook", "add", "build", "Build", "--untrusted", pair, "--event", "push, release") == 0
@@ -150,12 +150,12 @@ def test_a_value_in_a_condition_of_a_webhook_means_what_it_means_elsewhere(
     assert (body["untrusted"], body["events"]) == ({"a": wanted}, ["push", "release"])
 
 
-def test_a_condition_of_a_webhook_with_two_signs_is_refused(pistage: Pistage) -> None:
+def test_webhook_condition_with_two_equals_signs_is_rejected(pistage: Pistage) -> None:
     assert pistage("webhook", "add", "build", "Build", "--untrusted", "fork == true") == 2
 
 
 @pytest.mark.parametrize("option", ["--input", "--when", "--untrusted"])
-def test_a_pair_without_a_sign_is_a_usage_error(
+def test_pair_without_an_equals_sign_is_a_usage_error(
     pistage: Pistage, option: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert pistage("webhook", "add", "build", "Build", option, "tag") == 2
@@ -183,7 +183,7 @@ def test_webhooks_are_listed_shown_and_removed(
     assert triggering.requests[-1][:2] == ("DELETE", "/webhooks/build")
 
 
-def test_definitions_that_run_after_others_are_listed_and_removed(
+def test_after_triggers_are_listed_and_removed(
     pistage: Pistage, triggering: Triggering, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert pistage("after", "ls") == 0
@@ -199,7 +199,7 @@ def test_definitions_that_run_after_others_are_listed_and_removed(
     assert triggering.requests[-1][:2] == ("DELETE", "/afters/Deploy")
 
 
-def test_running_a_definition_that_comes_after_others_says_that_it_was_set(
+def test_running_a_file_with_after_reports_the_new_trigger(
     pistage: Pistage, triggering: Triggering, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "deploy.yaml").write_text("name: Deploy\nafter: Build\nimage: busybox\nrun: echo\n")
@@ -225,7 +225,7 @@ def test_running_a_definition_that_comes_after_others_says_that_it_was_set(
         (None, "by hand"),
     ],
 )
-def test_show_says_what_started_a_run(
+def test_show_reports_the_trigger_of_a_run(
     pistage: Pistage, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, by: Any, told: str
 ) -> None:
     whole = FakeMaster.run
@@ -237,7 +237,7 @@ def test_show_says_what_started_a_run(
 
 
 @pytest.mark.parametrize(("key", "told"), [("after: Build", "runs after"), ("schedule: '@daily'", "has a schedule")])
-def test_triggers_are_refused_if_the_cluster_ends_with_the_command(key: str, told: str) -> None:
+def test_triggers_are_rejected_on_an_embedded_cluster(key: str, told: str) -> None:
     text = f"name: Deploy\n{key}\nimage: busybox\nrun: echo\n"
     again = _at_once(
         "deploy.yaml", ["who=a b"], (Path("more.yaml"),), None, [{"source": "/me", "target": "/src", "read_only": True}]

@@ -1,4 +1,6 @@
-"""Artifacts are written below a directory exactly as they were stored, across breaks, and nothing leads out of it."""
+"""Tests of downloading artifacts from a real master: exact content despite broken connections, and no path
+traversal.
+"""
 
 import asyncio
 import os
@@ -35,7 +37,7 @@ def seen(directory: Path) -> dict[str, bytes | str | None]:
     return found
 
 
-async def test_files_arrive_whole_however_often_the_connection_breaks(tmp_path: Path) -> None:
+async def test_download_survives_repeated_connection_failures(tmp_path: Path) -> None:
     async with a_master(tmp_path / "m") as api:
         run = await a_run_with(api, {"report": await store_bundle(api, FILES, block_bytes=30_000)})
         async with through_a_breaking_line(api) as (client, line):
@@ -58,7 +60,7 @@ async def test_very_many_small_files_are_stored_listed_and_downloaded(tmp_path: 
     assert {path: what for path, what in seen(tmp_path / "out").items() if what is not None} == files
 
 
-async def test_the_verb_lists_gets_and_removes(tmp_path: Path) -> None:
+async def test_artifact_command_lists_gets_and_removes(tmp_path: Path) -> None:
     async with a_master(tmp_path / "m") as api:
         one, other = await store_bundle(api, {"a.txt": b"1"}), await store_bundle(api, {"a.txt": b"2"})
         run = await a_run_with(api, {"one": one, "other": other})
@@ -95,7 +97,7 @@ async def called(api: Api, directory: Path, *words: str) -> tuple[int, str]:
         ("a/b", "../c/d", True),
         ("a/b", "../../c", False),
         ("a", "/b", False),
-        ("a", "b/../c", False),  # b may be a link to a place with less above it
+        ("a", "b/../c", False),  # b may be a link to a shallower directory
         ("a", "./b/", True),
         ("a", "", False),
     ],
@@ -105,7 +107,7 @@ def test_a_link_stays_inside_if_it_goes_up_only_through_directories(path: str, t
 
 
 @pytest.mark.parametrize("path", ["../a", "/a", "a/../../b", "", "a//b"])
-def test_a_path_that_leads_out_is_refused(tmp_path: Path, path: str) -> None:
+def test_path_outside_the_target_directory_is_rejected(tmp_path: Path, path: str) -> None:
     placed = ArtifactExtractor(tmp_path / "out")
     with pytest.raises(PistageError):
         placed.expect([{"path": path, "kind": "file", "size": 0, "mode": 0o644}])
@@ -113,7 +115,7 @@ def test_a_path_that_leads_out_is_refused(tmp_path: Path, path: str) -> None:
     assert seen(tmp_path) == {"out": None}
 
 
-def test_a_link_that_stands_there_is_not_followed(tmp_path: Path) -> None:
+def test_existing_symlink_is_not_followed(tmp_path: Path) -> None:
     (tmp_path / "secret").mkdir()
     (tmp_path / "secret/file").write_bytes(b"old")
     (tmp_path / "out").mkdir()

@@ -1,4 +1,4 @@
-"""The client against a master that misbehaves on purpose: away, elsewhere, cut off in the middle."""
+"""Tests of the client against scripted masters that are down, redirect, or cut off their responses."""
 
 import asyncio
 import json
@@ -22,7 +22,7 @@ Serve = Callable[[dict[str, Handler]], Awaitable[str]]
 
 @pytest.fixture
 async def serve() -> AsyncIterator[Serve]:
-    """Start a master whose routes ("GET /path") are the test's."""
+    """Yield a function that starts a fake master with the given routes ("GET /path") and returns its URL."""
     async with AsyncExitStack() as stack:
 
         async def start(routes: dict[str, Handler]) -> str:
@@ -76,7 +76,7 @@ async def test_the_token_travels_in_a_header_and_never_in_the_url(serve: Serve) 
 
 
 @on_each_network
-async def test_a_submission_that_is_retried_keeps_its_key(serve: Serve) -> None:
+async def test_retried_submission_keeps_its_idempotency_key(serve: Serve) -> None:
     keys: list[str] = []
 
     async def submit(request: web.Request) -> web.StreamResponse:
@@ -96,7 +96,7 @@ async def test_a_submission_that_is_retried_keeps_its_key(serve: Serve) -> None:
 
 
 @on_each_network
-async def test_a_dead_master_is_passed_over(serve: Serve) -> None:
+async def test_dead_master_is_skipped(serve: Serve) -> None:
     async def cluster(request: web.Request) -> web.Response:
         return web.json_response({"node": "b"})
 
@@ -129,7 +129,7 @@ async def test_a_redirect_and_a_hint_lead_to_the_leader_with_the_token(serve: Se
 
 
 @pytest.mark.parametrize("is_known", [True, False])
-async def test_output_is_asked_of_the_leader_where_it_is_one_of_the_servers(serve: Serve, is_known: bool) -> None:
+async def test_logs_are_requested_from_the_leader_if_it_is_configured(serve: Serve, is_known: bool) -> None:
     asked: list[str] = []
 
     def master(name: str, leader: str) -> Handler:
@@ -153,7 +153,7 @@ async def test_output_is_asked_of_the_leader_where_it_is_one_of_the_servers(serv
     assert asked[:2] == ["other", "leader" if is_known else "other"]
 
 
-async def test_output_is_asked_of_the_others_if_the_leader_is_gone(serve: Serve) -> None:
+async def test_logs_come_from_other_masters_if_the_leader_is_down(serve: Serve) -> None:
     dead = f"http://127.0.0.1:{unused_port()}"
 
     async def run(request: web.Request) -> web.Response:
@@ -164,18 +164,18 @@ async def test_output_is_asked_of_the_others_if_the_leader_is_gone(serve: Serve)
         assert await collect(client.follow_bytes("r")) == b"hello"
 
 
-async def test_output_goes_on_elsewhere_if_a_master_ends_a_long_stream_and_stops(serve: Serve) -> None:
+async def test_log_stream_continues_elsewhere_when_a_master_stops(serve: Serve) -> None:
     async def stopping(request: web.Request) -> web.Response:
         is_first = request.query.get("offset", "0") == "0"
         return web.Response(body=b"hel") if is_first else problem(PistageError(Code.UNAVAILABLE, "it stops"))
 
     servers = [await serve({"GET /runs/r/logs": logs, "GET /runs/r": over()}) for logs in (stopping, hello)]
-    async with Client(servers, first_patience_s=0) as client:  # any stream outlasts that
+    async with Client(servers, first_patience_s=0) as client:  # every stream lasts longer than this
         assert await collect(client.follow_bytes("r")) == b"hello"
 
 
 @on_each_network
-async def test_what_the_master_refuses_arrives_as_the_same_error(serve: Serve) -> None:
+async def test_error_response_is_raised_with_its_code_hint_and_details(serve: Serve) -> None:
     findings = [{"severity": "error", "message": "no name", "line": 1}]
 
     async def submit(request: web.Request) -> web.Response:
@@ -190,7 +190,7 @@ async def test_what_the_master_refuses_arrives_as_the_same_error(serve: Serve) -
 
 
 @on_each_network
-async def test_an_answer_that_is_not_ours_is_named_by_its_status(serve: Serve) -> None:
+async def test_foreign_error_response_is_reported_by_its_status(serve: Serve) -> None:
     async def teapot(request: web.Request) -> web.Response:
         return web.Response(status=403, text="<html>")
 
@@ -201,7 +201,7 @@ async def test_an_answer_that_is_not_ours_is_named_by_its_status(serve: Serve) -
 
 
 @on_each_network
-async def test_no_master_is_known_soon_and_says_what_to_do() -> None:
+async def test_unreachable_master_fails_quickly_with_a_hint() -> None:
     async with Client([f"http://127.0.0.1:{unused_port()}"], first_patience_s=0.2) as client:
         with pytest.raises(PistageError, match="no master answers") as caught:
             await client.fetch_cluster()
@@ -210,14 +210,14 @@ async def test_no_master_is_known_soon_and_says_what_to_do() -> None:
     assert caught.value.hint
 
 
-def test_streams_that_break_together_are_told_of_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_simultaneous_stream_failures_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     transport = Transport(["http://127.0.0.1:1"], None)
     transport.tell_of_loss()
     transport.tell_of_loss()
     assert [record.message for record in caplog.records] == ["lost the connection to the master; reconnecting"]
 
 
-def test_streams_of_several_threads_that_break_together_are_told_of_once() -> None:
+def test_stream_failures_in_several_threads_are_reported_once() -> None:
     told: list[str] = []
     client = Client(["http://127.0.0.1:1"], network=SocketNetwork(), tell=told.append)
     client.another()._transport.tell_of_loss()
@@ -226,7 +226,7 @@ def test_streams_of_several_threads_that_break_together_are_told_of_once() -> No
 
 
 @pytest.mark.parametrize("server", ["localhost:8470", "http://[::1:8470"])
-def test_a_server_that_is_no_url_is_refused(server: str) -> None:
+def test_invalid_server_url_is_rejected(server: str) -> None:
     with pytest.raises(PistageError, match="expected a URL") as caught:
         Client([server])
     assert caught.value.exit_code == 2
@@ -247,7 +247,7 @@ async def test_names_of_runs_and_actions_are_one_segment_of_the_path(serve: Serv
 
 
 @on_each_network
-async def test_events_go_on_where_a_broken_stream_ended(serve: Serve) -> None:
+async def test_event_stream_resumes_after_the_last_complete_event(serve: Serve) -> None:
     resumed_after: list[str | None] = []
 
     async def events(request: web.Request) -> web.StreamResponse:
@@ -257,7 +257,7 @@ async def test_events_go_on_where_a_broken_stream_ended(serve: Serve) -> None:
         if len(resumed_after) == 1:
             await response.write(b": hello\n\nid: 1\nevent: run_started\ndata: {}\n\nid: 2\nevent: task_q")
             cut(request)
-        elif len(resumed_after) == 2:  # a master that stops politely, in the middle
+        elif len(resumed_after) == 2:  # the master ends the stream cleanly, but too early
             await response.write(b'id: 2\nevent: task_queued\ndata: {"task":\ndata: "a"}\n\n')
         else:
             await response.write(b"id: 3\nevent: run_finished\ndata: {}\n\n")
@@ -293,7 +293,7 @@ async def test_bytes_arrive_once_however_often_the_stream_breaks(serve: Serve) -
 
 
 class Breaking:
-    """The output of a run whose every answer is cut off, but for the last; it grows from each to the next."""
+    """A fake log route that cuts off every response but the last. The logs grow from each response to the next."""
 
     def __init__(self, *stages: Printed, cut_at: float = 0.6) -> None:
         self.stages = list(stages)
@@ -303,7 +303,7 @@ class Breaking:
     async def logs(self, request: web.Request) -> web.StreamResponse:
         query = dict(request.query)
         self.queries.append(query)
-        is_followed = "follow" in query  # what is not is no more than a question before it
+        is_followed = "follow" in query  # other requests are only preliminary lookups
         stage = self.stages[0]
         body = b"".join(stage.answer(request.headers["Accept"], query))
         response = web.StreamResponse()
@@ -320,12 +320,12 @@ class Breaking:
 
 
 def growing(pieces: list[Piece], *counts: int, part_bytes: int = 64 * 1024) -> list[Printed]:
-    """The same output, more of it each time; with the last stage the run is over."""
+    """Return stages of the same logs with more chunks each time. The run has finished in the last stage."""
     stages = [Printed(pieces[:count], part_bytes, is_over=False) for count in counts]
     return [*stages, Printed(pieces, part_bytes)]
 
 
-async def test_chunks_go_on_behind_the_last_one_that_was_whole(serve: Serve) -> None:
+async def test_chunks_resume_after_the_last_complete_chunk(serve: Serve) -> None:
     pieces = [Piece("t", "1", "stdout", b"%d\xff" % number + b"x" * 200) for number in range(5)]
     master = Breaking(*growing(pieces, 2, 4))
     async with Client([await serve(master.routes())]) as client:
@@ -337,7 +337,7 @@ async def test_chunks_go_on_behind_the_last_one_that_was_whole(serve: Serve) -> 
 
 
 @on_each_network
-async def test_a_piece_in_parts_is_gone_on_with_in_the_middle(serve: Serve) -> None:
+async def test_split_chunk_resumes_in_the_middle(serve: Serve) -> None:
     pieces = [Piece("t", "1", "stdout", "ü✓".encode() * 50), Piece("t", "1", "stdout", b"end")]
     master = Breaking(*growing(pieces, 1, 2, part_bytes=7))
     async with Client([await serve(master.routes())]) as client:
@@ -346,7 +346,7 @@ async def test_a_piece_in_parts_is_gone_on_with_in_the_middle(serve: Serve) -> N
     assert {chunk.number for chunk in got} == {0, 1}
 
 
-async def test_a_gap_comes_once_and_in_its_place(serve: Serve) -> None:
+async def test_gap_is_yielded_once_at_its_position(serve: Serve) -> None:
     pieces = [
         Piece("t", "1", "stdout", b"head"),
         gap("t", "1", "7 bytes are not kept"),
@@ -364,17 +364,17 @@ LINES = [Piece("t", "1", "stdout", b"%d " % number + b"x" * 40 + b"\nhalf ") for
 
 
 @pytest.mark.parametrize("tail", [0, 1, 3, 50])
-async def test_the_last_lines_and_those_that_follow_are_told_once(serve: Serve, tail: int) -> None:
+async def test_following_a_tail_yields_each_line_once(serve: Serve, tail: int) -> None:
     master = Breaking(*growing(LINES, 5, 10, 15))
     async with Client([await serve(master.routes())]) as client:
         got = [line async for line in client.follow_lines("r", tail=tail) if isinstance(line, Line)]
-    first = max(0, 6 - max(tail, 1))  # five were whole, and a sixth was begun: it is the last one
+    first = max(0, 6 - max(tail, 1))  # five lines were complete, and the unfinished sixth counts as the last
     assert [line.line for line in got] == list(range(first, 21))
     assert [line.text for line in got[-2:]] == ["half 19 " + "x" * 40, "half "]
 
 
 @pytest.mark.parametrize("tail", [0, 1, 3, 50])
-async def test_the_bytes_of_the_last_lines_and_those_that_follow_come_once(serve: Serve, tail: int) -> None:
+async def test_following_a_tail_yields_each_byte_once(serve: Serve, tail: int) -> None:
     whole = b"".join(piece.data for piece in LINES)
     there = b"".join(piece.data for piece in LINES[:5])
     master = Breaking(*growing(LINES, 5, 10, 15))
@@ -384,8 +384,8 @@ async def test_the_bytes_of_the_last_lines_and_those_that_follow_come_once(serve
     assert got == last + whole[len(there) :]
 
 
-async def test_lines_of_steps_that_are_all_open_are_none_of_them_left_behind(serve: Serve) -> None:
-    """The last line is that of b; then b ends first, and takes the number that the open line of a had."""
+async def test_tail_loses_no_unfinished_line_of_concurrent_steps(serve: Serve) -> None:
+    """Task b has the last line. It completes that line first, which then takes the number of a's unfinished line."""
     pieces = [
         Piece("a", "1", "stdout", b"whole\na opens"),
         Piece("b", "1", "stdout", b"b opens"),
@@ -398,7 +398,7 @@ async def test_lines_of_steps_that_are_all_open_are_none_of_them_left_behind(ser
     assert got == ["b opens, b ends", "a opens, a ends"]
 
 
-async def test_matches_are_looked_for_from_where_the_last_one_was(serve: Serve) -> None:
+async def test_followed_search_resumes_after_the_last_match(serve: Serve) -> None:
     pieces = [Piece("t", "1", "stdout", b"ERROR %d\nfine\n" % number) for number in range(12)]
     master = Breaking(*growing(pieces, 4, 8))
     pattern = Pattern(text="error [0-9]+$", is_regex=True, ignores_case=True)
@@ -410,7 +410,7 @@ async def test_matches_are_looked_for_from_where_the_last_one_was(serve: Serve) 
     assert master.queries[-1]["offset"] != "0"
 
 
-async def test_a_search_that_was_cut_off_tells_the_rest(serve: Serve) -> None:
+async def test_interrupted_search_yields_the_remaining_matches(serve: Serve) -> None:
     lines = [
         {
             "kind": "line",
@@ -439,7 +439,7 @@ async def test_a_search_that_was_cut_off_tells_the_rest(serve: Serve) -> None:
         await response.write(body[: len(body) * len(asked) // 3])
         if len(asked) == 2:
             cut(request)
-        return response  # the first is cut off politely: an answer without its end is none
+        return response  # the first response ends cleanly, but lacks its end record and so is incomplete
 
     async with Client([await serve({"GET /logs": logs})]) as client:
         found = client.search_output(Pattern(text="x y"), name="demo", state=None, limit=6)
@@ -448,8 +448,8 @@ async def test_a_search_that_was_cut_off_tells_the_rest(serve: Serve) -> None:
     assert asked == [{"grep": "x y", "name": "demo", "limit": "6"}] * 3
 
 
-async def test_a_search_goes_on_until_enough_is_found_or_all_was_looked_at(serve: Serve) -> None:
-    """A master looks for ten seconds at a time, and says where it stopped."""
+async def test_search_continues_until_the_limit_or_the_last_run(serve: Serve) -> None:
+    """A master searches for ten seconds at a time, and returns a cursor for where it stopped."""
     asked: list[dict[str, str]] = []
 
     async def logs(request: web.Request) -> web.StreamResponse:
@@ -482,8 +482,8 @@ async def test_a_search_goes_on_until_enough_is_found_or_all_was_looked_at(serve
     assert asked[-1]["cursor"] == "c3"
 
 
-async def test_a_line_that_no_newline_ends_is_never_held(serve: Serve) -> None:
-    """10 MB in parts: what is asked for again after a break is the line, and only its rest is told."""
+async def test_line_without_a_newline_is_streamed_in_parts(serve: Serve) -> None:
+    """The line has 10 MB. After a break the client requests the whole line again, but yields only the remainder."""
     pieces = [Piece("t", "1", "stdout", b"x" * 10_000_000)]
     master = Breaking(*growing(pieces, 1))
     longest = total = 0
@@ -496,8 +496,8 @@ async def test_a_line_that_no_newline_ends_is_never_held(serve: Serve) -> None:
 
 
 @on_each_network
-async def test_a_follower_outlives_the_master_it_follows() -> None:
-    """The master goes away whole and another process takes its port."""
+async def test_log_follower_survives_a_master_restart() -> None:
+    """The master shuts down completely, and another server takes over its port."""
     port = unused_port()
     is_back = asyncio.Event()
 

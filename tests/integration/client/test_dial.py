@@ -1,4 +1,4 @@
-"""A command that is told to stop does not wait for a master that does not accept its connection."""
+"""Tests that an interrupted command does not wait for a master that never accepts its connection."""
 
 import socket
 import threading
@@ -15,13 +15,13 @@ class StoppedError(Exception):
     pass
 
 
-def test_a_cut_ends_an_attempt_to_connect(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cut_aborts_a_pending_connect(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sockets, "CONNECT_S", 3600.0)
     with ExitStack() as stack:
         silent = stack.enter_context(socket.socket())
         silent.bind(("127.0.0.1", 0))
         silent.listen(0)
-        for _ in range(8):  # nobody accepts them, so the queue is full and further ones get no answer
+        for _ in range(8):  # fill the accept queue, so that further connections get no response
             waiting = stack.enter_context(socket.socket())
             waiting.setblocking(False)
             waiting.connect_ex(silent.getsockname())

@@ -1,4 +1,4 @@
-"""Between a client and its master: proxies of the environment, and redirects of a proxy in front."""
+"""Tests of the client with HTTP proxies from the environment, and with redirects from a reverse proxy."""
 
 import os
 from pathlib import Path
@@ -43,7 +43,7 @@ def no_proxies(monkeypatch: pytest.MonkeyPatch) -> None:
         ({"HTTP_PROXY": PROXY, "NO_PROXY": "2001:db8::1"}, "http://[2001:db8::1]:8470", None),
     ],
 )
-def test_the_variables_choose_a_proxy_as_they_do_for_other_programs(
+def test_proxy_variables_follow_the_usual_conventions(
     variables: dict[str, str], url: str, proxy: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in variables.items():
@@ -55,7 +55,7 @@ def test_the_variables_choose_a_proxy_as_they_do_for_other_programs(
 @pytest.mark.parametrize(
     "value", ["socks5://a:secret@p.test", "https://p.test", "http://a:secret@p.test:x", "http://["]
 )
-def test_a_proxy_that_cannot_be_used_is_named_without_its_password(value: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_proxy_is_reported_without_its_password(value: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HTTPS_PROXY", value)
     with pytest.raises(PistageError, match="HTTPS_PROXY: expected http://") as caught:
         proxy_for("https://m.test")
@@ -68,7 +68,7 @@ async def cluster(request: web.Request) -> web.Response:
 
 @on_each_network
 @pytest.mark.parametrize(("scheme", "asked"), [("http", "GET http://m.test:"), ("https", "CONNECT m.test:")])
-async def test_a_master_is_asked_through_the_proxy_which_sees_no_token_with_tls(
+async def test_proxy_sees_the_token_only_without_tls(
     scheme: str, asked: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make_key_file(tmp_path / "key")
@@ -119,7 +119,7 @@ async def test_a_redirect_that_is_not_followed_is_shown(status: int, to: str, ad
     assert caught.value.code is Code.USAGE and advice.format(url) in caught.value.hint
 
 
-async def test_no_redirect_takes_the_token_out_of_tls(tmp_path: Path) -> None:
+async def test_redirect_from_https_to_http_is_rejected(tmp_path: Path) -> None:
     async def to_plain(request: web.Request) -> web.Response:
         raise web.HTTPPermanentRedirect(request.url.with_scheme("http"))
 

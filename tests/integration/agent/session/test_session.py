@@ -1,4 +1,4 @@
-"""The session reconnects, follows redirects, and reports refusals and silence."""
+"""Tests of an agent's session with a fake master: registration, reconnects, redirects, rejections and timeouts."""
 
 import asyncio
 import logging
@@ -32,7 +32,7 @@ async def test_the_first_message_describes_the_agent_and_its_capacity(
     assert hello.held == ()
 
 
-async def test_the_default_offer_is_the_machine_less_a_reserve(master: FakeMaster, start_agent: StartAgent) -> None:
+async def test_default_capacity_is_the_machine_minus_a_reserve(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent()
     capacity = master.hellos[0].info.capacity
     assert capacity.cpus_milli >= 1000 and capacity.cpus_milli % 1000 == 0
@@ -40,7 +40,7 @@ async def test_the_default_offer_is_the_machine_less_a_reserve(master: FakeMaste
     assert capacity.memory_bytes > 128 * 1024**2
 
 
-async def test_an_agent_keeps_its_id_and_begins_a_new_incarnation(
+async def test_restarted_agent_keeps_its_id_with_a_new_incarnation(
     master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent
 ) -> None:
     await stop_agent(await start_agent())
@@ -50,7 +50,7 @@ async def test_an_agent_keeps_its_id_and_begins_a_new_incarnation(
     assert first.incarnation != second.incarnation
 
 
-async def test_an_agent_whose_directory_is_a_copy_becomes_another_and_leaves_what_is_not_its_own(
+async def test_agent_with_a_copied_directory_takes_a_new_identity(
     master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent, tmp_path: Path
 ) -> None:
     first = await start_agent()
@@ -76,9 +76,7 @@ async def test_two_agents_never_share_a_directory(start_agent: StartAgent) -> No
         await AgentService(agent._settings, token=TOKEN).run()
 
 
-async def test_a_master_that_goes_is_found_again_with_the_attempts_that_went_on(
-    master: FakeMaster, start_agent: StartAgent
-) -> None:
+async def test_reconnecting_agent_reports_its_running_attempts(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent()
     assign = await master.assign(task(script("while [ ! -e /tmp/go ]; do sleep 0.05; done"), script("true", id="2")))
     await master.until(lambda: len(master.events) >= 2)
@@ -89,7 +87,7 @@ async def test_a_master_that_goes_is_found_again_with_the_attempts_that_went_on(
     assert master.end_of(assign) is None
 
 
-async def test_a_release_that_was_missed_is_made_up_for_at_the_next_session(
+async def test_missed_run_release_is_applied_at_the_next_session(
     master: FakeMaster, start_agent: StartAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent = await start_agent()
@@ -134,7 +132,7 @@ async def test_a_leader_named_by_another_master_is_tried_at_once(
 
 @pytest.fixture
 def silent_url() -> Iterator[str]:
-    """Of a machine that answers no packet: a listener whose queue is full drops those of whoever comes."""
+    """Yield the URL of a listener that never responds: its accept queue is full, so it drops new connections."""
     with ExitStack() as stack:
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
         for _ in range(3):
@@ -144,27 +142,27 @@ def silent_url() -> Iterator[str]:
         yield f"http://127.0.0.1:{listener.getsockname()[1]}"
 
 
-async def test_masters_that_are_silent_hold_the_way_to_another_up_for_less_than_a_lease(
+async def test_unreachable_masters_are_skipped_after_the_connect_timeout(
     master: FakeMaster, start_agent: StartAgent, silent_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Two of five on the far side of a partition, one of them named by a follower that has not noticed yet.
+    # Two of five masters are behind a partition, and a follower that has not noticed yet redirects to one of them.
     monkeypatch.setattr(session_module, "_CONNECT_TIMEOUT_S", session_module._CONNECT_TIMEOUT_S / 10)
     async with fake_master() as follower:
         follower.redirect_to = silent_url
-        async with asyncio.timeout(60):  # the system would wait for more than two minutes
+        async with asyncio.timeout(60):  # the kernel's own timeout is over two minutes
             await start_agent(masters=(follower.url, silent_url, master.url))
 
 
 async def test_backoff_grows_only_after_every_master_was_tried(
     master: FakeMaster, start_agent: StartAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # In a failover most masters refuse: with a wait twice as long after each, 11 of them would take minutes.
+    # In a failover most masters refuse connections. If the wait doubled after each, 11 of them would take minutes.
     monkeypatch.setattr(session_module, "_BACKOFF_MAX_S", 600.0)
     async with asyncio.timeout(60):
         await start_agent(masters=(*["http://127.0.0.1:9"] * 11, master.url))
 
 
-async def test_a_token_that_is_not_accepted_is_said_once_and_clearly(
+async def test_rejected_token_is_logged_once_with_advice(
     master: FakeMaster, tmp_path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(session_module, "_DENIED_RETRY_S", 0.02)
@@ -181,14 +179,16 @@ async def test_a_token_that_is_not_accepted_is_said_once_and_clearly(
     assert "wrong" not in said[0]
 
 
-async def test_a_master_that_says_nothing_for_a_lease_is_left(master: FakeMaster, start_agent: StartAgent) -> None:
+async def test_agent_reconnects_if_the_master_is_silent_for_a_lease(
+    master: FakeMaster, start_agent: StartAgent
+) -> None:
     master.lease_s = 0.3
     master.is_discarding = True
     await start_agent()
     await master.until(lambda: len(master.hellos) >= 2, timeout_s=60)
 
 
-async def test_events_that_nobody_answered_come_again(master: FakeMaster, start_agent: StartAgent) -> None:
+async def test_unacknowledged_events_are_resent(master: FakeMaster, start_agent: StartAgent) -> None:
     await start_agent()
     master.is_discarding = True
     assign = await master.assign(task(script("echo out")))

@@ -1,4 +1,4 @@
-"""`action accept`: the text that is accepted is the one that was shown."""
+"""Tests that `action accept` accepts exactly the text that it displayed, against a fake master."""
 
 import io
 import json
@@ -13,7 +13,7 @@ ACCEPTANCE = ("POST", "/actions/Lint/accept", {"sha256": SHA256})
 
 
 class AcceptingMaster(FakeMaster):
-    """The same, with an action that is not accepted."""
+    """A fake master with an action that has not been accepted."""
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         if request.path == "/api/v1/actions/Lint":
@@ -36,7 +36,7 @@ def new_master() -> AcceptingMaster:
 
 
 @pytest.mark.parametrize(("kind", "typed", "code"), [(Keyboard, "y", 0), (Keyboard, "", 2), (io.StringIO, "y", 2)])
-def test_a_person_sees_every_character_before_they_accept(
+def test_control_characters_are_shown_before_acceptance(
     pistage: Pistage,
     master: FakeMaster,
     capsys: pytest.CaptureFixture[str],
@@ -53,6 +53,6 @@ def test_a_person_sees_every_character_before_they_accept(
     assert (ACCEPTANCE in master.requests, f"--sha256 {SHA256}" in printed.err) == (not code, bool(code))
 
 
-def test_a_script_accepts_by_the_hash(pistage: Pistage, master: FakeMaster) -> None:
+def test_action_can_be_accepted_by_its_hash(pistage: Pistage, master: FakeMaster) -> None:
     assert pistage("action", "accept", "Lint", "--sha256", SHA256) == 0
     assert master.requests[-1] == ACCEPTANCE

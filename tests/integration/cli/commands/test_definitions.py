@@ -1,4 +1,7 @@
-"""`lint` and `plan` from the shell: no server needed, the file and line named, 0 with warnings, 2 with errors."""
+"""Tests of the `lint` and `plan` commands, with and without a fake master.
+
+Diagnostics name the file and line. The exit code is 0 with warnings and 2 with errors.
+"""
 
 import json
 import os
@@ -26,9 +29,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_lint_says_where_and_what_to_do_and_is_2_only_with_errors(
-    here: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_lint_exits_with_2_only_for_errors(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert execute(["lint", "build.yaml"]) == 0
     out = capsys.readouterr().out
     assert "build.yaml:4:" in out
@@ -37,7 +38,7 @@ def test_lint_says_where_and_what_to_do_and_is_2_only_with_errors(
     assert capsys.readouterr().out.startswith("wrong.yaml:4:")
 
 
-def test_lint_tells_of_all_files_although_some_cannot_be_read(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_lint_reports_all_files_even_if_some_are_unreadable(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (here / "latin.yaml").write_bytes(b"name: Gr\xfc\xdfe\nrun: ls\n")
     files = ["latin.yaml", "nowhere.yaml", "actions", "wrong.yaml"]
     assert execute(["lint", *files]) == 2
@@ -47,14 +48,14 @@ def test_lint_tells_of_all_files_although_some_cannot_be_read(here: Path, capsys
     assert "not UTF-8" in latin["findings"][0]["message"] and clone["name"] == "Clone Repo"
 
 
-def test_lint_shows_a_repaired_text_as_it_was_understood(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_lint_shows_how_it_repaired_a_file(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert execute(["lint", "build.yaml", "--actions", "actions"]) == 0
     out = capsys.readouterr().out
     assert "      with:\n" in out
     assert "not found" not in out
 
 
-def test_lint_in_json_has_everything_of_each_finding(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_lint_json_has_every_field_of_a_diagnostic(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert execute(["lint", "wrong.yaml", "actions/clone.yaml", "-o", "json"]) == 2
     wrong, clone = json.loads(capsys.readouterr().out)
     assert wrong["file"] == "wrong.yaml"
@@ -73,9 +74,7 @@ def test_plan_shows_images_commands_and_where_parameters_came_from(
     assert "repo = git@x:a.git (" in out
 
 
-def test_plan_takes_parameters_from_the_line_over_those_of_a_file(
-    here: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_with_option_overrides_the_parameter_file(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (here / "with.yaml").write_text("repo: from file\nport: 0755\n")
     argv = ["plan", "actions/clone.yaml", "--with-file", "with.yaml", "-o", "json"]
     assert execute(argv) == 0
@@ -87,7 +86,7 @@ def test_plan_takes_parameters_from_the_line_over_those_of_a_file(
     assert "expected NAME=VALUE" in capsys.readouterr().err
 
 
-def test_a_definition_may_come_through_a_pipe_that_has_a_path(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_pipeline_file_can_be_a_pipe(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     read_end, write_end = os.pipe()
     with os.fdopen(read_end) as pipe:
         os.write(write_end, b"name: Made\nrun: echo made\n")
@@ -106,9 +105,7 @@ run: scale {{ .size }} {{ .fast }} {{ .zones | join('+') }}
 """
 
 
-def test_what_the_line_and_a_file_give_is_read_as_the_inputs_say(
-    here: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_parameters_are_converted_to_their_declared_types(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (here / "scale.yaml").write_text(INPUTS)
     (here / "with.yaml").write_text("fast: true\nzones: [a, b]\n")
     (here / "with.json").write_text('{"fast": true, "zones": "a,b"}')
@@ -117,9 +114,7 @@ def test_what_the_line_and_a_file_give_is_read_as_the_inputs_say(
         assert "$ scale 3 true a+b" in capsys.readouterr().out
 
 
-def test_every_wrong_input_is_told_with_the_place_of_its_declaration(
-    here: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_every_invalid_input_is_reported_at_its_declaration(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (here / "scale.yaml").write_text(INPUTS)
     assert execute(["plan", "scale.yaml", "--with", "fast=maybe", "--with", "sise=3"]) == 2
     err = capsys.readouterr().err
@@ -130,9 +125,7 @@ def test_every_wrong_input_is_told_with_the_place_of_its_declaration(
     assert [finding["path"] for finding in json.loads(capsys.readouterr().out)["findings"]] == ["with.size"]
 
 
-def test_lint_tells_what_is_declared_wrongly_and_what_must_be_given(
-    here: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_lint_reports_required_inputs_and_invalid_defaults(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (here / "scale.yaml").write_text(INPUTS)
     assert execute(["lint", "scale.yaml"]) == 0
     assert "needs parameters size" in capsys.readouterr().err
@@ -141,7 +134,7 @@ def test_lint_tells_what_is_declared_wrongly_and_what_must_be_given(
     assert "scale.yaml:5:34: error: inputs.fast.default:" in capsys.readouterr().out
 
 
-def test_a_plan_that_is_refused_names_file_and_line(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_rejected_plan_names_the_file_and_line(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert execute(["plan", "build.yaml"]) == 2
     assert "build.yaml:4:" in capsys.readouterr().err
     assert execute(["plan", "build.yaml", "-o", "yaml"]) == 2
@@ -150,7 +143,7 @@ def test_a_plan_that_is_refused_names_file_and_line(here: Path, capsys: pytest.C
     assert refused["findings"][-1]["severity"] == "error"
 
 
-def test_actions_are_found_beside_other_yaml_and_json(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_actions_are_found_among_unrelated_yaml_and_json_files(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     actions = here / "actions"
     (actions / "docker-compose.yml").write_text("name: x\nservices: {a: !x {image: b}}\n")
     (actions / "package.json").write_text('{"name": "Clone Repo", "version": "1.0.0"}')
@@ -167,9 +160,7 @@ def test_actions_are_found_beside_other_yaml_and_json(here: Path, capsys: pytest
     assert "ignored actions/docker-compose.yml: line 2" in capsys.readouterr().err
 
 
-def test_lint_and_plan_say_where_a_command_without_an_image_runs(
-    here: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_lint_and_plan_mention_the_default_image(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (here / "first.yaml").write_text("name: First\nrun: echo hello\n")
     assert execute(["lint", "first.yaml"]) == 0
     assert "First: ok; no image is named: it runs in the masters' default_image" in capsys.readouterr().err
@@ -194,7 +185,7 @@ def test_an_action_with_a_slash_is_run_by_its_name(pistage: Pistage, master: Fak
     assert master.requests[-1] == ("POST", "/runs", {"action": "team/build"})
 
 
-def test_a_missing_file_and_an_unknown_action_are_5(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_file_or_unknown_action_exits_with_5(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for target in ("missing.yaml", "dir/missing", "No Such Action"):
         assert execute(["plan", target]) == 5
         assert target in capsys.readouterr().err
@@ -206,13 +197,13 @@ def test_a_file_named_without_its_suffix_is_suggested(here: Path, capsys: pytest
     assert "did you mean the file night.yaml?" in capsys.readouterr().err
 
 
-def test_a_file_that_is_no_text_is_refused(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_binary_file_is_rejected(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (here / "binary.yaml").write_bytes(b"\xff\xfe\x00")
     assert execute(["lint", "binary.yaml"]) == 2
     assert "not UTF-8" in capsys.readouterr().err
 
 
-def test_with_a_server_the_cluster_plans(
+def test_plan_is_delegated_to_a_configured_server(
     here: Path, pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     master.plan["tasks"] = [task("main", step("1", "one") | {"command": None, "entrypoint": None})]
@@ -221,7 +212,7 @@ def test_with_a_server_the_cluster_plans(
     assert "entrypoint of the image" in capsys.readouterr().out
 
 
-def test_put_registers_under_the_name_of_the_document(here: Path, pistage: Pistage, master: FakeMaster) -> None:
+def test_action_put_uses_the_name_in_the_file(here: Path, pistage: Pistage, master: FakeMaster) -> None:
     assert pistage("action", "put", "actions/clone.yaml") == 0
     assert master.requests[-1] == ("PUT", "/actions/Clone Repo", CLONE)
     assert pistage("action", "put", "wrong.yaml", "actions/clone.yaml") == 0
@@ -229,18 +220,18 @@ def test_put_registers_under_the_name_of_the_document(here: Path, pistage: Pista
     assert pistage("action", "put", "nameless.yaml") == 2
 
 
-def test_findings_are_printed_once_with_their_number_at_the_end(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_diagnostics_are_printed_once_followed_by_their_count(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert execute(["plan", "wrong.yaml"]) == 2
     first, last = capsys.readouterr().err.splitlines()
     assert first.startswith("wrong.yaml:4:")
     assert last == "error: wrong.yaml was refused: 1 error"
 
 
-def test_a_refused_text_from_stdin_is_called_a_pipeline() -> None:
+def test_rejection_message_names_a_pipeline_from_stdin() -> None:
     assert findings.verdict([{"severity": "error"}], "-") == "the pipeline from stdin was refused: 1 error"
 
 
-def test_lint_for_scripts_still_says_what_is_wrong(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_lint_with_name_output_prints_errors_to_stderr(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert execute(["lint", "wrong.yaml", "-o", "name"]) == 2
     out, err = capsys.readouterr()
     assert out == "Wrong\n"
@@ -257,7 +248,7 @@ def test_lint_for_scripts_still_says_what_is_wrong(here: Path, capsys: pytest.Ca
         ("p.yaml", "- a\n", "p.yaml: expected a mapping of names to values"),
     ],
 )
-def test_a_file_of_parameters_that_is_wrong_is_told_on_one_line(
+def test_invalid_parameter_file_is_reported_on_one_line(
     here: Path, capsys: pytest.CaptureFixture[str], name: str, text: str, told: str
 ) -> None:
     (here / name).write_text(text)
@@ -265,13 +256,15 @@ def test_a_file_of_parameters_that_is_wrong_is_told_on_one_line(
     assert capsys.readouterr().err.splitlines()[0].startswith(f"error: --with-file {told}")
 
 
-def test_a_directory_is_not_taken_for_a_definition(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_directory_is_not_accepted_as_a_pipeline_file(here: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for target in ("./actions", "."):
         assert execute(["plan", target]) == 5
         assert f"{target} is a directory" in capsys.readouterr().err
 
 
-def test_plan_says_when_and_how_often(pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_plan_shows_conditions_timeouts_and_retries(
+    pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]
+) -> None:
     common = {"command": None, "entrypoint": None}
     tidy = step("1", "tidy") | common | {"when": "always", "timeout_s": 90.0, "retries": 2}
     plain = step("2", "plain") | common | {"when": "success", "timeout_s": None, "retries": 0}
@@ -297,7 +290,7 @@ def test_lint_asks_a_configured_cluster_for_its_actions(
     assert "'repo'" in printed.out + printed.err or "parameters repo" in printed.err, "it is read, too"
 
 
-def test_lint_checks_without_a_cluster_that_is_silent_and_says_so(
+def test_lint_warns_if_it_cannot_fetch_the_cluster_actions(
     here: Path, pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     master.refusal = PistageError(Code.UNAUTHENTICATED, "no valid token")
@@ -309,7 +302,7 @@ def test_lint_checks_without_a_cluster_that_is_silent_and_says_so(
 
 
 @pytest.mark.parametrize(("name", "encoding"), [("given", "utf-8"), ("given.json", "utf-8-sig"), ("given", "utf-16")])
-def test_parameters_in_json_are_read_however_their_file_is_called_and_saved(
+def test_json_parameter_file_is_read_with_any_name_and_encoding(
     here: Path, capsys: pytest.CaptureFixture[str], name: str, encoding: str
 ) -> None:
     (here / "say.yaml").write_text("name: Say\ninputs: {a: {}, b: {default: kept}}\nrun: say {{ .a }} {{ .b }}\n")

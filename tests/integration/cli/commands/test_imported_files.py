@@ -1,4 +1,4 @@
-"""`pistage import` reads its files as editors save them."""
+"""Tests that `pistage import` reads files in the encodings and line endings that editors use."""
 
 from pathlib import Path
 
@@ -25,7 +25,7 @@ def test_encoding_and_line_ends_do_not_change_the_result(tmp_path: Path, encodin
 
 
 @pytest.mark.parametrize("cause", ["too large", "UTF-8"])
-def test_a_file_that_cannot_be_read_whole_is_refused(
+def test_oversized_or_undecodable_file_is_rejected(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], cause: str
 ) -> None:
     long = f"{CRONTAB}#{' ' * limits.DOCUMENT_BYTES_MAX}\n0 3 * * * /bin/third\n"

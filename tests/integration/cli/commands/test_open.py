@@ -1,4 +1,4 @@
-"""`pistage open`: the address that logs in a browser, and when one is started."""
+"""Tests of `pistage open` against a fake master: the login link that it prints, and when it starts a browser."""
 
 import webbrowser
 from typing import Any
@@ -28,7 +28,7 @@ def new_master() -> FakeMaster:
 
 @pytest.fixture(autouse=True)
 def opened(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The addresses that a browser was started with."""
+    """Replace the browser, and return the list of URLs that it is asked to open."""
     addresses: list[str] = []
     for name in ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY"):
         monkeypatch.delenv(name, raising=False)
@@ -46,7 +46,7 @@ def opened(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         (["demo#1/a", "--project", "data"], "/runs/01hq?task=a&project=data"),
     ],
 )
-def test_the_address_is_that_of_the_configured_master_and_names_the_page(
+def test_login_link_uses_the_configured_master_and_requested_page(
     pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str], what: list[str], page: str
 ) -> None:
     assert pistage("open", *what) == 0
@@ -79,11 +79,11 @@ def test_a_browser_is_started_where_there_is_a_display_or_on_request(
         ({"SSH_CONNECTION": "a"}, "darwin", False),
     ],
 )
-def test_a_display_is_known_by_the_environment(environ: dict[str, Any], platform: str, is_shown: bool) -> None:
+def test_display_is_detected_from_the_environment(environ: dict[str, Any], platform: str, is_shown: bool) -> None:
     assert has_display(environ, platform) is is_shown
 
 
-def test_masters_without_a_console_are_named_as_the_reason(
+def test_open_reports_masters_without_a_console(
     master: FakeMaster, pistage: Pistage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert isinstance(master, MasterWithLinks)
@@ -92,7 +92,7 @@ def test_masters_without_a_console_are_named_as_the_reason(
     assert "these masters have no web console" in capsys.readouterr().err
 
 
-def test_without_a_cluster_that_lasts_open_says_how_to_start_one(capsys: pytest.CaptureFixture[str]) -> None:
+def test_open_without_a_running_cluster_suggests_dev(capsys: pytest.CaptureFixture[str]) -> None:
     assert execute(["open"]) == 7
     assert "pistage dev" in capsys.readouterr().err
 
@@ -101,5 +101,5 @@ def test_without_a_cluster_that_lasts_open_says_how_to_start_one(capsys: pytest.
     ("url", "tls_ca", "is_unknown"),
     [("https://a/login", "MII", True), ("https://a/login", "", False), ("http://a/login", "MII", False)],
 )
-def test_who_needs_an_authority_is_told_that_browsers_may_not_know_it(url: str, tls_ca: str, is_unknown: bool) -> None:
+def test_custom_ca_is_flagged_as_unknown_to_browsers(url: str, tls_ca: str, is_unknown: bool) -> None:
     assert is_unknown_to_browsers(url, tls_ca) is is_unknown

@@ -1,4 +1,4 @@
-"""The verbs `project`, `agent assign` and `why`, against a real master with a fake agent."""
+"""Tests of the `project`, `agent assign` and `why` commands against a real master with a fake agent."""
 
 import asyncio
 import io
@@ -17,14 +17,14 @@ from pistage.cli.screen import terminal
 from pistage.client import Client
 from tests.support.master.fakes import TOKEN, a_master, an_agent
 
-#: Calls a verb, checks its exit code, and gives all that it has printed.
+#: Calls a command, checks its exit code, and returns everything that it printed.
 Verb = Callable[..., str]
 ON_HOST = {"runtimes": ("docker", "host"), "features": ("shells",)}
 
 
 @pytest.fixture
 def verb(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Iterator[Verb]:
-    """The master has an agent `fake`, and the run `Hello#1` that no agent can take."""
+    """Yield a command runner for a master with the agent `fake` and the run `Hello#1`, which no agent can take."""
     url, stopped = Future[str](), threading.Event()
 
     async def serve() -> None:
@@ -87,7 +87,7 @@ def test_a_project_is_added_changed_listed_and_removed(verb: Verb) -> None:
     assert "cannot be removed" in verb("project rm default --purge", is_refused=True)
 
 
-def test_an_agent_is_given_to_projects_and_why_says_so(verb: Verb) -> None:
+def test_agent_assignment_to_projects_is_reflected_by_why(verb: Verb) -> None:
     def until_why_says(words: str) -> None:
         assert any(words in verb("why Hello#1") for _ in range(10_000))
 

@@ -1,4 +1,4 @@
-"""The verb `registry`: a password comes from a prompt or standard input, and is never shown."""
+"""Tests of the `registry` commands against a fake master. Passwords come from a prompt or stdin and are never shown."""
 
 import json
 import os
@@ -15,7 +15,7 @@ PASSWORD = "correct horse battery staple"
 
 
 class KeepingMaster(FakeMaster):
-    """The same, and what is asked by these verbs."""
+    """A fake master with the registry login routes."""
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         path = request.path.removeprefix("/api/v1")
@@ -40,7 +40,7 @@ def new_master() -> KeepingMaster:
 
 @pytest.fixture
 def standard_input(tmp_path: Path) -> Iterator[Callable[[str], None]]:
-    """Makes a text the standard input of this process."""
+    """Yield a function that replaces the standard input of this process with a string."""
     before = os.dup(0)
 
     def become(text: str) -> None:
@@ -85,7 +85,7 @@ def test_a_password_comes_from_standard_input(
     assert password not in told
 
 
-def test_a_person_is_asked_for_user_and_password(
+def test_login_prompts_for_user_and_password_on_a_terminal(
     pistage: Pistage, master: KeepingMaster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     asked: list[str] = []
@@ -125,7 +125,9 @@ def test_a_wrong_login_is_refused_before_anything_is_sent(
     assert told in capsys.readouterr().err and master.requests == []
 
 
-def test_logins_are_forgotten(pistage: Pistage, master: KeepingMaster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_logout_removes_stored_logins(
+    pistage: Pistage, master: KeepingMaster, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert pistage("registry", "logout", "hub.docker.com", "localhost:5000") == 0
     assert [path for _, path, _ in master.requests] == ["/registries/docker.io", "/registries/localhost:5000"]
     assert "docker.io: credentials removed" in capsys.readouterr().err

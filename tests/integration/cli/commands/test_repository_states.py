@@ -1,4 +1,4 @@
-"""The verbs `ps`, `show` and `repo ls|show` with runs of commits, against a real master."""
+"""Tests of `ps`, `show`, `repo ls` and `repo show` with runs of repository commits, against a real master."""
 
 import asyncio
 import json
@@ -15,13 +15,13 @@ from pistage.cli.screen import terminal
 from tests.support.master.fakes import HELLO_YAML, TOKEN, Api, a_master
 from tests.support.master.repositories import a_pull_request, a_push, a_repository, a_run_of
 
-#: Calls a verb that must succeed, and gives its output.
+#: Calls a command that must succeed, and returns its output.
 Verb = Callable[[str], str]
 TITLE = "\x1b]0;title\x07"
 
 
 async def add_runs(api: Api) -> None:
-    """A run of main, and one of a fork whose branch is called the same."""
+    """Add a run of `main`, and a run of a pull request from a fork whose branch is also named `main`."""
     await a_repository(api, poll_s=30)
     said = {"message": f"Round{TITLE} prices\n\nto cents", "sender": f"ada{TITLE}", "author": f"Ada{TITLE}"}
     await a_run_of(api, a_push(commit_url="https://git.test/c/a", **said), HELLO_YAML)
@@ -56,7 +56,7 @@ def verb(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capture
         thread.join(60)
 
 
-def test_ps_and_show_tell_the_commit_as_text(verb: Verb, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ps_and_show_print_sanitized_commit_details(verb: Verb, monkeypatch: pytest.MonkeyPatch) -> None:
     [_, main] = verb("ps --repo shop/prices --branch main --commit aaaa --event push").splitlines()
     assert main.endswith("main  aaaaaaa Round prices (Ada)")
     assert "#7 (fork)" in verb("ps --pull-request 7")

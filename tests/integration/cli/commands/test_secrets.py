@@ -1,4 +1,4 @@
-"""The verb `secret`: requests to the master, and output."""
+"""Tests of the requests and output of the `secret` commands, against a fake master."""
 
 import json
 from pathlib import Path
@@ -24,7 +24,7 @@ IN_VAULT = TOKEN | {"name": "db", "actions": [], "agents": [], "untrusted": True
 
 
 class KeepingMaster(FakeMaster):
-    """The same, and secrets."""
+    """A fake master with the secret routes."""
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         path = request.path.removeprefix("/api/v1")
@@ -46,7 +46,7 @@ def new_master() -> KeepingMaster:
     return KeepingMaster()
 
 
-def test_secrets_are_listed_with_who_may_use_them(
+def test_secrets_are_listed_with_their_scope(
     pistage: Pistage, master: KeepingMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert pistage("secret", "ls") == 0
@@ -58,7 +58,9 @@ def test_secrets_are_listed_with_who_may_use_them(
     assert token.endswith("built-in")
 
 
-def test_a_value_or_its_place_is_sent(pistage: Pistage, master: KeepingMaster, tmp_path: Path) -> None:
+def test_secret_set_sends_a_value_or_an_external_source(
+    pistage: Pistage, master: KeepingMaster, tmp_path: Path
+) -> None:
     (tmp_path / "value").write_text("correct horse\n")
     assert pistage("secret", "set", "token", "--file", str(tmp_path / "value")) == 0
     assert master.requests[-1] == ("PUT", "/secrets/token", {"value": "correct horse"})
@@ -68,7 +70,7 @@ def test_a_value_or_its_place_is_sent(pistage: Pistage, master: KeepingMaster, t
 
 
 @pytest.mark.parametrize("content", [b"\x30\x82\x01\xf4\xff", b"key\0store of some length"])
-def test_a_file_that_is_no_text_is_to_be_given_in_base64(
+def test_binary_file_is_rejected_with_a_base64_hint(
     pistage: Pistage, master: KeepingMaster, tmp_path: Path, capsys: pytest.CaptureFixture[str], content: bytes
 ) -> None:
     (tmp_path / "store").write_bytes(content)
@@ -77,7 +79,7 @@ def test_a_file_that_is_no_text_is_to_be_given_in_base64(
     assert not [request for request in master.requests if request[0] == "PUT"]
 
 
-def test_an_approval_is_demanded_and_forgotten(
+def test_approval_requirement_can_be_set_and_cleared(
     pistage: Pistage, master: KeepingMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     place = ("secret", "set", "db", "--from", "env:DB")
@@ -88,7 +90,7 @@ def test_an_approval_is_demanded_and_forgotten(
     assert pistage(*place, "--no-approval", "--approved-by", "ada") == 2
 
 
-def test_a_value_and_a_place_are_refused(pistage: Pistage, master: KeepingMaster, tmp_path: Path) -> None:
+def test_value_together_with_a_source_is_rejected(pistage: Pistage, master: KeepingMaster, tmp_path: Path) -> None:
     (tmp_path / "value").write_text("correct horse\n")
     assert pistage("secret", "set", "db", "--from", "env:DB", "--file", str(tmp_path / "value")) == 2
     assert not master.requests
@@ -108,7 +110,7 @@ def test_repositories_branches_and_tags_are_sent_and_shown(
     assert pistage(*put, "--any-ref", "--tag", "v*") != 0
 
 
-def test_a_new_secret_with_a_rule_is_asked_for_at_a_terminal(
+def test_new_bound_secret_prompts_for_its_value(
     pistage: Pistage, master: KeepingMaster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.stdin.isatty", lambda: True)

@@ -1,4 +1,4 @@
-"""The verbs that set up: config, completion, version, and what `serve` refuses."""
+"""Tests of the `config`, `completion` and `version` commands, and of settings that `serve` rejects."""
 
 import json
 import re
@@ -10,7 +10,7 @@ from pistage import __version__
 from pistage.cli.root import execute
 
 
-def test_config_shows_value_and_origin_and_hides_the_token(
+def test_config_shows_values_and_origins_but_not_the_token(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     file = tmp_path / "master.yaml"
@@ -26,7 +26,7 @@ def test_config_shows_value_and_origin_and_hides_the_token(
     assert "very secret" not in out
 
 
-def test_the_users_own_file_is_read_by_every_verb(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_user_config_file_is_read_by_default(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     file = tmp_path / "config" / "pistage" / "client.yaml"
     file.parent.mkdir(parents=True)
     file.write_text("server: http://127.0.0.1:9\n")
@@ -41,10 +41,10 @@ def test_the_users_own_file_is_read_by_every_verb(capsys: pytest.CaptureFixture[
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_completion_names_the_program_and_tells_people_how_to_use_it(
+def test_completion_prints_install_advice_only_on_a_terminal(
     shell: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for is_person in (False, True):  # else a shell reads it, at each start
+    for is_person in (False, True):  # without a terminal, a shell reads the output at each start
         monkeypatch.setattr("sys.stdout.isatty", lambda is_person=is_person: is_person)
         assert execute(["completion", shell]) == 0
         out, err = capsys.readouterr()
@@ -52,12 +52,12 @@ def test_completion_names_the_program_and_tells_people_how_to_use_it(
         assert ("to install it" in err) is is_person
 
 
-def test_version(capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_prints_the_package_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert execute(["version"]) == 0
     assert capsys.readouterr().out == f"{__version__}\n"
 
 
-def test_serve_refuses_to_be_open_to_a_network(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_serve_refuses_a_network_address_without_a_token(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     argv = ["serve", "--role", "master", "--data-dir", str(tmp_path / "data")]
     for listen in ("0.0.0.0:0", ":0", "[::]:0", "192.0.2.1:0"):
         assert execute([*argv, "--listen", listen]) == 2
@@ -76,7 +76,7 @@ def test_a_key_of_the_other_role_is_refused(capsys: pytest.CaptureFixture[str]) 
     ("given", "told"),
     [("90s", "90s"), ("2m", "2m"), ("1.5", "1.5s"), ("3600", "1h"), ("500ms", "0.5s")],
 )
-def test_config_shows_durations_as_people_write_them(given: str, told: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_config_shows_durations_in_readable_units(given: str, told: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert execute(["config", "--role", "master", "--lease", given]) == 0
     assert re.search(rf"^lease +{told} +flag", capsys.readouterr().out, re.MULTILINE)
 
@@ -84,7 +84,7 @@ def test_config_shows_durations_as_people_write_them(given: str, told: str, caps
 @pytest.mark.parametrize(
     ("given", "told"), [("2G", "2Gi"), ("1536Mi", "1536Mi"), ("1000", "1000"), ("0", "0"), ("2048", "2Ki")]
 )
-def test_config_shows_sizes_as_people_write_them(given: str, told: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_config_shows_sizes_in_readable_units(given: str, told: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert execute(["config", "--role", "agent", "--memory", given]) == 0
     assert re.search(rf"^memory +{told} +flag", capsys.readouterr().out, re.MULTILINE)
     assert execute(["config", "--role", "agent", "--memory", given, "-o", "json"]) == 0
@@ -92,7 +92,7 @@ def test_config_shows_sizes_as_people_write_them(given: str, told: str, capsys: 
     assert isinstance(items["memory"], int)
 
 
-def test_a_value_that_is_no_duration_or_size_is_told_what_one_is(capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_duration_or_size_error_gives_an_example(capsys: pytest.CaptureFixture[str]) -> None:
     assert execute(["config", "--role", "master", "--lease", "abc"]) == 2
     assert "lease (flag): expected a duration such as 90s or 1h30m" in capsys.readouterr().err
     assert execute(["config", "--role", "agent", "--memory", "lots"]) == 2

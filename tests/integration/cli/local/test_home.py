@@ -1,4 +1,6 @@
-"""A data directory has one owner, which others find; a dead owner leaves nothing misleading."""
+"""Tests of the local data directory: one process owns it, other commands find that process, and stale endpoints are
+ignored.
+"""
 
 import os
 import stat
@@ -19,7 +21,7 @@ def endpoint(home: LocalDataDir, url: str, *, has_agent: bool = True) -> Endpoin
     return Endpoint(url=url, pid=os.getpid(), token_file=str(home.token_file), has_agent=has_agent)
 
 
-def test_the_token_is_made_once_and_is_for_its_user_only(tmp_path: Path) -> None:
+def test_token_is_created_once_with_private_permissions(tmp_path: Path) -> None:
     home = LocalDataDir(tmp_path / "home")
     with home.lock() as is_owner:
         assert is_owner
@@ -59,7 +61,7 @@ async def test_an_owner_is_found_with_its_token(tmp_path: Path, master: FakeMast
             assert [one["name"] for one in (await connection.client.fetch_agents())["items"]] == ["box"]
 
 
-async def test_an_unused_data_directory_gives_an_error_that_says_how_to_start(tmp_path: Path) -> None:
+async def test_unused_data_directory_is_reported_without_being_created(tmp_path: Path) -> None:
     config = load(ClientConfig, flags={"data_dir": tmp_path / "none"}, environ={})
     with pytest.raises(PistageError, match="nothing has been run here yet"):
         async with connect(config):
@@ -67,7 +69,7 @@ async def test_an_unused_data_directory_gives_an_error_that_says_how_to_start(tm
     assert not (tmp_path / "none").exists()
 
 
-def test_a_second_dev_says_where_the_first_is(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_second_dev_reports_the_address_of_the_first(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     home = LocalDataDir(tmp_path)
     with home.lock():
         home.publish(endpoint(home, "http://127.0.0.1:7"))

@@ -1,4 +1,7 @@
-"""What `init` writes for the files of a project. Real toolchains run it in tests/system/cli/local/test_projects.py."""
+"""Tests of the pipeline that `pistage init` generates from the files of a project.
+
+tests/system/cli/local/test_projects.py runs these pipelines with real toolchains.
+"""
 
 import json
 from pathlib import Path
@@ -92,7 +95,7 @@ def test_a_version_file_chooses_the_image(files: dict[str, str], image: str, tmp
     assert starter_for(tmp_path, files).image == image
 
 
-def test_a_cache_is_stored_before_the_tests_and_belongs_to_the_files_that_exist(tmp_path: Path) -> None:
+def test_cache_precedes_the_tests_and_is_keyed_by_existing_files(tmp_path: Path) -> None:
     text = definition_of([starter_for(tmp_path, {"setup.py": "", "requirements-dev.txt": ""})])
     before, tests = text.split("- name: test")
     assert "files: [setup.py, requirements-dev.txt]" in before and "cache" not in tests
@@ -104,7 +107,7 @@ def test_a_task_without_a_recipe_is_one_step_with_its_cache() -> None:
 
 
 @pytest.mark.parametrize("seed", range(nightly.seeds(2, 20)))
-def test_damaged_files_give_a_valid_pipeline_without_their_text(seed: int, tmp_path: Path) -> None:
+def test_damaged_project_files_inject_nothing_into_the_pipeline(seed: int, tmp_path: Path) -> None:
     chance = Random(seed)
     for number, (files, _) in enumerate(CHOICES):
         damaged = {}
@@ -116,6 +119,6 @@ def test_damaged_files_give_a_valid_pipeline_without_their_text(seed: int, tmp_p
 
 
 @pytest.mark.parametrize("starter", [*STARTERS, *LAST_STARTERS], ids=lambda one: one.marker)
-def test_every_first_file_has_no_finding_and_stands_in_the_manual(starter: StarterTask) -> None:
+def test_every_starter_is_lint_clean_and_documented(starter: StarterTask) -> None:
     assert lint(definition_of([starter]), actions=None).findings == ()
     assert f"`{starter.marker}`" in (ROOT / "docs/guides/local-runs.md").read_text(encoding="utf-8")

@@ -1,4 +1,4 @@
-"""`pistage dev` takes the address for hooks and links from the environment."""
+"""Tests that `pistage dev` takes the public URL for webhooks and links from the environment."""
 
 from pathlib import Path
 
@@ -10,7 +10,7 @@ from pistage.cli.local.home import LocalDataDir
 
 
 @pytest.mark.parametrize("is_lasting", [True, False])
-async def test_only_a_cluster_that_stays_has_a_public_url(
+async def test_only_a_long_running_cluster_uses_the_public_url(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_lasting: bool
 ) -> None:
     monkeypatch.setenv("PISTAGE_PUBLIC_URL", "https://ci.example.org")

@@ -1,4 +1,6 @@
-"""`init`, `lint` and `plan` in a working tree: which files they take, with which facts, and what they refuse."""
+"""Tests of `init`, `lint`, `plan` and `run` in a Git working tree: selected pipeline files, the Git context, and
+errors.
+"""
 
 import json
 import shutil
@@ -47,11 +49,11 @@ def plans(capsys: Captured) -> dict[str, Any]:
     return {one["file"]: one["plan"] for one in json.loads(printed.out)}
 
 
-def test_the_directory_has_one_name() -> None:
+def test_cli_and_master_agree_on_the_pipeline_directory() -> None:
     assert tree_paths.DIRECTORY == commits.DIRECTORY
 
 
-def test_the_facts_are_those_of_the_head(tree: WorkingTree, capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_git_context_comes_from_head(tree: WorkingTree, capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
     def facts() -> tuple[str, ...]:
         (plan,) = plans(capsys).values()
         assert (plan["git"]["event"], plan["git"]["repository"], plan["name"]) == (
@@ -77,7 +79,7 @@ def test_the_facts_are_those_of_the_head(tree: WorkingTree, capsys: Captured, mo
     assert facts()[2] == "release/1"
 
 
-def test_it_takes_the_files_that_a_push_or_a_pull_request_would_start(tree: WorkingTree, capsys: Captured) -> None:
+def test_plan_selects_files_that_a_push_or_pull_request_would_start(tree: WorkingTree, capsys: Captured) -> None:
     for name, on in {
         "all": "push",
         "main": "{push: main}",
@@ -108,7 +110,7 @@ def test_steps_that_need_the_secrets_of_a_cluster_are_skipped(tree: WorkingTree,
     assert "test" in tell["needs"]
 
 
-def test_a_configured_cluster_is_not_asked(
+def test_working_tree_is_never_sent_to_a_configured_cluster(
     tree: WorkingTree, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write("ci", "push")
@@ -120,7 +122,7 @@ def test_a_configured_cluster_is_not_asked(
         assert "only this machine has" in capsys.readouterr().err
 
 
-def test_what_cannot_be_run_is_refused_with_a_way_out(
+def test_unrunnable_tree_is_rejected_with_a_hint(
     tree: WorkingTree, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refusal(*words: str) -> str:
@@ -153,7 +155,7 @@ def test_lint_follows_a_dep_to_another_file(tree: WorkingTree, capsys: Captured)
         assert ".pistage/lib/part.yaml:3:" in capsys.readouterr().out
 
 
-def test_init_writes_one_file_at_the_top_and_never_again(
+def test_init_writes_one_file_at_the_root_and_never_overwrites(
     tree: WorkingTree, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tree.commit({"go.mod": "", "package.json": "{}", "package-lock.json": "{}", "Makefile": "", "sub/Gemfile": ""})
@@ -167,9 +169,7 @@ def test_init_writes_one_file_at_the_top_and_never_again(
     assert execute(["init", "demo"]) == 0 and Path("demo/pipeline.yaml").is_file()
 
 
-def test_init_offers_an_import_that_works_and_tells_of_a_task_without_tests(
-    tree: WorkingTree, capsys: Captured
-) -> None:
+def test_init_suggests_import_or_warns_about_missing_tests(tree: WorkingTree, capsys: Captured) -> None:
     tree.commit({"package.json": "{}"})
     assert execute(["init"]) == 0
     said = capsys.readouterr().err
@@ -196,7 +196,7 @@ def test_the_pipeline_of_this_repository_runs_its_checks(tree: WorkingTree, caps
 
 
 @pytest.mark.usefixtures("tree")
-def test_a_stray_file_stops_only_what_uses_it(capsys: Captured) -> None:
+def test_stray_file_breaks_only_pipelines_that_use_it(capsys: Captured) -> None:
     write("ci", "push")
     write(".ci-backup", "push")
     Path(".pistage/.#ci.yaml").symlink_to("ada@laptop.4711")
@@ -212,7 +212,7 @@ def test_a_stray_file_stops_only_what_uses_it(capsys: Captured) -> None:
         assert said in capsys.readouterr().err
 
 
-def test_pipelines_outside_a_sparse_checkout_are_not_taken_for_none(tree: WorkingTree, capsys: Captured) -> None:
+def test_pipelines_outside_a_sparse_checkout_are_reported(tree: WorkingTree, capsys: Captured) -> None:
     write("ci", "push")
     tree.commit({"web/a": "1"})
     tree.git("sparse-checkout", "set", "web")

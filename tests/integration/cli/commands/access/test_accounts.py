@@ -1,4 +1,4 @@
-"""The verbs for users, tokens and members against a master, and other verbs with the tokens of users."""
+"""Tests of the `user`, `token` and `member` commands against a real master, and of other commands with user tokens."""
 
 import io
 import json
@@ -20,7 +20,7 @@ from tests.support.master.people import a_cookie, a_project, a_token, a_user
 from tests.support.master.triggers import deliveries
 
 
-def test_a_person_is_invited_given_a_role_and_removed(served: Served, verb: Verb) -> None:
+def test_user_is_invited_given_a_role_and_removed(served: Served, verb: Verb) -> None:
     added = verb("user add ada")
     assert (added.code, added.out.count("\n")) == (0, 1)
     assert added.out.startswith(f"{served.api.url}/login#")
@@ -38,7 +38,7 @@ def test_a_person_is_invited_given_a_role_and_removed(served: Served, verb: Verb
     assert [verb("user rm ada").code for _ in range(2)] == [0, 5]
 
 
-def test_an_operator_links_and_unlinks_accounts_and_an_admin_cannot(served: Served, verb: Verb) -> None:
+def test_only_a_cluster_administrator_can_link_accounts(served: Served, verb: Verb) -> None:
     admin, forge = served.do(a_user(served.api, "ada", default="admin")).token, "--forge https://git.example.org/"
     assert verb(f"user link ada {forge} --id 7 --login Lovelace").code == 0
     assert "lovelace #7 at https://git.example.org" in verb("user ls").out
@@ -62,7 +62,7 @@ def test_a_renamed_user_keeps_their_token_and_session(served: Served, verb: Verb
     assert [verb(f"user {wrong}").code for wrong in ("add ada-2", "rename ada Ada", "rename bob eve")] == [2, 2, 5]
 
 
-def test_an_admin_cannot_make_a_member_of_the_service_account_of_others(served: Served, verb: Verb) -> None:
+def test_admin_cannot_add_the_service_account_of_another_project(served: Served, verb: Verb) -> None:
     served.do(a_project(served.api, "data"))
     ada = served.do(a_user(served.api, "ada", data="admin")).token
     both = served.do(a_user(served.api, "both", default="admin", data="admin")).token
@@ -74,7 +74,7 @@ def test_an_admin_cannot_make_a_member_of_the_service_account_of_others(served: 
     assert verb("member add ci --role editor --project data", ada).code == 0
 
 
-def test_a_password_comes_from_a_file_and_no_invitation_is_made(served: Served, verb: Verb, tmp_path: Path) -> None:
+def test_user_added_with_a_password_file_gets_no_invitation(served: Served, verb: Verb, tmp_path: Path) -> None:
     (tmp_path / "password").write_text("a long enough password\n")
     assert verb(f"user add ada --password-file {tmp_path}/password")[:2] == (0, "")
     assert verb(f"user add ci --service --password-file {tmp_path}/password").code == 2
@@ -82,7 +82,7 @@ def test_a_password_comes_from_a_file_and_no_invitation_is_made(served: Served, 
     assert served.do(served.api.call("POST", "/api/v1/session", json=shown))[0] == 200
 
 
-def test_a_token_stands_alone_on_standard_output_and_knows_its_project(served: Served, verb: Verb) -> None:
+def test_new_token_is_printed_alone_and_scoped_to_its_project(served: Served, verb: Verb) -> None:
     served.do(a_project(served.api, "data"))
     assert verb("user add ci --service")[:2] == (0, "")
     assert "pistage member add ci --role ROLE --project data" in verb("token create --user ci --project data").err
@@ -103,7 +103,7 @@ def test_a_token_stands_alone_on_standard_output_and_knows_its_project(served: S
     assert verb("whoami", token).code == 4
 
 
-def test_a_configured_project_narrows_no_operators_token_but_the_option_does(
+def test_cluster_administrator_token_is_narrowed_only_by_the_option(
     served: Served, verb: Verb, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     served.do(a_project(served.api, "data"))
@@ -118,7 +118,7 @@ def test_a_configured_project_narrows_no_operators_token_but_the_option_does(
         assert verb(f"token create {wrong}")[:2] == (2, ""), wrong
 
 
-def test_each_role_has_its_verbs_and_is_told_what_the_others_need(served: Served, verb: Verb, tmp_path: Path) -> None:
+def test_each_role_can_run_only_its_own_commands(served: Served, verb: Verb, tmp_path: Path) -> None:
     served.do(a_project(served.api, "data"))
     served.do(served.api.call("PUT", "/api/v1/actions/Hello?project=data", data=HELLO_YAML))
     tokens = {}
@@ -155,14 +155,14 @@ def test_each_role_has_its_verbs_and_is_told_what_the_others_need(served: Served
     assert "leader" in verb("cluster status", tokens["viewer"]).out
 
 
-def test_an_approver_is_told_how_to_give_an_input(served: Served, verb: Verb) -> None:
+def test_missing_approval_input_error_suggests_the_with_option(served: Served, verb: Verb) -> None:
     served.do(served.api.submit(HELLO_YAML + "approve: {inputs: {ticket: {required: true}}}\n"))
     refused = verb("approve Hello#1/main")
     assert "the input 'ticket' of the approval is required" in refused.err
     assert "--with NAME=VALUE" in refused.err
 
 
-def test_doctor_says_who_the_user_is_and_which_project_to_choose(
+def test_doctor_checks_the_user_and_the_selected_project(
     served: Served, verb: Verb, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/no-engine")
@@ -175,7 +175,7 @@ def test_doctor_says_who_the_user_is_and_which_project_to_choose(
 
 
 class LosingNetwork(AioNetwork):
-    """Loses the first answer to each kind of change."""
+    """A network that drops the first response to a PUT and to a POST."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -192,7 +192,7 @@ class LosingNetwork(AioNetwork):
         return answer
 
 
-async def test_lost_answers_leave_one_user_and_one_token_that_works(served: Served) -> None:
+async def test_lost_responses_create_no_duplicate_user_or_token(served: Served) -> None:
     network = LosingNetwork()
     async with Client((served.api.url,), TOKEN, network=network, first_patience_s=60) as client:
         await client.add_user("ci", is_service=True)
@@ -217,7 +217,7 @@ def new_master() -> FakeMaster:
     return MasterWithoutUsers()
 
 
-def test_older_masters_tell_who_one_is_and_are_named_as_the_reason_for_the_rest(
+def test_older_masters_support_whoami_but_not_user_commands(
     pistage: Pistage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert pistage("whoami") == 0
@@ -226,7 +226,7 @@ def test_older_masters_tell_who_one_is_and_are_named_as_the_reason_for_the_rest(
     assert "these masters do not support user accounts" in capsys.readouterr().err
 
 
-def test_an_argument_that_is_not_utf_8_names_nothing(verb: Verb) -> None:
+def test_argument_that_is_not_utf_8_is_not_found(verb: Verb) -> None:
     assert [verb(line).code for line in ("user rm a\udcff", "member ls --project a\udcff")] == [5, 5]
 
 
@@ -241,7 +241,7 @@ def test_an_empty_name_is_not_blamed_on_old_masters(
 
 
 @pytest.mark.parametrize("noun", ["user", "member"])
-def test_a_removal_lists_what_stops_and_a_transfer_prints_new_secrets(served: Served, verb: Verb, noun: str) -> None:
+def test_user_removal_lists_or_transfers_dependent_triggers(served: Served, verb: Verb, noun: str) -> None:
     for name in ("ada", "eve"):
         served.do(deliveries.put(served.do(a_user(served.api, name, default="editor")), f"of-{name}"))
     served.do(a_user(served.api, "bob", default="editor"))
@@ -250,13 +250,13 @@ def test_a_removal_lists_what_stops_and_a_transfer_prints_new_secrets(served: Se
     assert "stopped" not in verb("webhook ls").out
     moved = verb(f"{noun} rm ada --transfer-to bob")
     assert (moved.code, moved.out.split()[:3], len(moved.out.split())) == (0, ["webhook", "default", "of-ada"], 4)
-    assert verb(f"{noun} rm eve").code == 0  # nobody is asked without a terminal
+    assert verb(f"{noun} rm eve").code == 0  # there is no prompt without a terminal
     *_, note = verb("webhook ls").out.splitlines()
     assert note.startswith("of-eve has stopped") and note.endswith("pistage webhook add of-eve FILE")
 
 
 @pytest.mark.parametrize(("typed", "options", "left"), [("n\n", "", "ada\n"), ("y\n", "", ""), ("", "--yes", "")])
-def test_a_terminal_asks_before_something_stops(
+def test_removal_that_stops_a_trigger_asks_for_confirmation(
     served: Served, verb: Verb, monkeypatch: pytest.MonkeyPatch, *, typed: str, options: str, left: str
 ) -> None:
     served.do(deliveries.put(served.do(a_user(served.api, "ada", default="editor"))))

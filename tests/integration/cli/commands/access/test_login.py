@@ -1,4 +1,4 @@
-"""`pistage login` and `logout` with a real master, and when commands use the token that is kept."""
+"""Tests of `pistage login` and `logout` against a real master, and of when commands use the saved token."""
 
 import asyncio
 import json
@@ -34,7 +34,7 @@ TWO = SavedLogin(["https://two"], "", "ada", "2", "token-of-two")
 
 @dataclass
 class MasterBeside:
-    """A master in a thread, since verbs need the main one."""
+    """A master that runs in a background thread, because CLI commands need the main thread."""
 
     api: Api
     loop: asyncio.AbstractEventLoop
@@ -61,7 +61,7 @@ def real(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[MasterBesi
 
 @pytest.fixture
 def typed(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
-    """Sets standard input."""
+    """Return a function that sets the text that `login` reads from standard input."""
     return lambda text: monkeypatch.setattr(login, "read_text", lambda _: text)
 
 
@@ -71,7 +71,7 @@ def whoami(capsys: pytest.CaptureFixture[str]) -> dict[str, Any]:
     return dict(json.loads(capsys.readouterr().out))
 
 
-def test_from_an_invitation_to_a_first_run_and_out_again(
+def test_invited_user_logs_in_starts_a_run_and_logs_out(
     real: MasterBeside, typed: Callable[[str], None], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     real.do(a_user(real.api, "ada", default="editor"))
@@ -96,7 +96,7 @@ def test_from_an_invitation_to_a_first_run_and_out_again(
     assert "pistage login" in capsys.readouterr().err
 
 
-def test_a_login_by_password_replaces_the_last_one_and_leaves_the_configuration_alone(
+def test_password_login_replaces_the_previous_login(
     real: MasterBeside, typed: Callable[[str], None], capsys: pytest.CaptureFixture[str]
 ) -> None:
     real.do(a_project(real.api, "data"))
@@ -113,10 +113,10 @@ def test_a_login_by_password_replaces_the_last_one_and_leaves_the_configuration_
     assert [one["name"] for one in whoami(capsys)["projects"]] == ["data"]
     assert (len(read_logins(options.logins_file())), first.token_id in real.token_ids()) == (1, False)
     assert options.user_config_file().read_text() == text
-    assert execute(["logout"]) == 0  # also a token for one project revokes itself
+    assert execute(["logout"]) == 0  # a token for a single project can also revoke itself
 
 
-def test_the_authority_of_the_masters_is_kept_with_the_token(
+def test_ca_certificate_is_saved_with_the_token(
     typed: Callable[[str], None], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     make_key_file(tmp_path / "key")
@@ -132,7 +132,7 @@ def test_the_authority_of_the_masters_is_kept_with_the_token(
         assert execute(["logout"]) == 0
 
 
-def test_a_login_waits_for_the_browser_that_it_starts(
+def test_browser_login_waits_for_confirmation(
     real: MasterBeside, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def confirm(url: str) -> bool:
@@ -152,20 +152,18 @@ def test_a_login_waits_for_the_browser_that_it_starts(
     assert whoami(capsys)["owner"] == "ada"
 
 
-def test_what_cannot_log_in_says_why(pistage: Pistage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_failed_login_explains_the_reason(pistage: Pistage, capsys: pytest.CaptureFixture[str]) -> None:
     for words, code, said in (
         (["--server", ""], 2, "pistage login --server URL"),
         (["ada"], 2, "expected an invitation link"),
         (["http://127.0.0.1/login#CODE", "--user", "ada"], 2, "--user cannot be used with an invitation link"),
-        ([], 5, "does not support user accounts"),  # the fake master is of an earlier release
+        ([], 5, "does not support user accounts"),  # the fake master acts as an earlier release
     ):
         assert pistage("login", *words) == code
         assert said in capsys.readouterr().err
 
 
-def test_a_token_that_cannot_be_revoked_is_forgotten_and_named(
-    pistage: Pistage, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_logout_discards_a_token_that_it_cannot_revoke(pistage: Pistage, capsys: pytest.CaptureFixture[str]) -> None:
     write_logins(options.logins_file(), [TWO, SavedLogin([os.environ["PISTAGE_SERVER"]], "", "ada", "1f", "token")])
     assert pistage("logout") != 0
     assert "pistage token rm 1f" in capsys.readouterr().err
@@ -186,7 +184,7 @@ def test_a_token_that_cannot_be_revoked_is_forgotten_and_named(
         ({"server": ""}, [], None, ""),
     ],
 )
-def test_a_kept_token_goes_only_to_the_masters_that_gave_it(
+def test_saved_token_is_sent_only_to_the_masters_that_issued_it(
     flags: dict[str, str], servers: list[str], token: str | None, tls_ca: str
 ) -> None:
     write_logins(options.logins_file(), [ONE, TWO])
@@ -194,7 +192,7 @@ def test_a_kept_token_goes_only_to_the_masters_that_gave_it(
     assert (list(settings.server), read_token(settings), settings.tls_ca) == (servers, token, tls_ca)
 
 
-def test_a_named_configuration_keeps_its_token_and_dev_takes_none_of_a_login(
+def test_saved_login_is_ignored_by_dev_and_explicit_config_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_logins(options.logins_file(), [TWO])

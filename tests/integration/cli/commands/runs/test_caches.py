@@ -1,4 +1,4 @@
-"""The verb `cache`."""
+"""Tests of the `cache` commands against a fake master."""
 
 import pytest
 from aiohttp import web
@@ -17,7 +17,7 @@ PIP = {
 
 
 class CachingMaster(FakeMaster):
-    """The same, and what is asked by these verbs."""
+    """A fake master with the cache routes."""
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         if not request.path.startswith("/api/v1/caches"):

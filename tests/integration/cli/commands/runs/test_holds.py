@@ -1,4 +1,6 @@
-"""Verbs while a task waits: for a person, or for its agent to be connected."""
+"""Tests of `debug`, `resume`, `why` and `logs` while a task waits for a user or a disconnected agent, against a fake
+master.
+"""
 
 import asyncio
 import json
@@ -20,12 +22,12 @@ WAITS = "note: the agent box is not connected; waiting for it (Ctrl-C: do not wa
 
 
 class HoldingMaster(FakeMaster):
-    """The same, and what is asked by these verbs. It opens no shell."""
+    """A fake master with the routes that these commands use. It rejects every request for a shell."""
 
     def __init__(self) -> None:
         super().__init__()
         self.state = "running"
-        self.told: list[dict[str, Any]] = [AWAY]  # what each `why` finds; the last one stays
+        self.told: list[dict[str, Any]] = [AWAY]  # one task per `why` request; the last one repeats
         self.has_read_events = asyncio.Event()
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
@@ -36,7 +38,7 @@ class HoldingMaster(FakeMaster):
             case "events" if "Last-Event-ID" in request.headers:
                 self.has_read_events.set()
                 await asyncio.Event().wait()
-            case "events":  # they break off, so that the next request shows that they were read
+            case "events":  # end the stream, so that the reconnect proves that the events were read
                 events = (f"id: 1\nevent: {one['kind']}\ndata: {json.dumps(one)}\n\n" for one in self.events)
                 return web.Response(text="".join(events), content_type="text/event-stream")
             case "logs":
@@ -56,7 +58,7 @@ def new_master(monkeypatch: pytest.MonkeyPatch) -> HoldingMaster:
 
 
 @pytest.mark.parametrize(("told", "note"), [([AWAY, AWAY, BACK], WAITS), ([BACK], ""), ([OLDER], "")])
-def test_debug_asks_for_its_shell_once_the_agent_is_there(
+def test_debug_requests_a_shell_once_the_agent_is_connected(
     pistage: Pistage, master: HoldingMaster, capsys: pytest.CaptureFixture[str], told: list[Any], note: str
 ) -> None:
     master.told = list(told)
@@ -77,7 +79,7 @@ def test_debug_asks_for_its_shell_once_the_agent_is_there(
         ),
     ],
 )
-def test_debug_tells_of_a_lost_attempt_and_opens_no_shell_in_the_next(
+def test_debug_reports_a_lost_attempt_instead_of_opening_a_shell(
     pistage: Pistage, master: HoldingMaster, capsys: pytest.CaptureFixture[str], then: dict[str, Any], hint: str
 ) -> None:
     master.told = [AWAY, then]
@@ -95,7 +97,7 @@ def test_debug_waits_for_a_limited_time(
 
 
 @pytest.mark.parametrize("verb", ["resume", "why"])
-def test_resume_and_why_say_that_the_agent_is_away(
+def test_resume_and_why_report_a_disconnected_agent(
     pistage: Pistage, master: HoldingMaster, capsys: pytest.CaptureFixture[str], verb: str
 ) -> None:
     master.told = [AWAY, BACK]
@@ -104,7 +106,7 @@ def test_resume_and_why_say_that_the_agent_is_away(
         assert ("the agent box is not connected" in "".join(capsys.readouterr())) == is_away
 
 
-def test_followed_output_stays_exact_beside_the_notes_of_what_waits_for_a_person(
+def test_followed_logs_print_hold_and_approval_notes_to_stderr(
     pistage: Pistage, master: HoldingMaster, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     master.events = [

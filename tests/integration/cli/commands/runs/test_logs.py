@@ -1,4 +1,4 @@
-"""The verb `logs`: what it asks for, exact bytes to a pipe, JSON as the master says it, errors with their codes."""
+"""Tests of the `logs` command against a fake master: its queries, exact bytes to a pipe, JSON output and errors."""
 
 import json
 import sys
@@ -50,7 +50,7 @@ def test_logs_to_a_pipe_are_the_exact_bytes(
     ],
 )
 @pytest.mark.parametrize("follow", [[], ["-f"]])
-def test_tail_is_the_last_lines(  # noqa: PLR0917 - three fixtures and four columns
+def test_tail_prints_the_last_lines(  # noqa: PLR0917 - three fixtures and four columns
     pistage: Pistage,
     master: FakeMaster,
     capfdbinary: pytest.CaptureFixture[bytes],
@@ -65,7 +65,7 @@ def test_tail_is_the_last_lines(  # noqa: PLR0917 - three fixtures and four colu
     assert capfdbinary.readouterr().out == tail
 
 
-def test_a_tail_does_not_ask_for_what_is_before_it(
+def test_tail_does_not_request_earlier_lines(
     pistage: Pistage, master: FakeMaster, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     master.printed.pieces = [Piece("a", "1", "stdout", b"%d\n" % number) for number in range(1000)]
@@ -77,9 +77,7 @@ def test_a_tail_does_not_ask_for_what_is_before_it(
     ]
 
 
-def test_a_limit_is_so_many_lines(
-    pistage: Pistage, master: FakeMaster, capfdbinary: pytest.CaptureFixture[bytes]
-) -> None:
+def test_limit_counts_lines(pistage: Pistage, master: FakeMaster, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
     master.printed.pieces = [Piece("a", "1", "stdout", b"1\n2\r\n"), Piece("a", "1", "stdout", b"3\n4\n")]
     for argv, expected in (
         (["--limit", "2"], b"1\n2\r\n"),
@@ -91,7 +89,7 @@ def test_a_limit_is_so_many_lines(
         assert capfdbinary.readouterr().out == expected
 
 
-def test_since_and_until_are_asked_for_in_utc(
+def test_since_and_until_are_sent_in_utc(
     pistage: Pistage, master: FakeMaster, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     master.printed.pieces = [Piece("a", "1", "stdout", b"%d\n" % second, second) for second in range(6)]
@@ -104,7 +102,9 @@ def test_since_and_until_are_asked_for_in_utc(
     assert capfdbinary.readouterr().out == b""
 
 
-def test_json_is_what_the_master_says(pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_prints_the_response_unchanged(
+    pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]
+) -> None:
     master.printed.pieces = [
         Piece("a", "1", "stdout", "ü\n".encode()),
         gap("a", "1", "gone"),
@@ -118,7 +118,7 @@ def test_json_is_what_the_master_says(pistage: Pistage, master: FakeMaster, caps
     assert [json.loads(line) for line in capsys.readouterr().out.splitlines()] == master.printed.lines({"offset": "1"})
 
 
-def test_json_on_a_terminal_says_the_same_and_commands_nothing(
+def test_json_on_a_terminal_escapes_control_characters(
     pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     text = "\x1b[2J\x9b2J\u202e\x7fü\n"
@@ -131,7 +131,7 @@ def test_json_on_a_terminal_says_the_same_and_commands_nothing(
     assert "ü" in out
 
 
-def test_missing_output_is_reported_beside_the_bytes(
+def test_missing_log_bytes_are_reported_on_stderr(
     pistage: Pistage, master: FakeMaster, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     master.missing = 4096
@@ -141,7 +141,7 @@ def test_missing_output_is_reported_beside_the_bytes(
         assert ("a/one: 4,096 of 6 bytes on stdout are missing" in err) is is_said
 
 
-def test_bytes_that_are_lost_are_said_only_where_all_were_asked_for(
+def test_lost_bytes_are_reported_only_for_a_complete_stream(
     pistage: Pistage, master: FakeMaster, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     master.printed.pieces = [Piece("a", "1", "stdout", b"h\nl")]
@@ -179,7 +179,7 @@ def test_bytes_that_are_lost_are_said_only_where_all_were_asked_for(
         (["demo#1", "--tail", "-1"], "-1 is not in the range"),
     ],
 )
-def test_options_that_make_no_sense_are_2_and_nothing_is_asked(
+def test_invalid_options_exit_with_2_before_any_request(
     pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str], argv: list[str], said: str
 ) -> None:
     assert pistage("logs", *argv) == 2
@@ -195,7 +195,7 @@ def test_options_that_make_no_sense_are_2_and_nothing_is_asked(
         (PistageError(Code.FORBIDDEN, "this token may not read"), 4),
     ],
 )
-def test_a_masters_refusal_is_shown_unchanged(
+def test_error_from_the_master_is_shown_unchanged(
     pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str], refusal: PistageError, code: int
 ) -> None:
     master.log_refusal = refusal
@@ -206,7 +206,7 @@ def test_a_masters_refusal_is_shown_unchanged(
     assert pistage("logs", "--grep", "x(") == code
 
 
-def test_a_task_or_step_that_is_not_there_is_5_and_lists_those_that_are(
+def test_unknown_task_or_step_error_lists_the_existing_names(
     pistage: Pistage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert pistage("logs", "demo#1/c") == 5
@@ -215,7 +215,7 @@ def test_a_task_or_step_that_is_not_there_is_5_and_lists_those_that_are(
     assert "no step 'nope' in this task\nhint: the task has 1 (one)" in capsys.readouterr().err
 
 
-def test_a_task_with_a_matrix_stands_for_its_legs(
+def test_matrix_task_selects_all_its_jobs(
     pistage: Pistage, master: FakeMaster, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     master.plan["tasks"] = [task("load", step("1", "copy")) | {"matrix": {"lists": []}}]
@@ -234,7 +234,7 @@ def test_a_task_with_a_matrix_stands_for_its_legs(
         assert capfdbinary.readouterr() == (expected, b"")
 
 
-def test_the_longest_name_of_a_task_counts() -> None:
+def test_longest_matching_task_name_wins() -> None:
     run = {"id": "r", "name": "x", "number": 1, "state": "running", "created_at": None}
     tasks = [task("a", step("1", "one")), task("a/b", step("1", "one"))]
     progress = RunProgress(run, {"tasks": tasks})  # type: ignore[arg-type]

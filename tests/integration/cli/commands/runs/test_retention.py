@@ -1,4 +1,4 @@
-"""The verbs `retention`, `pin` and `rm`: requests to the master, and output."""
+"""Tests of the requests and output of the `retention`, `pin` and `rm` commands, against a fake master."""
 
 import json
 from typing import Any
@@ -12,7 +12,7 @@ DAY_S = 86_400
 
 
 class KeepingMaster(FakeMaster):
-    """The same, and what is asked by these verbs."""
+    """A fake master with the routes for retention, pinning and removing runs."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -52,7 +52,7 @@ def asked(age_s: float | None, bytes_max: int | None, runs_max: int | None) -> d
     return {"age_s": age_s, "bytes_max": bytes_max, "runs_max": runs_max}
 
 
-def test_retention_is_listed_and_says_how_much_there_is(
+def test_retention_is_listed_with_current_usage(
     pistage: Pistage, master: KeepingMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     one = {"name": "Build", "age_s": 5400.0, "bytes_max": 10 << 30, "runs_max": 7, "is_set": True, "runs": 1}
@@ -89,12 +89,12 @@ def test_retention_options_that_are_not_given_stay_unchanged(
 @pytest.mark.parametrize(
     "argv", [(), ("--age", "0"), ("--age", "x"), ("--size", "1"), ("--size", "x"), ("--runs", "0"), ("--runs", "1_0")]
 )
-def test_a_bound_that_is_none_is_refused(pistage: Pistage, master: KeepingMaster, argv: tuple[str, ...]) -> None:
+def test_invalid_retention_limit_is_rejected(pistage: Pistage, master: KeepingMaster, argv: tuple[str, ...]) -> None:
     assert pistage("retention", "set", "q", *argv) == 2
     assert master.requests == []
 
 
-def test_no_runs_are_removed_by_an_age_without_its_unit(
+def test_history_age_without_a_unit_is_rejected(
     pistage: Pistage, master: KeepingMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert pistage("retention", "set", "*", "--history", "30") == 2
@@ -102,7 +102,7 @@ def test_no_runs_are_removed_by_an_age_without_its_unit(
     assert master.requests == []
 
 
-def test_a_run_is_pinned_and_unpinned_and_show_tells(
+def test_pin_and_unpin_are_reported_by_show(
     pistage: Pistage, master: KeepingMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert pistage("pin", "demo#1") == 0
@@ -126,7 +126,7 @@ def test_a_run_is_pinned_and_unpinned_and_show_tells(
     assert "  logs     " not in capsys.readouterr().out
 
 
-def test_bounds_of_the_runs_themselves_are_sent_only_where_they_are_given(
+def test_history_limits_are_sent_only_if_given(
     pistage: Pistage, master: KeepingMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert pistage("retention", "set", "*", "--history", "365d", "--history-runs", "none") == 0
@@ -135,7 +135,7 @@ def test_bounds_of_the_runs_themselves_are_sent_only_where_they_are_given(
     assert "*: logs are kept for 90d; runs are kept for 365d" in capsys.readouterr().err
 
 
-def test_runs_are_removed_and_one_that_is_not_there_keeps_no_other(
+def test_missing_run_does_not_stop_the_removal_of_others(
     pistage: Pistage, master: KeepingMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert pistage("rm", "demo#1", "demo#9", "demo#2") == 5

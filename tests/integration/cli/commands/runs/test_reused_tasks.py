@@ -1,4 +1,4 @@
-"""What `show` and `retry` say of hits, misses and kept tasks."""
+"""Tests of how `show` and `retry` report reused tasks and reuse misses, against a fake master."""
 
 from typing import Any
 
@@ -15,7 +15,7 @@ RETRIED = {"api": {"kept_from": "00"}, "unit": {}, "unit:a": {"kept_from": "00"}
 
 
 class ReusingMaster(FakeMaster):
-    """Its run has hits, which its retry keeps."""
+    """A fake master whose run has reused tasks, which a retry keeps."""
 
     def run(self, tasks: dict[str, Any] = TASKS) -> dict[str, Any]:
         return super().run() | {"tasks": [{"name": name, "state": "succeeded"} | one for name, one in tasks.items()]}
@@ -41,7 +41,7 @@ def test_show_gives_the_time_saved_and_the_reason_of_a_miss(
     assert lines[-2:] == ["  unit:b  succeeded", "    not reused: changed since demo#0: the file a"]
 
 
-def test_retry_counts_the_hits_that_it_keeps_and_no_matrix_beside_its_jobs(
+def test_retry_counts_matrix_jobs_but_not_their_parent_task(
     pistage: Pistage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert pistage("retry", "demo#1", "--from", "unit:b", "--detach") == 0

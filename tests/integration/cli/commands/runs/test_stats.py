@@ -1,4 +1,4 @@
-"""The verb `stats`."""
+"""Tests of the `stats` command against a fake master."""
 
 import pytest
 from aiohttp import web
@@ -22,7 +22,7 @@ REUSING = REUSE | {
 
 
 class CountingMaster(FakeMaster):
-    """The same, and what is asked by this verb."""
+    """A fake master with the statistics routes."""
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         if request.path == "/api/v1/statistics":
@@ -52,7 +52,7 @@ def test_pipelines_are_listed_and_one_is_shown(pistage: Pistage, capsys: pytest.
     assert pistage("stats", "--branch", "main") == 2
 
 
-def test_hits_have_columns_of_their_own(pistage: Pistage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_reuse_hits_have_their_own_columns(pistage: Pistage, capsys: pytest.CaptureFixture[str]) -> None:
     assert pistage("stats", "Reusing") == 0
     rows = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
     assert rows[0] == "PIPELINE BRANCH RUNS SUCCESS MEDIAN TREND WITH HITS HITS MISSES SAVED WAIT NEXT"

@@ -1,4 +1,4 @@
-"""`ps` and `approve` while a deployment waits for a person."""
+"""Tests of `ps` and `approve` while a deployment waits for approval, against a real master."""
 
 import re
 from collections.abc import AsyncIterator
@@ -16,7 +16,7 @@ from tests.support.master.fakes import TOKEN
 SHIP = "name: Ship\non: push\nimage: alpine\ntasks:\n  ship: {deploys: production, approve: true, run: ship}\n"
 
 
-def test_the_lists_show_what_waits_and_the_commits_that_it_would_deploy(
+def test_waiting_deployment_is_listed_with_its_new_commits(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 0)

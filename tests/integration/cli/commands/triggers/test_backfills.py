@@ -1,4 +1,4 @@
-"""The verbs `cron backfill`, `cron show` and `cron run --at`, with a real master."""
+"""Tests of `cron backfill`, `cron show` and `cron run --at` against a real master."""
 
 import json
 

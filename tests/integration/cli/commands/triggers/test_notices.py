@@ -1,4 +1,4 @@
-"""The verb `notice`: requests to the master, and output."""
+"""Tests of the `notification` commands (alias `notice`) against a fake master."""
 
 import json
 from pathlib import Path
@@ -23,7 +23,7 @@ OPS = {
 
 
 class TellingMaster(FakeMaster):
-    """The same, and what is asked by these verbs."""
+    """A fake master with the notification channel routes."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -55,7 +55,7 @@ def new_master() -> TellingMaster:
     return TellingMaster()
 
 
-def test_receivers_are_listed(pistage: Pistage, master: TellingMaster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_channels_are_listed(pistage: Pistage, master: TellingMaster, capsys: pytest.CaptureFixture[str]) -> None:
     assert pistage("notice", "ls") == 0
     assert capsys.readouterr().out.splitlines() == [
         "CHANNEL  URL                          ON           PIPELINES         SIGNED  OWNER    UNTRUSTED  FORMAT",
@@ -67,7 +67,7 @@ def test_receivers_are_listed(pistage: Pistage, master: TellingMaster, capsys: p
     assert capsys.readouterr().out == "chat\nops\nrare\n"
 
 
-def test_a_receiver_is_added_with_all_that_was_given_and_nothing_else(
+def test_channel_is_added_with_exactly_the_given_options(
     pistage: Pistage, master: TellingMaster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     url = "https://hooks.example.org/token"
@@ -103,14 +103,14 @@ def test_a_receiver_is_added_with_all_that_was_given_and_nothing_else(
         (("--secret-file", "/dev/null"), "/dev/null is empty"),
     ],
 )
-def test_an_invalid_receiver_is_refused_before_anything_is_sent(
+def test_invalid_channel_is_rejected_before_any_request(
     pistage: Pistage, master: TellingMaster, capsys: pytest.CaptureFixture[str], options: tuple[str, ...], told: str
 ) -> None:
     assert pistage("notice", "add", "ops", "https://a.example", *options) == 2
     assert told in capsys.readouterr().err and master.requests == []
 
 
-def test_a_test_tells_what_came_of_it_by_its_exit_code_too(
+def test_channel_test_exits_with_1_if_delivery_fails(
     pistage: Pistage, master: TellingMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert pistage("notice", "test", "ops") == 0
@@ -120,13 +120,13 @@ def test_a_test_tells_what_came_of_it_by_its_exit_code_too(
     assert "ops: not delivered: it answered 404" in capsys.readouterr().err
 
 
-def test_a_receiver_is_removed(pistage: Pistage, master: TellingMaster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_channel_is_removed(pistage: Pistage, master: TellingMaster, capsys: pytest.CaptureFixture[str]) -> None:
     assert pistage("notice", "rm", "a b") == 0
     assert master.requests[-1] == ("DELETE", "/notices/a b", "")
     assert "a b: removed" in capsys.readouterr().err
 
 
-def test_show_tells_what_became_of_notices(
+def test_show_reports_the_delivery_state_of_notifications(
     pistage: Pistage, master: TellingMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     one = {"receiver": "ops", "url": None, "state": "delivered", "tries": 1, "reason": ""}

@@ -1,4 +1,6 @@
-"""Running a file whose triggers are set up already: what is reported, and when a terminal asks first."""
+"""Tests of running a file whose triggers already exist, against a real master: the reported changes and confirmation
+prompts.
+"""
 
 import io
 import sys
@@ -24,7 +26,7 @@ def write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Write:
 
 @pytest.fixture
 def answer(monkeypatch: pytest.MonkeyPatch) -> Write:
-    """Makes the next verb run on a terminal, where this is typed."""
+    """Return a function that makes the next command run on a terminal, with the given text as typed input."""
 
     def typed(text: str) -> None:
         monkeypatch.setattr(sys, "stdin", io.StringIO(text))
@@ -42,7 +44,7 @@ def changes_in(said: Said) -> list[str]:
     return [line.strip() for line in said.err.splitlines() if line.startswith("  ")]
 
 
-def test_a_replacement_lists_its_changes_and_says_that_nothing_ran(verb: Verb, write: Write, served: Served) -> None:
+def test_replacement_lists_its_changes_without_starting_a_run(verb: Verb, write: Write, served: Served) -> None:
     write(SALES.replace("'15 4 1 1 *'", "['15 4 1 1 *', '0 5 1 1 *']"))
     first = verb("run sales.yaml")
     assert "changed" not in first.err and "nothing ran" in first.err
@@ -79,7 +81,7 @@ def test_a_terminal_asks_before_parameters_are_stored_for_all_runs(  # noqa: PLR
 
 
 @pytest.mark.parametrize("text", [SALES, SALES.replace("'15 4 1 1 *'", "{name: Other, cron: '@yearly'}")])
-def test_a_terminal_asks_before_somebody_elses_schedule_is_taken_or_removed(
+def test_terminal_asks_before_replacing_another_users_schedule(
     verb: Verb, write: Write, answer: Write, served: Served, text: str
 ) -> None:
     ada, bob = (served.do(a_user(served.api, name, default="editor")).token for name in ("ada", "bob"))
@@ -92,7 +94,7 @@ def test_a_terminal_asks_before_somebody_elses_schedule_is_taken_or_removed(
     assert [(one["name"], one["owner"]) for one in stored(served, "schedules")["items"]] == [("Sales", "ada")]
 
 
-def test_a_terminal_does_not_ask_for_a_new_schedule_or_an_edit_of_ones_own(
+def test_terminal_does_not_ask_for_a_new_or_own_schedule(
     verb: Verb, write: Write, answer: Write, served: Served
 ) -> None:
     answer("n\n")
@@ -104,7 +106,7 @@ def test_a_terminal_does_not_ask_for_a_new_schedule_or_an_edit_of_ones_own(
     assert stored(served)["cron"] == "16 4 1 1 *"
 
 
-def test_a_pause_that_stays_is_no_change(verb: Verb, write: Write) -> None:
+def test_preserved_pause_is_not_reported_as_a_change(verb: Verb, write: Write) -> None:
     write(SALES)
     verb("run sales.yaml")
     verb("cron pause Sales")

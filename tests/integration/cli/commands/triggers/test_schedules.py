@@ -1,4 +1,4 @@
-"""The verb `cron`, and `run` with a schedule: requests to the master, and output."""
+"""Tests of the `schedule` commands (alias `cron`), and of `run` with a scheduled pipeline, against a fake master."""
 
 import json
 from datetime import UTC, datetime
@@ -37,7 +37,7 @@ TEXT = "name: night\nschedule: '30 2 * * *'\nimage: busybox\nrun: echo\n"
 
 
 class ClockMaster(FakeMaster):
-    """The same, with two schedules."""
+    """A fake master with two schedules."""
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         path = request.path.removeprefix("/api/v1")
@@ -101,11 +101,11 @@ def test_cron_add_sends_all_options_of_a_schedule(
     told = capsys.readouterr()
     assert told.out == "night\n"
     assert "schedule night: 30 2 * * * in Europe/Berlin, next 2026-11-23 01:30:00Z" in told.err
-    assert "to run it now: pistage schedule run night" in told.err  # with what it is given
+    assert "to run it now: pistage schedule run night" in told.err  # runs with the schedule's parameters
 
 
 @pytest.mark.parametrize("start", ["", "#!/usr/bin/env bash\n"])
-def test_a_script_is_scheduled_as_it_is(pistage: Pistage, master: ClockMaster, tmp_path: Path, start: str) -> None:
+def test_script_file_is_scheduled_unchanged(pistage: Pistage, master: ClockMaster, tmp_path: Path, start: str) -> None:
     file = tmp_path / ("backup" if start else "backup.sh")
     file.write_text(f"{start}pg_dump shop\n")
     assert pistage("cron", "add", "night", str(file), "--cron", "30 2 * * *") == 0
@@ -171,28 +171,28 @@ def test_the_next_times_of_an_expression_need_no_server(
     assert master.requests == []
 
 
-def test_an_expression_without_a_time_to_come_is_told_of(pistage: Pistage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_expression_without_a_future_time_is_reported(pistage: Pistage, capsys: pytest.CaptureFixture[str]) -> None:
     assert pistage("cron", "next", "0 0 0 1 1 ? 2020") == 0
     told = capsys.readouterr()
     assert (told.out, "no future date matches" in told.err) == ("", True)
 
 
 @pytest.mark.parametrize("asked", [["61 * * * *"], ["* * *"], ["@dayly"], ["* * * * *", "--timezone", "Mars"]])
-def test_an_expression_that_is_wrong_is_told_of(
+def test_invalid_expression_is_a_usage_error(
     pistage: Pistage, capsys: pytest.CaptureFixture[str], asked: list[str]
 ) -> None:
     assert pistage("cron", "next", *asked) == 2
     assert "error: " in capsys.readouterr().err
 
 
-def test_the_history_says_what_became_of_each_time(pistage: Pistage, capsys: pytest.CaptureFixture[str]) -> None:
+def test_history_shows_the_outcome_of_each_occurrence(pistage: Pistage, capsys: pytest.CaptureFixture[str]) -> None:
     assert pistage("cron", "history", "night") == 0
     _, ran, missed = capsys.readouterr().out.splitlines()
     assert ran.split() == ["2026-11-22", "01:30:00Z", "-", "1", "ran", "demo#1", "succeeded", "-"]
     assert missed.split()[-6:] == ["missed", "-", "no", "leader,", "catch_up", "none"]
 
 
-def test_run_sets_what_has_a_schedule_and_says_so(
+def test_run_of_a_scheduled_file_sets_up_the_schedule(
     pistage: Pistage, master: ClockMaster, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     file = tmp_path / "night.yaml"
@@ -204,7 +204,7 @@ def test_run_sets_what_has_a_schedule_and_says_so(
     assert master.queries[[path for _, path, _ in master.requests].index("/runs")]["now"] == "1"
 
 
-def test_a_cluster_that_ends_with_the_command_takes_no_schedule(
+def test_run_on_an_embedded_cluster_rejects_a_schedule(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -215,7 +215,7 @@ def test_a_cluster_that_ends_with_the_command_takes_no_schedule(
 
 
 @pytest.mark.parametrize("verb", [["cron", "add", "x", "FILE", "--cron", "@daily"], ["webhook", "add", "x", "FILE"]])
-def test_a_schedule_is_refused_if_its_cluster_ends_with_the_command(
+def test_trigger_commands_are_rejected_on_an_embedded_cluster(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, verb: list[str]
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))

@@ -1,4 +1,6 @@
-"""How a group begins: who waits says for whom, and why."""
+"""Bootstrapping a cluster of real masters: a master that cannot found or join a cluster reports which peer blocks it,
+and why.
+"""
 
 import asyncio
 import shutil
@@ -21,7 +23,7 @@ from tests.support.master.fakes import TOKEN, a_log, a_master, write
 from tests.support.ports import free_ports
 
 
-async def test_founders_with_different_tokens_report_that(
+async def test_founders_log_a_token_mismatch(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bootstrap, "_ASK_EVERY_S", 0.05)
@@ -44,7 +46,7 @@ async def test_founders_with_different_tokens_report_that(
 
 
 @pytest.mark.parametrize("tls", ["off", "on"])
-async def test_founders_with_different_cluster_keys_found_nothing_and_say_why(
+async def test_founders_with_different_cluster_keys_do_not_start(
     tmp_path: Path, tls: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bootstrap, "_ASK_EVERY_S", 0.05)
@@ -62,7 +64,7 @@ async def test_founders_with_different_cluster_keys_found_nothing_and_say_why(
         await eventually(lambda: "give every master the same cluster_key_file" in caplog.text)
 
 
-async def test_an_empty_master_that_may_rejoin_becomes_a_new_member_of_the_group_of_its_peers(tmp_path: Path) -> None:
+async def test_empty_master_joins_its_peers_only_with_rejoin(tmp_path: Path) -> None:
     first, second = (f"127.0.0.1:{port}" for port in free_ports(2))
     joining = {"listen": second, "peers": (f"http://{first}", f"http://{second}")}
     async with a_master(tmp_path / "first", listen=first) as founder:
@@ -78,7 +80,7 @@ async def test_an_empty_master_that_may_rejoin_becomes_a_new_member_of_the_group
             await until(has_run)
 
 
-async def test_an_empty_master_does_not_choose_between_two_groups(tmp_path: Path) -> None:
+async def test_empty_master_rejects_peers_from_different_clusters(tmp_path: Path) -> None:
     async with a_master(tmp_path / "one") as one, a_master(tmp_path / "other") as other:
         place = f"127.0.0.1:{free_ports(1)[0]}"
         with pytest.raises(PistageError, match="the peers belong to different clusters"):
@@ -97,12 +99,10 @@ def test_an_invalid_master_url_is_reported_with_its_configuration_key(tmp_path: 
         bootstrap.founder_of(MasterConfig(data_dir=tmp_path, advertise=wrong), None)
 
 
-async def test_a_start_cancelled_while_the_raft_log_is_read_closes_the_log(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_cancelled_start_closes_the_raft_log_cleanly(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "alive").mkdir()
     store = a_log(tmp_path / "alive")
-    for first in (1, 11):  # the first write moves what there was
+    for first in (1, 11):  # the first write checkpoints the earlier content
         write(store, [raft.Entry(index=n, term=1, payload=b"x" * 500) for n in range(first, first + 10)])
     shutil.copytree(tmp_path / "alive", tmp_path / "killed")
     store.close()
@@ -121,7 +121,7 @@ async def test_a_start_cancelled_while_the_raft_log_is_read_closes_the_log(
     async with asyncio.TaskGroup() as group:
         opening = group.create_task(bootstrap.open_log(founder))
         assert await asyncio.to_thread(reading.wait, 10)
-        for _ in range(2):  # who is impatient does no more damage
+        for _ in range(2):  # a second cancellation must be harmless too
             opening.cancel()
             await asyncio.sleep(0)
         assert not opening.done()

@@ -1,4 +1,4 @@
-"""The time that a master takes as certainly passed is never ahead of the timestamps that it gives."""
+"""The master clock: its lower bound for the current time is never ahead of the timestamps that the master issues."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,7 +13,7 @@ from tests.support.master.fakes import a_master
 
 @dataclass
 class PreciseMachine:
-    """Its two clocks begin their milliseconds at different moments, as real ones do."""
+    """A fake machine whose two clocks tick over to the next millisecond at different moments, as real clocks do."""
 
     started_us: int
     up_us: int = 0
@@ -35,7 +35,7 @@ class PreciseMachine:
 
 
 @pytest.mark.parametrize("read_at_us", [100, 700])
-async def test_the_earliest_time_is_not_ahead_of_the_clock_by_rounding(tmp_path: Path, read_at_us: int) -> None:
+async def test_rounding_never_puts_the_earliest_time_ahead_of_the_clock(tmp_path: Path, read_at_us: int) -> None:
     async with a_master(tmp_path / "master") as api:
         machine = PreciseMachine(started_us=wire.now_ms() * 1000 + 500, up_us=read_at_us)
         clock = MasterClock(context_of(api).replica, dict, tmp_path / "clock", machine=machine)

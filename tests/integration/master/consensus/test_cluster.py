@@ -1,4 +1,6 @@
-"""The masters' own affairs: what a master answers about its group, and what is made offline of its files."""
+"""Cluster administration: the API of a real master for snapshots, leadership transfer and member removal, and offline
+recovery, restore and join of a data directory.
+"""
 
 import asyncio
 import contextlib
@@ -37,26 +39,28 @@ GROUP = recovery.GroupDescription(group_id="g", members={"m2": "http://m2"})
 async def test_recovery_accepts_the_directory_that_a_master_leaves(tmp_path: Path) -> None:
     async with a_master(tmp_path / "data"):
         await until((tmp_path / "data" / "clock").exists)
-    (tmp_path / "data" / "copy-of").write_text("http://m2")  # as where two masters were started from one directory
+    # As if two masters had been started from copies of one directory.
+    (tmp_path / "data" / "copy-of").write_text("http://m2")
     (tmp_path / "data" / "inbox").mkdir()
     (tmp_path / "data" / "inbox" / wire.new_id()).write_text("a delivery that was accepted")
     with recovery.hold(tmp_path / "data"):
         assert recovery.inspect_directory(tmp_path / "data") is not None
         recovery.join(tmp_path / "data", GROUP, is_replaced=True)
-    assert len(list((tmp_path / "data" / "inbox").iterdir())) == 1  # it is handed on by whoever the master is then
+    # The delivery remains for the next master to forward.
+    assert len(list((tmp_path / "data" / "inbox").iterdir())) == 1
 
 
-# --- what a master answers -------------------------------------------------------------------------------------------
+# The cluster API
 
 
-async def test_a_snapshot_is_a_whole_state_with_its_check_sum_at_the_end(tmp_path: Path) -> None:
+async def test_snapshot_is_a_complete_state_followed_by_its_checksum(tmp_path: Path) -> None:
     async with a_master(tmp_path / "data") as api:
         run = await api.submit()
         async with api.session.get(api.url + "/api/v1/cluster/snapshot") as response:
             body = await response.read()
             assert (response.status, response.content_length) == (200, len(body))
             assert int(response.headers["Pistage-Applied-Index"]) > 0
-        assert not any((tmp_path / "data" / "snapshots").iterdir())  # nothing of it is kept
+        assert not any((tmp_path / "data" / "snapshots").iterdir())  # no temporary file remains
     assert hashlib.sha256(body[:-32]).digest() == body[-32:]
     (tmp_path / "state.db").write_bytes(body[:-32])
     assert read_position(tmp_path / "state.db").base.index > 0
@@ -93,9 +97,7 @@ async def test_the_only_master_leads_and_cannot_be_removed(tmp_path: Path) -> No
         assert (cluster["is_disk_full"], cluster["disk_free_bytes"] > 0) == (False, True)
 
 
-async def test_many_concurrent_backups_leave_threads_for_other_requests(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_concurrent_backups_copy_the_state_one_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     copying, most, may_go_on = 0, 0, threading.Event()
     copy_state = snapshots.copy_state
 
@@ -122,7 +124,7 @@ async def test_many_concurrent_backups_leave_threads_for_other_requests(
     assert all(backup.result() == 200 for backup in backups)
 
 
-async def test_a_cancelled_backup_finishes_before_another_one_begins(
+async def test_cancelled_backup_finishes_before_the_next_one_starts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     copying, go_on, made = threading.Semaphore(0), threading.Event(), []
@@ -158,7 +160,7 @@ async def test_a_backup_needs_the_cluster_token(tmp_path: Path) -> None:
     assert TOKEN
 
 
-# --- what is made of files -------------------------------------------------------------------------------------------
+# Offline operations on a data directory
 
 
 def a_run(n: int) -> c.SubmitRun:
@@ -166,7 +168,10 @@ def a_run(n: int) -> c.SubmitRun:
 
 
 async def a_master_of_three(data: Path) -> int:
-    """Runs 0 to 9 applied, 10 to 12 in its log only; the majority is gone. The last index of its log."""
+    """Create the data directory of one of three masters whose peers are gone, and return its last log index.
+
+    Runs 0 to 9 are applied; runs 10 to 12 are only in the Raft log.
+    """
     data.mkdir(exist_ok=True)
     async with a_replica(data) as replica:
         await replica.propose(c.FoundCluster(at=1, cluster_id="the-cluster"))
@@ -183,7 +188,7 @@ async def a_master_of_three(data: Path) -> int:
 
 
 async def what_it_holds(data: Path) -> tuple[list[str], str, list[str]]:
-    """Runs, the cluster's id and the masters, of one that leads alone."""
+    """Start a single-member replica on `data` and add one run. Return its run IDs, cluster ID and master IDs."""
     async with Replica(RaftLog(data / "raft.db"), data).running() as replica:
         await replica.until_leading()
         await replica.propose(a_run(99))
@@ -209,14 +214,14 @@ async def test_recovery_keeps_every_entry_of_the_raft_log(tmp_path: Path) -> Non
     assert await what_it_holds(tmp_path) == ([f"r{n:02}" for n in [*range(13), 99]], "the-cluster", [])
 
 
-async def test_recovery_keeps_the_former_files_aside(tmp_path: Path) -> None:
+async def test_recovery_moves_the_old_files_aside(tmp_path: Path) -> None:
     await a_master_of_three(tmp_path / "m")
     made = recovery.recover(tmp_path / "m", URL)
     assert made.aside is not None
     former = recovery.inspect_directory(made.aside)
     assert former is not None
     assert former.identity.node_id == "m1"
-    assert former.applied_index < former.last_index  # not even brought up
+    assert former.applied_index < former.last_index  # the old state was not modified by applying the log
 
 
 async def test_a_killed_recovery_changes_nothing_and_can_be_repeated(
@@ -251,12 +256,12 @@ async def test_recovery_refuses_a_raft_log_of_a_later_version(tmp_path: Path) ->
     assert recovery.inspect_directory(tmp_path) == before
 
 
-async def test_a_restored_state_begins_a_group_of_one(tmp_path: Path) -> None:
+async def test_restored_state_starts_a_single_member_cluster(tmp_path: Path) -> None:
     await a_master_of_three(tmp_path / "old")
     source = tmp_path / "old" / "state" / "1" / "state.db"
     (tmp_path / "sealed").write_bytes(source.read_bytes() + hashlib.sha256(source.read_bytes()).digest())
     runs = [f"r{n:02}" for n in [*range(10), 99]]
-    for number, file in enumerate((tmp_path / "sealed", source)):  # a bare state.db does as well
+    for number, file in enumerate((tmp_path / "sealed", source)):  # a plain state.db works too
         data = tmp_path / str(number)
         data.mkdir()
         made = recovery.restore(data, file, URL)
@@ -271,7 +276,7 @@ async def test_a_restored_state_never_reuses_an_index(tmp_path: Path) -> None:
         (tmp_path / str(n + 1)).mkdir()
         source = next((tmp_path / str(n)).glob("state/*/state.db"))
         indexes.append(recovery.restore(tmp_path / str(n + 1), source, URL).index)
-    assert 10**12 < indexes[0] < indexes[1] < indexes[2] < 2**43  # or ids of events would not fit
+    assert 10**12 < indexes[0] < indexes[1] < indexes[2] < 2**43  # otherwise event IDs would overflow
 
 
 @pytest.mark.parametrize("at", [0, 5000, -40, -1])
@@ -323,7 +328,7 @@ async def test_moving_damaged_files_aside_resumes_after_a_kill(tmp_path: Path, m
     assert recovery.inspect_directory(tmp_path) is not None
 
 
-async def test_a_state_that_does_not_belong_to_its_raft_log_is_damage(tmp_path: Path) -> None:
+async def test_state_that_does_not_match_its_raft_log_is_rejected(tmp_path: Path) -> None:
     await a_master_of_three(tmp_path)
     path = tmp_path / "state" / "1" / "state.db"
     sums = PageChecksums(path)
@@ -334,7 +339,7 @@ async def test_a_state_that_does_not_belong_to_its_raft_log_is_damage(tmp_path: 
         recovery.inspect_directory(tmp_path)
 
 
-def test_a_founder_that_still_waits_holds_no_master_data(tmp_path: Path) -> None:
+def test_directory_of_a_waiting_founder_counts_as_empty(tmp_path: Path) -> None:
     (tmp_path / "founding").write_text("01hq\n")
     assert recovery.inspect_directory(tmp_path) is None
     made = recovery.join(tmp_path, GROUP, is_replaced=False)
@@ -344,11 +349,11 @@ def test_a_founder_that_still_waits_holds_no_master_data(tmp_path: Path) -> None
 
 async def test_a_master_of_an_older_schema_is_not_sent_a_snapshot(tmp_path: Path) -> None:
     async with a_master(tmp_path, token=None) as api:
-        for schema, status in (({}, 503), ({"schema": str(machine.SCHEMA)}, 200)):  # the first release says nothing
+        for schema, status in (({}, 503), ({"schema": str(machine.SCHEMA)}, 200)):  # the first release sends no schema
             assert (await api.call("GET", "/raft/v1/snapshot", params={"index": "0"} | schema))[0] == status
 
 
-def test_a_master_knows_whether_other_machines_can_speak_to_it_without_tls() -> None:
+def test_master_detects_a_public_listener_without_tls() -> None:
     settings = [("0.0.0.0:8470", "off"), (":8470", "migrate"), ("0.0.0.0:8470", "on"), ("127.0.0.1:8470", "off")]
     said = [_is_open_without_tls(MasterConfig(listen=listen, tls=tls)) for listen, tls in settings]
     assert said == [True, True, False, False]

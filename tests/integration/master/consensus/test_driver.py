@@ -1,4 +1,6 @@
-"""The driver: what is read is never older than what is said of it, and no failure of it goes unnoticed."""
+"""The Raft driver, with in-process replicas: reads are never older than the reported applied index, and every internal
+failure stops the master.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -20,7 +22,7 @@ from tests.support.master.fakes import a_replica
 async def a_group_that_sends_its_state(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[tuple[Group, str]]:
-    """A group, and the name of a member that is away and has missed too much."""
+    """Yield a Raft group and the name of a stopped member that is so far behind that it needs a snapshot."""
     monkeypatch.setattr("pistage.master.state.database._CHECKPOINT_ENTRIES", 5)
     async with a_group(directory, entries_kept=10) as group:
         leader = await group.leader()
@@ -36,9 +38,7 @@ async def fresh_index(replica: Replica) -> int:
         return await snapshot.applied_index()
 
 
-async def test_reads_during_a_snapshot_install_are_never_older_than_applied_index(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_reads_during_snapshot_install_are_not_stale(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[tuple[int, int]] = []
     move = Reader.move
 
@@ -56,9 +56,7 @@ async def test_reads_during_a_snapshot_install_are_never_older_than_applied_inde
         assert all(said <= read for said, read in seen), seen
 
 
-async def test_a_step_that_raises_stops_the_master_even_if_nobody_awaits_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_exception_in_a_raft_step_stops_the_master(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     step = raft.Node.step
 
     def broken(node: raft.Node, event: raft.Event) -> list[raft.Action]:
@@ -82,7 +80,7 @@ async def test_a_listener_that_raises_stops_the_master(tmp_path: Path) -> None:
             await replica.propose(a_run("r1"))
 
 
-async def test_a_master_with_a_damaged_state_stops_even_if_it_cannot_record_the_damage(
+async def test_damaged_master_stops_even_if_it_cannot_record_the_damage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     step = raft.Node.step
@@ -130,7 +128,7 @@ async def test_a_master_can_stop_while_its_state_waits_for_disk_space(
         assert await fresh_index(replica) > 1  # it was committed
 
 
-async def test_a_reader_cancelled_while_it_moves_to_another_state_can_be_closed(tmp_path: Path) -> None:
+async def test_reader_can_be_closed_after_a_cancelled_move(tmp_path: Path) -> None:
     async with a_replica(tmp_path) as replica:
         reader = Reader(replica.reader.path)
         await reader.open()
@@ -142,7 +140,7 @@ async def test_a_reader_cancelled_while_it_moves_to_another_state_can_be_closed(
             await reader.close()
 
 
-async def test_a_leader_whose_state_cannot_be_written_hands_over(
+async def test_leader_that_cannot_write_its_state_transfers_leadership(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.master.consensus.replica._APPLY_WAIT_S", 0.5)

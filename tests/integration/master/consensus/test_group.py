@@ -1,4 +1,6 @@
-"""A group of replicas in one process, over links that a test can cut: what was answered stays, everywhere the same."""
+"""A Raft group of in-process replicas, over links that tests can cut: acknowledged commands are durable and identical
+on every replica.
+"""
 
 import asyncio
 import contextlib
@@ -21,7 +23,10 @@ async def run_ids(replica: Replica) -> list[str]:
 
 
 async def submit(group: Group, run_id: str) -> None:
-    """Through whoever leads, again until it is answered: the same run, made once or refused as made."""
+    """Propose a run to the current leader, and retry until it is acknowledged.
+
+    Retries use the same run ID, so the run is created only once.
+    """
     async with asyncio.timeout(60):
         while True:
             with contextlib.suppress(PistageError):
@@ -29,7 +34,7 @@ async def submit(group: Group, run_id: str) -> None:
                 return
 
 
-async def test_an_answered_command_survives_the_loss_of_the_leader(tmp_path: Path) -> None:
+async def test_acknowledged_command_survives_the_loss_of_the_leader(tmp_path: Path) -> None:
     async with a_group(tmp_path) as group:
         for n in range(20):
             await submit(group, f"r{n:02}")
@@ -42,7 +47,7 @@ async def test_an_answered_command_survives_the_loss_of_the_leader(tmp_path: Pat
             assert await run_ids(replica) == [f"r{n:02}" for n in range(21)]
 
 
-async def test_a_read_on_any_master_sees_every_answered_write(tmp_path: Path) -> None:
+async def test_read_on_any_master_sees_every_acknowledged_write(tmp_path: Path) -> None:
     async with a_group(tmp_path) as group:
         leader = await group.leader()
         for n in range(10):
@@ -52,7 +57,7 @@ async def test_a_read_on_any_master_sees_every_answered_write(tmp_path: Path) ->
                 assert f"r{n}" in await run_ids(replica)
 
 
-async def test_a_deposed_leader_refuses_reads_and_reports_its_writes_as_unknown(tmp_path: Path) -> None:
+async def test_deposed_leader_fails_pending_reads_and_writes(tmp_path: Path) -> None:
     async with a_group(tmp_path) as group:
         old = await group.leader()
         group.links.away.add(old.node_id)
@@ -89,7 +94,7 @@ async def test_a_follower_behind_the_log_receives_a_snapshot(tmp_path: Path, mon
         assert generation.name != "1"
 
 
-async def test_a_new_master_catches_up_as_a_learner_and_is_promoted_to_voter(tmp_path: Path) -> None:
+async def test_new_master_joins_as_a_learner_and_becomes_a_voter(tmp_path: Path) -> None:
     async with a_group(tmp_path) as group:
         leader = await group.leader()
         await leader.propose(a_run("r1"))
@@ -103,7 +108,7 @@ async def test_a_new_master_catches_up_as_a_learner_and_is_promoted_to_voter(tmp
         await group.settle()
 
 
-async def test_a_leader_that_hands_over_knows_its_successor_at_once(tmp_path: Path) -> None:
+async def test_leader_knows_its_successor_after_a_handover(tmp_path: Path) -> None:
     async with a_group(tmp_path) as group:
         leader = await group.leader()
         await group.settle()
@@ -130,9 +135,7 @@ async def test_many_proposals_share_a_sync(tmp_path: Path, monkeypatch: pytest.M
         assert syncs < 60
 
 
-async def test_proposals_made_during_a_write_share_one_message_to_each_follower(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_proposals_during_a_write_are_batched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     proposed = 0
     write, step = RaftLog.write, Driver.step
 

@@ -1,4 +1,6 @@
-"""The masters find each other again, wherever they have moved meanwhile."""
+"""Cluster membership of real masters: they find each other after their addresses change, and a copied master or one
+with another cluster key stops.
+"""
 
 import asyncio
 import shutil
@@ -26,7 +28,7 @@ from tests.support.ports import free_ports
 
 @asynccontextmanager
 async def masters_at(directory: Path, ports: Sequence[int]) -> AsyncIterator[list[Master]]:
-    """One at each port, told that all are there; entered once all serve."""
+    """Start a master on each port, with all of them as peers. Yield the masters once all are serving."""
     urls = tuple(f"http://127.0.0.1:{port}" for port in ports)
     serving: list[Master] = []
 
@@ -47,7 +49,7 @@ async def masters_at(directory: Path, ports: Sequence[int]) -> AsyncIterator[lis
         yield serving
 
 
-async def test_a_copied_master_stops_with_the_reason_and_a_moved_one_goes_on(tmp_path: Path) -> None:
+async def test_copied_master_starts_only_if_the_original_is_down(tmp_path: Path) -> None:
     original, copy = (f"127.0.0.1:{port}" for port in free_ports(2))
     async with a_master(tmp_path / "original", listen=original) as api:
         first = (await api.call("GET", "/api/v1/cluster"))[1]["node"]
@@ -56,13 +58,13 @@ async def test_a_copied_master_stops_with_the_reason_and_a_moved_one_goes_on(tmp
         with pytest.raises(PistageError, match=f"the master at http://{original} has the same id"):
             async with a_master(tmp_path / "copy", listen=copy):
                 pass
-    async with a_master(tmp_path / "copy", listen=copy) as api:  # the only one: it has moved
+    async with a_master(tmp_path / "copy", listen=copy) as api:  # without the original, this counts as a move
         assert (await api.call("GET", "/api/v1/cluster"))[1]["node"] == first
 
 
 @asynccontextmanager
 async def one_that_says(hello: PeerHello, port: int) -> AsyncIterator[None]:
-    """Stands for another master, as far as it introduces itself."""
+    """Run a fake master that only responds to the hello request."""
 
     async def introduce(request: web.Request) -> web.Response:
         return web.Response(body=pack_hello(hello))
@@ -111,7 +113,7 @@ def are_registered_at(masters: Sequence[Master], ports: Sequence[int]) -> bool:
     return all({one.url for one in master.context.members.registered.values()} == urls for master in masters)
 
 
-async def test_masters_that_have_all_moved_find_each_other_by_the_configured_peers(
+async def test_moved_masters_find_each_other_through_configured_peers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.master.consensus.members._ASK_EVERY_S", 0.5)

@@ -1,4 +1,6 @@
-"""The links between masters: whoever cannot be reached, and whatever stands in a URL, stops nobody who tries."""
+"""Network links between masters: an unreachable peer, an invalid URL or a malformed message never stops the local
+master.
+"""
 
 import asyncio
 from dataclasses import replace
@@ -67,7 +69,7 @@ async def test_a_snapshot_manifest_that_is_not_text_fails_the_fetch(tmp_path: Pa
         await runner.cleanup()
 
 
-async def test_garbage_on_a_link_closes_only_that_link(tmp_path: Path) -> None:
+async def test_malformed_message_closes_only_its_link(tmp_path: Path) -> None:
     async with a_master(tmp_path, token=None) as api:
         replica = api.master.context.replica  # type: ignore[attr-defined]
         vote = Vote(src="m2", dst=replica.node_id, term=99, last_index=1, last_term=1)
@@ -91,8 +93,11 @@ async def test_garbage_on_a_link_closes_only_that_link(tmp_path: Path) -> None:
         assert replica.term < 99
 
 
-async def test_a_second_process_with_a_members_id_is_told_the_url_of_the_first(tmp_path: Path) -> None:
-    """The first one answers at its URL; the second has a copy of its directory, or is the first, started again."""
+async def test_duplicate_member_id_is_reported_with_the_original_url(tmp_path: Path) -> None:
+    """The first process responds at its URL.
+
+    The second either has a copy of its data directory or is the first one after a restart.
+    """
     living = ["i1"]
 
     async def introduce(request: web.Request) -> web.Response:
@@ -121,9 +126,7 @@ async def test_a_second_process_with_a_members_id_is_told_the_url_of_the_first(t
         await runner.cleanup()
 
 
-async def test_masters_read_the_clocks_of_those_that_support_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_clocks_are_read_only_from_peers_that_support_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pistage.master.consensus.peers._CLOCK_EVERY_S", 0.01)
     heard: list[ClockReading] = []
     async with a_master(tmp_path, token=None) as api:
@@ -136,7 +139,7 @@ async def test_masters_read_the_clocks_of_those_that_support_it(
             peers.connect([replica.node_id])
             await eventually(lambda: len(heard) > 3)
             assert all(abs(one.base_ms - clock.own_base_ms()) <= one.error_ms + 5 for one in heard)
-            # One of an earlier version says nothing of a clock, and would hang up on such a question.
+            # An older master reports no clock, and would close the connection if it were asked for one.
             real = unpack_hello
             monkeypatch.setattr(
                 "pistage.master.consensus.peers.unpack_hello", lambda raw: replace(real(raw), clock_ms=None)
@@ -150,7 +153,7 @@ async def test_masters_read_the_clocks_of_those_that_support_it(
             assert len(heard) == known
 
 
-async def test_a_master_that_changed_to_tls_unseen_is_reached(tmp_path: Path) -> None:
+async def test_peer_that_switched_to_tls_is_reached_at_its_old_url(tmp_path: Path) -> None:
     make_key_file(tmp_path / "key")
     async with a_master(tmp_path / "m", token=None, tls="on", cluster_key_file=tmp_path / "key") as api:
         replica = api.master.context.replica  # type: ignore[attr-defined]
@@ -163,7 +166,7 @@ async def test_a_master_that_changed_to_tls_unseen_is_reached(tmp_path: Path) ->
             await eventually(lambda: peers._links[replica.node_id]._is_up)
 
 
-async def test_a_link_to_a_master_with_another_cluster_key_comes_with_a_warning(
+async def test_link_to_a_peer_with_another_cluster_key_logs_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     theirs = make_key_file(tmp_path / "key").fingerprint
@@ -178,13 +181,13 @@ async def test_a_link_to_a_master_with_another_cluster_key_comes_with_a_warning(
     assert f"has the cluster key {theirs}, and cluster_key_file has ours" in caplog.text
 
 
-async def test_an_idle_link_to_a_master_that_is_no_member_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_link_to_a_removed_member_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     peers = Peers(a_hello, None)
     async with running(peers.serve()):
         await asyncio.sleep(0)
         peers.learn_urls({"m2": "http://127.0.0.1:1", "m3": "http://127.0.0.1:1"})
         peers.connect(["m2", "m3"])
-        peers.connect(["m3"])  # m2 was taken out, but may have something to be told yet
+        peers.connect(["m3"])  # m2 was removed, but there may still be messages for it
         assert peers._links.keys() == {"m2", "m3"}
         monkeypatch.setattr("pistage.master.consensus.peers._IDLE_S", 0.0)
         await asyncio.sleep(0.01)

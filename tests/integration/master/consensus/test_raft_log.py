@@ -1,4 +1,6 @@
-"""The log on disk: what was durable is there, and what is not as it was written is found."""
+"""The Raft log on disk: durable writes survive a restart, corruption is detected, and erased entries leave no trace in
+the files.
+"""
 
 import errno
 import gc
@@ -62,7 +64,7 @@ def test_an_installed_snapshot_empties_the_log_and_moves_to_the_next_generation(
 
 @pytest.fixture
 def killed(tmp_path: Path) -> Path:
-    """The directory of a master that was killed: what it wrote last stands in the write-ahead log."""
+    """Return the data directory of a killed master, whose last writes are only in SQLite's write-ahead log."""
     (tmp_path / "alive").mkdir()
     store = a_log(tmp_path / "alive")
     write(store, entries(1, 10))
@@ -92,10 +94,10 @@ def test_an_interrupted_start_leaves_the_raft_log_unchanged(
     store.close()
 
 
-def test_a_raft_log_that_was_never_closed_is_whole_at_the_next_start(killed: Path) -> None:
+def test_unclosed_raft_log_is_intact_at_the_next_start(killed: Path) -> None:
     store = reopened(killed)
     os.close(store._mark_fd)
-    store._db.close()  # as at the end of the process: SQLite moves its own log into the file
+    store._db.close()  # as at process exit: SQLite checkpoints its write-ahead log
     assert (killed / "raft.db-wal").exists() is False
     for _ in range(2):
         store = reopened(killed)
@@ -104,7 +106,7 @@ def test_a_raft_log_that_was_never_closed_is_whole_at_the_next_start(killed: Pat
     assert (killed / "raft.db-sums").exists()
 
 
-def test_closing_on_a_full_disk_leaves_later_check_sums_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_close_does_not_remove_later_checksums(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     former = a_log(tmp_path)
     write(former, entries(1, 3))
 
@@ -160,16 +162,16 @@ def base(index: int) -> raft.Base:
 
 @pytest.fixture
 def with_traces(tmp_path: Path) -> RaftLog:
-    """A log with secrets in entries and, since others were removed, in free pages of its file."""
+    """Return a Raft log with a secret in its entries, and in the free pages that removed entries left."""
     store = a_log(tmp_path)
-    store._db.execute("PRAGMA secure_delete = OFF")  # some builds of SQLite begin with ON
+    store._db.execute("PRAGMA secure_delete = OFF")  # some SQLite builds default to ON
     write(store, secret_entries(1, 30))
     write(store, [], base=base(10))
     assert "raft.db" in files_with_it(tmp_path)
     return store
 
 
-def test_entries_that_are_to_be_forgotten_leave_no_trace(tmp_path: Path, with_traces: RaftLog) -> None:
+def test_erased_entries_leave_no_trace_on_disk(tmp_path: Path, with_traces: RaftLog) -> None:
     with_traces.forgotten_to = 30
     write(with_traces, [], base=base(30))
     assert files_with_it(tmp_path) == []
@@ -178,13 +180,13 @@ def test_entries_that_are_to_be_forgotten_leave_no_trace(tmp_path: Path, with_tr
     assert [entry.index for entry in reopened(tmp_path).entries] == list(range(31, 41))
 
 
-def test_an_installed_snapshot_leaves_no_trace_of_the_log_before_it(tmp_path: Path, with_traces: RaftLog) -> None:
+def test_snapshot_install_leaves_no_trace_of_earlier_entries(tmp_path: Path, with_traces: RaftLog) -> None:
     write(with_traces, [], install=base(50))
     assert files_with_it(tmp_path) == []
     with_traces.close()
 
 
-def test_traces_are_overwritten_after_a_crash(
+def test_erased_entries_are_overwritten_after_a_crash(
     tmp_path: Path, with_traces: RaftLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with_traces.forgotten_to = 30
@@ -200,7 +202,7 @@ def test_traces_are_overwritten_after_a_crash(
 
 
 @pytest.mark.parametrize("statement", ["INSERT INTO zeros", "DROP TABLE zeros"])
-def test_a_full_disk_puts_off_overwriting_and_stops_nobody(
+def test_full_disk_postpones_overwriting_without_failing_writes(
     tmp_path: Path, with_traces: RaftLog, monkeypatch: pytest.MonkeyPatch, statement: str
 ) -> None:
     execute = with_traces._db.execute
@@ -230,13 +232,13 @@ def test_a_changed_entry_of_the_raft_log_is_detected(tmp_path: Path) -> None:
     db.execute("UPDATE entries SET payload = x'00' WHERE idx = 3")
     db.commit()
     db.close()
-    (tmp_path / "raft.db-sums").unlink()  # the file's own sums would say it before the chain does
+    (tmp_path / "raft.db-sums").unlink()  # the page checksums would detect the change before the CRC chain does
     with pytest.raises(PistageError, match="entry 3 does not match"):
         reopened(tmp_path)
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_a_changed_byte_of_the_raft_log_is_detected_wherever_it_lies(tmp_path: Path, is_killed: bool) -> None:
+def test_changed_byte_anywhere_in_the_raft_log_is_detected(tmp_path: Path, is_killed: bool) -> None:
     store = a_log(tmp_path)
     store._unmoved_bytes = 0
     write(store, entries(1, 50))

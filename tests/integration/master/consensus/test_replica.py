@@ -1,4 +1,4 @@
-"""The replica: what is answered is durable, applied in order, and there after a restart."""
+"""A single Raft replica on disk: acknowledged commands are durable, are applied in order, and survive a restart."""
 
 import asyncio
 import contextlib
@@ -30,16 +30,16 @@ async def run_ids(replica: Replica) -> list[str]:
         return [row["id"] for row in await snapshot.rows("SELECT id FROM run ORDER BY id")]
 
 
-async def test_an_answered_command_survives_a_restart(tmp_path: Path) -> None:
+async def test_acknowledged_command_survives_a_restart(tmp_path: Path) -> None:
     async with a_replica(tmp_path) as replica:
         await asyncio.gather(*(replica.propose(a_run(f"r{n:03}")) for n in range(100)))
         index = replica.applied_index
     async with a_replica(tmp_path) as replica:
-        assert replica.applied_index == index + 1  # the first of its term
+        assert replica.applied_index == index + 1  # plus the first entry of the new term
         assert await run_ids(replica) == [f"r{n:03}" for n in range(100)]
 
 
-async def test_entries_ahead_of_the_state_are_applied_once_they_are_committed(tmp_path: Path) -> None:
+async def test_unapplied_entries_are_applied_after_a_restart(tmp_path: Path) -> None:
     async with a_replica(tmp_path) as replica:
         await replica.propose(a_run("r1"))
         index, term = replica.applied_index, replica.term
@@ -69,7 +69,7 @@ async def test_a_log_without_its_state_is_refused(tmp_path: Path) -> None:
             pass
 
 
-async def test_a_refusal_is_raised_to_its_proposer_alone(tmp_path: Path) -> None:
+async def test_rejected_command_raises_only_for_its_proposer(tmp_path: Path) -> None:
     delete = c.DeleteAction(at=1, project="default", name="nothing")
     async with a_replica(tmp_path) as replica:
         results = await asyncio.gather(
@@ -93,7 +93,7 @@ def test_applying_waits_while_the_disk_of_the_state_is_full(tmp_path: Path, monk
     state.close()
 
 
-async def test_a_log_that_a_reader_keeps_from_being_cut_is_cut_after_the_next_change(tmp_path: Path) -> None:
+async def test_log_trim_blocked_by_a_reader_happens_after_the_next_write(tmp_path: Path) -> None:
     async with a_replica(tmp_path) as replica:
         await replica.propose(c.RaiseVersion(at=1, command_version=versions.NEWEST))
         async with replica.reader.snapshot() as snapshot:
@@ -133,7 +133,7 @@ async def test_a_command_too_large_for_a_peer_message_is_refused(
         assert caught.value.code is Code.TOO_LARGE
 
 
-async def test_an_abandoned_proposal_counts_against_the_limit_until_it_is_answered(
+async def test_cancelled_proposal_counts_against_the_limit_until_applied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "UNCOMMITTED_BYTES_MAX", 3 * len(pack_command(replace(a_run("r0"), at=wire.now_ms()))))
@@ -150,7 +150,7 @@ async def test_an_abandoned_proposal_counts_against_the_limit_until_it_is_answer
         assert caught.value.code is Code.UNAVAILABLE
         while len(made) < 3:  # noqa: ASYNC110 - the state may be read before they are answered
             await asyncio.sleep(0)
-        await asyncio.sleep(0)  # in which the answers that were just given make room
+        await asyncio.sleep(0)  # lets the completed proposals release their capacity
         await replica.propose(a_run("r5"))
 
 
@@ -172,17 +172,18 @@ async def test_large_entries_do_not_pile_up_in_memory(tmp_path: Path, monkeypatc
         for n in range(60):
             await replica.propose(replace(a_run(f"r{n:02}"), source="x" * 40_000))
         log = replica.node.log
-        assert 9 <= log.last_index - log.base.index <= 18  # 400 KiB, half as much again, and what is not durable
+        # 400 KiB plus 50 %, plus the entries that are not yet durable.
+        assert 9 <= log.last_index - log.base.index <= 18
 
 
-async def test_the_master_recovers_from_a_full_disk_under_the_raft_log_without_loss(
+async def test_replica_recovers_from_a_full_disk_without_data_loss(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(store: RaftLog, writes: object) -> None:
         raise PistageError(Code.STORAGE, "the master's disk is full")
 
     async def propose_in_vain() -> None:
-        with contextlib.suppress(PistageError):  # it may be done only after another election
+        with contextlib.suppress(PistageError):  # it may be committed only after another election
             await replica.propose(a_run("r2"))
 
     async with a_replica(tmp_path) as replica:
@@ -201,7 +202,7 @@ async def test_the_master_recovers_from_a_full_disk_under_the_raft_log_without_l
         assert await run_ids(replica) == ["r1", "r2", "r4"]
 
 
-async def test_a_command_of_a_later_version_stops_the_master_instead_of_being_skipped(tmp_path: Path) -> None:
+async def test_command_of_a_later_version_stops_the_master(tmp_path: Path) -> None:
     async with a_replica(tmp_path) as replica:
         index = replica.applied_index + 1
     store = RaftLog(tmp_path / "raft.db")
@@ -218,19 +219,20 @@ def test_log_time_continues_from_an_earlier_clock_that_was_ahead() -> None:
     assert clock.now_ms(0) == 1_000
     assert clock.now_ms(5_000) == 5_000
     monotonic_s[0] += 0.5
-    assert clock.now_ms(5_000) == 5_250  # at half its pace, so that they meet
+    assert clock.now_ms(5_000) == 5_250  # advances at half speed so that the wall clock catches up
     wall_ms[0] = 900
     assert clock.now_ms(0) == 5_250
     wall_ms[0] = 9_000
     assert clock.now_ms(0) == 9_000
 
 
-def test_log_time_is_turned_back_at_once_and_stays_back_when_the_command_is_applied() -> None:
+def test_log_time_can_be_turned_back_explicitly() -> None:
     hour, monotonic_s = 3_600_000, [0.0]
     leader, follower = (LogClock(lambda: 1_000, lambda: monotonic_s[0]) for _ in range(2))
     assert leader.now_ms(hour) == follower.now_ms(hour) == hour
     leader.turn_back(1_000, hour)
-    assert leader.now_ms(hour) == leader.now_ms(hour + 5) == 1_000  # what was proposed before comes first
+    # Entries that were proposed earlier are applied first.
+    assert leader.now_ms(hour) == leader.now_ms(hour + 5) == 1_000
     assert leader.now_ms(1_000) == follower.now_ms(1_000) == 1_000
 
 
@@ -245,7 +247,7 @@ async def test_log_time_never_goes_back_over_a_restart(tmp_path: Path) -> None:
     assert rows[0][0] == ahead <= rows[1][0]
 
 
-async def test_a_command_that_not_every_master_knows_is_not_proposed(
+async def test_command_is_rejected_until_every_master_supports_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(c.SubmitRun, "first_version", 2)

@@ -1,4 +1,4 @@
-"""People list, download, open and remove the artifacts of a run."""
+"""The artifacts API of a real master: listing, downloading, viewing and removing the artifacts of a run."""
 
 import io
 import tarfile
@@ -50,7 +50,7 @@ async def test_a_run_shows_its_artifacts_and_their_files(tmp_path: Path) -> None
         assert (await api.call("GET", f"{base}/other/report"))[0] == 404
 
 
-async def test_a_file_is_downloaded_whole_and_in_parts(tmp_path: Path) -> None:
+async def test_file_can_be_downloaded_whole_or_by_range(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         run = await a_run_with(api, {"report": await store_bundle(api, FILES, block_bytes=700)})
         base = f"/api/v1/runs/{run}/artifacts/main/report"
@@ -70,7 +70,7 @@ async def test_a_file_is_downloaded_whole_and_in_parts(tmp_path: Path) -> None:
         assert (await get(api, f"{base}/pages"))[0] == 404
 
 
-async def test_an_archive_holds_all_files(tmp_path: Path) -> None:
+async def test_tar_download_contains_all_files(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         run = await a_run_with(api, {"report": await store_bundle(api, FILES, block_bytes=700)})
         status, data, headers = await get(api, f"/api/v1/runs/{run}/artifacts/main/report?as=tar")
@@ -83,7 +83,7 @@ async def test_an_archive_holds_all_files(tmp_path: Path) -> None:
         assert found == FILES
 
 
-async def test_a_report_opens_in_a_browser_where_it_can_do_nothing(tmp_path: Path) -> None:
+async def test_html_report_is_served_in_a_sandbox(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         run = await a_run_with(api, {"report": await store_bundle(api, FILES)})
         base = f"/api/v1/runs/{run}/artifacts/main/report"
@@ -93,7 +93,7 @@ async def test_a_report_opens_in_a_browser_where_it_can_do_nothing(tmp_path: Pat
             assert page.headers["Content-Security-Policy"].startswith("sandbox")
             assert "allow-same-origin" not in page.headers["Content-Security-Policy"]
             link = page.url
-        # A page without an origin has no login; its links work all the same.
+        # A sandboxed page has no origin and sends no credentials, but its relative links must still work.
         async with api.session.get(link.parent / "pages/one.html", headers={"Authorization": ""}) as other:
             assert await other.read() == FILES["pages/one.html"]
         ticket = link.path.split("/")[2]
@@ -112,13 +112,13 @@ async def test_a_removed_artifact_is_gone(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("cursor", ["x", "1", "0.-1", "9.9.9"])
-async def test_a_wrong_cursor_is_said(tmp_path: Path, cursor: str) -> None:
+async def test_invalid_cursor_returns_400(tmp_path: Path, cursor: str) -> None:
     async with a_master(tmp_path) as api:
         run = await a_run_with(api, {"report": await store_bundle(api, {"x": b"1"})})
         assert (await api.call("GET", f"/api/v1/runs/{run}/artifacts/main/report?cursor={cursor}"))[0] == 400
 
 
-async def test_every_listed_file_is_found_whatever_its_name(tmp_path: Path) -> None:
+async def test_files_with_special_characters_can_be_downloaded(tmp_path: Path) -> None:
     names = ["a\nb", "ends\n", "\r", "{x}", "a%2Fb", "tab\t", "a;b=c", "a+b"]
     async with a_master(tmp_path) as api:
         run = await a_run_with(api, {"{d}": await store_bundle(api, {name: name.encode() for name in names})})
@@ -130,7 +130,7 @@ async def test_every_listed_file_is_found_whatever_its_name(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("removed", ["", "/artifacts/main/report"])
-async def test_the_address_of_a_report_ends_with_its_artifact(tmp_path: Path, removed: str) -> None:
+async def test_report_url_stops_working_when_its_artifact_is_removed(tmp_path: Path, removed: str) -> None:
     async with a_master(tmp_path) as api:
         run = await a_run_with(api, {"report": await store_bundle(api, FILES)})
         async with api.session.get(f"{api.url}/api/v1/runs/{run}/artifacts/main/report?view=1") as page:

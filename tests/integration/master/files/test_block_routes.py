@@ -1,4 +1,6 @@
-"""Agents store blocks on a master, ask which are missing, read them, and find caches."""
+"""The block API for agents on a real master: uploading and reading blocks, finding missing blocks and caches, and
+artifact quotas.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -33,7 +35,7 @@ async def a_running_attempt(api: Api, text: str = "name: Hello\nimage: busybox\n
         yield agent, assign
 
 
-async def test_a_block_comes_back_as_it_was_stored(tmp_path: Path) -> None:
+async def test_stored_block_is_returned_unchanged(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         assert (await ask(api, "GET", f"blocks/{NAME}"))[0] == 404
         assert (await ask(api, "PUT", f"blocks/{NAME}", DATA))[0] == 204
@@ -55,13 +57,13 @@ async def test_only_blocks_that_no_master_has_are_missing(tmp_path: Path) -> Non
     ("name", "data", "status"),
     [(NAME, b"other", 422), ("x", DATA, 400), (NAME.upper(), DATA, 400), (NAME, bytes(BLOCK_BYTES_MAX + 1), 413)],
 )
-async def test_what_is_no_block_is_refused(tmp_path: Path, name: str, data: bytes, status: int) -> None:
+async def test_invalid_block_upload_is_rejected(tmp_path: Path, name: str, data: bytes, status: int) -> None:
     async with a_master(tmp_path) as api:
         assert (await ask(api, "PUT", f"blocks/{name}", data))[0] == status
         assert not [path for path in (tmp_path / "files").rglob("*") if path.is_file()]
 
 
-async def test_a_full_disk_is_said_and_leaves_nothing(tmp_path: Path) -> None:
+async def test_upload_to_a_full_disk_returns_507(tmp_path: Path) -> None:
     async with a_master(tmp_path, disk_free_min=1 << 60) as api:
         status, said = await ask(api, "PUT", f"blocks/{NAME}", DATA)
         assert status == 507, said
@@ -77,7 +79,7 @@ async def test_artifacts_beyond_the_quota_of_a_run_are_refused(tmp_path: Path) -
             return (await ask(api, "POST", "uploads", pack_fields(upload)))[0]
 
         assert await may_store("a", 600) == 204
-        assert await may_store("b", 401) == 413  # the first is on its way
+        assert await may_store("b", 401) == 413  # the first upload is still in progress
         stored = c.ArtifactStored(**key, at=wire.now_ms(), name="a", bundle=NAME, files=1, size=600)
         await agent.report(stored)
         assert await may_store("b", 400) == 204
@@ -85,7 +87,7 @@ async def test_artifacts_beyond_the_quota_of_a_run_are_refused(tmp_path: Path) -
         assert await may_store("a", 600) == 204  # replaces the first
 
 
-async def test_legs_that_ask_at_the_same_time_share_the_quota_of_their_run(tmp_path: Path) -> None:
+async def test_concurrent_uploads_share_the_quota_of_their_run(tmp_path: Path) -> None:
     async with a_master(tmp_path, run_artifacts_max=1000) as api, a_running_attempt(api) as (_, assign):
         key = {"attempt_id": assign.attempt_id, "fence": assign.fence}
         uploads = [UploadRequest(**key, size=600, files=1, artifact=name) for name in "abcdefgh"]
@@ -109,7 +111,7 @@ async def store_cache(agent: FakeAgent, assign: wire.Assign, key: str, files_has
     await agent.report(event)
 
 
-async def test_a_cache_is_found_by_its_files_else_the_newest_of_its_key(tmp_path: Path) -> None:
+async def test_cache_lookup_falls_back_to_the_newest_entry_of_its_key(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, a_running_attempt(api) as (agent, assign):
 
         async def find(key: str, files_hash: str) -> FoundCache | int:

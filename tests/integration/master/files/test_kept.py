@@ -1,4 +1,6 @@
-"""What a master keeps of stored files: all that something names, and nothing else once its time is over."""
+"""Retention of artifacts and caches on a real master: referenced blocks are retained, and all others are removed after
+a grace period.
+"""
 
 import asyncio
 import os
@@ -20,7 +22,10 @@ from tests.support.waiting import until
 
 @pytest.fixture(autouse=True)
 def _sweeps_only_when_asked(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The sweep with which a master begins would meet blocks that have aged by two days since it looked for names."""
+    """Disable background sweeps.
+
+    The startup sweep could otherwise see blocks that a test aged by two days after the sweep collected the references.
+    """
 
     async def wait(_: BlockSweeper) -> None:
         await asyncio.Event().wait()
@@ -36,7 +41,7 @@ async def put(api: Api, data: bytes) -> str:
 
 
 async def put_bundle(api: Api, data: bytes) -> str:
-    """The root of a bundle with this content, which is on the master whole."""
+    """Upload a complete bundle with the content `data`, and return the name of its root block."""
     await put(api, data)
     await put(api, b"entries of " + data)
     root = BundleRoot(contents=(block_of(data),), entries=(block_of(b"entries of " + data),), files=1, size=len(data))
@@ -48,14 +53,17 @@ def stored(directory: Path) -> set[str]:
 
 
 def age(directory: Path) -> None:
-    """All blocks are two days old."""
+    """Make all blocks two days old."""
     for path in (directory / "files").rglob("*"):
         if path.is_file():
             os.utime(path, (0, time.time() - 2 * 86_400))
 
 
 async def store(api: Api, **artifacts: tuple[str, int | None]) -> str:
-    """A run that has ended, with artifacts by name: each a bundle, and how long it is kept."""
+    """Create a finished run with `artifacts`, and return its ID.
+
+    Each artifact is a bundle and its retention in milliseconds.
+    """
     async with an_agent(api) as (agent, _):
         run = await api.submit()
         assign = await agent.receive(wire.Assign)
@@ -68,7 +76,7 @@ async def store(api: Api, **artifacts: tuple[str, int | None]) -> str:
         return str(run["id"])
 
 
-async def test_a_sweep_removes_old_blocks_that_nothing_names_and_no_others(tmp_path: Path) -> None:
+async def test_sweep_removes_only_old_unreferenced_blocks(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         bundle = await put_bundle(api, b"kept")
         await store(api, report=(bundle, None))
@@ -88,7 +96,7 @@ async def test_a_sweep_removes_old_blocks_that_nothing_names_and_no_others(tmp_p
         assert stored(tmp_path) == kept | {asked}
 
 
-async def test_nothing_is_removed_while_an_index_cannot_be_read_and_the_log_names_its_artifact_once(
+async def test_sweep_removes_nothing_while_an_index_is_unreadable(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with a_master(tmp_path) as api:
@@ -103,7 +111,7 @@ async def test_nothing_is_removed_while_an_index_cannot_be_read_and_the_log_name
         assert caplog.text.count("artifacts whose files are lost: 'Hello#1' main/report (") == 1
 
 
-async def test_a_cache_that_no_master_has_any_more_stops_nothing(tmp_path: Path) -> None:
+async def test_lost_cache_does_not_block_the_sweep(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         kept = await put_bundle(api, b"kept")
         await store(api, report=(kept, None))
@@ -118,7 +126,7 @@ async def test_a_cache_that_no_master_has_any_more_stops_nothing(tmp_path: Path)
         assert len(stored(tmp_path)) == 3 and kept in stored(tmp_path)
 
 
-async def test_a_master_that_is_no_member_removes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_master_outside_the_cluster_removes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with a_master(tmp_path) as api:
         await put(api, b"of no artifact")
         age(tmp_path)
@@ -129,7 +137,7 @@ async def test_a_master_that_is_no_member_removes_nothing(tmp_path: Path, monkey
         assert len(stored(tmp_path)) == 1
 
 
-async def test_artifacts_go_when_their_own_time_is_over_unless_the_run_is_pinned(tmp_path: Path) -> None:
+async def test_expired_artifacts_are_removed_unless_the_run_is_pinned(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         retention = api.master.context.files.retention  # type: ignore[attr-defined]
 
@@ -148,12 +156,12 @@ async def test_artifacts_go_when_their_own_time_is_over_unless_the_run_is_pinned
 
 
 async def until_past(api: Api) -> None:
-    """Wait until every time so far has passed for certain."""
+    """Wait until the master's clock is certainly past the current time."""
     now = wire.now_ms()
     await until(lambda: api.master.context.clock.earliest_ms() > now)  # type: ignore[attr-defined]
 
 
-async def test_caches_beyond_their_share_or_number_go_by_their_last_use(
+async def test_least_recently_used_caches_are_evicted_over_the_limits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):

@@ -1,4 +1,7 @@
-"""Stored files that are lost are named as such at once; the archive has a copy; removed ones free a short disk."""
+"""Lost artifact blocks: they are reported immediately, and the archive holds a copy.
+
+Also covers freeing the blocks of removed artifacts when disk space is low.
+"""
 
 import os
 from collections.abc import Callable
@@ -22,9 +25,7 @@ def block_with(directory: Path, end: bytes) -> Path:
 
 
 @pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_bytes(b"damaged")], ids=["gone", "damaged"])
-async def test_a_lost_block_is_reported_at_once_and_other_files_are_read(
-    tmp_path: Path, damage: Callable[[Path], object]
-) -> None:
+async def test_lost_block_fails_only_the_files_that_need_it(tmp_path: Path, damage: Callable[[Path], object]) -> None:
     async with a_master(tmp_path / "m") as api, Client([api.url], TOKEN, patience_s=3600) as client:
         run = await a_run_with(api, {"out": await store_bundle(api, {"whole": b"1234", "half": b"abcdefgh"}, 4)})
         damage(block_with(tmp_path / "m", b"efgh"))
@@ -36,7 +37,7 @@ async def test_a_lost_block_is_reported_at_once_and_other_files_are_read(
         assert await api.call("GET", f"/api/v1/runs/{run}/artifacts/main/out/whole") == (200, "1234")
 
 
-async def test_a_block_of_a_master_that_is_away_is_not_called_lost(tmp_path: Path) -> None:
+async def test_block_on_an_unreachable_master_is_not_reported_as_lost(tmp_path: Path) -> None:
     [(block, data)] = some_blocks(1).items()
     with a_store_group(tmp_path) as group:
         await group["m2"].put_here(block.digest, data)
@@ -47,7 +48,7 @@ async def test_a_block_of_a_master_that_is_away_is_not_called_lost(tmp_path: Pat
         assert caught.value.code is Code.UNAVAILABLE
 
 
-async def test_the_log_names_every_artifact_that_is_not_whole(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_sweep_logs_every_incomplete_artifact(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with a_master(tmp_path) as api:
         shared = await store_bundle(api, {"file": b"content"})
         await a_run_with(api, {f"a{number}": shared for number in range(25)})
@@ -56,14 +57,14 @@ async def test_the_log_names_every_artifact_that_is_not_whole(tmp_path: Path, ca
     assert all(f"'Hello#1' main/a{number}" in caplog.text for number in range(25))
 
 
-async def test_the_archive_has_the_blocks_of_artifacts_for_as_long_as_these_are_kept(tmp_path: Path) -> None:
+async def test_archive_holds_blocks_while_their_artifacts_are_retained(tmp_path: Path) -> None:
     async with a_master(tmp_path / "m", archive=an_archive(tmp_path), archive_after="1h") as api:
         archiver = context_of(api).files.archiver
         kept, removed = await a_build(api, "kept"), await a_build(api, "gone")
         await put(api, b"of no artifact")
         await archiver.store_new()
         stored = set(tmp_path.glob("archive/*/blocks/*"))
-        assert len(stored) == 7  # both have the same entries
+        assert len(stored) == 7  # both artifacts share one entries block
         await api.call("DELETE", f"/api/v1/runs/{removed}")
         next(path for path in stored if path.read_bytes().startswith(b"kept")).unlink()
         await archiver.compare()
@@ -82,7 +83,7 @@ def let_pass(directory: Path, seconds: float) -> None:
         os.utime(path, (path.stat().st_atime - seconds, path.stat().st_mtime - seconds))
 
 
-async def test_a_short_disk_is_freed_at_once_but_not_of_an_upload_under_way(tmp_path: Path) -> None:
+async def test_low_disk_sweep_spares_uploads_in_progress(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         sweeper = context_of(api).files.sweeper
         removed = await a_build(api, "gone")
@@ -105,7 +106,7 @@ async def test_a_short_disk_is_freed_at_once_but_not_of_an_upload_under_way(tmp_
         await until(lambda: not any(tmp_path.glob("files/*/*")))
 
 
-async def test_with_a_short_grace_a_removed_artifact_soon_leaves_the_disk(
+async def test_removed_artifact_is_deleted_after_the_upload_grace_period(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.master.files.sweeper._SOON_S", 0.05)

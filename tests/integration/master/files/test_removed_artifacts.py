@@ -1,4 +1,7 @@
-"""An artifact that a task needs and that is gone is made again, or the task fails by name."""
+"""Tasks that need a removed artifact: a retry rebuilds the artifact, and a waiting task fails with its name.
+
+Uses a fake agent.
+"""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -35,7 +38,7 @@ async def next_tasks(agent: FakeAgent, count: int) -> dict[str, wire.Assign]:
 
 
 async def end(agent: FakeAgent, assign: wire.Assign, *, exit_code: int = 0) -> None:
-    """End an attempt; one that succeeds leaves its artifact."""
+    """Finish an attempt. If it succeeds, also report its artifact."""
     await agent.accept(assign)
     if assign.task.artifacts and not exit_code:
         about = {"at": 1, "attempt_id": assign.attempt_id, "fence": assign.fence}
@@ -49,7 +52,7 @@ async def remove(api: Api, run: dict[str, Any], task: str) -> None:
 
 @pytest.mark.parametrize(("matrix", "legs"), [("", ["build"]), ("matrix: {os: [a, b]},", ["build:a", "build:b"])])
 @pytest.mark.parametrize("how", [{"failed": True}, {"from": "deploy"}])
-async def test_a_retry_makes_again_what_is_gone_and_keeps_the_rest(
+async def test_retry_reruns_only_tasks_whose_artifacts_were_removed(
     cluster: Cluster, matrix: str, legs: list[str], how: dict[str, Any]
 ) -> None:
     api, agent = cluster
@@ -58,7 +61,7 @@ async def test_a_retry_makes_again_what_is_gone_and_keeps_the_rest(
         await end(agent, assign)
     await end(agent, await agent.receive(wire.Assign), exit_code=1)
     await api.ended(first["id"])
-    # The task is kept twice over before its artifact goes.
+    # The task is carried over by two retries; its artifact is removed before the second.
     _, second = await api.call("POST", f"/api/v1/runs/{first['id']}/retry", json=how)
     await end(agent, (await next_tasks(agent, 1))["deploy"], exit_code=1)
     await api.ended(second["id"])
@@ -70,7 +73,7 @@ async def test_a_retry_makes_again_what_is_gone_and_keeps_the_rest(
     assert [files.directory for files in deploy.files] == (["a", "b"] if matrix else ["."])
 
 
-async def test_a_task_fails_by_the_name_of_what_was_removed_while_it_waited(cluster: Cluster) -> None:
+async def test_waiting_task_fails_if_its_artifact_is_removed(cluster: Cluster) -> None:
     api, agent = cluster
     run = await api.submit(SITE % ("", "success"))
     tasks = await next_tasks(agent, 2)
@@ -82,7 +85,7 @@ async def test_a_task_fails_by_the_name_of_what_was_removed_while_it_waited(clus
     assert "the artifact site of build has been removed" in deploy["reason"]
 
 
-async def test_what_was_never_left_is_not_missed(cluster: Cluster) -> None:
+async def test_artifact_that_was_never_produced_does_not_fail_the_task(cluster: Cluster) -> None:
     api, agent = cluster
     await api.submit(SITE % ("", "always"))
     for assign in (await next_tasks(agent, 2)).values():

@@ -1,4 +1,6 @@
-"""Blocks have two copies, whatever fails, and are mended from each other."""
+"""The replicated block store, over a fake network: each block has two copies despite failures, and a damaged copy is
+repaired from the other.
+"""
 
 import errno
 import os
@@ -36,7 +38,7 @@ async def test_a_block_is_on_two_masters_once_it_is_stored(tmp_path: Path) -> No
             assert [await group[name].get(block.digest) for block in BLOCKS] == list(BLOCKS.values())
 
 
-async def test_the_next_master_takes_the_copy_of_one_that_is_away_or_full(tmp_path: Path) -> None:
+async def test_copy_goes_to_the_next_master_if_one_is_unreachable_or_full(tmp_path: Path) -> None:
     with a_store_group(tmp_path) as group:
         for away, full in (({"m2"}, set[str]()), (set[str](), {"m3"})):
             group.network.away, group.full = away, full
@@ -46,7 +48,7 @@ async def test_the_next_master_takes_the_copy_of_one_that_is_away_or_full(tmp_pa
                 assert len(group.holders(block) - away) == COPIES
 
 
-async def test_an_upload_does_not_wait_for_a_master_that_is_away_again_and_again(
+async def test_upload_waits_for_an_unreachable_master_only_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.master.files.store._AWAY_S", 3600.0)
@@ -59,7 +61,7 @@ async def test_an_upload_does_not_wait_for_a_master_that_is_away_again_and_again
         assert group.network.unanswered == 1
 
 
-async def test_too_few_masters_refuse_a_block_with_the_reason(tmp_path: Path) -> None:
+async def test_upload_fails_if_too_few_masters_can_store_the_block(tmp_path: Path) -> None:
     [(block, data)] = some_blocks(1).items()
     with a_store_group(tmp_path) as group:
         group.network.away = {"m2", "m3"}
@@ -73,9 +75,7 @@ async def test_too_few_masters_refuse_a_block_with_the_reason(tmp_path: Path) ->
         assert group.holders(block_of(b"x")) == set()
 
 
-async def test_a_disk_that_is_full_in_the_middle_of_a_block_keeps_no_part_of_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_full_disk_leaves_no_partial_block(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def is_full(fd: int) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -88,7 +88,7 @@ async def test_a_disk_that_is_full_in_the_middle_of_a_block_keeps_no_part_of_it(
         assert [path for path in tmp_path.rglob("*") if path.is_file()] == []
 
 
-async def test_a_damaged_or_lost_block_is_mended_from_its_copy(tmp_path: Path) -> None:
+async def test_damaged_or_lost_block_is_repaired_from_its_copy(tmp_path: Path) -> None:
     with a_store_group(tmp_path) as group:
         for number, (block, data) in enumerate(BLOCKS.items()):
             await group["m1"].put(block.digest, data)
@@ -102,9 +102,7 @@ async def test_a_damaged_or_lost_block_is_mended_from_its_copy(tmp_path: Path) -
             assert group.holders(block) == {holder, other}
 
 
-def test_a_block_that_is_mended_while_another_reads_the_damaged_one_stays(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_concurrent_reader_does_not_remove_a_repaired_block(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     [(block, data)] = some_blocks(1).items()
     files = BlockFiles(tmp_path, lambda: None)
     files.open()
@@ -114,7 +112,7 @@ def test_a_block_that_is_mended_while_another_reads_the_damaged_one_stays(
 
     def hashed(content: bytes) -> Any:
         seen.append(content)
-        if seen == [b"damaged"] * 2:  # the reader is certain, and has not removed it yet
+        if seen == [b"damaged"] * 2:  # the reader has confirmed the damage, but has not removed the file yet
             files.write(block.digest, data)
         return sha256(content)
 
@@ -123,7 +121,7 @@ def test_a_block_that_is_mended_while_another_reads_the_damaged_one_stays(
     assert files.present([block.digest]) == [block.digest]
 
 
-async def test_what_comes_damaged_from_one_master_is_read_from_the_next(tmp_path: Path) -> None:
+async def test_damaged_response_falls_back_to_the_next_master(tmp_path: Path) -> None:
     [(block, data)] = some_blocks(1).items()
     with a_store_group(tmp_path) as group:
         await group["m1"].put(block.digest, data)
@@ -136,7 +134,7 @@ async def test_what_comes_damaged_from_one_master_is_read_from_the_next(tmp_path
             await group[reader].get(block.digest)
 
 
-async def test_a_block_that_may_be_on_a_master_that_is_away_is_not_called_lost(tmp_path: Path) -> None:
+async def test_block_with_unreachable_holders_is_unavailable_not_lost(tmp_path: Path) -> None:
     [(block, data)] = some_blocks(1).items()
     with a_store_group(tmp_path) as group:
         with pytest.raises(PistageError) as refusal:

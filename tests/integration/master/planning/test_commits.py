@@ -1,4 +1,6 @@
-"""Files of commits in a master: their runs, and schedules that follow the default branch."""
+"""Planning the pipeline files of Git commits on a real master: their runs, and schedules that follow the default
+branch.
+"""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -43,7 +45,7 @@ async def plan_of(api: Api, run_id: str) -> dict[str, Any]:
     return dict((await api.call("GET", f"/api/v1/runs/{run_id}/plan"))[1]["plan"])
 
 
-async def test_a_file_makes_a_run_a_reason_or_a_failed_run(tmp_path: Path) -> None:
+async def test_pipeline_file_yields_a_run_a_skip_reason_or_a_failed_run(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
 
         async def planned(text: str | bytes, **facts: Any) -> Any:
@@ -83,7 +85,7 @@ async def test_pushes_set_change_and_remove_schedules(tmp_path: Path) -> None:
         assert await schedules(api) == {}
 
 
-async def test_a_schedule_runs_the_newest_commit_and_fails_while_its_file_is_broken(tmp_path: Path) -> None:
+async def test_schedule_uses_the_newest_commit_even_if_it_is_broken(tmp_path: Path) -> None:
     text = "schedule: {cron: '* * * * * *', with: {n: 1.10}, overlap: queue}\n"
     text += "uses: {a: {dep: ./lib/a.yaml, with: {m: '{{ .n }}'}}}"
     async with a_master(tmp_path) as api:
@@ -104,9 +106,7 @@ async def test_a_schedule_runs_the_newest_commit_and_fails_while_its_file_is_bro
         assert (status, (await plan_of(api, run["id"]))["git"]["commit"]) == (201, "d" * 40)
 
 
-async def test_a_file_that_catches_up_all_times_holds_them_back_while_its_queue_is_full(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_catch_up_pauses_while_too_many_runs_are_queued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SCHEDULE_QUEUED_MAX", 2)
     monkeypatch.setattr(cron, "_ROOM_CHECK_EVERY_MS", 50)
     async with a_master(tmp_path) as api:
@@ -123,7 +123,7 @@ async def test_a_file_that_catches_up_all_times_holds_them_back_while_its_queue_
         assert [(one["outcome"], one["run"]["number"]) for one in fired] == [("ran", 1), ("ran", 2), ("ran", 3)]
 
 
-async def test_a_push_does_not_start_a_schedule_again_that_was_to_run_once(tmp_path: Path) -> None:
+async def test_push_does_not_re_enable_a_one_time_schedule(tmp_path: Path) -> None:
     files = {"night.yaml": "schedule: {cron: '* * * * * *', once: true}\nrun: x"}
     async with a_master(tmp_path) as api:
         await a_repository(api)
@@ -141,7 +141,7 @@ async def a_repository_again(api: Api) -> None:
     assert {one["owner"] for one in (await schedules(api)).values()} == {"other"}
 
 
-async def test_schedules_of_people_and_of_files_leave_each_other_alone(tmp_path: Path) -> None:
+async def test_api_schedules_and_file_schedules_do_not_overwrite_each_other(tmp_path: Path) -> None:
     by_hand = {"definition": "name: a\nrun: x", "schedule": {"cron": "0 5 * * *"}}
     async with a_master(tmp_path) as api:
         await a_repository(api)
@@ -162,7 +162,9 @@ async def test_schedules_of_people_and_of_files_leave_each_other_alone(tmp_path:
         assert list(await schedules(api)) == [OWN]
 
 
-async def test_too_many_schedules_are_noted_and_stop_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_schedules_beyond_the_limit_are_skipped_with_a_reason(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(limits, "REPOSITORY_SCHEDULES_MAX", 1)
     async with a_master(tmp_path) as api:
         await a_repository(api)

@@ -1,4 +1,4 @@
-"""The planner: small documents share a hop to a thread, and nothing else."""
+"""The planner's worker threads: small pipeline files are planned in shared batches without affecting each other."""
 
 import asyncio
 import json
@@ -14,7 +14,7 @@ from pistage.master.planning.planner import Planner, Submission, parse_submissio
 
 
 class CountedPlanner(Planner):
-    """Notes how many documents each hop takes with it."""
+    """A planner that records how many pipeline files are in each batch that it passes to a thread."""
 
     def __init__(self) -> None:
         super().__init__(lambda: Path("/there is/no state.db"))
@@ -30,14 +30,14 @@ def a_document(name: str, *, size: int = 0) -> Submission:
     return Submission(text=json.dumps({"name": name, "uses": {"main": [step]}}))
 
 
-async def test_small_documents_share_a_thread_hop_and_each_gets_its_own_answer() -> None:
+async def test_small_files_are_batched_but_get_their_own_results() -> None:
     planner = CountedPlanner()
     found = await asyncio.gather(*(planner.lint(a_document(f"d{n}"), "") for n in range(100)))
     assert [one.name for one in found] == [f"d{n}" for n in range(100)]
     assert len(planner.hops) < 50
 
 
-async def test_a_refused_document_does_not_affect_others_on_the_same_thread_hop() -> None:
+async def test_invalid_file_does_not_affect_others_in_its_batch() -> None:
     planner = CountedPlanner()
     documents = [a_document("good"), Submission(text="{"), a_document("better"), a_document("best")]
     planned = await asyncio.gather(*(planner.plan(one, "") for one in documents), return_exceptions=True)
@@ -45,15 +45,15 @@ async def test_a_refused_document_does_not_affect_others_on_the_same_thread_hop(
     assert [one[0].plan.name for one in planned if isinstance(one, tuple)] == ["good", "better", "best"]
 
 
-async def test_a_large_document_is_planned_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pistage.master.planning.planner._SLICE_S", math.inf)  # a slow machine would part the last two
+async def test_large_file_is_planned_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pistage.master.planning.planner._SLICE_S", math.inf)  # a slow machine would split the last two
     planner = CountedPlanner()
     sizes = [0, 0, 0, 100_000, 0, 0]
     await asyncio.gather(*(planner.lint(a_document("d", size=size), "") for size in sizes))
-    assert planner.hops == [1, 1, 1, 1, 2]  # two are at work from the start
+    assert planner.hops == [1, 1, 1, 1, 2]  # the first two start immediately, one per thread
 
 
-async def test_a_cancelled_request_is_not_planned_and_delays_nobody() -> None:
+async def test_cancelled_requests_do_not_affect_the_others() -> None:
     planner = CountedPlanner()
     async with asyncio.TaskGroup() as tasks:
         asked = [tasks.create_task(planner.lint(a_document(f"d{n}"), "")) for n in range(20)]
@@ -70,12 +70,12 @@ async def test_a_failed_action_look_up_is_reported_to_its_own_request() -> None:
 
 
 @pytest.mark.parametrize("body", [b'{"action": "A", "with": {"publish": False}}', b"{'action': 'A'}"])
-def test_a_request_that_is_no_json_is_not_taken_for_a_definition(body: bytes) -> None:
+def test_malformed_json_is_not_parsed_as_a_pipeline_file(body: bytes) -> None:
     with pytest.raises(PistageError, match="not valid JSON"):
         parse_submission(body, "application/json")
 
 
-async def test_a_trigger_does_not_wait_for_an_upgrade_because_of_its_title_or_its_events(tmp_path: Path) -> None:
+async def test_trigger_plan_omits_newer_features_during_an_upgrade(tmp_path: Path) -> None:
     text = "name: A\ntitle: x\nrun: echo\nnotify: [{to: a, on: fixed}, {to: b, on: [failed, missed]}, c]\n"
     made = await Planner(lambda: tmp_path, knows_captions=lambda: False).plan_unattended(Submission(text), "default")
     assert isinstance(made, tuple) and max(versions_in(made[0].plan)) < 5

@@ -1,4 +1,6 @@
-"""Values from one task to the next, on a master: evaluated by whoever leads, and shown by the API."""
+"""Runtime expressions on a real master with a fake agent: the leader evaluates them from task outputs, and the API
+shows the results.
+"""
 
 from pathlib import Path
 from typing import Any
@@ -41,7 +43,7 @@ def task_of(run: dict[str, Any], name: str) -> dict[str, Any]:
     return next(task for task in run["tasks"] if task["name"] == name)
 
 
-async def test_a_task_is_assigned_with_the_values_that_another_left(tmp_path: Path) -> None:
+async def test_task_is_assigned_with_the_outputs_of_its_dependency(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, features=FEATURES) as (agent, _):
         run = await api.submit(TEXT)
         await end(agent, await agent.receive(wire.Assign), '{"version": "1.0", "rows": 1.50}')
@@ -54,9 +56,7 @@ async def test_a_task_is_assigned_with_the_values_that_another_left(tmp_path: Pa
         assert task_of(ended, "use")["steps"][0]["image"] == "app:1.0"
 
 
-async def test_the_next_leader_evaluates_what_the_last_one_did_not(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_next_leader_evaluates_pending_expressions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def no_service(_: RuntimeExpressionResolver) -> None:
         pass
 
@@ -70,7 +70,7 @@ async def test_the_next_leader_evaluates_what_the_last_one_did_not(
         assert (await agent.receive(wire.Assign)).task.contexts[0].image == "app:1"
 
 
-async def test_tasks_that_need_much_are_resolved_one_after_another(
+async def test_tasks_that_read_large_outputs_are_resolved_one_at_a_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runtime_expressions, "_OUTPUTS_AT_ONCE", 10)
@@ -89,9 +89,7 @@ async def test_tasks_that_need_much_are_resolved_one_after_another(
     assert [len(one.resolutions) for one in commands if isinstance(one, c.ResolveTasks)] == [1, 1]
 
 
-async def test_a_task_that_reads_too_much_fails_and_others_go_on(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_only_the_task_that_reads_too_many_outputs_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "READ_OUTPUTS_CHARS_MAX", 30)
     only_small = """
   also:
@@ -116,7 +114,9 @@ async def test_a_task_that_reads_too_much_fails_and_others_go_on(
     assert failed["reason"].startswith("the tasks whose outputs it reads produced ")
 
 
-async def test_large_outputs_are_shown_with_their_task_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_outputs_are_shown_only_when_the_task_is_selected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(limits, "SHOWN_OUTPUTS_CHARS_MAX", 20)
     async with a_master(tmp_path) as api, an_agent(api, features=FEATURES) as (agent, _):
         run = await api.submit(TEXT)
@@ -146,9 +146,7 @@ uses:
 """
 
 
-async def test_legs_are_made_by_the_next_leader_if_the_last_one_was_killed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_next_leader_creates_pending_matrix_jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def no_service(_: RuntimeExpressionResolver) -> None:
         pass
 
@@ -172,7 +170,7 @@ async def test_legs_are_made_by_the_next_leader_if_the_last_one_was_killed(
         assert (await api.ended(run["id"]))["state"] == "succeeded"
 
 
-async def test_a_value_that_cannot_be_made_fails_its_task_with_the_reason(tmp_path: Path) -> None:
+async def test_invalid_expression_result_fails_its_task_with_the_reason(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, features=FEATURES) as (agent, _):
         run = await api.submit(TEXT)
         await end(agent, await agent.receive(wire.Assign), '{"version": "no image", "rows": 2}')
@@ -182,7 +180,7 @@ async def test_a_value_that_cannot_be_made_fails_its_task_with_the_reason(tmp_pa
 
 
 async def retried(api: Api, run: dict[str, Any]) -> dict[str, str]:
-    """The states of the tasks after what has failed was tried again."""
+    """Retry the failed tasks of `run`, and return the final state of each task."""
     status, again = await api.call("POST", f"/api/v1/runs/{run['id']}/retry", json={"failed": True})
     assert status == 201, again
     ended = await api.ended(again["id"])

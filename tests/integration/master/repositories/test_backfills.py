@@ -1,4 +1,4 @@
-"""Past dates and given values for the schedule of a real Git repository."""
+"""Backfills and manual runs with parameters, for a schedule defined in a real Git repository."""
 
 from pathlib import Path
 
@@ -26,10 +26,10 @@ async def work(agent: FakeAgent) -> tuple[str, str, str]:
     return assign.git.commit, step.script, next(one.value for one in step.parameters if one.name == "note")
 
 
-async def test_a_runner_runs_past_dates_of_the_newest_commit_with_values_that_stay_text(tmp_path: Path) -> None:
+async def test_runner_can_backfill_the_newest_commit_with_literal_values(tmp_path: Path) -> None:
     async with a_watched(tmp_path, TEXT) as watched, an_agent(watched.api, features=tuple(Feature)) as (agent, _):
         rita, fixed = await a_user(watched.api, "rita", default="runner"), TEXT.replace("load", "fixed")
-        commit = watched.tree.commit({FILE: fixed})  # no webhook tells of it
+        commit = watched.tree.commit({FILE: fixed})  # no webhook announces this commit
         status, said = await rita.call("POST", f"{PATH}/backfill", json={"from": "2025-03-30", "to": "2025-03-31"})
         assert status == 201, said
         assert [await work(agent) for _ in "12"] == [(commit, f"fixed 2025-03-{day}", "none") for day in (30, 31)]

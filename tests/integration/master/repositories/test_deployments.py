@@ -1,4 +1,6 @@
-"""Deployments against a real Git server: one at a time, never backwards, and back only by a rollback."""
+"""Deployments to environments, against a real Git server: they run one at a time, and only a rollback can deploy an
+older commit.
+"""
 
 import asyncio
 import shutil
@@ -47,12 +49,13 @@ class Shop:
         ref, before = tree.git("symbolic-ref", "HEAD"), tree.git("rev-parse", "HEAD")
         tree.commit({name: wire.new_id() for name in files or ("version",)}, "Change it")
         push = Push(ref=ref, before=before, after=tree.git("rev-parse", "HEAD"), account=ForgeAccount(login="bob"))
-        self.watched.forge.pushes.append(push)  # or an approval would wait for the forge to tell who pushed
+        # Otherwise an approval would wait for the Git provider to report the pusher.
+        self.watched.forge.pushes.append(push)
         await self.watched.look()
         return push.after
 
     async def reaches(self, number: int, state: str) -> str:
-        """Wait for that state of a run's deployment, and return the reason of its task."""
+        """Wait until the deployment of run `number` is in `state`, and return the reason of its task."""
         sql = f"""SELECT deployment.state, task.reason FROM deployment JOIN task USING (run_id, position)
                   WHERE number = {number} AND NOT is_stale"""
         rows = await until(lambda: self.watched.rows(sql), 60, is_there=lambda rows: rows and rows[0][0] == state)
@@ -86,7 +89,7 @@ async def a_shop(directory: Path, text: str = GATED) -> AsyncIterator[Shop]:
         yield Shop(watched, agent, client)
 
 
-async def test_an_older_commit_is_superseded_however_it_comes_late_and_only_a_rollback_goes_back(
+async def test_older_commit_is_superseded_unless_it_is_a_rollback(
     tmp_path: Path,
 ) -> None:
     async with a_shop(tmp_path) as shop:
@@ -129,7 +132,7 @@ async def test_an_older_commit_is_superseded_however_it_comes_late_and_only_a_ro
         assert rows == [("production",)]
 
 
-async def test_a_deployment_waits_and_says_why_while_the_history_cannot_be_read(
+async def test_deployment_waits_while_the_history_is_unreadable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deployer, "_RETRY_S", 0.1)
@@ -151,7 +154,7 @@ async def test_a_deployment_waits_and_says_why_while_the_history_cannot_be_read(
         await shop.finish(2)
 
 
-async def test_an_admin_decides_the_order_if_the_server_has_lost_the_deployed_commit(tmp_path: Path) -> None:
+async def test_deployment_needs_confirmation_if_the_deployed_commit_is_gone(tmp_path: Path) -> None:
     async with a_shop(tmp_path) as shop:
         tree, lost = shop.watched.tree, await shop.push()
         await shop.deploy(1)
@@ -172,7 +175,7 @@ async def test_an_admin_decides_the_order_if_the_server_has_lost_the_deployed_co
         await shop.deploy(3)
 
 
-async def test_an_admin_decides_on_an_old_commit_beside_all_deployments_that_are_remembered(
+async def test_commit_older_than_the_stored_history_needs_confirmation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with a_shop(tmp_path) as shop:
@@ -190,7 +193,7 @@ async def test_an_admin_decides_on_an_old_commit_beside_all_deployments_that_are
         assert (waiting["number"], waiting["awaits_person"]) == (4, True)
 
 
-async def test_a_matrix_that_waits_for_the_lock_is_pending_and_its_follower_says_why(
+async def test_matrix_waiting_for_the_environment_is_pending_with_a_reason(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(run_follower, "_LOOK_EVERY_S", 0.01)
@@ -207,7 +210,7 @@ async def test_a_matrix_that_waits_for_the_lock_is_pending_and_its_follower_says
         assert "to which shop/prices/ci#1" in reason
 
 
-async def test_the_removal_of_a_repository_opens_its_environment_to_nobody(tmp_path: Path) -> None:
+async def test_environment_stays_restricted_after_its_repository_is_removed(tmp_path: Path) -> None:
     async with a_shop(tmp_path) as shop:
         await shop.push()
         await shop.deploy(1)
@@ -218,7 +221,7 @@ async def test_the_removal_of_a_repository_opens_its_environment_to_nobody(tmp_p
         assert await until(lambda: shop.watched.rows(sql), 60) == [("refused",)]
 
 
-async def test_a_branch_is_refused_where_main_has_deployed_until_a_rule_allows_it(tmp_path: Path) -> None:
+async def test_other_branch_needs_a_rule_to_deploy_where_main_has_deployed(tmp_path: Path) -> None:
     async with a_shop(tmp_path) as shop:
         tree, client = shop.watched.tree, shop.client
         await shop.push()
@@ -244,13 +247,13 @@ async def test_a_branch_is_refused_where_main_has_deployed_until_a_rule_allows_i
             assert refusal.value.code is code
 
 
-async def test_paths_skips_a_deployment_only_while_it_is_what_is_deployed(tmp_path: Path) -> None:
+async def test_paths_skips_a_deployment_only_if_its_result_is_deployed(tmp_path: Path) -> None:
     async with a_shop(tmp_path, HEAD + "  ship: {deploys: production, paths: [api], run: ./deploy}\n") as shop:
         await shop.push("api/a")
         await shop.finish(1)
         await shop.push("docs/a")
         assert (await shop.client.fetch_run("shop/prices/ci#2"))["tasks"][0]["state"] == "skipped"
-        shop.watched.tree.git("tag", "v1")  # its result is that of another ref
+        shop.watched.tree.git("tag", "v1")  # the deployed result then belongs to another ref
         await shop.watched.look()
         await shop.finish(3)
         await shop.push("docs/a")
@@ -262,7 +265,7 @@ async def test_paths_skips_a_deployment_only_while_it_is_what_is_deployed(tmp_pa
         assert (await shop.current())["commit"] == last
 
 
-async def test_a_mirror_of_a_shallow_server_does_not_guess(tmp_path: Path) -> None:
+async def test_ancestry_check_fails_in_a_shallow_mirror(tmp_path: Path) -> None:
     async with a_shop(tmp_path) as shop:
         first, _, last = await shop.push(), await shop.push(), await shop.push()
         tree = shop.watched.tree
@@ -271,12 +274,12 @@ async def test_a_mirror_of_a_shallow_server_does_not_guess(tmp_path: Path) -> No
         mirror = MasterMirror(tmp_path / "mirror", GitRemote(url=NOWHERE), 1 << 30, 0)
         with pytest.raises(PistageError, match="shallow"):
             await mirror.is_ancestor(first, last)
-        (tmp_path / "mirror/shallow").unlink()  # what a fetch from a shallow server leaves
+        (tmp_path / "mirror/shallow").unlink()  # like a mirror that was fetched from a shallow server
         with pytest.raises(PistageError):
             await mirror.is_ancestor(first, last)
 
 
-async def test_masters_without_the_routes_are_called_too_old() -> None:
+async def test_client_reports_masters_too_old_for_environments() -> None:
     app = web.Application(middlewares=[http.explain_errors])
     async with TestServer(app) as server, Client([str(server.make_url("")).rstrip("/")]) as client:
         for call in (client.fetch_environments, partial(client.roll_back, "production")):
@@ -284,14 +287,16 @@ async def test_masters_without_the_routes_are_called_too_old() -> None:
                 await call()
 
 
-async def test_deploys_is_refused_until_every_master_knows_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_deploys_key_is_rejected_until_every_master_supports_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with a_master(tmp_path) as api:
         monkeypatch.setattr(type(api.master.context.replica), "command_version", 4)
         status, said = await api.call("POST", "/api/v1/runs", data=HELLO_YAML + "deploys: production\n")
         assert (status < 500, "some masters do not support `deploys`" in str(said)) == (True, True)
 
 
-async def test_a_rollback_that_cannot_deploy_makes_no_run(tmp_path: Path) -> None:
+async def test_rollback_that_cannot_deploy_is_rejected(tmp_path: Path) -> None:
     async with a_shop(tmp_path, GATED + "  tell: {needs: ship, approve: true, run: x}\n") as shop:
         shop.watched.tree.git("switch", "-c", "topic")
         await shop.push()

@@ -1,4 +1,7 @@
-"""A commit is green while its deployment waits for a person, and for no other reason than passed tasks."""
+"""Commit statuses of runs with deployments, against a real Git server and a fake Git provider.
+
+The check is green while a deployment waits for approval, but only if the other tasks have passed.
+"""
 
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -42,7 +45,7 @@ async def asked(ci: Checked, number: int) -> None:
 
 
 async def push(ci: Checked, number: int, *names: str) -> None:
-    """Commit, let these tasks pass, and wait until the run asks for an approval."""
+    """Push a commit, let the tasks in `names` pass, and wait until the run requests an approval."""
     ci.watched.tree.commit({"change": str(number)})
     await ci.watched.look()
     for name in names:
@@ -58,7 +61,7 @@ def was_green(ci: Checked) -> bool:
     return any(one.state is StatusState.SUCCESS and one.context == "Pistage/ci" for one in ci.watched.forge.statuses)
 
 
-async def test_the_check_stays_green_from_the_request_to_the_end_of_the_deployment(tmp_path: Path) -> None:
+async def test_check_stays_green_during_approval_and_deployment(tmp_path: Path) -> None:
     async with a_checked(tmp_path, SHIP) as ci:
         await push(ci, 1, "test")
         await becomes(ci, "pending #1 is waiting for approval", DEPLOY)
@@ -75,7 +78,7 @@ async def test_the_check_stays_green_from_the_request_to_the_end_of_the_deployme
     "end",
     [lambda ci: ci.on_run("POST", 1, "/approve", task="ship", reject=True), lambda ci: ci.on_run("POST", 1, "/cancel")],
 )
-async def test_a_deployment_that_is_called_off_leaves_the_branch_green_even_once_its_run_is_removed(
+async def test_cancelled_deployment_leaves_the_branch_green(
     tmp_path: Path, end: Callable[[Checked], Awaitable[object]]
 ) -> None:
     async with a_checked(tmp_path, SHIP) as ci:
@@ -93,7 +96,7 @@ async def test_a_deployment_that_is_called_off_leaves_the_branch_green_even_once
         assert await ci.watched.rows("SELECT 1 FROM commit_status") == []
 
 
-async def test_a_superseded_commit_stays_green_and_paths_relies_on_no_task_that_never_ran(tmp_path: Path) -> None:
+async def test_superseded_commit_stays_green(tmp_path: Path) -> None:
     async with a_checked(tmp_path, SHIP.replace("run: ", "paths: [src], run: ")) as ci:
         await push(ci, 1, "test")
         await push(ci, 2)
@@ -105,9 +108,7 @@ async def test_a_superseded_commit_stays_green_and_paths_relies_on_no_task_that_
 
 
 @pytest.mark.parametrize("failing", ["ship", "smoke"])
-async def test_a_failure_after_the_approval_fails_the_check_until_that_task_has_passed(
-    tmp_path: Path, failing: str
-) -> None:
+async def test_failure_after_approval_fails_the_check_until_the_task_passes(tmp_path: Path, failing: str) -> None:
     async with a_checked(tmp_path, SHIP) as ci:
         await push(ci, 1, "test")
         await ci.on_run("POST", 1, "/approve", task="ship")
@@ -131,7 +132,7 @@ async def test_a_failure_after_the_approval_fails_the_check_until_that_task_has_
         assert (await ci.status()).startswith("success #4")
 
 
-async def test_to_remove_the_run_whose_deployment_has_failed_does_not_undo_that(tmp_path: Path) -> None:
+async def test_removing_a_failed_deployment_run_does_not_make_it_green(tmp_path: Path) -> None:
     async with a_checked(tmp_path, SHIP) as ci:
         await push(ci, 1, "test")
         await ci.on_run("POST", 1, "/approve", task="ship", reject=True)
@@ -159,7 +160,7 @@ async def test_to_remove_the_run_whose_deployment_has_failed_does_not_undo_that(
     ],
     ids=["no-deployment", "plain-approval", "nothing-else"],
 )
-async def test_other_approvals_and_a_file_without_tests_are_never_green(tmp_path: Path, tasks: str) -> None:
+async def test_check_is_not_green_with_plain_approvals_or_without_tests(tmp_path: Path, tasks: str) -> None:
     async with a_checked(tmp_path, f"on: push\nimage: alpine\ntasks:\n  {tasks}\n") as ci:
         await push(ci, 1, *(() if "when: .git.tag" in tasks else ["test"]))
         await until(lambda: ci.on_run("GET", 1), 30, is_there=lambda run: "ship" in run["awaits_approval"])
@@ -171,7 +172,7 @@ async def test_other_approvals_and_a_file_without_tests_are_never_green(tmp_path
         assert (await ci.head())["summary"] != "succeeded"
 
 
-async def test_a_test_beside_a_waiting_deployment_fails_the_check_and_a_shell_does_too(tmp_path: Path) -> None:
+async def test_failed_or_debugged_test_fails_the_check_during_approval(tmp_path: Path) -> None:
     async with a_checked(tmp_path, SHIP.replace("needs: test, ", "")) as ci:
         await push(ci, 1)
         await ci.work(fails=["test"])
@@ -182,7 +183,7 @@ async def test_a_test_beside_a_waiting_deployment_fails_the_check_and_a_shell_do
         assert not was_green(ci)
 
 
-async def test_a_deployment_that_the_rule_refuses_never_lets_the_check_be_green(tmp_path: Path) -> None:
+async def test_deployment_refused_by_a_rule_fails_the_check(tmp_path: Path) -> None:
     async with a_checked(tmp_path, SHIP.replace("approve: true", "approve: true, may_fail: true")) as ci:
         rule = {"repositories": ["shop/prices"], "branches": ["release"]}
         assert (await ci.watched.api.call("PUT", "/api/v1/environments/production", json=rule))[0] < 300
@@ -192,7 +193,7 @@ async def test_a_deployment_that_the_rule_refuses_never_lets_the_check_be_green(
         assert not was_green(ci)
 
 
-async def test_to_cancel_a_deployment_before_the_rule_has_seen_it_makes_no_check_green(tmp_path: Path) -> None:
+async def test_cancelling_a_forbidden_deployment_does_not_make_it_green(tmp_path: Path) -> None:
     async with a_checked(tmp_path, SHIP) as ci:
         rule = {"repositories": ["shop/prices"], "branches": ["release"]}
         assert (await ci.watched.api.call("PUT", "/api/v1/environments/production", json=rule))[0] < 300
@@ -204,7 +205,7 @@ async def test_to_cancel_a_deployment_before_the_rule_has_seen_it_makes_no_check
         assert not was_green(ci)
 
 
-async def test_a_failed_matrix_job_after_a_deployment_ends_the_green_at_once(tmp_path: Path) -> None:
+async def test_failed_matrix_job_after_deployment_revokes_the_green_check(tmp_path: Path) -> None:
     text = SHIP.replace("run: smoke", "run: smoke, retry: 0, fail_fast: false, matrix: {n: [1, 2]}, max_parallel: 1")
     async with a_checked(tmp_path, text) as ci:
         await push(ci, 1, "test")
@@ -215,7 +216,7 @@ async def test_a_failed_matrix_job_after_a_deployment_ends_the_green_at_once(tmp
         await becomes(ci, "running #1")
 
 
-async def test_a_rollback_that_skips_tests_which_never_ran_does_not_turn_their_commit_green(tmp_path: Path) -> None:
+async def test_rollback_does_not_make_an_untested_commit_green(tmp_path: Path) -> None:
     text = SHIP.replace("approve: true, ", "").replace("needs: ship", "needs: other")
     async with a_checked(tmp_path, text + "  other: {needs: ship, deploys: other, run: other}\n") as ci:
         ci.watched.tree.commit({"a": "1"})
@@ -238,7 +239,7 @@ async def test_a_deployment_without_approval_is_part_of_the_check(tmp_path: Path
         assert not was_green(ci)
 
 
-async def test_gitlab_gets_no_status_that_would_hold_up_a_green_pipeline(tmp_path: Path) -> None:
+async def test_gitlab_gets_no_deployment_status_that_blocks_the_pipeline(tmp_path: Path) -> None:
     async with a_checked(tmp_path, SHIP, kind=ForgeKind.GITLAB) as ci:
         await push(ci, 1, "test")
         await becomes(ci, GREEN.format(1))
@@ -251,7 +252,7 @@ async def test_gitlab_gets_no_status_that_would_hold_up_a_green_pipeline(tmp_pat
         assert told == ["#2 was deployed"]
 
 
-async def test_a_matrix_that_deploys_is_one_gate_and_a_failed_job_fails_the_check(tmp_path: Path) -> None:
+async def test_failed_job_of_a_deploying_matrix_fails_the_check(tmp_path: Path) -> None:
     async with a_checked(tmp_path, SHIP.replace("approve: true", "approve: true, matrix: {zone: [a, b]}")) as ci:
         await push(ci, 1, "test")
         await becomes(ci, GREEN.format(1))
@@ -261,7 +262,7 @@ async def test_a_matrix_that_deploys_is_one_gate_and_a_failed_job_fails_the_chec
         assert (await ci.status(context=DEPLOY)).startswith("failure #1 failed")
 
 
-async def test_a_rollback_that_skips_a_failed_deployment_does_not_turn_its_commit_green(tmp_path: Path) -> None:
+async def test_rollback_does_not_hide_another_failed_deployment(tmp_path: Path) -> None:
     text = SHIP.replace("approve: true, ", "") + "  other: {needs: test, deploys: other, run: other}\n"
     async with a_checked(tmp_path, text) as ci:
         await ci.push({"a": "1"}, fails=["other"])

@@ -1,4 +1,8 @@
-"""A secret stays with the repository and the branch that it was bound to, not with their names."""
+"""Bound secrets follow the identity of a repository or branch, not its name: they are suspended when a name may have
+been reused.
+
+Uses a fake GitHub or GitLab.
+"""
 
 import asyncio
 from pathlib import Path
@@ -26,7 +30,7 @@ def patience(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def suspended(ci: Deploys) -> list[str]:
-    """The reasons, which the secret and the repository show alike."""
+    """Return the reasons for suspension, after checking that the secret and the repository show the same ones."""
     [secret] = (await ci.api.call("GET", "/api/v1/secrets"))[1]["items"]
     assert secret["suspended"] == (await ci.shown())["suspended"]
     return [one["reason"] for one in secret["suspended"]]
@@ -44,7 +48,7 @@ async def down(_: web.Request) -> web.Response:
     return web.Response(status=503)
 
 
-async def test_another_repository_at_the_path_gets_nothing_until_it_is_added_and_bound(tmp_path: Path) -> None:
+async def test_replaced_repository_gets_no_secrets_until_bound_again(tmp_path: Path) -> None:
     async with some_deploys(tmp_path, is_polled=True) as ci:
         run = await ci.run_of(await ci.push())
         assert (await ci.given(), await suspended(ci)) == (VALUE, [])
@@ -67,18 +71,18 @@ async def test_another_repository_at_the_path_gets_nothing_until_it_is_added_and
         assert (await ci.deploy(), await suspended(ci)) == (VALUE, [])
 
 
-async def test_a_repository_without_an_id_gets_it_at_the_next_look(tmp_path: Path) -> None:
+async def test_missing_provider_id_is_filled_in_at_the_next_poll(tmp_path: Path) -> None:
     async with some_deploys(tmp_path, is_polled=True) as ci:
         async with ci.api.master.context.replica.reader.single() as snapshot:
             known = await repository_queries.named(snapshot, "default", PATH)
         about = {"id": "", "project": "default", "owner": "cluster", "name": PATH, "repository": known.settings}
-        await propose(ci.api, c.PutRepository(**about, is_move=True))  # which forgets it
+        await propose(ci.api, c.PutRepository(**about, is_move=True))  # clears the provider's ID
         assert await ci.deploy() == VALUE
         assert (await ci.shown())["forge_id"] == known.forge_id == str(ci.forge.repositories[PATH].id)
 
 
 @pytest.mark.parametrize("is_other", [False, True])
-async def test_secrets_wait_for_the_api_unless_a_delivery_vouches(tmp_path: Path, is_other: bool) -> None:
+async def test_secrets_need_a_signed_delivery_during_an_api_outage(tmp_path: Path, is_other: bool) -> None:
     async def given_in_outage() -> str:
         await ci.push()
         with pytest.raises(PistageError, match="503"):
@@ -100,7 +104,7 @@ async def test_secrets_wait_for_the_api_unless_a_delivery_vouches(tmp_path: Path
 
 @pytest.mark.parametrize("kind", [FakeGitHub, FakeGitLab])
 @pytest.mark.parametrize("is_polled", [False, True])
-async def test_a_branch_that_is_made_again_gets_nothing_until_an_admin_renews_it(
+async def test_recreated_branch_gets_no_secrets_until_an_admin_renews_them(
     tmp_path: Path, kind: type[FakeForge], is_polled: bool
 ) -> None:
     async with some_deploys(tmp_path, kind, is_polled=is_polled) as ci:
@@ -123,7 +127,7 @@ async def test_a_branch_that_is_made_again_gets_nothing_until_an_admin_renews_it
         assert "older than its renewal" in await retry(ci, foreign["id"])
 
 
-async def test_a_delivery_for_a_branch_vouches_for_its_pull_request(tmp_path: Path) -> None:
+async def test_branch_delivery_also_verifies_its_pull_request(tmp_path: Path) -> None:
     async with some_deploys(tmp_path) as ci:
         await ci.set_secret(branches=["topic"])
         await ci.run_of((await ci.forge.open_pull_request(PATH, "topic"))[1])
@@ -135,11 +139,11 @@ async def test_a_delivery_for_a_branch_vouches_for_its_pull_request(tmp_path: Pa
         assert await ci.given() == VALUE
 
 
-async def test_a_deletion_whose_delivery_is_lost_is_found_before_the_next_run(tmp_path: Path) -> None:
+async def test_missed_branch_deletion_is_detected_before_the_next_run(tmp_path: Path) -> None:
     async with some_deploys(tmp_path) as ci:
         await ci.set_secret(branches=["live"])
         assert await ci.deploy("live") == VALUE
-        await ci.look()  # which reads the history once more
+        await ci.look()  # reads the push history once more
         ci.forge.delivers = False
         await ci.forge.delete_branch(PATH, "live")
         ci.forge.delivers = True
@@ -147,7 +151,7 @@ async def test_a_deletion_whose_delivery_is_lost_is_found_before_the_next_run(tm
         assert "is suspended" in await ci.given()
 
 
-async def test_a_pattern_is_for_whichever_branches_fit_it(tmp_path: Path) -> None:
+async def test_branch_pattern_is_not_suspended_by_a_deletion(tmp_path: Path) -> None:
     async with some_deploys(tmp_path) as ci:
         await ci.set_secret(branches=["main", "release/*"])
         assert await ci.deploy("release/1") == VALUE
@@ -156,7 +160,7 @@ async def test_a_pattern_is_for_whichever_branches_fit_it(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("is_known", [False, True])
-async def test_a_new_default_branch_that_nobody_has_seen_is_a_rename(tmp_path: Path, is_known: bool) -> None:
+async def test_unknown_new_default_branch_counts_as_a_rename(tmp_path: Path, is_known: bool) -> None:
     async with some_deploys(tmp_path, is_polled=True) as ci:
         await ci.push("trunk")
         if is_known:

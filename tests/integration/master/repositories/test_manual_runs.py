@@ -1,4 +1,4 @@
-"""Runs that a person starts at a ref of a real Git repository."""
+"""Manual runs that a user starts at a branch, tag or commit of a real Git repository."""
 
 import asyncio
 import json
@@ -46,7 +46,7 @@ async def facts(watched: Watched, **body: Any) -> tuple[str, str, bool]:
     return run["git"]["ref"], run["git"]["commit"], run["is_untrusted"]
 
 
-async def test_a_runner_starts_the_newest_commit_once_and_is_on_record(tmp_path: Path) -> None:
+async def test_runner_starts_an_audited_run_of_the_newest_commit(tmp_path: Path) -> None:
     async with a_watched(tmp_path, MANUAL) as watched:
         rita, commit = await a_user(watched.api, "rita", default="runner"), watched.tree.commit()
         status, run = await start(rita, key="k", **{"with": {"note": "a; b", "count": "2"}})
@@ -62,7 +62,7 @@ async def test_a_runner_starts_the_newest_commit_once_and_is_on_record(tmp_path:
         assert (row["user"], row["details"]["ref"], row["details"]["commit"]) == ("rita", "refs/heads/main", commit)
 
 
-async def test_what_cannot_be_started_is_refused_with_the_reason(tmp_path: Path) -> None:
+async def test_invalid_manual_run_is_rejected_with_the_reason(tmp_path: Path) -> None:
     async with a_watched(tmp_path, MANUAL) as watched:
         rita = await a_user(watched.api, "rita", default="runner")
         others = {"push": "on: push", "off": "on: {manual: false}", "a": "name: Twin", "b": "name: Twin"}
@@ -93,7 +93,7 @@ async def test_what_cannot_be_started_is_refused_with_the_reason(tmp_path: Path)
         assert (manual["name"], list(manual["schema"]["properties"])) == ("shop/prices/Release", ["note", "count"])
 
 
-async def test_viewers_share_a_recent_look_and_see_no_password(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pipeline_listing_for_viewers_uses_a_recent_poll(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch, "_RECENT_S", 3600)
     text = MANUAL + "authConfig: {username: me, password: hunter22}\n"
     async with a_watched(tmp_path, text) as watched:
@@ -108,7 +108,7 @@ async def test_viewers_share_a_recent_look_and_see_no_password(tmp_path: Path, m
                 _, listed = await vera.call("GET", f"{ROUTE}/pipelines{query}")
                 assert listed["git"]["commit"] == commit
                 assert "username: me" in json.dumps(listed) and "hunter22" not in json.dumps(listed)
-        assert (await start(watched.api))[0] == 403  # a start always asks the server
+        assert (await start(watched.api))[0] == 403  # starting a run always contacts the server
         watched.forge.error = None
         with monkeypatch.context() as patch:
             patch.setattr(limits, "REPOSITORY_READERS_MAX", 0)
@@ -117,7 +117,7 @@ async def test_viewers_share_a_recent_look_and_see_no_password(tmp_path: Path, m
 
 
 @pytest.mark.parametrize(("rest", "count"), [("", 2), ("broken: [\n", 1)])
-async def test_no_source_from_a_commit_shows_a_password(tmp_path: Path, rest: str, count: int) -> None:
+async def test_source_from_a_commit_never_shows_a_password(tmp_path: Path, rest: str, count: int) -> None:
     text = "on: push\nschedule: '0 3 * * *'\nimage: alpine\nrun: x\nauthConfig: {username: me, password: hunter22}\n"
     async with a_watched(tmp_path, MANUAL) as watched:
         vera = await a_user(watched.api, "vera", default="viewer")
@@ -132,7 +132,7 @@ async def test_no_source_from_a_commit_shows_a_password(tmp_path: Path, rest: st
             assert "hunter22" not in json.dumps(await vera.call("GET", f"/api/v1/{path}"))
 
 
-async def test_only_a_commit_that_was_the_head_has_the_rights_of_its_branch(tmp_path: Path) -> None:
+async def test_commit_is_trusted_only_if_it_was_the_branch_tip(tmp_path: Path) -> None:
     async with a_watched(tmp_path, MANUAL) as watched:
         tree, main_ref = watched.tree, "refs/heads/main"
         seen = tree.commit({"a": "1"})
@@ -146,13 +146,13 @@ async def test_only_a_commit_that_was_the_head_has_the_rights_of_its_branch(tmp_
         tree.git("merge", "--ff-only", last)
         assert await facts(watched, commit=last[:7].upper()) == (main_ref, last, False)
         assert await facts(watched, commit=seen[:10]) == (main_ref, seen, False)
-        for _ in range(2):  # its own run does not make it a former head
+        for _ in range(2):  # a manual run does not make the commit a former branch tip
             assert await facts(watched, commit=reverted) == (main_ref, reverted, True)
         tree.git("reset", "--hard", seen)
         assert (await start(watched.api, commit=last))[0] == 404
 
 
-async def test_a_tag_is_not_its_namesake_and_a_distrusted_branch_stays_so(tmp_path: Path) -> None:
+async def test_manual_run_uses_the_commit_and_trust_of_the_exact_ref(tmp_path: Path) -> None:
     async with a_watched(tmp_path, MANUAL) as watched:
         tree, head = watched.tree, watched.tree.git("rev-parse", "HEAD")
         settings = Repository(url=watched.forge.remote.url, forge="git", path="a/b", untrusted_branches=("try",))
@@ -169,7 +169,7 @@ async def test_a_tag_is_not_its_namesake_and_a_distrusted_branch_stays_so(tmp_pa
         assert (await start(watched.api, tag="main", commit=head))[0] == 409
 
 
-async def test_a_manual_success_turns_nothing_green_and_is_no_result_for_paths(tmp_path: Path) -> None:
+async def test_manual_success_affects_neither_the_check_nor_paths(tmp_path: Path) -> None:
     async with a_checked(tmp_path, BOTH + "uses: {test: {paths: [src], run: x}}\n") as ci:
         assert await ci.push({"src": "1"}, fails=["test"]) == ["test"]
         await start(ci.watched.api)
@@ -188,7 +188,7 @@ async def test_a_manual_success_turns_nothing_green_and_is_no_result_for_paths(t
         assert await ci.push({"docs": "3"}) == []
 
 
-async def test_a_manual_run_reads_the_cache_of_its_branch_and_stores_none(tmp_path: Path) -> None:
+async def test_manual_run_reads_but_does_not_write_its_branch_cache(tmp_path: Path) -> None:
     async with a_checked(tmp_path, BOTH + "run: x\ncache: {key: k, paths: [p]}\n") as ci:
         names: dict[str, str] = {}
         found = []
@@ -199,7 +199,7 @@ async def test_a_manual_run_reads_the_cache_of_its_branch_and_stores_none(tmp_pa
         assert found == [None, "first", "first"]
 
 
-async def test_the_starter_is_no_second_person_not_even_of_a_retry(tmp_path: Path) -> None:
+async def test_user_who_started_or_retried_a_run_cannot_approve_it(tmp_path: Path) -> None:
     async with a_checked(tmp_path, HEAD + "on: manual\nuses: {ship: {approve: true, run: x}}\n") as ci:
         rita, bob, cleo = [await a_user(ci.watched.api, name, default="runner") for name in ("rita", "bob", "cleo")]
         _, run = await start(rita)
@@ -213,7 +213,7 @@ async def test_the_starter_is_no_second_person_not_even_of_a_retry(tmp_path: Pat
         assert [status for status, _ in answers] == [403, 403, 200]
 
 
-async def test_an_older_agent_gets_no_task_of_a_manual_run_nor_of_its_matrix(tmp_path: Path) -> None:
+async def test_old_agent_gets_no_tasks_of_a_manual_run(tmp_path: Path) -> None:
     text = (
         HEAD + "on: manual\nuses: {a: {run: x}, b: {run: x, matrix: {os: [linux]}, agent: {os: '{{ .matrix.os }}'}}}\n"
     )
@@ -226,7 +226,7 @@ async def test_an_older_agent_gets_no_task_of_a_manual_run_nor_of_its_matrix(tmp
             assert all('"manual"' in demand for (demand,) in await watched.rows("SELECT demand FROM task"))
 
 
-async def test_the_command_needs_new_masters_and_the_repository_that_was_read(tmp_path: Path) -> None:
+async def test_submit_needs_new_masters_and_the_same_repository(tmp_path: Path) -> None:
     plan = Plan(name="a", dialect="pistages", tasks=(), git=a_push(event=GitEvent.MANUAL))
     about = {"run_id": wire.new_id(), "project": "default", "owner": "a", "plan": plan, "source": ""}
     assert versions.version_of(c.SubmitRun(**about)) == 5
@@ -235,7 +235,7 @@ async def test_the_command_needs_new_masters_and_the_repository_that_was_read(tm
             await propose(watched.api, c.SubmitRun(**about, repository_id="another"))
 
 
-async def test_both_commands_start_it(tmp_path: Path) -> None:
+async def test_run_and_repo_run_commands_start_a_manual_run(tmp_path: Path) -> None:
     async with a_watched(tmp_path, MANUAL) as watched:
         watched.tree.git("tag", "v1")
         variables = {"HOME": str(tmp_path), "PISTAGE_SERVER": watched.api.url, "PISTAGE_TOKEN": TOKEN}

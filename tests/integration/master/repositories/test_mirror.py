@@ -1,4 +1,4 @@
-"""A master reads of a commit what Git shows of it."""
+"""The master's Git mirror reads commit messages and pipeline files from a real repository as Git shows them."""
 
 from pathlib import Path
 
@@ -16,14 +16,16 @@ def mirror_of(tree: WorkingTree) -> MasterMirror:
 
 
 @pytest.mark.parametrize(("encoding", "message"), [("ISO-8859-1", "Größe\n\ngeändert"), ("Shift_JIS", "価格")])
-async def test_a_message_is_read_in_the_encoding_that_it_declares(tmp_path: Path, encoding: str, message: str) -> None:
+async def test_commit_message_is_decoded_with_its_declared_encoding(
+    tmp_path: Path, encoding: str, message: str
+) -> None:
     tree = WorkingTree(tmp_path / "tree")
     (tmp_path / "message").write_text(message, encoding=encoding)
     tree.git("-c", f"i18n.commitEncoding={encoding}", "commit", "-q", "--allow-empty", "-F", "../message")
     assert await mirror_of(tree).text_of(tree.git("rev-parse", "HEAD")) == CommitText(message=message, author="Ada")
 
 
-async def test_hidden_files_and_links_leave_the_other_pipelines_alone(tmp_path: Path) -> None:
+async def test_hidden_files_and_symlinks_do_not_affect_other_pipelines(tmp_path: Path) -> None:
     tree = WorkingTree(tmp_path)
     tree.commit({".pistage/ci.yaml": "on: push", ".pistage/._ci.yaml": b"\0\5"})
     for name in (".#ci.yaml", "a.yaml"):

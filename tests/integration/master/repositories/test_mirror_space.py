@@ -1,4 +1,6 @@
-"""A master's mirrors give way to other mirrors, and to all else that it stores."""
+"""Eviction of Git mirrors on a real small file system: idle mirrors are removed to free space for other mirrors and for
+the master's other data.
+"""
 
 import asyncio
 import os
@@ -27,14 +29,14 @@ pytestmark = pytest.mark.root
 
 
 def plant(disk: Path, *names: str) -> None:
-    """Mirrors of 2 MiB, the oldest first."""
+    """Create a 2 MiB mirror for each name, the oldest first."""
     for used, name in enumerate(names):
         (disk / name).mkdir()
         (disk / name / "pack").write_bytes(bytes(2 * MIB))
         os.utime(disk / name, (used, used))
 
 
-async def test_the_oldest_idle_mirrors_go_and_those_in_use_stay(tmp_path: Path) -> None:
+async def test_only_idle_mirrors_are_evicted_oldest_first(tmp_path: Path) -> None:
     with a_small_disk(tmp_path / "mirrors", "10m") as disk:
         plant(disk, "locked", "read", "old", "new")
         space = MirrorSpace(disk, 3 * MIB, locks := defaultdict(asyncio.Lock))
@@ -47,16 +49,14 @@ async def test_the_oldest_idle_mirrors_go_and_those_in_use_stay(tmp_path: Path) 
                 assert {one.name for one in disk.iterdir()} == {"locked", "read"}
 
 
-async def test_an_eviction_does_not_wait_for_a_fetch_that_waits_for_room(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_eviction_does_not_deadlock_with_a_waiting_fetch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fetch() -> None:
         async with lock:
             await space.make_room()
 
     async def release_while_listing(listed: Callable[[], list[Path]]) -> list[Path]:
         monkeypatch.undo()
-        lock.release()  # its next holder has not woken up yet
+        lock.release()  # the lock's next holder has not woken up yet
         return listed()
 
     with a_small_disk(tmp_path / "mirrors", "3m") as disk:
@@ -69,9 +69,7 @@ async def test_an_eviction_does_not_wait_for_a_fetch_that_waits_for_room(
         assert (disk / "busy").exists()
 
 
-async def test_an_eviction_counts_although_the_end_of_a_fetch_cancels_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_cancelled_eviction_is_still_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def cancel_while_removing(mirror: Path) -> None:
         monkeypatch.undo()
         eviction.get_loop().call_soon_threadsafe(eviction.cancel)
@@ -86,7 +84,7 @@ async def test_an_eviction_counts_although_the_end_of_a_fetch_cancels_it(
         assert (eviction.cancelled(), list(disk.iterdir()), space.evictions) == (True, [], 1)
 
 
-async def test_a_fetch_that_fills_the_disk_is_repeated_until_nothing_else_can_go(tmp_path: Path) -> None:
+async def test_fetch_on_a_full_disk_is_retried_while_mirrors_can_be_evicted(tmp_path: Path) -> None:
     with a_small_disk(tmp_path / "mirrors", "10m") as disk:
         plant(disk, "a", "b", "c", "d")
         async with a_git_server(tmp_path / "git") as server:
@@ -100,7 +98,7 @@ async def test_a_fetch_that_fills_the_disk_is_repeated_until_nothing_else_can_go
                 await mirror.fetch("refs/heads/main")
 
 
-async def test_a_mirror_gives_way_to_runs_and_is_fetched_again(tmp_path: Path) -> None:
+async def test_mirror_evicted_for_disk_space_is_fetched_again(tmp_path: Path) -> None:
     with a_small_disk(tmp_path / "master", "64m") as disk:
         async with a_watched(tmp_path, disk_free_min=4 * MIB) as watched:
             watched.tree.commit({"big": random.randbytes(4 * MIB)})
@@ -113,7 +111,7 @@ async def test_a_mirror_gives_way_to_runs_and_is_fetched_again(tmp_path: Path) -
             assert [plan.git.commit for plan in await watched.look() if plan.git] == [commit]
 
 
-async def test_the_only_master_tells_readers_that_its_disk_is_full(tmp_path: Path) -> None:
+async def test_single_master_with_a_full_disk_returns_507_to_readers(tmp_path: Path) -> None:
     with a_small_disk(tmp_path / "master", "32m") as disk:
         async with a_master(disk) as api, asyncio.timeout(120):
             fill(disk / "filler")
@@ -124,7 +122,7 @@ async def test_the_only_master_tells_readers_that_its_disk_is_full(tmp_path: Pat
     assert status == 507 and "disk is full" in problem["detail"]
 
 
-async def test_ancestry_is_right_while_an_evicted_mirror_is_fetched_again(tmp_path: Path) -> None:
+async def test_ancestry_is_correct_during_a_concurrent_fetch(tmp_path: Path) -> None:
     class Overtaken(MasterMirror):
         async def _git(self, *words: str, **given: object) -> bytes:
             answer = await super()._git(*words, **given)

@@ -1,4 +1,6 @@
-"""Odd commits, servers that fail, full disks and restores: no push is lost, and none runs twice."""
+"""Fault tolerance of repository polling, against a real Git server: unusual commits, failing servers, full disks and
+restores neither lose a push nor run it twice.
+"""
 
 import os
 import shutil
@@ -26,7 +28,7 @@ from tests.support.master.fakes import a_master
 from tests.support.master.people import propose
 
 
-async def test_a_push_runs_that_comes_before_the_first_fetch_succeeds(
+async def test_push_before_the_first_successful_fetch_still_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with a_git_server(tmp_path / "git") as server, a_master(tmp_path / "master") as api:
@@ -41,7 +43,7 @@ async def test_a_push_runs_that_comes_before_the_first_fetch_succeeds(
         assert [run["git"]["commit"] for run in (await api.call("GET", "/api/v1/runs"))[1]["items"]] == [commit]
 
 
-async def test_a_mirror_does_not_fill_the_disk_and_the_push_runs_once_there_is_room(
+async def test_push_runs_once_there_is_disk_space_for_the_mirror(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with a_watched(tmp_path, disk_free_min=100_000) as watched:
@@ -59,7 +61,7 @@ async def test_a_mirror_does_not_fill_the_disk_and_the_push_runs_once_there_is_r
         assert [(plan.git.commit, plan.refusal) for plan in await watched.look()] == [(commit, "")]
 
 
-async def test_credentials_that_a_server_repeats_are_not_in_the_problem(tmp_path: Path) -> None:
+async def test_credentials_echoed_by_a_server_are_masked_in_errors(tmp_path: Path) -> None:
     async def refuse(request: web.BaseRequest) -> web.Response:
         return web.Response(status=500, text=f"cannot check {request.headers['Authorization']}, or open-sesame")
 
@@ -69,7 +71,7 @@ async def test_credentials_that_a_server_repeats_are_not_in_the_problem(tmp_path
             await MasterMirror(tmp_path / "mirror", remote, 10**6, 0).fetch("refs/heads/main")
 
 
-async def test_a_huge_message_is_cut_and_a_tag_of_a_huge_file_starts_nothing(tmp_path: Path) -> None:
+async def test_huge_message_is_truncated_and_huge_blob_tag_is_ignored(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched:
         (huge := tmp_path / "huge").write_bytes(b"x" * 9 * limits.MIB)
         watched.tree.git("commit", "-q", "--allow-empty", "-F", str(huge))
@@ -78,11 +80,11 @@ async def test_a_huge_message_is_cut_and_a_tag_of_a_huge_file_starts_nothing(tmp
         assert (plan.refusal, plan.git.message) == ("", "x" * limits.COMMIT_MESSAGE_CHARS_MAX)
 
 
-async def test_a_mirror_is_made_anew_whose_damage_no_fetch_notices(tmp_path: Path) -> None:
+async def test_mirror_with_damage_that_fetch_misses_is_recreated(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched:
         (pack,) = (tmp_path / "master/mirrors").rglob("*.pack")
         content = bytearray(pack.read_bytes())
-        content[-30] ^= 0xFF  # in the last object, which is the definition
+        content[-30] ^= 0xFF  # in the last object, which is the pipeline file
         pack.chmod(0o600)
         pack.write_bytes(content)
         commit = watched.tree.commit()
@@ -91,7 +93,7 @@ async def test_a_mirror_is_made_anew_whose_damage_no_fetch_notices(tmp_path: Pat
         assert [(plan.git.commit, plan.refusal) for plan in await watched.look()] == [(commit, "")]
 
 
-async def test_tags_of_known_commits_cost_no_fetch(tmp_path: Path) -> None:
+async def test_tags_of_known_commits_need_no_fetch(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched:
         for name in "abc":
             watched.tree.git("tag", name)
@@ -102,7 +104,7 @@ async def test_tags_of_known_commits_cost_no_fetch(tmp_path: Path) -> None:
         assert not [path for path in watched.server.requests if path == "/prices.git/git-upload-pack"]
 
 
-async def test_a_restore_runs_only_what_is_pushed_after_it_and_a_trial_asks_no_server(tmp_path: Path) -> None:
+async def test_restored_master_runs_only_pushes_made_after_the_restore(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as before:
         tree, server, forge = before.tree, before.server, before.forge
         await back_up(before.api, tmp_path / "backups")
@@ -135,7 +137,7 @@ async def test_a_restore_runs_only_what_is_pushed_after_it_and_a_trial_asks_no_s
             assert (await api.call("POST", f"/api/v1/runs/{lost}/retry"))[1]["state"] == "queued"
 
 
-async def test_a_head_that_cannot_be_read_after_a_restore_holds_up_no_other(tmp_path: Path) -> None:
+async def test_unreadable_ref_after_a_restore_does_not_block_others(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as before:
         await back_up(before.api, tmp_path / "backups")
         restore(tmp_path / "restored", tmp_path / "backups")
@@ -153,8 +155,8 @@ async def test_a_head_that_cannot_be_read_after_a_restore_holds_up_no_other(tmp_
             assert await after.rows("SELECT state FROM run") == [("queued",)]
 
 
-async def test_after_a_restore_a_skipped_file_gets_the_status_that_it_relies_on(tmp_path: Path) -> None:
-    """A run that the backup lacks may have left it pending."""
+async def test_skipped_file_gets_a_commit_status_after_a_restore(tmp_path: Path) -> None:
+    """A run that is missing from the backup may have left the commit status pending."""
     async with a_checked(tmp_path, a_file("{push: true, paths: [src]}")) as ci:
         before = ci.watched
         assert [await ci.push({"docs/a": version}) for version in "12"] == [["test"], []]

@@ -1,4 +1,6 @@
-"""A repository that has moved or is gone runs no old code, and `repo add` moves it with all that it has."""
+"""Moved or deleted repositories, against a real Git server: outdated code is never run, and `repo add` moves a
+repository with all its data.
+"""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -33,7 +35,7 @@ async def add(api: Api, url: str, **more: object) -> tuple[int, Any]:
     return await api.call("PUT", ROUTE, json={"url": url, "poll_s": 3600} | more)
 
 
-async def test_a_schedule_looks_before_it_runs_and_a_lost_repository_is_moved(api: Api, server: GitServer) -> None:
+async def test_schedule_of_a_moved_repository_fails_until_it_is_readded(api: Api, server: GitServer) -> None:
     newer = server.repository("old").commit()
     assert (await api.call("POST", f"{SCHEDULE}/run"))[1]["git"]["commit"] == newer
     assert (await api.call("GET", ROUTE))[1]["head"]["state"] == "succeeded"
@@ -52,7 +54,7 @@ async def test_a_schedule_looks_before_it_runs_and_a_lost_repository_is_moved(ap
     assert len((await api.call("GET", f"/api/v1/runs?event=push&commit={newest}"))[1]["items"]) == 1
 
 
-async def test_a_schedule_of_a_repository_that_is_gone_fails_at_its_time(api: Api, server: GitServer) -> None:
+async def test_scheduled_run_of_a_missing_repository_fails(api: Api, server: GitServer) -> None:
     server.repository("old").commit({".pistage/night.yaml": NIGHT.replace("0 3 1 1 *", "* * * * * *")})
     await add(api, f"{server.url}/old")
     (server.root / "old").rename(server.root / "gone")
@@ -63,14 +65,14 @@ async def test_a_schedule_of_a_repository_that_is_gone_fails_at_its_time(api: Ap
     assert "does not know it (404)" in (await until(failed, 60))[0]["reason"]
 
 
-async def test_a_repository_that_still_answers_moves_only_if_that_is_asked_for(api: Api, server: GitServer) -> None:
+async def test_moving_a_reachable_repository_requires_the_move_flag(api: Api, server: GitServer) -> None:
     server.repository("new").commit()
     status, said = await add(api, f"{server.url}/new")
     assert (status, "--move" in said["hint"]) == (409, True)
     assert (await add(api, f"{server.url}/new", move=True))[1]["moved_from"] == f"{server.url}/old"
 
 
-async def test_a_schedule_stays_paused_if_its_file_gets_the_other_ending(api: Api, server: GitServer) -> None:
+async def test_schedule_stays_paused_if_its_file_extension_changes(api: Api, server: GitServer) -> None:
     await api.call("POST", f"{SCHEDULE}/pause")
     before = (await api.call("GET", SCHEDULE))[1]
     for old, new in (("yaml", "yml"), ("yml", "yaml")):

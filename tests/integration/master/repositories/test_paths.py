@@ -1,4 +1,6 @@
-"""`paths` skips only what has passed with the same files and the same definition."""
+"""Path filters (`paths`), against a real Git server: a task is skipped only if it has already passed with the same
+files and the same definition.
+"""
 
 import shutil
 from pathlib import Path
@@ -20,7 +22,7 @@ DOCS = {"docs/a": "1"}
 GO = ".needs.api.outputs.go == 'yes'"
 
 
-async def test_a_task_is_skipped_once_it_has_passed_and_names_that_run(tmp_path: Path) -> None:
+async def test_skipped_task_refers_to_the_run_in_which_it_passed(tmp_path: Path) -> None:
     async with a_checked(tmp_path, PARTS) as ci:
         assert await ci.push(DOCS) == ["api", "web"]
         assert await ci.push({"api/a": "1", "web/notes.md": "1"}) == ["api"]
@@ -33,7 +35,7 @@ async def test_a_task_is_skipped_once_it_has_passed_and_names_that_run(tmp_path:
         assert await ci.push({"docs/a": "3"}) == ["web"]
 
 
-async def test_a_failure_is_not_skipped_by_a_new_message_by_documentation_or_by_another_part(tmp_path: Path) -> None:
+async def test_failed_task_is_not_skipped_after_unrelated_changes(tmp_path: Path) -> None:
     async with a_checked(tmp_path, PARTS) as ci:
         assert await ci.push({"api/a": "bad"}, fails=["api"]) == ["api", "web"]
         ci.watched.tree.git("commit", "--amend", "-m", "Reworded")
@@ -43,7 +45,7 @@ async def test_a_failure_is_not_skipped_by_a_new_message_by_documentation_or_by_
         assert ((await ci.status())[:7], (await ci.head())["state"]) == ("failure", "failed")
 
 
-async def test_what_was_not_tested_runs_with_the_next_push_and_so_does_a_revert(tmp_path: Path) -> None:
+async def test_untested_change_or_revert_runs_with_the_next_push(tmp_path: Path) -> None:
     async with a_checked(tmp_path, PARTS) as ci:
         await ci.push({"api/a": "1"})
         assert await ci.push({"api/a": "2"}, message="Later [skip ci]") == []
@@ -52,7 +54,7 @@ async def test_what_was_not_tested_runs_with_the_next_push_and_so_does_a_revert(
         assert await ci.push({"api/a": "1"}) == ["api"]
 
 
-async def test_a_change_of_a_task_or_of_what_it_uses_runs_that_task_alone(tmp_path: Path) -> None:
+async def test_changing_a_task_definition_reruns_only_that_task(tmp_path: Path) -> None:
     text = PARTS + "  site: {paths: [site], dep: ./lib/site.yaml}\n"
     async with a_checked(tmp_path, text) as ci:
         await ci.push({".pistage/lib/site.yaml": "run: make site"})
@@ -64,7 +66,7 @@ async def test_a_change_of_a_task_or_of_what_it_uses_runs_that_task_alone(tmp_pa
         assert await ci.push({FILE: text + "env: {A: b}\n"}) == ["api", "site", "web"]
 
 
-async def test_a_new_ref_begins_with_the_results_of_the_default_branch_and_keeps_them(tmp_path: Path) -> None:
+async def test_new_ref_inherits_the_results_of_the_default_branch(tmp_path: Path) -> None:
     async with a_checked(tmp_path, PARTS) as ci:
         tree = ci.watched.tree
         await ci.push({"api/a": "1"}, fails=["web"])
@@ -80,7 +82,7 @@ async def test_a_new_ref_begins_with_the_results_of_the_default_branch_and_keeps
         assert await ci.watched.rows("SELECT DISTINCT ref FROM task_result") == [("refs/heads/main",)]
 
 
-async def test_nothing_relies_on_a_run_that_has_not_ended_was_cancelled_or_had_a_shell(tmp_path: Path) -> None:
+async def test_unfinished_or_debugged_run_does_not_count_as_a_pass(tmp_path: Path) -> None:
     async with a_checked(tmp_path, PARTS) as ci:
         ci.watched.tree.commit({"api/a": "1"})
         await ci.watched.look()
@@ -89,7 +91,7 @@ async def test_nothing_relies_on_a_run_that_has_not_ended_was_cancelled_or_had_a
 
 
 @pytest.mark.parametrize("body", [{}, {"failed": True}])
-async def test_a_retry_is_the_last_run(tmp_path: Path, body: dict[str, bool]) -> None:
+async def test_successful_retry_counts_as_a_pass(tmp_path: Path, body: dict[str, bool]) -> None:
     async with a_checked(tmp_path, PARTS) as ci:
         await ci.push({"api/a": "1"}, fails=["api"])
         await ci.on_run("POST", 1, "/retry", **body)
@@ -106,7 +108,7 @@ async def test_a_task_that_fails_in_a_scheduled_run_is_not_skipped_afterwards(tm
         assert await ci.push(DOCS) == ["web"]
 
 
-async def test_the_paths_of_a_file_follow_the_same_rule(tmp_path: Path) -> None:
+async def test_file_level_paths_skip_only_a_pipeline_that_has_passed(tmp_path: Path) -> None:
     async with a_checked(tmp_path, OF_FILE + "  ship: {when: .git.branch == 'main', run: ship}\n") as ci:
         assert await ci.push({"src/a": "1"}, fails=["test"]) == ["ship", "test"]
         assert await ci.push(DOCS) == ["ship", "test"]
@@ -119,7 +121,7 @@ async def test_the_paths_of_a_file_follow_the_same_rule(tmp_path: Path) -> None:
         assert await ci.push({FILE: OF_FILE.replace("make", "make -k")}) == ["test"]
 
 
-async def test_a_submodule_may_have_changed_any_file_below_it(tmp_path: Path) -> None:
+async def test_submodule_update_matches_any_path_below_it(tmp_path: Path) -> None:
     text = PARTS.replace("[api]", "[vendor/lib/src]")
     async with a_checked(tmp_path, text) as ci:
         await ci.push(DOCS)
@@ -128,7 +130,7 @@ async def test_a_submodule_may_have_changed_any_file_below_it(tmp_path: Path) ->
         assert await ci.work() == ["api"]
 
 
-async def test_tasks_that_hand_on_files_run_together(tmp_path: Path) -> None:
+async def test_tasks_that_share_files_run_together(tmp_path: Path) -> None:
     text = PARTS.replace("make web}", "make web, artifacts: {out: out}}") + (
         "  pack: {paths: [pack], needs: [web], files: {in/: web.out}, run: pack}\n"
         "  build: {paths: [lib], volumes: ['out:/out'], run: build}\n"
@@ -141,7 +143,7 @@ async def test_tasks_that_hand_on_files_run_together(tmp_path: Path) -> None:
         assert await ci.push({"api/a": "1"}) == ["api"]
 
 
-async def test_the_default_of_an_output_does_not_hide_the_failure_of_its_reader(tmp_path: Path) -> None:
+async def test_output_default_does_not_hide_a_consumers_failure(tmp_path: Path) -> None:
     text = PARTS.replace("[api], ", "[api], outputs: {tag: {default: none}}, ")
     text += "  ship: {needs: [api], env: {TAG: '{{ .needs.api.outputs.tag }}'}, run: ship}\n"
     async with a_checked(tmp_path, text) as ci:
@@ -150,7 +152,7 @@ async def test_the_default_of_an_output_does_not_hide_the_failure_of_its_reader(
         assert await ci.push({"docs/a": "2"}) == ["ship"]
 
 
-async def test_a_task_runs_if_it_has_not_passed_with_what_its_source_makes_now(tmp_path: Path) -> None:
+async def test_task_runs_if_its_input_artifact_changed_since_it_passed(tmp_path: Path) -> None:
     text = PARTS.replace("make web}", "make web, artifacts: {out: out}}")
     text += "  e2e: {paths: [e2e], when: .git.message != 'quick', needs: [web], files: {in/: web.out}, run: e2e}\n"
     async with a_checked(tmp_path, text) as ci:
@@ -159,7 +161,7 @@ async def test_a_task_runs_if_it_has_not_passed_with_what_its_source_makes_now(t
         assert await ci.push({"docs/a": "2"}) == ["e2e", "web"]
 
 
-async def test_a_matrix_has_not_passed_if_a_job_that_may_fail_has_failed(tmp_path: Path) -> None:
+async def test_matrix_with_a_tolerated_failure_is_not_skipped(tmp_path: Path) -> None:
     text = PARTS + "  test: {paths: [api], matrix: {n: [1, 2]}, may_fail: true, run: test}\n"
     async with a_checked(tmp_path, text) as ci:
         await ci.push(DOCS, fails=["test:2"])
@@ -168,7 +170,7 @@ async def test_a_matrix_has_not_passed_if_a_job_that_may_fail_has_failed(tmp_pat
 
 
 @pytest.mark.parametrize(("of_web", "of_pack"), [("may_fail: true, ", ""), ("", "when: always, ")])
-async def test_a_pass_after_a_failed_supplier_does_not_count(tmp_path: Path, of_web: str, of_pack: str) -> None:
+async def test_pass_after_a_failed_producer_does_not_count(tmp_path: Path, of_web: str, of_pack: str) -> None:
     text = PARTS.replace("run: make web}", f"{of_web}run: make web, artifacts: {{out: out}}}}")
     text += f"  pack: {{paths: [pack], {of_pack}needs: [web], files: {{in/: web.out}}, run: pack}}\n"
     async with a_checked(tmp_path, text) as ci:
@@ -177,7 +179,7 @@ async def test_a_pass_after_a_failed_supplier_does_not_count(tmp_path: Path, of_
         assert await ci.push({"docs/a": "3"}) == []
 
 
-async def test_a_file_is_not_skipped_after_a_failed_deployment_that_may_fail(tmp_path: Path) -> None:
+async def test_file_is_not_skipped_after_a_tolerated_deployment_failure(tmp_path: Path) -> None:
     async with a_checked(tmp_path, OF_FILE + "  ship: {deploys: production, may_fail: true, run: ship}\n") as ci:
         await ci.push(DOCS, fails=["ship"])
         assert await ci.push({"docs/a": "2"}) == ["ship", "test"]
@@ -185,7 +187,7 @@ async def test_a_file_is_not_skipped_after_a_failed_deployment_that_may_fail(tmp
 
 
 @pytest.mark.parametrize("condition", ["", f"when: {GO}, "])
-async def test_a_task_runs_if_its_output_selects_the_producer_of_needed_files(tmp_path: Path, condition: str) -> None:
+async def test_task_runs_if_its_output_enables_a_needed_producer(tmp_path: Path, condition: str) -> None:
     text = PARTS.replace("[api], ", "[api], outputs: {go: {default: 'yes'}}, ") + (
         f"  build: {{needs: [api], when: {GO}, reuse: {{paths: [api]}}, artifacts: {{out: out}}, run: build}}\n"
         f"  ship: {{needs: [api, build], {condition}files: {{in/: build.out}}, run: ship}}\n"
@@ -195,7 +197,7 @@ async def test_a_task_runs_if_its_output_selects_the_producer_of_needed_files(tm
         assert await ci.push({"docs/a": "2"}) == (["build", "ship"] if condition else ["api", "build", "ship"])
 
 
-async def test_late_values_do_not_keep_a_task_from_being_skipped(tmp_path: Path) -> None:
+async def test_runtime_expressions_do_not_prevent_skipping(tmp_path: Path) -> None:
     text = PARTS.replace("[api], ", "[api], outputs: {go: {default: 'no'}}, ") + (
         "  image: {paths: [api], matrix: {os: [a]}, env: {T: '{{ .git.commit }}-{{ .matrix.os }}'}, run: build}\n"
         "  ship: {paths: [api], needs: [api], when: .needs.api.outputs.go == 'yes', run: ship}\n"
@@ -215,7 +217,7 @@ async def test_the_retry_of_an_older_run_does_not_hide_a_later_failure(tmp_path:
         assert await ci.push(DOCS) == ["api"]
 
 
-async def test_a_push_does_not_skip_what_has_failed_in_its_pull_request(tmp_path: Path) -> None:
+async def test_push_does_not_skip_a_task_that_failed_in_its_pull_request(tmp_path: Path) -> None:
     async with a_checked(tmp_path, OF_FILE.replace(", paths: [src]", "").replace("{run", "{paths: [src], run")) as ci:
         ci.watched.tree.git("switch", "-c", "topic")
         await ci.push({"src/a": "1"})

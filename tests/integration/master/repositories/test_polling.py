@@ -1,4 +1,6 @@
-"""The leader compares the heads of a repository, and makes the runs of those that have moved."""
+"""Repository polling, against a real Git server and a fake Git provider: the leader compares refs and creates runs for
+those that have moved.
+"""
 
 import asyncio
 import os
@@ -33,7 +35,7 @@ async def names_of_runs(api: Api) -> list[str]:
     return [run["name"] for run in (await api.call("GET", "/api/v1/runs"))[1]["items"]]
 
 
-async def test_each_event_runs_once_with_its_facts_and_a_deleted_branch_starts_nothing(tmp_path: Path) -> None:
+async def test_each_push_or_tag_runs_once_with_its_git_context(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched:
         tree = watched.tree
         commit = tree.commit({".pistage/lib/part.yaml": a_file(), ".pistage/notes.txt": "x"}, HOSTILE)
@@ -58,7 +60,7 @@ async def test_each_event_runs_once_with_its_facts_and_a_deleted_branch_starts_n
         }
 
 
-async def test_a_push_to_a_branch_with_a_pull_request_makes_one_run_of_each_file(tmp_path: Path) -> None:
+async def test_push_to_a_pull_request_branch_runs_each_file_once(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched:
         tree, forge = watched.tree, watched.forge
         tree.git("switch", "-c", "topic")
@@ -67,7 +69,7 @@ async def test_a_push_to_a_branch_with_a_pull_request_makes_one_run_of_each_file
         assert ".pistage/review.yaml: " in await watched.last_reason()
         forge.open(7, "topic", first)
         assert [(plan.git.event, plan.git.branch) for plan in await watched.look()] == [(GitEvent.PULL_REQUEST, "")] * 2
-        second = tree.commit()  # the forge's API is late
+        second = tree.commit()  # the provider's API lags behind
         made = [(plan.git.event, plan.git.commit, plan.git.pull_request.number) for plan in await watched.look()]
         assert made == [(GitEvent.PUSH, second, 7), (GitEvent.PULL_REQUEST, second, 7)]
         forge.open(7, "topic", second)
@@ -82,7 +84,7 @@ async def test_a_push_to_a_branch_with_a_pull_request_makes_one_run_of_each_file
         assert len(await watched.look()) == 2
 
 
-async def test_a_fork_is_untrusted_has_no_branch_and_holds_up_no_push(tmp_path: Path) -> None:
+async def test_fork_pull_request_is_untrusted_and_does_not_block_pushes(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched:
         tree, forge = watched.tree, watched.forge
         tree.git("switch", "--detach")
@@ -104,7 +106,7 @@ async def test_a_fork_is_untrusted_has_no_branch_and_holds_up_no_push(tmp_path: 
         assert "ignores" in await watched.last_reason()
 
 
-async def test_what_cannot_be_read_or_is_beyond_a_limit_is_a_failed_run_and_a_red_status(tmp_path: Path) -> None:
+async def test_unreadable_or_oversized_commit_gets_a_failure_status(tmp_path: Path) -> None:
     async with a_watched(tmp_path, repository_max=200_000) as watched:
         tree, start = watched.tree, watched.tree.git("rev-parse", "HEAD")
 
@@ -130,7 +132,7 @@ async def test_what_cannot_be_read_or_is_beyond_a_limit_is_a_failed_run_and_a_re
         assert (await watched.look())[-1].refusal == ""
 
 
-async def test_a_branch_has_failed_for_as_long_as_its_commit_cannot_be_read(tmp_path: Path) -> None:
+async def test_branch_is_failed_while_its_commit_is_unreadable(tmp_path: Path) -> None:
     async with a_watched(tmp_path, "on: push\nwhen: false\nimage: alpine\nrun: x") as watched:
 
         async def state_after(files: dict[str, str | None]) -> str:
@@ -154,7 +156,7 @@ async def test_too_many_events_in_a_minute_are_refused(tmp_path: Path, monkeypat
         assert [plan.refusal for plan in await watched.look()] == [""]
 
 
-async def test_a_damaged_mirror_is_made_anew(tmp_path: Path) -> None:
+async def test_damaged_mirror_is_recreated(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched:
         mirror = tmp_path / "master/mirrors" / watched.id
         for damage in ((mirror / "HEAD").unlink, lambda: [one.unlink() for one in mirror.rglob("*.pack")]):
@@ -165,14 +167,14 @@ async def test_a_damaged_mirror_is_made_anew(tmp_path: Path) -> None:
         await until(lambda: not mirror.exists(), 60)
 
 
-async def test_a_delivery_that_moves_nothing_says_so(tmp_path: Path) -> None:
+async def test_delivery_without_ref_changes_is_recorded_with_a_reason(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched:
         watched.api.master.context.watcher.wake(watched.id, "delivery 1")
         ((cause, reason),) = await until(lambda: watched.rows("SELECT cause, reason FROM repository_event"), 60)
         assert (cause, "has changed" in reason) == ("delivery 1", True)
 
 
-async def test_a_poll_finds_a_push_beside_a_silent_server_and_a_start_finds_one_of_the_outage(tmp_path: Path) -> None:
+async def test_polling_survives_hung_servers_and_master_downtime(tmp_path: Path) -> None:
     held: list[asyncio.StreamWriter] = []
     silent = await asyncio.start_server(lambda _, writer: held.append(writer), "127.0.0.1", 0)
     async with silent, a_git_server(tmp_path / "git") as server:
@@ -193,7 +195,7 @@ async def test_a_poll_finds_a_push_beside_a_silent_server_and_a_start_finds_one_
             writer.close()
 
 
-async def test_a_head_moves_only_from_where_it_is(tmp_path: Path) -> None:
+async def test_ref_move_with_a_stale_fence_or_commit_is_rejected(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched:
         ((fence, before),) = await watched.rows("SELECT fence, commit_id FROM repository, head")
         move = c.HeadMove(ref="refs/heads/main", before=before, after="b" * 40)

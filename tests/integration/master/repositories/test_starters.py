@@ -1,4 +1,6 @@
-"""Whoever caused a run is no second person for it, however and whenever the masters learn of that."""
+"""Two-person approval, with a fake GitHub or GitLab: a user who caused a run cannot approve it, regardless of how and
+when the masters learn who that was.
+"""
 
 import asyncio
 from dataclasses import replace
@@ -43,7 +45,10 @@ async def answers(run_id: str, *asked: Api) -> list[int]:
 
 
 async def untold(ci: Deploys, by: str) -> tuple[str, Moved]:
-    """The run of a push that no delivery and no history tells of, and that push."""
+    """Push a commit that appears in no webhook delivery and not in the provider's push history.
+
+    Return the run's ID and the push.
+    """
     ci.forge.delivers = False
     commit = await ci.push(by=by)
     moved, ci.forge.delivers = ci.forge.repositories[PATH].history.pop(), True
@@ -51,9 +56,7 @@ async def untold(ci: Deploys, by: str) -> tuple[str, Moved]:
 
 
 @pytest.mark.parametrize("kind", [FakeGitHub, FakeGitHubForApp, FakeGitLab])
-async def test_a_poll_finds_all_who_pushed_and_no_pusher_of_another_branch(
-    tmp_path: Path, kind: type[FakeForge]
-) -> None:
+async def test_poll_finds_all_pushers_of_the_branch_and_no_others(tmp_path: Path, kind: type[FakeForge]) -> None:
     async with some_deploys(tmp_path, kind, GATED, is_polled=True) as ci:
         ada, bob, cy, _ = await people(ci.api)
         await ci.push(by="ada")
@@ -65,7 +68,7 @@ async def test_a_poll_finds_all_who_pushed_and_no_pusher_of_another_branch(
         assert await answers((await ci.run_of(await ci.push(by="cy")))["id"], cy, ada) == [403, 200]
 
 
-async def test_who_pushed_a_commit_without_a_run_starts_the_next_one_and_its_retry(tmp_path: Path) -> None:
+async def test_pusher_of_a_commit_without_a_run_cannot_approve_the_next(tmp_path: Path) -> None:
     async with some_deploys(tmp_path, text=GATED) as ci:
         ada, bob, cy, dan = await people(ci.api)
         await ci.push(by="ada", files={FILE: GATED.replace("on: push", "on: tag")})
@@ -78,7 +81,7 @@ async def test_who_pushed_a_commit_without_a_run_starts_the_next_one_and_its_ret
 
 
 @pytest.mark.parametrize(("merger", "for_author"), [("bob", 200), ("ada", 403), ("stranger", 403), ("robot", 403)])
-async def test_the_author_of_a_pull_request_is_a_starter_unless_another_person_merged_it(
+async def test_pull_request_author_can_approve_only_if_another_user_merged(
     tmp_path: Path, merger: str, for_author: int
 ) -> None:
     async def merged(request: web.Request) -> web.Response | None:
@@ -97,7 +100,7 @@ async def test_the_author_of_a_pull_request_is_a_starter_unless_another_person_m
         assert (await decide(cy, run["id"]))[0] == (200 if for_author == 403 else 409)
 
 
-async def test_an_author_stays_an_approver_if_the_merge_is_told_before_its_push(tmp_path: Path) -> None:
+async def test_author_can_approve_if_the_merge_is_reported_before_its_push(tmp_path: Path) -> None:
     async with some_deploys(tmp_path, text=GATED) as ci:
         ada, bob, _, _ = await people(ci.api)
         run_id, moved = await untold(ci, "bob")
@@ -112,7 +115,7 @@ async def test_an_author_stays_an_approver_if_the_merge_is_told_before_its_push(
         assert await answers(run_id, bob, ada) == [403, 200]
 
 
-async def test_the_run_of_a_pull_request_is_of_its_author_and_of_who_pushed_to_it(tmp_path: Path) -> None:
+async def test_author_and_pushers_cannot_approve_a_pull_request_run(tmp_path: Path) -> None:
     async with some_deploys(tmp_path, text=GATED.replace("on: push", "on: pull_request")) as ci:
         ada, bob, cy, _ = await people(ci.api)
         await ci.run_of((await ci.forge.open_pull_request(PATH, "topic"))[1])
@@ -121,7 +124,7 @@ async def test_the_run_of_a_pull_request_is_of_its_author_and_of_who_pushed_to_i
         assert await answers(run["id"], ada, bob, cy) == [403, 403, 200]
 
 
-async def test_a_delivery_tells_who_opened_and_who_merged_what_a_merge_queue_pushes(tmp_path: Path) -> None:
+async def test_author_and_merger_cannot_approve_a_merge_queue_push(tmp_path: Path) -> None:
     async with some_deploys(tmp_path, text=GATED) as ci:
         ada, bob, cy, _ = await people(ci.api)
         run = await ci.run_of(commit := await ci.push(by="github-merge-queue[bot]"))
@@ -134,7 +137,7 @@ async def test_a_delivery_tells_who_opened_and_who_merged_what_a_merge_queue_pus
         assert await answers(run["id"], ada, bob, cy) == [403, 403, 200]
 
 
-async def test_the_author_of_a_pull_request_that_is_older_than_the_first_look_is_known(tmp_path: Path) -> None:
+async def test_author_of_a_preexisting_pull_request_is_known(tmp_path: Path) -> None:
     async with some_deploys(tmp_path, text=GATED.replace("on: push", "on: pull_request")) as ci:
         ada, *_ = await people(ci.api)
         await ci.api.call("DELETE", route_of(PATH))
@@ -149,7 +152,7 @@ async def test_the_author_of_a_pull_request_that_is_older_than_the_first_look_is
         assert (await waiting(ada, (await ci.run_of(pushed.after))["id"]))["unknown_starter"] == ""
 
 
-async def test_the_name_of_a_user_with_another_account_does_not_make_a_pusher_known(tmp_path: Path) -> None:
+async def test_matching_login_with_another_account_id_is_an_unknown_pusher(tmp_path: Path) -> None:
     async with some_deploys(tmp_path, text=GATED) as ci:
         ada, bob, *_ = await people(ci.api)
         await propose(ci.api, c.LinkAccount(user="bob", provider=ci.forge.url, account_id="7", login="bob"))
@@ -160,7 +163,7 @@ async def test_the_name_of_a_user_with_another_account_does_not_make_a_pusher_kn
         assert (await waiting(ada, (await ci.run_of(await ci.push(by="bob")))["id"]))["unknown_starter"] == ""
 
 
-async def test_no_approval_comes_before_a_late_delivery(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_approval_waits_for_a_delayed_delivery(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 3_600_000)
     async with some_deploys(tmp_path, text=GATED) as ci:
         ada, bob, *_ = await people(ci.api)
@@ -177,7 +180,7 @@ async def test_no_approval_comes_before_a_late_delivery(tmp_path: Path, monkeypa
         assert await answers(run_id, bob) == [200]
 
 
-async def test_an_unknown_starter_is_audited_and_gets_no_secret_once_known(
+async def test_secret_is_denied_if_the_approver_turns_out_to_be_the_pusher(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 0)
@@ -193,7 +196,7 @@ async def test_an_unknown_starter_is_audited_and_gets_no_secret_once_known(
         assert "excluding users who started the run, and ada gave it" in await ci.given()
 
 
-async def test_an_account_of_no_user_takes_two_approvers_in_a_strict_project_until_it_is_linked(tmp_path: Path) -> None:
+async def test_unlinked_pusher_requires_two_approvers_in_a_strict_project(tmp_path: Path) -> None:
     async with some_deploys(tmp_path, text=GATED) as ci:
         ada, bob, *_ = await people(ci.api)
         await propose(ci.api, c.PutProject(name="default", is_strict=True, owner="cluster"))
@@ -210,7 +213,7 @@ async def test_an_account_of_no_user_takes_two_approvers_in_a_strict_project_unt
         assert (await answers(run_id, ada, bob), await ci.given()) == ([403, 200], VALUE)
 
 
-async def test_a_renamed_user_is_still_the_pusher_and_still_one_approver(tmp_path: Path) -> None:
+async def test_renamed_user_keeps_their_identity_as_pusher_and_approver(tmp_path: Path) -> None:
     async with some_deploys(tmp_path, text=GATED) as ci:
         ada, bob, *_ = await people(ci.api)
         await propose(ci.api, c.PutProject(name="default", is_strict=True, owner="cluster"))
@@ -224,7 +227,7 @@ async def test_a_renamed_user_is_still_the_pusher_and_still_one_approver(tmp_pat
         assert await answers(run_id, ada, bob) == [403, 200]
 
 
-async def test_what_is_known_of_a_commit_does_not_tell_who_brought_it_back(tmp_path: Path) -> None:
+async def test_pusher_is_unknown_when_a_branch_returns_to_a_known_commit(tmp_path: Path) -> None:
     async with some_deploys(tmp_path, text=GATED) as ci:
         ada, *_ = await people(ci.api)
         first = await ci.run_of(commit := await ci.push(by="bob"))
@@ -234,7 +237,7 @@ async def test_what_is_known_of_a_commit_does_not_tell_who_brought_it_back(tmp_p
         assert [bool((await waiting(ada, run["id"]))["unknown_starter"]) for run in (first, again)] == [False, True]
 
 
-async def test_a_schedule_in_a_file_is_of_who_pushed_it_who_pushed_last_and_who_ran_it(tmp_path: Path) -> None:
+async def test_pushers_and_starter_cannot_approve_a_file_schedule_run(tmp_path: Path) -> None:
     async with some_deploys(tmp_path, text=GATED) as ci:
         ada, bob, cy, dan = await people(ci.api)
         await ci.run_of(await ci.push(by="ada", files={".pistage/night.yaml": NIGHT}))
@@ -244,7 +247,7 @@ async def test_a_schedule_in_a_file_is_of_who_pushed_it_who_pushed_last_and_who_
         assert await answers(run["id"], ada, bob, cy, dan) == [403, 403, 403, 200]
 
 
-async def test_who_set_up_a_schedule_has_started_what_another_runs_by_hand(tmp_path: Path) -> None:
+async def test_schedule_creator_cannot_approve_its_manual_run(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         ada, bob, cy, _ = await people(api)
         text = "name: Night\nimage: busybox\nrun: x\napprove: true\nschedule: '0 3 1 1 *'\n"
@@ -253,7 +256,7 @@ async def test_who_set_up_a_schedule_has_started_what_another_runs_by_hand(tmp_p
         assert await answers(run["id"], ada, bob, cy) == [403, 403, 200]
 
 
-async def test_a_run_after_another_learns_who_pushed_even_later(tmp_path: Path) -> None:
+async def test_downstream_run_learns_of_a_pusher_that_is_reported_later(tmp_path: Path) -> None:
     async def later() -> Any:
         return (await ci.api.call("GET", "/api/v1/runs?name=Later"))[1]["items"]
 

@@ -1,4 +1,4 @@
-"""A state machine for each test."""
+"""A fixture that gives each test its own in-memory state machine."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""Every command, column and field is either a setting that the audit trail shows, or is known to be none."""
+"""Tests of the setting changes that the audit log shows: every command, column and field must be classified."""
 
 from dataclasses import fields
 from typing import get_args
@@ -15,7 +15,7 @@ from pistage.core.trigger_settings import AfterRule, Webhook
 from tests.support.core.machine.cluster import Cluster
 
 ADVICE = "if it decides who gets what, add it to pistage/core/machine/audited_settings.py; else list it in this test"
-#: They change no setting, or the row of their request says all, or no request proposes them.
+#: Commands that change no setting, are fully described by their request's audit row, or come from no request.
 OTHER_COMMANDS = """
     FoundCluster RegisterMaster RaiseVersion TurnBack ConfirmRestore RecordAudit ForgetAudit RevokeClusterToken
     RefreshTokens LogIn MakeLoginLink UseLoginLink RefreshLogins LogOut SetPassword LapseGroups
@@ -37,7 +37,7 @@ OTHER_TABLES = """
     scheduled_commit fire webhook_delivery head repository_event commit_status task_result after_pipeline after_due
     push delivery removed_run archived last_result
 """
-#: What may hold a credential. It must never be shown.
+#: Columns and fields that may hold a credential and must never be shown.
 SECRET = {
     "user": "password request_key",
     "token": "digest",
@@ -50,7 +50,7 @@ SECRET = {
     "agent_invitation": "digest token maker",
     "agent_credential": "digest invitation",
 }
-#: What names a row, records its past, or decides nothing about rights.
+#: Columns that identify a row, record its history, or do not affect permissions.
 IN_ANY_TABLE = "project name at created_at fence"
 OTHER = {
     "user": "owner groups_at",
@@ -93,7 +93,7 @@ def test_each_command_is_classified() -> None:
     assert every - {kind.__name__ for kind in ROWS_OF} == set(OTHER_COMMANDS.split()), ADVICE
 
 
-def test_each_table_column_and_field_is_classified_and_no_credential_is_shown(cluster: Cluster) -> None:
+def test_each_column_is_classified_and_no_credential_is_shown(cluster: Cluster) -> None:
     tables = {name for (name,) in cluster.db.execute("SELECT name FROM sqlite_master WHERE type = 'table'")}
     assert tables - SHOWN.keys() == set(OTHER_TABLES.split()), ADVICE
     assert {rows.split()[0] for every in ROWS_OF.values() for rows in every} == SHOWN.keys()
@@ -120,13 +120,13 @@ def test_only_changes_are_shown_and_each_is_printable() -> None:
     }
 
 
-def test_a_request_of_two_commands_shows_the_first_value_and_the_last() -> None:
+def test_merged_changes_show_the_first_and_the_last_value() -> None:
     first = {"before.poll_s": 5, "after.poll_s": 10, "after.url": "new"}
     second = {"before.poll_s": 10, "after.poll_s": 30, "before.url": "new", "after.url": "newer"}
     assert merged(first, second) == {"before.poll_s": 5, "after.poll_s": 30, "after.url": "newer"}
 
 
-def test_a_damaged_row_has_no_settings_and_stops_no_master(cluster: Cluster) -> None:
+def test_damaged_row_does_not_break_reading_settings(cluster: Cluster) -> None:
     cluster.db.execute("INSERT INTO receiver (project, name, owner, at, spec) VALUES ('default', 'x', 'ada', 0, '{')")
     found = settings_of(cluster.db, c.DeleteReceiver(project="default", name="x"))
     assert dict(changes_between(found, {})) == {"before.owner": "ada"}

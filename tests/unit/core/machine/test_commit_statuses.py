@@ -1,4 +1,7 @@
-"""Masters of release 0.3.0 apply the same log during an upgrade, so statuses keep their rule until all are upgraded."""
+"""Tests of commit statuses in the state machine during a rolling upgrade.
+
+Masters of release 0.3.0 apply the same log, so the old rules stay in force until all masters are upgraded.
+"""
 
 from dataclasses import replace
 
@@ -34,7 +37,7 @@ def claims_after(cluster: Cluster, *branches: str) -> list[str]:
     ]
 
 
-def test_a_status_has_one_run_until_the_cluster_is_upgraded_and_then_one_for_each_ref() -> None:
+def test_status_is_tracked_per_ref_only_after_the_upgrade() -> None:
     cluster = a_cluster()
     assert claims_after(cluster, "x", "y") == ["y"]
     assert claims_after(cluster, "main", "x") == ["main"]
@@ -44,14 +47,14 @@ def test_a_status_has_one_run_until_the_cluster_is_upgraded_and_then_one_for_eac
     assert claims_after(cluster, "x", "y", "x") == ["main", "x", "y"]
 
 
-def test_the_later_of_two_repositories_at_one_address_gets_its_scope_with_the_upgrade() -> None:
+def test_upgrade_scopes_the_second_repository_at_the_same_url() -> None:
     cluster, scopes = a_cluster(), "SELECT status_scope FROM repository ORDER BY id"
     assert cluster.db.execute(scopes).fetchall() == [("",), ("",)]
     cluster.apply(c.RaiseVersion(command_version=5))
     assert cluster.db.execute(scopes).fetchall() == [("",), ("default",)]
 
 
-def test_what_masters_of_version_4_would_ignore_waits_for_version_5() -> None:
+def test_fields_unknown_to_version_4_require_version_5() -> None:
     def move(plan: object = PLAN, **more: object) -> c.MoveHeads:
         run = c.FileRun(run_id="r", plan=plan, source="")
         one = c.HeadMove(ref="refs/heads/x", before="", after=GIT.commit, runs=(run,), **more)
@@ -70,7 +73,7 @@ def test_what_masters_of_version_4_would_ignore_waits_for_version_5() -> None:
     assert ({*map(versions.version_of, old)}, {*map(versions.version_of, new)}) == ({4}, {5})
 
 
-def test_repositories_keep_their_scopes_in_whichever_order_they_are_moved() -> None:
+def test_repositories_keep_their_scopes_when_moved_in_any_order() -> None:
     cluster, there = a_cluster(), Repository(url="http://git/shop/new.git", forge="git", path="shop/new")
     cluster.apply(c.RaiseVersion(command_version=5))
     for name in "ba":

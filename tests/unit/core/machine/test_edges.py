@@ -1,4 +1,4 @@
-"""The state machine: unknown, repeated and outdated commands, and what masters report about themselves."""
+"""Tests of state machine edge cases: unknown, repeated and outdated commands, master records and command versions."""
 
 from dataclasses import dataclass, replace
 from typing import Any, cast
@@ -43,7 +43,7 @@ def tables(cluster: Cluster) -> list[str]:
     ],
     ids=lambda value: getattr(value, "kind", ""),
 )
-def test_commands_about_unknown_objects_are_refused_and_change_nothing(command: c.Command, code: Code) -> None:
+def test_command_for_an_unknown_object_is_rejected_without_effect(command: c.Command, code: Code) -> None:
     cluster = Cluster()
     cluster.register()
     cluster.submit()
@@ -102,7 +102,7 @@ def test_a_second_result_with_another_outcome_is_ignored() -> None:
     assert tables(cluster) == before
 
 
-def test_reports_of_lost_attempts_are_refused_before_their_task_is_reassigned() -> None:
+def test_report_of_a_lost_attempt_is_rejected() -> None:
     cluster = Cluster()
     cluster.register()
     cluster.submit(a_plan(a_task()))
@@ -113,7 +113,7 @@ def test_reports_of_lost_attempts_are_refused_before_their_task_is_reassigned() 
     assert cluster.run()[0] == State.LOST
 
 
-def test_addresses_of_masters_are_kept_until_they_leave_the_membership() -> None:
+def test_master_record_is_deleted_when_it_leaves_the_membership() -> None:
     cluster = Cluster()
     for node_id, version in (("m1", 1), ("m2", 2), ("m1", 2)):
         cluster.apply(

@@ -1,4 +1,4 @@
-"""The state machine: the effect of each command on the tables, and refusals."""
+"""Tests of the state machine's basic commands: their effects on the tables, and when they are rejected."""
 
 import json
 
@@ -14,7 +14,7 @@ from tests.support.core.machine.cluster import DONE, FAILED, Cluster
 from tests.support.core.plans import a_plan, a_task, retrying
 
 
-def test_a_run_goes_from_queued_to_succeeded_and_records_its_history(cluster: Cluster) -> None:
+def test_successful_run_records_its_history(cluster: Cluster) -> None:
     cluster.register()
     cluster.submit()
     assert cluster.run() == ("queued", "")
@@ -46,7 +46,7 @@ def test_runs_of_one_pipeline_are_numbered(cluster: Cluster) -> None:
     assert (numbers, other) == ([1, 2, 3], 1)
 
 
-def test_a_repeated_request_returns_the_run_that_it_made(cluster: Cluster) -> None:
+def test_repeated_request_returns_the_original_run(cluster: Cluster) -> None:
     cluster.submit(request_key="k", request_sha256="s")
     again = cluster.submit(run_id="r2", request_key="k", request_sha256="s")
     assert again.value == {"run_id": "r1", "number": 1, "is_new": False}
@@ -55,7 +55,7 @@ def test_a_repeated_request_returns_the_run_that_it_made(cluster: Cluster) -> No
     assert cluster.db.execute("SELECT COUNT(*) FROM run").fetchone() == (1,)
 
 
-def test_a_request_key_expires_by_the_time_of_the_log(cluster: Cluster) -> None:
+def test_request_key_expires_by_raft_log_time(cluster: Cluster) -> None:
     cluster.submit(request_key="k", request_sha256="s")
     cluster.now += 24 * 3_600_000 + 1
     assert cluster.submit(run_id="r2", request_key="k", request_sha256="t").value["is_new"] is True
@@ -99,7 +99,7 @@ def test_a_task_with_when_failure_is_skipped_after_success(cluster: Cluster) -> 
     assert cluster.run()[0] == "succeeded"
 
 
-def test_no_task_waits_for_one_that_the_plan_skips(cluster: Cluster) -> None:
+def test_task_does_not_wait_for_a_task_that_the_plan_skips(cluster: Cluster) -> None:
     cluster.submit(a_plan(a_task("a", skip_reason="before the start node"), a_task("b", needs=("a",))))
     assert cluster.states() == {"a": "skipped", "b": "queued"}
 
@@ -135,7 +135,7 @@ def test_each_class_of_failure_has_a_limit_of_its_own(cluster: Cluster) -> None:
     assert cluster.run()[0] == "lost"
 
 
-def test_a_report_with_a_stale_fence_is_refused_and_a_repeated_one_is_not(cluster: Cluster) -> None:
+def test_stale_fence_is_rejected_but_a_repeated_report_is_not(cluster: Cluster) -> None:
     cluster.register()
     cluster.submit()
     fence = int(str(cluster.assign().value["fence"]))
@@ -147,7 +147,7 @@ def test_a_report_with_a_stale_fence_is_refused_and_a_repeated_one_is_not(cluste
     assert cluster.finish("nobody", 1).value == {"refused": ["nobody"]}
 
 
-def test_a_cancel_ends_waiting_tasks_and_asks_agents_to_stop_running_ones(cluster: Cluster) -> None:
+def test_cancel_ends_waiting_tasks_and_stops_running_ones(cluster: Cluster) -> None:
     cluster.register()
     cluster.submit(a_plan(a_task("a"), a_task("b"), a_task("c", needs=("a",))))
     fence = int(str(cluster.assign("a").value["fence"]))
@@ -233,7 +233,7 @@ def test_a_refused_command_changes_nothing(cluster: Cluster) -> None:
     assert [line for line in after if '"meta"' not in line] == [line for line in before if '"meta"' not in line]
 
 
-def test_finished_steps_keep_their_result_and_others_end_with_the_attempt(cluster: Cluster) -> None:
+def test_unfinished_steps_end_with_their_attempt(cluster: Cluster) -> None:
     cluster.register()
     cluster.submit()
     fence = int(str(cluster.assign().value["fence"]))
@@ -284,7 +284,7 @@ def test_the_same_commands_give_the_same_tables() -> None:
     assert history() == history()
 
 
-def test_one_command_can_record_an_event_for_each_of_thousands_of_tasks(cluster: Cluster) -> None:
+def test_one_command_can_record_100000_events(cluster: Cluster) -> None:
     turn = Transaction(cluster.db, 7, 1)
     for _ in range(100_000):
         turn.record("r1", "task_finished")

@@ -1,4 +1,4 @@
-"""The state machine: notices about the end of runs, their tries and limits."""
+"""Tests of notifications about finished runs in the state machine: creation, delivery attempts and limits."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -35,7 +35,7 @@ class State:
         self.apply(c.PutReceiver(at=self.index, project="default", owner="o", name=name, receiver=receiver))
 
     def run(self, run_id: str, *notify: Notify, name: str = "night") -> Outcome:
-        """A run that is cancelled at once."""
+        """Submit a run and cancel it immediately."""
         plan = replace(a_plan(name=name), notify=notify)
         self.apply(c.SubmitRun(at=self.index, run_id=run_id, project="default", owner="o", plan=plan, source=""))
         return self.apply(c.CancelRun(at=self.index + 1_000, run_id=run_id, owner="o", reason="enough"))
@@ -56,7 +56,7 @@ def state() -> Iterator[State]:
     made.db.close()
 
 
-def test_the_command_that_ends_a_run_creates_its_notices(state: State) -> None:
+def test_finishing_a_run_creates_its_notifications(state: State) -> None:
     state.put("all", on=(End.CANCELLED,))
     state.put("others", on=tuple(End), pipelines=("day",))
     state.put("failures")
@@ -67,7 +67,7 @@ def test_the_command_that_ends_a_run_creates_its_notices(state: State) -> None:
     assert state.rows("r", "tries, due_at - created_at, ended_at") == [(0, 0, None)] * 3
 
 
-def test_a_receiver_that_a_definition_also_names_gets_one_notice(state: State) -> None:
+def test_channel_also_named_by_the_pipeline_gets_one_notification(state: State) -> None:
     state.put("ops", on=tuple(End))
     state.run("r", Notify(to="ops", on=(End.CANCELLED,), body="x"))
     state.run("s", Notify(to="ops", on=(End.FAILED,)))
@@ -75,7 +75,7 @@ def test_a_receiver_that_a_definition_also_names_gets_one_notice(state: State) -
     assert state.rows("s") == [("ops", None, "waiting", "")]
 
 
-def test_a_run_that_ends_at_submission_or_retry_also_creates_notices(state: State) -> None:
+def test_run_that_finishes_immediately_also_notifies(state: State) -> None:
     state.put("ops", on=(End.SUCCEEDED,))
     plan = a_plan()
     done = replace(plan, tasks=tuple(replace(task, skip_reason="it is done") for task in plan.tasks))
@@ -84,17 +84,17 @@ def test_a_run_that_ends_at_submission_or_retry_also_creates_notices(state: Stat
     assert [state.rows(run_id, "receiver, state") for run_id in "rs"] == [[("ops", "waiting")]] * 2
 
 
-def test_without_receivers_there_are_no_notices(state: State) -> None:
+def test_no_notifications_without_channels(state: State) -> None:
     assert state.run("r").deliveries == ()
     assert state.rows("r") == []
 
 
-def test_a_notice_for_a_missing_receiver_is_given_up_with_a_reason(state: State) -> None:
+def test_notification_for_a_missing_channel_is_given_up(state: State) -> None:
     state.run("r", Notify(to="nobody", on=(End.CANCELLED,)))
     assert state.rows("r") == [("nobody", 0, "given_up", "there is no receiver 'nobody'")]
 
 
-def test_tries_of_a_notice_are_recorded_once_and_in_order(state: State) -> None:
+def test_delivery_attempts_are_recorded_once_and_in_order(state: State) -> None:
     state.put("ops", on=tuple(End))
     state.run("r")
     state.record("r", 1, NoticeState.WAITING, due_at=5_000, status=500, reason="x" * 9_999)
@@ -110,13 +110,13 @@ def test_tries_of_a_notice_are_recorded_once_and_in_order(state: State) -> None:
         state.record("r", 3, NoticeState.WAITING, due_at=9)
 
 
-def test_a_waiting_notice_without_a_due_time_cannot_be_proposed() -> None:
+def test_due_time_is_required_exactly_for_waiting_notifications() -> None:
     for verdict, due_at in ((NoticeState.WAITING, None), (NoticeState.DELIVERED, 5), (NoticeState.GIVEN_UP, 5)):
         with pytest.raises(ValueError, match="due"):
             c.RecordTry(at=1, run_id="r", position=1, number=1, verdict=verdict, due_at=due_at)
 
 
-def test_removing_a_receiver_gives_up_only_its_own_notices(state: State) -> None:
+def test_removing_a_channel_gives_up_only_its_notifications(state: State) -> None:
     state.put("ops", on=tuple(End))
     state.put("chat", on=tuple(End))
     state.run("r")
@@ -133,7 +133,9 @@ def test_removing_a_receiver_gives_up_only_its_own_notices(state: State) -> None
         state.apply(c.DeleteReceiver(at=9, project="default", name="ops"))
 
 
-def test_the_oldest_of_too_many_waiting_notices_are_given_up(state: State, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_waiting_notifications_are_given_up_over_the_limit(
+    state: State, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(limits, "NOTICES_WAITING_MAX", 3)
     state.put("ops", on=tuple(End))
     for number in range(5):
@@ -143,7 +145,7 @@ def test_the_oldest_of_too_many_waiting_notices_are_given_up(state: State, monke
     assert "more than 3 notices wait" in state.rows("r0", "reason")[0][0]
 
 
-def test_the_number_of_receivers_of_a_project_is_limited(state: State, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_channels_per_project_is_limited(state: State, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "RECEIVERS_MAX", 2)
     for name in ("a", "b", "a"):
         state.put(name)
@@ -151,7 +153,7 @@ def test_the_number_of_receivers_of_a_project_is_limited(state: State, monkeypat
         state.put("c")
 
 
-def test_the_same_log_gives_the_same_notices(state: State) -> None:
+def test_same_commands_give_the_same_notifications(state: State) -> None:
     other = State()
     deeds: list[Callable[[State], object]] = [
         lambda one: one.put("ops", on=tuple(End), headers={"B": "1", "A": "2"}),

@@ -1,4 +1,4 @@
-"""All that depends on a user's role stops with it, or goes to an heir."""
+"""Tests of offboarding: everything that depends on a user's role stops with the role or passes to a successor."""
 
 import re
 from dataclasses import replace
@@ -16,7 +16,7 @@ from tests.support.core.machine.cluster import Cluster
 from tests.support.core.plans import a_plan
 
 NAMES_A_USER = re.compile(r"(^|_)(owner|maker|user|inviter|author|approver|starter|sender|pusher|by)s?$")
-#: Columns with such a name that hold no name of a user.
+#: Columns that match `NAMES_A_USER` but do not hold a user name.
 NO_NAMES = {"agent_invitation.maker", "data_key.wrapped_by", "run.started_by", "approval.approver"}
 NO_NAMES |= {"approval.unknown_starter", "push.is_author"}
 LOSSES = {
@@ -75,7 +75,7 @@ def test_each_column_that_names_a_user_is_classified_once(cluster: Cluster) -> N
 
 
 @pytest.mark.parametrize("loss", LOSSES)
-def test_runs_tokens_and_receivers_stop_with_the_role_of_their_maker(cluster: Cluster, loss: str) -> None:
+def test_runs_tokens_and_channels_stop_when_their_owner_loses_the_role(cluster: Cluster, loss: str) -> None:
     set_up(cluster)
     done(cluster, a_run("earlier", "bob"), c.CancelRun(run_id="earlier", owner="bob", reason="to cause a notice"))
     assert column(cluster, "SELECT state FROM delivery") == ["waiting"]
@@ -88,7 +88,7 @@ def test_runs_tokens_and_receivers_stop_with_the_role_of_their_maker(cluster: Cl
     assert "pistage notice add chat URL" in str(reason)
 
 
-def test_only_what_needs_the_lost_role_stops(cluster: Cluster) -> None:
+def test_demotion_stops_only_objects_that_need_the_lost_role(cluster: Cluster) -> None:
     set_up(cluster)
     done(cluster, c.PutMember(project="default", user="ada", role=Role.EDITOR, owner="cluster"))
     assert (cluster.run("hers")[0], column(cluster, "SELECT id FROM token")) == ("queued", ["of-bob"])
@@ -97,7 +97,7 @@ def test_only_what_needs_the_lost_role_stops(cluster: Cluster) -> None:
     assert cluster.run("of-runner")[0] == "queued"
 
 
-def test_a_login_that_loses_a_group_stops_the_same(cluster: Cluster) -> None:
+def test_losing_an_sso_group_cancels_the_runs_of_the_user(cluster: Cluster) -> None:
     set_up(cluster)
     done(
         cluster,
@@ -109,7 +109,7 @@ def test_a_login_that_loses_a_group_stops_the_same(cluster: Cluster) -> None:
     assert cluster.run("of-eve") == ("cancelled", "eve has lost their role")
 
 
-def test_a_role_that_lapses_stops_the_same(cluster: Cluster) -> None:
+def test_expired_group_role_cancels_the_runs_of_the_user(cluster: Cluster) -> None:
     set_up(cluster)
     login = c.SyncSsoUser(subject="s", name="eve", groups=("dev",), roles={"default": Role.EDITOR}, is_operator=False)
     done(cluster, c.PutProject(name="default", is_strict=True, owner="cluster"), login, a_run("of-eve", "eve"))
@@ -119,28 +119,28 @@ def test_a_role_that_lapses_stops_the_same(cluster: Cluster) -> None:
     assert named == ["members.lapse", "default", "eve"] and '"editor"' in details and "run default" in details
 
 
-def test_a_transfer_sends_no_notice_to_the_address_that_the_leaver_chose(cluster: Cluster) -> None:
+def test_transfer_does_not_notify_the_url_of_the_removed_user(cluster: Cluster) -> None:
     set_up(cluster)
     done(cluster, c.RemoveUser(name="ada", heir="bob"), c.CancelRun(run_id="his", owner="bob", reason="for a notice"))
     assert set(column(cluster, "SELECT state FROM delivery")) == {"given_up"}
 
 
 @pytest.mark.parametrize("loss", LOSSES)
-def test_the_upgrade_revokes_the_tokens_of_makers_who_left_before(cluster: Cluster, loss: str) -> None:
+def test_upgrade_revokes_tokens_created_by_users_who_left_earlier(cluster: Cluster, loss: str) -> None:
     set_up(cluster, version=4)
     done(cluster, a_token("of-cluster", "cluster"), LOSSES[loss], c.RaiseVersion(command_version=5))
     assert column(cluster, "SELECT id FROM token ORDER BY id") == ["made-with-it", "of-bob", "of-cluster"]
     assert column(cluster, "SELECT action || ' ' || target FROM audit") == ["tokens.remove of-ada"]
 
 
-def test_the_address_in_the_definition_of_a_removed_user_gets_no_notice(cluster: Cluster) -> None:
+def test_notify_url_in_a_run_of_a_removed_user_is_not_called(cluster: Cluster) -> None:
     set_up(cluster)
     notify = Notify(url="https://example.org/ada", on=(End.CANCELLED,))
     done(cluster, a_run("telling", "ada", notify=(notify,)), LOSSES["removed"])
     assert column(cluster, "SELECT state FROM delivery WHERE receiver IS NULL") == ["given_up"]
 
 
-def test_nothing_more_stops_while_a_master_is_older(cluster: Cluster) -> None:
+def test_offboarding_stops_nothing_while_a_master_is_older(cluster: Cluster) -> None:
     set_up(cluster, version=4)
     done(cluster, LOSSES["removed"], c.CancelRun(run_id="his", owner="bob", reason="to cause a notice"))
     assert (cluster.run("hers")[0], len(column(cluster, "SELECT id FROM token"))) == ("queued", 3)
@@ -162,7 +162,7 @@ def test_a_later_user_of_the_same_name_inherits_nothing(cluster: Cluster) -> Non
 
 
 @pytest.mark.parametrize(("heir", "code"), [("ada", Code.INVALID), ("nobody", Code.NOT_FOUND), ("ci", Code.CONFLICT)])
-def test_an_heir_who_cannot_take_over_changes_nothing(cluster: Cluster, heir: str, code: Code) -> None:
+def test_removal_with_an_invalid_successor_changes_nothing(cluster: Cluster, heir: str, code: Code) -> None:
     set_up(cluster)
     before = list(cluster.db.execute("SELECT * FROM user, token, receiver, run"))
     error = cluster.apply(c.RemoveUser(name="ada", heir=heir)).error
@@ -171,7 +171,7 @@ def test_an_heir_who_cannot_take_over_changes_nothing(cluster: Cluster, heir: st
 
 
 @pytest.mark.parametrize("loss", ["removed", "no member"])
-def test_a_request_that_was_on_its_way_is_refused(cluster: Cluster, loss: str) -> None:
+def test_in_flight_request_of_an_offboarded_user_is_rejected(cluster: Cluster, loss: str) -> None:
     set_up(cluster)
     done(cluster, LOSSES[loss])
     retry = c.RetryRun(run_id="again", retry_of="hers", owner="ada")
@@ -181,7 +181,7 @@ def test_a_request_that_was_on_its_way_is_refused(cluster: Cluster, loss: str) -
         assert error is not None and error.code is Code.FORBIDDEN
 
 
-def test_a_renamed_user_is_no_leaver(cluster: Cluster) -> None:
+def test_renamed_user_is_not_treated_as_removed(cluster: Cluster) -> None:
     set_up(cluster)
     add_user(cluster, "eve", Role.RUNNER)
     done(cluster, c.CancelRun(run_id="hers", owner="ada", reason="to end it"), c.RenameUser(name="ada", new_name="ida"))
@@ -189,7 +189,7 @@ def test_a_renamed_user_is_no_leaver(cluster: Cluster) -> None:
     assert column(cluster, "SELECT id FROM token") == ["of-bob"]
 
 
-def test_only_an_editor_runs_the_definition_of_a_leaver_again(cluster: Cluster) -> None:
+def test_only_an_editor_can_retry_a_run_of_a_removed_user(cluster: Cluster) -> None:
     set_up(cluster)
     add_user(cluster, "eve", Role.RUNNER)
     done(cluster, LOSSES["removed"])

@@ -1,4 +1,4 @@
-"""The state machine: quotas and agents of projects, the bytes that they store, and their removal."""
+"""Tests of projects in the state machine: quotas, dedicated agents, stored bytes and removal."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -74,7 +74,7 @@ def test_an_assignment_over_a_quota_is_refused(cluster: Cluster, quota: dict[str
     assert is_assigned(cluster, "r2")
 
 
-def test_an_assignment_to_an_agent_that_the_project_may_not_use_is_refused(cluster: Cluster) -> None:
+def test_assignment_to_an_agent_outside_the_project_is_rejected(cluster: Cluster) -> None:
     put(cluster, uses_shared_agents=False)
     submit(cluster, "r1")
     submit(cluster, "r2", project="default")
@@ -83,8 +83,8 @@ def test_an_assignment_to_an_agent_that_the_project_may_not_use_is_refused(clust
     assert (is_assigned(cluster, "r1"), is_assigned(cluster, "r2")) == (True, False)
 
 
-def test_a_queue_counts_by_project_from_the_first_user_on(cluster: Cluster) -> None:
-    cluster.db.execute("DELETE FROM meta WHERE key = 'has_walls'")  # as if `web` were a project of the configuration
+def test_queue_limit_is_per_project_once_a_user_exists(cluster: Cluster) -> None:
+    cluster.db.execute("DELETE FROM meta WHERE key = 'has_walls'")  # as if `web` came from the configuration file
     cluster.apply(c.RaiseVersion(command_version=versions.NEWEST))
     cluster.apply(c.PutQueue(queue=ch.QueueSettings(name="default", limit=1)))
     for run_id, project in (("r1", "web"), ("r2", "web"), ("r3", "default")):
@@ -104,7 +104,7 @@ def admit(cluster: Cluster, digest: str, *projects: str, former: str = "") -> No
     assert cluster.apply(c.AdmitAgent(invitation=digest, digest=digest, agent_id="a2", former=former)).error is None
 
 
-def test_an_agent_that_was_removed_comes_back_with_its_projects(cluster: Cluster) -> None:
+def test_removed_agent_keeps_its_projects_when_it_returns(cluster: Cluster) -> None:
     cluster.apply(c.AssignAgent(agent_id="a1", projects=("web",)))
     cluster.apply(c.RemoveAgent(agent_id="a1"))
     epoch = cluster.register(incarnation="i2")
@@ -112,7 +112,7 @@ def test_an_agent_that_was_removed_comes_back_with_its_projects(cluster: Cluster
     assert "takes no tasks of project default" in str(cluster.assign(epoch=epoch).error)
 
 
-def test_an_agent_keeps_its_projects_under_a_plain_join_token_but_a_new_one_inherits_none(cluster: Cluster) -> None:
+def test_agent_keeps_its_projects_on_rejoin_unless_revoked(cluster: Cluster) -> None:
     admit(cluster, "d1", "web")
     admit(cluster, "d2", former="d1")
     assert projects_of(cluster, "a2") == '["web"]'
@@ -121,7 +121,7 @@ def test_an_agent_keeps_its_projects_under_a_plain_join_token_but_a_new_one_inhe
     assert projects_of(cluster, "a2") is None
 
 
-def test_the_projects_of_an_agent_are_forgotten_with_its_last_credential(cluster: Cluster) -> None:
+def test_agent_projects_are_deleted_with_the_last_credential(cluster: Cluster) -> None:
     admit(cluster, "d1", "web")
     admit(cluster, "d2", former="d1")
     cluster.apply(c.RefreshCredentials(at=99, known=(), gone=("d1",)))
@@ -130,7 +130,7 @@ def test_the_projects_of_an_agent_are_forgotten_with_its_last_credential(cluster
     assert projects_of(cluster, "a2") is None
 
 
-def test_older_masters_get_no_invitation_with_projects() -> None:
+def test_join_token_with_projects_requires_command_version_4() -> None:
     plain = c.InviteAgents(digest="d", owner="o", age_ms=1, agents_max=1)
     assert (versions.version_of(plain), versions.version_of(replace(plain, projects=("web",)))) == (2, 4)
 
@@ -139,7 +139,7 @@ def test_older_masters_get_no_invitation_with_projects() -> None:
 
 
 def store(cluster: Cluster, run_id: str, **given: Any) -> None:
-    """A run of `web` that leaves 1 byte of output, artifacts of 20 and 300 bytes, and a cache of 4,000."""
+    """Complete a run of `web` with 1 byte of logs, artifacts of 20 and 300 bytes, and a cache of 4,000 bytes."""
     submit(cluster, run_id, **given)
     key: dict[str, Any] = {"at": cluster.now, "attempt_id": run_id}
     key["fence"] = cluster.assign(attempt_id=run_id, run_id=run_id).index
@@ -157,14 +157,14 @@ def store(cluster: Cluster, run_id: str, **given: Any) -> None:
 
 
 def stored(cluster: Cluster) -> int:
-    """The sum that was kept, once a new count has given the same."""
+    """Return the stored total of `web`, after checking that a recount gives the same totals."""
     kept = cluster.db.execute("SELECT * FROM project_stored").fetchall()
     stored_bytes.count_again(cluster.db)
     assert cluster.db.execute("SELECT * FROM project_stored").fetchall() == kept
     return dict(kept).get("web", 0)
 
 
-def test_the_stored_bytes_follow_output_artifacts_and_caches(cluster: Cluster) -> None:
+def test_stored_bytes_track_logs_artifacts_and_caches(cluster: Cluster) -> None:
     for run_id in ("r1", "r2"):
         store(cluster, run_id)
     assert stored(cluster) == 4642
@@ -179,7 +179,7 @@ def test_the_stored_bytes_follow_output_artifacts_and_caches(cluster: Cluster) -
         assert stored(cluster) == left
 
 
-def test_what_untrusted_runs_store_has_a_sum_of_its_own(cluster: Cluster) -> None:
+def test_stored_bytes_of_untrusted_runs_have_a_separate_total(cluster: Cluster) -> None:
     def of_untrusted() -> int:
         kept = cluster.db.execute("SELECT * FROM untrusted_stored").fetchall()
         stored(cluster)
@@ -196,7 +196,7 @@ def test_what_untrusted_runs_store_has_a_sum_of_its_own(cluster: Cluster) -> Non
     assert (of_untrusted(), stored(cluster)) == (0, 4321)
 
 
-def test_the_migration_counts_what_projects_store(cluster: Cluster) -> None:
+def test_migration_counts_the_stored_bytes_of_projects(cluster: Cluster) -> None:
     store(cluster, "r1")
     old = open_database()
     old.executescript((RELEASED / "schema-8.sql").read_text(encoding="utf-8"))
@@ -212,7 +212,7 @@ def test_the_migration_counts_what_projects_store(cluster: Cluster) -> None:
 # --- removal ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_project_with_an_unfinished_run_is_not_even_purged(cluster: Cluster) -> None:
+def test_project_with_an_unfinished_run_cannot_be_purged(cluster: Cluster) -> None:
     submit(cluster, "r1")
     error = cluster.apply(c.RemoveProject(name="web", is_purged=True)).error
     assert error is not None
@@ -226,7 +226,7 @@ def test_many_runs_are_purged_by_several_commands(cluster: Cluster) -> None:
     assert [(one.value["is_removed"], len(one.dropped)) for one in outcomes] == [(False, REMOVALS_MAX), (True, 1)]
 
 
-def test_agents_and_invitations_of_a_removed_project_take_no_work(cluster: Cluster) -> None:
+def test_agents_and_join_tokens_of_a_removed_project_get_no_work(cluster: Cluster) -> None:
     cluster.apply(c.AssignAgent(agent_id="a1", projects=("web",)))
     cluster.apply(c.InviteAgents(digest="d", owner="o", age_ms=10, agents_max=1, token="t", projects=("web",)))
     cluster.apply(c.RemoveProject(name="web"))
@@ -235,7 +235,7 @@ def test_agents_and_invitations_of_a_removed_project_take_no_work(cluster: Clust
     assert (projects_of(cluster), projects_of(cluster, "a2")) == ("[]", "[]")
 
 
-def test_a_command_that_comes_after_the_removal_is_refused(cluster: Cluster) -> None:
+def test_command_for_a_removed_project_is_rejected(cluster: Cluster) -> None:
     cluster.apply(c.AddUser(name="ada", user_kind=UserKind.SERVICE, owner="o"))
     cluster.apply(c.RemoveProject(name="web"))
     secret = SealedSecret(project="web", name="s", version=1, data_key="k", sealed="")
@@ -254,8 +254,8 @@ def test_a_command_that_comes_after_the_removal_is_refused(cluster: Cluster) -> 
     assert cluster.apply(late[0]).error is None
 
 
-def test_the_removal_knows_every_table_that_has_projects(cluster: Cluster) -> None:
-    """A table that is new here needs a line in `machine.projects`, unless its rows go with their runs or triggers."""
+def test_removal_covers_every_table_with_a_project_column(cluster: Cluster) -> None:
+    """A new table must be handled in `machine.projects`, unless its rows are deleted with their runs or triggers."""
     found = cluster.db.execute(
         "SELECT tables.name FROM sqlite_master AS tables, pragma_table_info(tables.name) AS columns"
         " WHERE tables.type = 'table' AND columns.name IN ('project', 'projects')"
@@ -266,4 +266,4 @@ def test_the_removal_knows_every_table_that_has_projects(cluster: Cluster) -> No
     of_definitions |= {"forge", "repository", "suspension", "former_schedule"}
     of_access = {"member", "token", "agent_projects", "agent_invitation"}
     known = of_runs | of_definitions | of_access | {"environment", "deployment"}
-    assert {name for (name,) in found} - known == {"audit"}  # which stays
+    assert {name for (name,) in found} - known == {"audit"}  # the audit log outlives the project

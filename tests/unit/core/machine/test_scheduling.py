@@ -1,4 +1,4 @@
-"""The state machine: groups, queues, timeouts, memory, retries of runs, drains and removals."""
+"""Tests of scheduling in the state machine: concurrency groups, queues, timeouts, memory, retries and drains."""
 
 from dataclasses import replace
 from typing import Any
@@ -43,7 +43,7 @@ def finish(cluster: Cluster, attempt_id: str, result: Result = DONE) -> None:
     cluster.report(c.Finished(at=cluster.now, attempt_id=attempt_id, fence=fence, result=result))
 
 
-# --- groups and queues ------------------------------------------------------------------------------------------------
+# --- concurrency groups and queues ---
 
 
 def test_a_run_of_a_full_group_is_not_assigned_until_another_ends(cluster: Cluster) -> None:
@@ -84,14 +84,14 @@ def test_a_group_with_overflow_refuse_counts_all_runs_of_a_batch(cluster: Cluste
     assert outcome.error is not None
 
 
-def test_the_newest_run_is_the_one_submitted_last_whatever_its_id(cluster: Cluster) -> None:
+def test_newest_run_is_determined_by_submission_order_not_id(cluster: Cluster) -> None:
     plan = grouped(1, Overflow.CANCEL_OLD)
     cluster.submit(plan, "r9")
     cluster.submit(plan, "r1")
     assert (state_of(cluster, "r9")[0], state_of(cluster, "r1")[0]) == ("cancelled", "queued")
 
 
-def test_a_batch_that_does_not_fit_its_group_is_refused_as_a_whole(cluster: Cluster) -> None:
+def test_batch_that_exceeds_its_group_limit_is_rejected_entirely(cluster: Cluster) -> None:
     runs = tuple(c.NewRun(run_id=f"r{n}", plan=0) for n in range(3))
     plans = (grouped(2, Overflow.REFUSE),)
     outcome = cluster.apply(c.SubmitRuns(at=1, project="default", owner="o", plans=plans, runs=runs, source=""))
@@ -128,10 +128,10 @@ def test_a_queue_runs_no_more_runs_than_its_limit(cluster: Cluster) -> None:
     assert cluster.assign(attempt_id="t2", run_id="r2").error is None
 
 
-# --- gangs ------------------------------------------------------------------------------------------------------------
+# --- co-located tasks ---
 
 
-def test_a_gang_stays_on_one_agent_while_that_is_up(cluster: Cluster) -> None:
+def test_colocated_tasks_stay_on_one_agent_while_it_is_up(cluster: Cluster) -> None:
     cluster.register("a1")
     cluster.register("a2")
     cluster.submit(a_plan(a_task("one", gang="g"), a_task("two", gang="g")))
@@ -144,7 +144,7 @@ def test_a_gang_stays_on_one_agent_while_that_is_up(cluster: Cluster) -> None:
     assert outcome.value["refused"] == {}
 
 
-def test_tasks_on_volumes_lost_with_their_agent_fail_instead_of_starting_on_empty_ones(
+def test_tasks_fail_when_their_volumes_are_lost_with_the_agent(
     cluster: Cluster,
 ) -> None:
     cluster.register()
@@ -164,7 +164,7 @@ def test_tasks_on_volumes_lost_with_their_agent_fail_instead_of_starting_on_empt
     assert "volumes that it shares are lost with their agent: silent" in task_of(cluster, "r1", "test")["reason"]
 
 
-def test_gangs_without_work_in_lost_volumes_continue_on_another_agent(cluster: Cluster) -> None:
+def test_colocated_tasks_without_lost_data_move_to_another_agent(cluster: Cluster) -> None:
     cluster.register()
     cluster.submit(a_plan(a_task("one", gang="g"), a_task("two", gang="g", needs=("one",))))
     cluster.submit(a_plan(a_task("one", gang="g", volume="v", retry=retrying(lost=3))), "r2")
@@ -176,7 +176,7 @@ def test_gangs_without_work_in_lost_volumes_continue_on_another_agent(cluster: C
     assert task_of(cluster, "r2", "one")["state"] == "queued"
 
 
-def test_a_gang_requires_an_agent_that_fits_all_of_its_tasks() -> None:
+def test_colocated_tasks_need_an_agent_large_enough_for_each() -> None:
     small = a_task("small", gang="g", resources=Resources(cpus_milli=100))
     large = a_task("large", gang="g", resources=Resources(cpus_milli=900, memory_bytes=5))
     alone = a_task("alone", resources=Resources(cpus_milli=100))
@@ -189,7 +189,7 @@ def test_a_gang_requires_an_agent_that_fits_all_of_its_tasks() -> None:
 # --- many placements in one command -----------------------------------------------------------------------------------
 
 
-def test_assignments_of_one_command_are_accepted_or_refused_one_by_one(cluster: Cluster) -> None:
+def test_assignments_in_one_command_are_checked_individually(cluster: Cluster) -> None:
     cluster.register(slots=2)
     for number in range(4):
         cluster.submit(run_id=f"r{number}")
@@ -204,7 +204,7 @@ def test_assignments_of_one_command_are_accepted_or_refused_one_by_one(cluster: 
     assert {effect.attempt_id for effect in outcome.effects if hasattr(effect, "attempt_id")} == {"t0", "t1"}
 
 
-# --- patience and priority --------------------------------------------------------------------------------------------
+# --- queue timeout and priority ---
 
 
 def test_a_task_past_its_queue_timeout_fails_with_its_run(cluster: Cluster) -> None:
@@ -233,7 +233,7 @@ def test_the_priority_of_a_run_can_be_changed_until_it_ends(cluster: Cluster) ->
 # --- cancelling a task ------------------------------------------------------------------------------------------------
 
 
-def test_a_waiting_task_is_cancelled_at_once_and_tasks_that_need_it_are_skipped(cluster: Cluster) -> None:
+def test_cancelling_a_waiting_task_skips_its_dependents(cluster: Cluster) -> None:
     cluster.submit(a_plan(a_task("a"), a_task("b", needs=("a",)), a_task("c")))
     outcome = cluster.apply(c.CancelTask(at=1, run_id="r1", task="a", owner="o", reason="not wanted"))
     assert outcome.changes == (ch.TaskUnqueued("r1", 0),)
@@ -242,7 +242,7 @@ def test_a_waiting_task_is_cancelled_at_once_and_tasks_that_need_it_are_skipped(
     assert cluster.apply(c.CancelTask(at=1, run_id="r1", task="a", owner="o", reason="again")).value["is_new"] is False
 
 
-def test_a_cancelled_running_task_is_stopped_by_its_agent_and_not_retried(cluster: Cluster) -> None:
+def test_cancelled_running_task_is_stopped_and_not_retried(cluster: Cluster) -> None:
     cluster.register()
     cluster.submit(a_plan(a_task(retry=retrying(lost=3, failure=3))))
     cluster.assign()
@@ -256,7 +256,7 @@ def test_a_cancelled_running_task_is_stopped_by_its_agent_and_not_retried(cluste
 # --- more memory ------------------------------------------------------------------------------------------------------
 
 
-def test_a_task_that_ran_out_of_memory_is_retried_with_more_up_to_the_maximum(cluster: Cluster) -> None:
+def test_oom_retry_raises_memory_up_to_the_maximum(cluster: Cluster) -> None:
     cluster.register(memory_bytes=8 * GIB)
     policy = Retry(limits={FailureClass.OOM: 3}, memory=MemoryGrowth(factor=2, most=3 * GIB))
     task = a_task(resources=Resources(memory_bytes=GIB), retry=policy)
@@ -287,7 +287,7 @@ def test_a_task_gets_no_more_memory_than_the_largest_agent_has(cluster: Cluster)
 
 
 def ended(cluster: Cluster) -> None:
-    """A run whose first task succeeded, whose second failed, and whose third was skipped for that."""
+    """Complete a run in which the first task succeeds, the second fails, and the third is skipped."""
     cluster.register()
     cluster.submit(a_plan(a_task("a"), a_task("b", needs=("a",)), a_task("c", needs=("b",))))
     cluster.assign("a", "t1")
@@ -307,7 +307,7 @@ def test_a_whole_run_can_be_retried(cluster: Cluster) -> None:
     assert [type(change).__name__ for change in outcome.changes] == ["TaskQueued"]
 
 
-def test_succeeded_tasks_can_be_kept_over_several_retries(cluster: Cluster) -> None:
+def test_succeeded_task_is_carried_over_through_several_retries(cluster: Cluster) -> None:
     ended(cluster)
     cluster.apply(c.RetryRun(at=cluster.now, run_id="r2", retry_of="r1", owner="p", kept=("a",)))
     kept = task_of(cluster, "r2", "a")
@@ -319,7 +319,7 @@ def test_succeeded_tasks_can_be_kept_over_several_retries(cluster: Cluster) -> N
     assert task_of(cluster, "r3", "a")["kept_from"] == "r1"
 
 
-def test_tasks_that_did_not_succeed_cannot_be_kept(cluster: Cluster) -> None:
+def test_unsuccessful_task_cannot_be_carried_over(cluster: Cluster) -> None:
     ended(cluster)
     refusal = cluster.apply(c.RetryRun(at=1, run_id="r2", retry_of="r1", owner="p", kept=("a", "b"))).error
     assert refusal is not None
@@ -357,7 +357,7 @@ def test_a_drain_stores_its_deadline_until_the_agent_resumes(cluster: Cluster) -
     assert (change.is_draining, change.drain_until) == (False, None)
 
 
-def test_a_busy_agent_is_removed_only_by_force_and_its_tasks_are_retried(cluster: Cluster) -> None:
+def test_busy_agent_is_removed_only_by_force(cluster: Cluster) -> None:
     cluster.register()
     cluster.submit(a_plan(a_task(retry=retrying(lost=1))))
     cluster.assign()
@@ -378,7 +378,7 @@ def test_a_removed_agent_returns_with_a_higher_epoch(cluster: Cluster) -> None:
     assert cluster.register("a1", "i2") == 3
 
 
-def test_a_pause_of_losses_is_stored_in_the_state(cluster: Cluster) -> None:
+def test_pause_of_agent_loss_detection_is_stored(cluster: Cluster) -> None:
     cluster.apply(c.PauseLosses(at=1, until=77, reason="many at once"))
     row = cluster.db.execute("SELECT value FROM meta WHERE key = 'losses_paused_until'").fetchone()
     assert row == ("77",)

@@ -1,4 +1,4 @@
-"""The state machine: secrets have versions, and a data key is there exactly for as long as it seals one of them."""
+"""Tests of secrets in the state machine: versions, and that a data key exists exactly while a secret uses it."""
 
 from collections.abc import Iterator
 from random import Random
@@ -31,7 +31,7 @@ def put(name: str, version: int, by: str, new_key: DataKey | None = None) -> c.P
     return c.PutSecret(owner="ada", secret=sealed(name, version, by), rule=SecretRule(), new_key=new_key)
 
 
-def test_a_secret_is_changed_only_from_the_version_that_was_seen(cluster: Cluster) -> None:
+def test_secret_update_must_be_based_on_the_current_version(cluster: Cluster) -> None:
     assert cluster.apply(put("a", 1, "k1", key("k1"))).error is None
     assert cluster.apply(put("a", 2, "k1")).error is None
     for stale in (put("a", 2, "k1"), put("a", 4, "k1"), put("b", 2, "k1")):
@@ -40,14 +40,14 @@ def test_a_secret_is_changed_only_from_the_version_that_was_seen(cluster: Cluste
         assert refusal.code is Code.CONFLICT
 
 
-def test_a_seal_of_an_unknown_key_is_refused(cluster: Cluster) -> None:
+def test_secret_encrypted_with_an_unknown_key_is_rejected(cluster: Cluster) -> None:
     assert cluster.apply(put("a", 1, "k1", key("k1"))).error is None
     refusal = cluster.apply(put("b", 1, "k2")).error
     assert refusal is not None
     assert refusal.code is Code.CONFLICT
 
 
-def test_a_new_seal_does_not_bring_back_an_old_value(cluster: Cluster) -> None:
+def test_reencryption_does_not_restore_an_old_value(cluster: Cluster) -> None:
     cluster.apply(put("a", 1, "k1", key("k1")))
     cluster.apply(put("a", 2, "k1"))
     cluster.apply(c.SealAnew(secrets=(sealed("a", 1, "k2"),), new_key=key("k2")))
@@ -62,7 +62,7 @@ def test_the_number_of_secrets_is_limited(cluster: Cluster, monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_data_key_is_there_exactly_for_as_long_as_it_seals_a_secret(cluster: Cluster, seed: int) -> None:
+def test_data_key_exists_exactly_while_a_secret_uses_it(cluster: Cluster, seed: int) -> None:
     rng, made = Random(seed), 0
     for _ in range(200):
         versions = dict(cluster.db.execute("SELECT name, version FROM secret ORDER BY name").fetchall())

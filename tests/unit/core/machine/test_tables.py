@@ -1,4 +1,4 @@
-"""Released states are migrated to the current tables; others are refused with the reason."""
+"""Tests of schema migration: released schemas are upgraded, and others are rejected with a reason."""
 
 import re
 import sqlite3
@@ -12,7 +12,7 @@ from tests.support.paths import RELEASED
 
 
 def described(db: sqlite3.Connection) -> dict[str, object]:
-    """Every table with its columns, in any order, and every index and trigger."""
+    """Describe every table with its sorted columns, and every index and trigger."""
     tables = db.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()
     columns = {name: sorted(row[1:] for row in db.execute(f"PRAGMA table_info({name})")) for (name,) in tables}
     indexes = db.execute("SELECT name, sql FROM sqlite_master WHERE type != 'table' AND sql IS NOT NULL").fetchall()
@@ -27,11 +27,11 @@ def a_state(schema: int) -> sqlite3.Connection:
 
 
 @pytest.mark.parametrize("schema", sorted(int(path.stem.split("-")[1]) for path in RELEASED.glob("schema-*.sql")))
-def test_a_released_state_is_migrated_to_the_tables_of_a_new_one(schema: int) -> None:
+def test_released_schema_migrates_to_the_current_tables(schema: int) -> None:
     new = open_database()
     machine.create_tables(new)
     old = a_state(schema)
-    for _ in range(2):  # once they are there, nothing changes
+    for _ in range(2):  # the second migration must change nothing
         machine.create_tables(old)
         assert described(old) == described(new)
         assert machine.applied_index(old) == 41
@@ -40,7 +40,7 @@ def test_a_released_state_is_migrated_to_the_tables_of_a_new_one(schema: int) ->
 @pytest.mark.parametrize(
     ("schema", "reason"), [(6, "never released"), (machine.SCHEMA + 1, f"schema {machine.SCHEMA + 1}")]
 )
-def test_a_state_of_an_unknown_version_is_refused_and_not_changed(schema: int, reason: str) -> None:
+def test_unknown_schema_version_is_rejected_without_changes(schema: int, reason: str) -> None:
     db = a_state(7)
     db.execute("UPDATE meta SET value = ? WHERE key = 'schema'", (str(schema),))
     before = "\n".join(db.iterdump())

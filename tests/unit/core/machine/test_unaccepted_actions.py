@@ -1,4 +1,4 @@
-"""Which tasks an action reaches that no admin has accepted."""
+"""Tests of which tasks are influenced by a registered action that no admin has accepted."""
 
 import hashlib
 from contextlib import closing
@@ -46,16 +46,16 @@ def reaching_deploy(*groups: str, is_isolated: bool = False) -> list[str]:
         [LINT, "deploy: {volumes: ['data:/data'], run: x}"],
     ],
 )
-def test_an_action_reaches_its_task_and_all_that_get_something_of_it(groups: list[str]) -> None:
+def test_action_influences_its_task_and_consumers_of_its_data(groups: list[str]) -> None:
     assert reaching_deploy(*groups) == ["Lint"]
 
 
 @pytest.mark.parametrize("deploy", ["{run: x}", "{needs: lint, run: x}", "{needs: lint, dep: Good}"])
-def test_an_action_does_not_reach_a_task_that_only_waits_for_it(deploy: str) -> None:
+def test_action_does_not_influence_a_task_that_only_waits_for_it(deploy: str) -> None:
     assert reaching_deploy(LINT, f"deploy: {deploy}") == []
 
 
-def test_an_action_without_steps_of_its_own_reaches_those_that_it_uses() -> None:
+def test_wrapper_action_influences_the_actions_that_it_calls() -> None:
     assert reaching_deploy("deploy: {dep: Around}") == ["Around"]
 
 

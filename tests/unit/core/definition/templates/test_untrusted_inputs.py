@@ -1,4 +1,4 @@
-"""The free text of whoever starts a repository's file chooses no code."""
+"""Tests that free-text inputs from the user who starts a repository's pipeline cannot choose which code runs."""
 
 import json
 from typing import Any
@@ -21,7 +21,7 @@ ACTIONS = predefined_actions() | {
     "Lists": "name: Lists\ninputs: {v: {options: ['1']}}\nimage: 'a:{{ .v }}'\nrun: x",
     "Says": 'name: Says\nimage: a\ninputs: {v: {}}\nrun: echo "$PISTAGE_PARAM_V"',
 }
-#: Tasks in which the value at @ chooses code, or where a secret goes.
+#: Tasks in which the value at @ would choose code or where a secret is sent.
 CHOOSING = [
     "run: 'echo {{ @ | q }}'",
     "command: [tool, '{{ @ }}']",
@@ -74,7 +74,7 @@ def started(text: str, **given: object) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("task", CHOOSING)
-def test_free_text_is_refused_at_the_start_in_lint_and_in_the_run_of_a_push(task: str) -> None:
+def test_free_text_that_chooses_code_is_rejected_everywhere(task: str) -> None:
     text = a_file(task, declared="{pattern: '^[0-9]$', default: '2'}", on="manual, push")
     assert "free-text" in {one.code for one in errors_at(**started(text, note="1"))}
     assert "free-text" in {one.code for one in errors_at(a_commit(text, FILES), ACTIONS)}
@@ -85,34 +85,34 @@ def test_free_text_is_refused_at_the_start_in_lint_and_in_the_run_of_a_push(task
 
 @pytest.mark.parametrize("task", CHOOSING)
 @pytest.mark.parametrize("declared", ["{options: ['1', '2']}", "{type: integer}", "{type: version}"])
-def test_a_listed_value_or_a_number_may_stand_anywhere(task: str, declared: str) -> None:
+def test_option_number_or_version_input_is_allowed_anywhere(task: str, declared: str) -> None:
     assert plan_at(**started(a_file(task, declared=declared), note="1")).tasks
 
 
 @pytest.mark.parametrize("task", SHOWING)
 @pytest.mark.parametrize("value", [".note", OUTPUT])
-def test_free_text_may_be_shown_compared_and_handed_on(task: str, value: str) -> None:
+def test_free_text_may_be_displayed_compared_and_passed_on(task: str, value: str) -> None:
     assert plan_at(**started(a_file(task, value), note="1")).tasks
 
 
 @pytest.mark.parametrize("task", CHOOSING)
-def test_an_output_chooses_no_code_in_a_run_that_was_given_free_text(task: str) -> None:
+def test_output_cannot_choose_code_in_a_run_with_free_text(task: str) -> None:
     assert "free-text" in {one.code for one in errors_at(**started(a_file(task, OUTPUT), note="1"))}
 
 
-def test_an_output_names_an_image_if_it_is_listed_or_the_run_has_no_free_text() -> None:
+def test_output_may_name_an_image_if_enumerated_or_without_free_text() -> None:
     task = "{run: x, image: 'app:{{ @ }}'}"
     assert plan_at(**started(a_file(task, OUTPUT, output="{options: [a, b]}"), note="1")).tasks
     assert plan_at(**started(a_file(task, OUTPUT))).tasks
     assert plan_at(**started(a_file(task, OUTPUT, declared="{default: a}"), note="a")).tasks
 
 
-def test_lint_knows_an_input_that_has_no_value() -> None:
+def test_lint_detects_free_text_in_an_input_without_a_value() -> None:
     (error,) = lint(a_file("run: \"echo {{ @ | default('') | q }}\""), actions=None).errors
     assert error.code == "free-text" and '"$PISTAGE_PARAM_NOTE"' in (error.hint or "")
 
 
-def test_without_manual_only_what_a_starter_gives_is_free_text() -> None:
+def test_without_manual_only_untrusted_parameters_are_free_text() -> None:
     text = a_file("{run: x, image: 'app:{{ @ }}'}", declared="{default: a}", on="push")
     assert plan_at(a_commit(text), parameters={"note": "b"}).tasks[1].contexts[0].image == "app:b"
     assert [one.code for one in errors_at(a_commit(text), parameters={"note": "b"}, foreign=["note"])] == ["free-text"]
@@ -132,12 +132,12 @@ def test_free_text_may_name_the_run_and_its_concurrency_group() -> None:
         "{run: x, services: {db: {image: db, volumes: ['{{ @ }}:/data']}}}",
     ],
 )
-def test_free_text_names_no_shell_secret_variable_or_volume(task: str) -> None:
+def test_free_text_cannot_name_a_shell_secret_variable_or_volume(task: str) -> None:
     assert errors_at(**started(a_file(task), note="bash"))
 
 
 @pytest.mark.parametrize("version", ["1", "1.10", "v1.4.0", "2.0.0-rc.1", "3.13.0b2", "2026.03.31"])
-def test_a_version_names_an_image_as_it_was_written(version: str) -> None:
+def test_version_input_reaches_the_image_tag_unchanged(version: str) -> None:
     text = a_file("{run: x, image: 'app:{{ @ }}'}", declared="{type: version, default: 1.10}")
     assert plan_at(**started(text, note=version)).tasks[1].contexts[0].image == f"app:{version}"
     assert plan_at(**started(text)).tasks[1].contexts[0].image == "app:1.10"
@@ -146,13 +146,13 @@ def test_a_version_names_an_image_as_it_was_written(version: str) -> None:
 @pytest.mark.parametrize(
     "version", ["", "latest", "1.dev", "1.0-a.example.org", "1.0\n", "-1", "1/../2", "\u0661", ["1"]]
 )
-def test_a_version_has_no_words_of_the_starter(version: object) -> None:
+def test_version_input_rejects_arbitrary_text(version: object) -> None:
     (error,) = errors_at(**started(a_file("run: x", declared="{type: version}"), note=version))
     assert "a version" in error.message
 
 
 @pytest.mark.parametrize("note", ["a\nBASH_ENV=b", "a\\nBASH_ENV=b"])
-def test_free_text_adds_no_line_to_the_variables_of_github(note: str) -> None:
+def test_free_text_cannot_inject_lines_into_github_env(note: str) -> None:
     task = "{compat: github, run: 'echo \"NOTE=$PISTAGE_PARAM_NOTE\" >>$GITHUB_ENV'}"
     assert [one.code for one in errors_at(**started(a_file(task), note=note))] == ["free-text"]
     assert errors_at(**started(a_file(task, declared="{type: list}", on="push"), note=["a", note]))
@@ -161,7 +161,7 @@ def test_free_text_adds_no_line_to_the_variables_of_github(note: str) -> None:
     assert plan_at(**started(a_file("run: x"), note=note)).tasks
 
 
-def test_lint_warns_of_inputs_that_nothing_can_give() -> None:
+def test_lint_warns_about_inputs_that_no_trigger_can_supply() -> None:
     def codes(text: str, **files: str) -> list[str]:
         commit = a_commit(text, {f"{name}.yaml": one for name, one in files.items()})
         return [one.code for one in lint(text, actions=None, commit=commit).findings]
@@ -173,7 +173,7 @@ def test_lint_warns_of_inputs_that_nothing_can_give() -> None:
 
 
 @pytest.mark.parametrize(("kind", "is_new"), [("version", True), ("date", True), ("integer", False)])
-def test_an_output_of_a_newer_type_needs_masters_and_agents_that_check_it(kind: str, is_new: bool) -> None:
+def test_newer_output_type_requires_newer_masters_and_agents(kind: str, is_new: bool) -> None:
     plan = plan_at(a_commit(a_file("run: x", output=f"{{type: {kind}}}", on="push")))
     assert (max(versions_in(plan.tasks[0].outputs)) == 5) is is_new
     assert (Feature.DATES in demands_of(plan)[0]) is is_new

@@ -1,4 +1,4 @@
-"""Parameters that nothing uses: misspelt ones are refused, others get a warning."""
+"""Tests of unused parameters: misspelt ones are rejected, and others get a warning."""
 
 import json
 
@@ -13,7 +13,7 @@ ACTION = "name: Greet\nimage: i\nrun: echo {{ .who | default('world') }} $PISTAG
 
 
 def told(text: str, **given: object) -> list[tuple[str, str, str | None]]:
-    """Of the parameters, where the document is planned all the same."""
+    """Return the unused-parameter diagnostics of a file that can still be planned."""
     findings = planned(text, {"Greet": ACTION}, given).findings
     return [(one.severity, one.path, one.hint) for one in findings if one.code == "unused-parameter"]
 
@@ -48,13 +48,13 @@ def test_a_misspelt_parameter_is_refused(text: str, name: str, near: str) -> Non
     assert make_plan(text, actions=library({}), parameters={name: "x"}, is_unattended=True).findings
 
 
-def test_unused_parameters_get_a_warning_unless_a_step_reads_their_variable() -> None:
+def test_unused_parameter_warns_unless_a_step_reads_its_variable() -> None:
     assert told(GREET, colour="red") == [("warning", "with.colour", "steps can read it as PISTAGE_PARAM_COLOUR")]
     assert told(ACTION, loud="!", who="you") == []
-    assert told(GREET, who="you", whoo="them")[0][0] == "warning"  # who gives both means both
+    assert told(GREET, who="you", whoo="them")[0][0] == "warning"  # passing both is taken as intentional
 
 
-def test_misspelt_parameters_beside_a_dep_and_a_run_are_refused() -> None:
+def test_misspelt_parameter_of_a_dep_or_run_step_is_rejected() -> None:
     dep = "name: b\nuses: {main: [{dep: Greet, with: {whoo: you}}]}\n"
     (finding,) = refused(dep, {"Greet": ACTION})
     assert (finding["path"], finding["hint"]) == ("uses.main[0].with.whoo", "did you mean 'who'?")
@@ -64,9 +64,9 @@ def test_misspelt_parameters_beside_a_dep_and_a_run_are_refused() -> None:
     assert told(run % "colour") == told(run % "repo") == []
 
 
-def test_unused_parameters_of_a_schedule_are_reported_at_their_place() -> None:
+def test_misspelt_schedule_parameter_is_reported_with_its_path() -> None:
     text = f"{GREET}schedule: {{cron: '@daily', with: {{whoo: you}}}}\n"
-    for parameters in ({}, {"whoo": "you"}):  # as the schedule gives them
+    for parameters in ({}, {"whoo": "you"}):  # the second is what the schedule passes
         assert [one["path"] for one in refused(text, None, parameters)] == ["schedule.with.whoo"]
 
 
@@ -87,13 +87,13 @@ def test_an_invalid_template_uses_no_parameters() -> None:
     assert told(text, who="x")[0][0] == "warning"
 
 
-def test_what_an_alias_repeats_is_read_as_what_it_stands_for() -> None:
+def test_aliased_value_is_scanned_according_to_where_it_is_used() -> None:
     texts = "x-main: &main .branch == 'main'\nx-code: &code 'print(\"{{ .colour }}\")'\n"
     groups = "uses: {a: {image: i, run: x, when: *main}, b: {language: python, script: *code}}\n"
     assert told(f"name: a\n{texts}{groups}", branch="main") == []
 
 
-def test_the_refusal_of_a_given_parameter_names_no_line() -> None:
+def test_error_for_a_run_parameter_has_no_line_number() -> None:
     with pytest.raises(PistageError) as caught:
         planned("name: a\nimage: i\nrun: echo {{ .who }}\nwith: {who: me}\n", parameters={"whoo": "you"})
     assert caught.value.message == "with.whoo: nothing uses the parameter 'whoo'"

@@ -1,4 +1,4 @@
-"""The state machine: in strict projects, what groups give ends some days after the last login."""
+"""Tests that, in strict projects, roles from SSO groups expire some days after the user's last login."""
 
 from collections.abc import Iterator
 
@@ -20,7 +20,7 @@ FAR = 100 * END
 
 @pytest.fixture(params=[4, versions.LINKED_ACCOUNTS_SINCE], ids=["logged in before the upgrade", "after it"])
 def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """A group makes ada an editor of two projects, neither of which is strict yet."""
+    """Yield a cluster in which a group makes ada an editor of two projects that are not strict yet."""
     cluster = Cluster()
     cluster.apply(c.RaiseVersion(command_version=request.param))
     for name in ("shop", "lab"):
@@ -52,7 +52,7 @@ def ada_at(cluster: Cluster, at: int) -> Account:
     return account
 
 
-def test_a_role_lapses_only_in_a_strict_project_and_returns_with_a_login(cluster: Cluster) -> None:
+def test_role_expires_only_in_a_strict_project_until_the_next_login(cluster: Cluster) -> None:
     make_strict(cluster)
     assert set(ada_at(cluster, END - 1).roles) == {"shop", "lab"}
     assert set(ada_at(cluster, END).roles) == {"lab"}
@@ -60,13 +60,15 @@ def test_a_role_lapses_only_in_a_strict_project_and_returns_with_a_login(cluster
     assert set(ada_at(cluster, END + 1).roles) == {"shop", "lab"}
 
 
-def test_a_token_that_reaches_a_strict_project_ends_with_the_role(cluster: Cluster) -> None:
+def test_token_for_a_strict_project_expires_with_the_role(cluster: Cluster) -> None:
     make_strict(cluster)
     assert [end_of_token(cluster, project) for project in ("shop", None, "lab")] == [END, END, FAR]
 
 
 @pytest.mark.parametrize("has_role_by_hand", [False, True])
-def test_an_older_token_goes_with_the_last_role_in_its_project(cluster: Cluster, *, has_role_by_hand: bool) -> None:
+def test_existing_token_is_deleted_with_the_last_role_in_its_project(
+    cluster: Cluster, *, has_role_by_hand: bool
+) -> None:
     assert [end_of_token(cluster, project) for project in ("shop", "lab")] == [FAR, FAR]
     if has_role_by_hand:
         cluster.apply(c.PutMember(project="shop", user="ada", role=Role.VIEWER, owner="cluster"))
@@ -76,7 +78,7 @@ def test_an_older_token_goes_with_the_last_role_in_its_project(cluster: Cluster,
     assert left == ({"shop", "lab"} if has_role_by_hand else {"lab"})
 
 
-def test_what_acts_for_the_user_stops_with_the_role(cluster: Cluster) -> None:
+def test_runs_of_the_user_are_cancelled_when_the_role_expires(cluster: Cluster) -> None:
     make_strict(cluster)
     for project in ("shop", "lab"):
         cluster.apply(c.SubmitRun(run_id=project, project=project, owner="ada", plan=a_plan(), source=""))
@@ -84,14 +86,14 @@ def test_what_acts_for_the_user_stops_with_the_role(cluster: Cluster) -> None:
     assert (cluster.run("shop")[0], cluster.run("lab")[0]) == ("cancelled", "queued")
 
 
-def test_an_operator_by_a_group_lapses_once_any_project_is_strict(cluster: Cluster) -> None:
+def test_cluster_admin_by_group_expires_once_any_project_is_strict(cluster: Cluster) -> None:
     log_in(cluster, LOGIN_AT, is_operator=True)
     assert ada_at(cluster, END).is_operator
     make_strict(cluster)
     assert ada_at(cluster, END).role_in("shop") is None
 
 
-def test_lapsed_groups_approve_nothing_in_a_strict_project(cluster: Cluster) -> None:
+def test_expired_groups_cannot_approve_in_a_strict_project(cluster: Cluster) -> None:
     account = account_of(cluster.db, "ada")
     asked = [(True, END - 1), (True, END), (False, END)]
     approvers = [as_approver(account, is_strict=is_strict, at=at) for is_strict, at in asked]

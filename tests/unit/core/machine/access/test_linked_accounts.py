@@ -1,4 +1,4 @@
-"""The state machine: which users may be behind an account of a forge."""
+"""Tests of linked accounts: which Pistage users may correspond to an account at a Git provider."""
 
 import pytest
 
@@ -32,14 +32,14 @@ def login_of(subject: str, *logins: str) -> c.SyncSsoUser:
     return c.SyncSsoUser(subject=subject, name="ada", groups=("shop",), roles=roles, is_operator=True, logins=logins)
 
 
-def test_an_equal_name_counts_in_any_case_and_as_part_of_an_address(cluster: Cluster) -> None:
+def test_login_matches_user_names_and_emails_ignoring_case(cluster: Cluster) -> None:
     add(cluster, "ada", "ada@example.org", "adam", "ada-2", "nada@example.org")
     add(cluster, "ada-3", "ada-b-3", kind=UserKind.SSO)
     assert behind(cluster, "7", "Ada") == {"ada", "ada@example.org", "ada-3"}
     assert behind(cluster) == behind(cluster, "7", "ad_") == set()
 
 
-def test_a_rename_frees_nobody_from_an_account(cluster: Cluster) -> None:
+def test_renamed_user_stays_linked_to_the_account(cluster: Cluster) -> None:
     add(cluster, "dev-2", kind=UserKind.SSO)
     cluster.apply(c.LinkAccount(user="dev-2", provider=FORGE, account_id="7"))
     cluster.apply(c.RenameUser(name="dev-2", new_name="grace"))
@@ -49,7 +49,7 @@ def test_a_rename_frees_nobody_from_an_account(cluster: Cluster) -> None:
     assert behind(cluster, "7", "dev-2") == set()
 
 
-def test_a_link_by_id_holds_for_any_login_but_only_at_its_forge(cluster: Cluster) -> None:
+def test_link_by_id_ignores_the_login_but_not_the_provider(cluster: Cluster) -> None:
     add(cluster, "ada", "bob")
     cluster.apply(c.LinkAccount(user="ada", provider="https://Git.example.org/", account_id="7"))
     assert behind(cluster, "7", "renamed") == behind(cluster, "7", url="http://git.example.org") == {"ada"}
@@ -58,12 +58,12 @@ def test_a_link_by_id_holds_for_any_login_but_only_at_its_forge(cluster: Cluster
 
 
 @pytest.mark.parametrize("issuer", [FORGE, FORGE + "/"])
-def test_single_sign_on_at_the_forge_links_the_id(cluster: Cluster, issuer: str) -> None:
+def test_sso_login_through_the_git_provider_links_the_id(cluster: Cluster, issuer: str) -> None:
     cluster.apply(login_of(f"{issuer} 7"))
     assert (behind(cluster, "7", "renamed"), behind(cluster, "8", "renamed")) == ({"ada"}, set())
 
 
-def test_every_login_that_the_provider_has_named_stays_linked(cluster: Cluster) -> None:
+def test_every_login_reported_by_sso_stays_linked(cluster: Cluster) -> None:
     cluster.apply(login_of("https://sso.example.org 7", "Ada_L"))
     for number in range(1, limits.USER_LINKS_MAX):
         cluster.apply(login_of("https://sso.example.org 7", f"other{number}"))
@@ -71,7 +71,7 @@ def test_every_login_that_the_provider_has_named_stays_linked(cluster: Cluster) 
     assert (behind(cluster, "1", "ada_l"), behind(cluster, "7", "stranger")) == ({"ada"}, set())
 
 
-def test_links_end_one_by_one_or_with_their_user(cluster: Cluster) -> None:
+def test_links_are_removed_individually_or_with_their_user(cluster: Cluster) -> None:
     add(cluster, "ada")
     for account_id in ("7", "8"):
         cluster.apply(c.LinkAccount(user="ada", provider=FORGE, account_id=account_id))
@@ -83,7 +83,7 @@ def test_links_end_one_by_one_or_with_their_user(cluster: Cluster) -> None:
     assert behind(cluster, "8") == set()
 
 
-def test_a_subject_logs_in_one_person_until_it_is_unlinked(cluster: Cluster) -> None:
+def test_sso_subject_belongs_to_one_user_until_unlinked(cluster: Cluster) -> None:
     add(cluster, "grace", "bob")
     add(cluster, "ci", kind=UserKind.SERVICE)
     links = [c.LinkAccount(user=name, provider=FORGE, account_id="7", is_sso=True) for name in ("ci", "grace", "bob")]

@@ -1,4 +1,4 @@
-"""The state machine: what follows a user to a new name, and who may get the old one."""
+"""Tests of renaming a user: what moves to the new name, and who may take the old name."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -63,18 +63,18 @@ def value(cluster: Cluster, sql: str) -> str:
     return str(cluster.db.execute(sql).fetchone()[0])
 
 
-def test_roles_triggers_and_unfinished_runs_follow(cluster: Cluster) -> None:
+def test_roles_channels_and_unfinished_runs_move_to_the_new_name(cluster: Cluster) -> None:
     receiver = Receiver(url="https://example.org/", on=(End.CANCELLED,))
     cluster.apply(c.PutReceiver(project="default", owner="ada", name="chat", receiver=receiver))
     ask(cluster, "ada")
-    assert [refusal_of(cluster, RENAME) for _ in range(2)] == [None, None]  # the first answer may be lost
+    assert [refusal_of(cluster, RENAME) for _ in range(2)] == [None, None]  # repeated, as after a lost response
     account = account_of(cluster.db, "lovelace")
     assert account is not None
     assert (account.roles, account_of(cluster.db, "ada")) == ({"default": Role.ADMIN}, None)
     assert {value(cluster, f"SELECT owner FROM {table}") for table in ("receiver", "run")} == {"lovelace"}
 
 
-def test_a_rename_frees_nobody_to_approve_their_own_run(cluster: Cluster) -> None:
+def test_rename_does_not_allow_self_approval(cluster: Cluster) -> None:
     ask(cluster, "ada")
     cluster.apply(RENAME)
     cluster.apply(c.RenameUser(name="lovelace", new_name="countess"))
@@ -82,7 +82,7 @@ def test_a_rename_frees_nobody_to_approve_their_own_run(cluster: Cluster) -> Non
     assert approve(cluster, "bob") is None
 
 
-def test_the_starter_of_a_finished_run_is_still_known_in_its_retry(cluster: Cluster) -> None:
+def test_renamed_starter_cannot_approve_a_retry_of_their_run(cluster: Cluster) -> None:
     ask(cluster, "ada")
     cluster.apply(c.CancelRun(run_id="r1", owner="bob", reason="not now"))
     cluster.apply(RENAME)
@@ -91,13 +91,13 @@ def test_the_starter_of_a_finished_run_is_still_known_in_its_retry(cluster: Clus
     assert approve(cluster, "lovelace", "r2") is Code.FORBIDDEN
 
 
-def test_a_definition_with_the_old_name_still_means_the_user(cluster: Cluster) -> None:
+def test_old_name_in_a_pipeline_still_refers_to_the_user(cluster: Cluster) -> None:
     cluster.apply(RENAME)
     ask(cluster, "cluster", "ada")
     assert [approve(cluster, name) for name in ("bob", "ada", "lovelace")] == [Code.FORBIDDEN, Code.FORBIDDEN, None]
 
 
-def test_an_approval_that_was_given_still_meets_the_demand_of_a_secret(cluster: Cluster) -> None:
+def test_earlier_approval_still_satisfies_a_secret_rule(cluster: Cluster) -> None:
     put_secret(cluster, "ada", "group:ada")
     ask(cluster, "bob")
     assert approve(cluster, "ada") is None
@@ -110,7 +110,7 @@ def test_an_approval_that_was_given_still_meets_the_demand_of_a_secret(cluster: 
     assert not satisfies_approved_by(who, ApprovalTerms(starters=("ada",)), rule.approved_by)
 
 
-def test_only_its_user_gets_the_old_name_again(cluster: Cluster) -> None:
+def test_old_name_is_reserved_for_its_user(cluster: Cluster) -> None:
     cluster.apply(RENAME)
     sso = c.SyncSsoUser(subject="i 1", name="ada", groups=(), roles={}, is_operator=True)
     takers = [c.AddUser(name="ada", owner="cluster"), c.RenameUser(name="bob", new_name="ada"), sso]
@@ -121,7 +121,7 @@ def test_only_its_user_gets_the_old_name_again(cluster: Cluster) -> None:
     assert {refusal_of(cluster, one) for one in takers} == {Code.CONFLICT}
 
 
-def test_who_takes_the_name_of_a_removed_user_inherits_nothing(cluster: Cluster) -> None:
+def test_taking_the_name_of_a_removed_user_inherits_nothing(cluster: Cluster) -> None:
     put_secret(cluster, "ada")
     assert refusal_of(cluster, c.RenameUser(name="bob", new_name="ada")) is Code.CONFLICT
     cluster.apply(c.RemoveUser(name="ada"))

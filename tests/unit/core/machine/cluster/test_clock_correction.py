@@ -1,4 +1,4 @@
-"""The state machine: correcting the time of the log after a wrong clock."""
+"""Tests of how the state machine moves the Raft log's time back after a clock was ahead."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -30,7 +30,7 @@ def turn_back(cluster: Cluster) -> None:
     assert cluster.apply(TurnBack(at=NOW, was=AHEAD)).error is None
 
 
-def test_deadlines_keep_their_distance_when_the_time_is_corrected(cluster: Cluster) -> None:
+def test_deadlines_keep_their_remaining_time_after_a_correction(cluster: Cluster) -> None:
     cluster.apply(
         PutReceiver(
             at=AHEAD,
@@ -58,7 +58,7 @@ def test_deadlines_keep_their_distance_when_the_time_is_corrected(cluster: Clust
         assert cluster.db.execute(sql).fetchone() == (NOW + 60_000,), sql
 
 
-def test_request_keys_are_kept_for_a_day_of_the_corrected_time(cluster: Cluster) -> None:
+def test_request_keys_last_a_day_of_the_corrected_time(cluster: Cluster) -> None:
     submit = c.SubmitRun(at=AHEAD, run_id="r1", project="default", owner="o", plan=a_plan(), source="", request_key="k")
     cluster.apply(submit)
     turn_back(cluster)
@@ -67,7 +67,7 @@ def test_request_keys_are_kept_for_a_day_of_the_corrected_time(cluster: Cluster)
     assert cluster.apply(replace(submit, at=later + 1, run_id="r2")).value["run_id"] == "r2"
 
 
-def test_future_times_of_schedules_are_decided_again_without_a_second_run(cluster: Cluster) -> None:
+def test_occurrence_that_ran_early_does_not_run_again(cluster: Cluster) -> None:
     new = c.NewSchedule(id="id-night", name="night", schedule=Schedule(cron="* * * * *", overlap=Overlap.QUEUE))
     cluster.apply(
         c.PutSchedules(
@@ -91,7 +91,7 @@ def test_future_times_of_schedules_are_decided_again_without_a_second_run(cluste
     assert fence(cluster)
 
 
-def test_missed_times_that_include_an_early_run_make_no_second_one(cluster: Cluster) -> None:
+def test_missed_range_with_an_early_run_creates_no_second_run(cluster: Cluster) -> None:
     new = c.NewSchedule(id="id-night", name="night", schedule=Schedule(cron="0 * * * *"))
     given = {"project": "default", "owner": "o", "definition": "night", "source": "x"}
     cluster.apply(c.PutSchedules(at=NOW, since=NOW, schedules=(new,), **given))

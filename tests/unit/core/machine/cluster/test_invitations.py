@@ -1,4 +1,4 @@
-"""The state machine: agents that are let in by an invitation."""
+"""Tests of admitting agents with join tokens in the state machine."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -30,24 +30,24 @@ def admit(cluster: Cluster, digest: str, invitation: str = "i1") -> Code | None:
     return None if error is None else error.code
 
 
-def test_an_invitation_lets_in_as_many_agents_as_it_says(cluster: Cluster) -> None:
+def test_join_token_admits_at_most_its_number_of_agents(cluster: Cluster) -> None:
     assert invite(cluster, agents=2).value == {"ends_at": cluster.now + 1_000}
     assert [admit(cluster, digest) for digest in ("a", "a", "b", "a", "c")] == [None] * 4 + [Code.UNAUTHENTICATED]
 
 
-def test_an_invitation_ends(cluster: Cluster) -> None:
+def test_unknown_or_expired_join_token_is_rejected(cluster: Cluster) -> None:
     invite(cluster)
     assert admit(cluster, "a", "i9") is Code.UNAUTHENTICATED
     cluster.now += 1_000
     assert admit(cluster, "a") is Code.UNAUTHENTICATED
 
 
-def test_an_agent_is_refused_in_the_words_of_older_masters_which_compare_them(cluster: Cluster) -> None:
+def test_rejection_keeps_the_wording_that_older_masters_compare(cluster: Cluster) -> None:
     error = cluster.apply(c.AdmitAgent(at=cluster.now, invitation="i1", digest="a", agent_id="a")).error
     assert error is not None and error.message == "this line of `pistage agent token` was used already, or is too old"
 
 
-def test_a_revoked_agent_cannot_use_its_invitation_again(cluster: Cluster) -> None:
+def test_revoked_agent_cannot_reuse_its_join_token(cluster: Cluster) -> None:
     invite(cluster, agents=3)
     assert admit(cluster, "a") is None
     assert admit(cluster, "b") is None
@@ -63,7 +63,7 @@ def take(cluster: Cluster, digest: str, former: str | None, agent_id: str = "a1"
     return None if error is None else error.code
 
 
-def test_an_id_belongs_to_the_credential_that_came_first_until_that_is_revoked(cluster: Cluster) -> None:
+def test_agent_id_belongs_to_the_first_credential_until_revoked(cluster: Cluster) -> None:
     invite(cluster, agents=9)
     assert take(cluster, "first", "") is None
     assert [take(cluster, "other", former) for former in ("", "other", "another")] == [Code.CONFLICT] * 3
@@ -74,7 +74,7 @@ def test_an_id_belongs_to_the_credential_that_came_first_until_that_is_revoked(c
     assert take(cluster, "third", "") is None
 
 
-def test_the_id_of_an_agent_with_the_token_is_free_once_it_is_removed(cluster: Cluster) -> None:
+def test_id_of_a_cluster_token_agent_is_free_after_its_removal(cluster: Cluster) -> None:
     invite(cluster, agents=9)
     cluster.register()
     assert take(cluster, "other", "") is Code.CONFLICT
@@ -84,7 +84,7 @@ def test_the_id_of_an_agent_with_the_token_is_free_once_it_is_removed(cluster: C
     assert take(cluster, "other", "", "a2") is None
 
 
-def test_credentials_go_when_neither_agent_nor_invitation_is_there(cluster: Cluster) -> None:
+def test_credential_without_agent_or_join_token_is_deleted(cluster: Cluster) -> None:
     invite(cluster, agents=9)
     cluster.register("of a")
     assert [admit(cluster, digest) for digest in ("a", "b")] == [None, None]
@@ -96,7 +96,7 @@ def test_credentials_go_when_neither_agent_nor_invitation_is_there(cluster: Clus
     assert cluster.db.execute(credentials).fetchall() == [("a", cluster.now + 1_000)]
 
 
-def test_an_invitation_ends_when_the_login_that_made_it_runs_out(cluster: Cluster) -> None:
+def test_join_token_expires_with_the_login_that_created_it(cluster: Cluster) -> None:
     cluster.apply(c.LogIn(at=cluster.now, digest="login", owner="o", idle_ms=100, age_ms=100))
     cluster.apply(
         c.InviteAgents(at=cluster.now, digest="i1", owner="o", age_ms=1_000, agents_max=9, token="t", maker="login")
@@ -106,7 +106,7 @@ def test_an_invitation_ends_when_the_login_that_made_it_runs_out(cluster: Cluste
     assert admit(cluster, "b") is Code.UNAUTHENTICATED
 
 
-def test_an_invitation_of_a_former_token_stays_ended_when_that_token_comes_back(cluster: Cluster) -> None:
+def test_join_token_stays_revoked_if_the_old_cluster_token_returns(cluster: Cluster) -> None:
     invite(cluster, agents=9)
     for token, digest, outcome in (
         ("t1", "a", None),
@@ -117,7 +117,7 @@ def test_an_invitation_of_a_former_token_stays_ended_when_that_token_comes_back(
         assert admit(cluster, digest) is outcome
 
 
-def test_a_grant_waits_until_every_master_knows_grants() -> None:
+def test_join_token_with_grants_requires_command_version_4() -> None:
     plain = c.InviteAgents(digest="i1", owner="o", age_ms=1, agents_max=1)
     granting = [
         replace(plain, **one) for one in ({"name": "n"}, {"labels": {"a": "b"}}, {"maker": "m"}, {"token": "t"})

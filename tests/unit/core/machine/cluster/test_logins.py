@@ -1,4 +1,4 @@
-"""The state machine: logins of browsers end in time, their links work once, and their number is limited."""
+"""Tests of browser logins in the state machine: expiry, single-use login links, and limits."""
 
 from collections.abc import Iterator
 
@@ -29,11 +29,11 @@ def refresh(cluster: Cluster, at: int, *used: str) -> None:
 
 
 def logins(cluster: Cluster) -> dict[str, int]:
-    """Each login, with the hour of its end."""
+    """Return the hour at which each login expires, keyed by digest."""
     return {digest: ends_at // HOUR for digest, ends_at in cluster.db.execute("SELECT digest, ends_at FROM login")}
 
 
-def test_a_login_ends_after_twelve_hours_without_use_and_a_week_at_most(cluster: Cluster) -> None:
+def test_login_expires_after_12_idle_hours_or_one_week(cluster: Cluster) -> None:
     assert log_in(cluster, 0).value == {"owner": "cluster", "ends_at": 12 * HOUR}
     for hour in range(10, 7 * 24, 10):
         refresh(cluster, hour * HOUR, "browser")
@@ -42,7 +42,7 @@ def test_a_login_ends_after_twelve_hours_without_use_and_a_week_at_most(cluster:
     assert logins(cluster) == {}
 
 
-def test_use_does_not_bring_back_a_login_that_has_ended(cluster: Cluster) -> None:
+def test_use_does_not_revive_an_expired_login(cluster: Cluster) -> None:
     log_in(cluster, 0)
     refresh(cluster, 12 * HOUR, "browser")
     assert logins(cluster) == {}
@@ -56,7 +56,7 @@ def test_logging_out_ends_one_login_and_no_other(cluster: Cluster) -> None:
         assert logins(cluster) == {"b": 12}
 
 
-def test_a_link_logs_in_one_browser_within_its_time(cluster: Cluster) -> None:
+def test_login_link_works_once_and_only_before_it_expires(cluster: Cluster) -> None:
     def use(at: int, link: str) -> machine.Outcome:
         return cluster.apply(c.UseLoginLink(at=at, link=link, digest=f"by {link} at {at}", **LASTS))
 
@@ -70,7 +70,7 @@ def test_a_link_logs_in_one_browser_within_its_time(cluster: Cluster) -> None:
     assert list(logins(cluster)) == ["by first at 599999"]
 
 
-def test_beyond_the_limit_the_least_recently_used_login_and_the_oldest_link_end(
+def test_stalest_login_and_oldest_link_are_evicted_at_the_limit(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "LOGINS_MAX", 3)

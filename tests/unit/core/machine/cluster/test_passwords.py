@@ -1,4 +1,4 @@
-"""The state machine: who can have a password, and what ends when it is set."""
+"""Tests of passwords in the state machine: who can have one, and which sessions end when it is set."""
 
 from collections.abc import Iterator
 
@@ -15,7 +15,7 @@ LASTS = {"idle_ms": 1000, "age_ms": 1000}
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
-    """Each of two users has two sessions and an invitation."""
+    """Yield a cluster with two users, each with two sessions and an invitation link."""
     cluster = Cluster()
     for name in ("ada", "bob"):
         cluster.apply(c.AddUser(at=1, name=name, owner="cluster"))
@@ -36,23 +36,21 @@ def refusal_of(cluster: Cluster, command: c.Command) -> Code | None:
 
 
 @pytest.mark.parametrize(("by", "kept"), [("ada home", {"ada home"}), ("ada link", set()), ("", set())])
-def test_a_new_password_ends_the_other_sessions_and_all_invitations_of_its_user(
-    cluster: Cluster, by: str, kept: set[str]
-) -> None:
+def test_new_password_ends_other_sessions_and_invitation_links(cluster: Cluster, by: str, kept: set[str]) -> None:
     outcome = cluster.apply(c.SetPassword(at=2, user="ada", password="hash", by=by))
     assert left(cluster) == {"bob home", "bob work", "bob link"} | kept
     ended = {change.key for change in outcome.access if change.kind == "session" and change.value is None}
     assert ended == {"ada home", "ada work"} - kept
 
 
-def test_only_an_open_session_or_invitation_of_that_user_sets_a_password(cluster: Cluster) -> None:
+def test_setting_a_password_needs_a_valid_session_or_link_of_the_user(cluster: Cluster) -> None:
     cluster.apply(c.SetPassword(at=2, user="ada", password="first", by="ada home"))
     for at, by in ((2, "ada work"), (2, "ada link"), (2, "bob home"), (2, "bob link"), (5000, "ada home")):
         assert refusal_of(cluster, c.SetPassword(at=at, user="ada", password="second", by=by)) is Code.UNAUTHENTICATED
     assert cluster.db.execute("SELECT password FROM user WHERE name = 'ada'").fetchone()[0] == "first"
 
 
-def test_only_local_users_have_passwords_and_invitations_and_a_service_never_logs_in(cluster: Cluster) -> None:
+def test_only_local_users_have_passwords_and_services_cannot_log_in(cluster: Cluster) -> None:
     for kind in (UserKind.SERVICE, UserKind.SSO):
         cluster.apply(c.AddUser(at=1, name=kind.value, user_kind=kind, owner="cluster"))
         assert refusal_of(cluster, c.SetPassword(at=2, user=kind.value, password="hash")) is Code.CONFLICT
@@ -69,7 +67,7 @@ def test_a_new_user_inherits_no_session_or_invitation_of_a_removed_one(cluster: 
     assert left(cluster) == {"bob home", "bob work", "bob link"}
 
 
-def test_who_logs_in_again_and_again_ends_only_their_own_sessions(
+def test_repeated_logins_evict_only_the_sessions_of_that_user(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "LOGINS_MAX", 5)

@@ -1,4 +1,7 @@
-"""The state machine with the leader's verdicts: the lock, superseding, rollbacks, restores and history."""
+"""Tests of deployments to environments: the lock, superseding, rollbacks, restores and history.
+
+The state machine runs together with the leader's deployment decisions.
+"""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -68,7 +71,7 @@ def reason(shop: DeployingCluster, run_id: str, task: str = "ship") -> str:
     return str(shop.db.execute("SELECT reason FROM task WHERE run_id = ? AND name = ?", (run_id, task)).fetchone()[0])
 
 
-async def test_the_lock_lasts_through_automatic_retries_and_a_cancel_and_is_handed_on_in_order(
+async def test_lock_is_held_through_retries_and_cancel_then_passed_in_order(
     shop: DeployingCluster,
 ) -> None:
     await start(shop, "r1", ship(retry=retrying(failure=1)))
@@ -87,7 +90,7 @@ async def test_the_lock_lasts_through_automatic_retries_and_a_cancel_and_is_hand
     assert (shop.states("r2")["ship"], "#2 is deploying" in reason(shop, "r3")) == ("queued", True)
 
 
-async def test_only_cleanup_goes_on_after_a_superseded_deployment_even_if_the_newer_one_failed(
+async def test_only_cleanup_runs_after_a_superseded_deployment(
     shop: DeployingCluster,
 ) -> None:
     after = [replace(a_task(when, needs=("ship",)), when=when) for when in When]
@@ -101,7 +104,7 @@ async def test_only_cleanup_goes_on_after_a_superseded_deployment_even_if_the_ne
     assert shop.run()[1].startswith("task 'ship': superseded in 'production' by")
 
 
-async def test_an_untrusted_run_fails_even_with_may_fail_and_creates_no_environment(shop: DeployingCluster) -> None:
+async def test_untrusted_run_cannot_deploy_even_with_may_fail(shop: DeployingCluster) -> None:
     after = [replace(a_task(when, needs=("ship",)), when=when) for when in When]
     await start(shop, "r1", ship(may_fail=True), *after, is_untrusted=True)
     assert shop.states() == {"ship": "failed"} | AFTER_NO_DEPLOYMENT
@@ -110,7 +113,7 @@ async def test_an_untrusted_run_fails_even_with_may_fail_and_creates_no_environm
     assert shop.db.execute("SELECT COUNT(*) FROM environment").fetchone() == (0,)
 
 
-async def test_a_verdict_from_before_another_deployment_began_is_ignored(shop: DeployingCluster) -> None:
+async def test_verdict_that_predates_another_deployment_is_ignored(shop: DeployingCluster) -> None:
     await start(shop, "r1", ship(approval=Approval()))
     await shop.propose(
         c.DecideApproval(run_id="r1", task="ship", owner="cluster", role_max=Role.ADMIN, is_approved=True)
@@ -165,7 +168,7 @@ async def test_a_partial_retry_does_not_rely_on_a_deployment_that_was_replaced(s
     assert await kept() == ()
 
 
-async def test_rollbacks_go_further_back_and_supersede_all_that_was_started_before(shop: DeployingCluster) -> None:
+async def test_repeated_rollbacks_go_further_back_and_supersede_earlier_runs(shop: DeployingCluster) -> None:
     for run_id in ("r1", "r2", "r3"):
         await start(shop, run_id)
         await finish(shop, run_id)
@@ -193,12 +196,13 @@ async def test_a_rollback_changes_no_other_environment(shop: DeployingCluster) -
     await roll_back(shop, "r3", "staging")
     await finish(shop, "r3", "stage")
     assert list(shop.states("r3").values()) == ["succeeded", "skipped", "skipped"]
-    await shop.propose(c.RetryRun(run_id="r4", retry_of="r1", owner="o", rolls_back="production"))  # keeps nothing
+    # Carries over no tasks.
+    await shop.propose(c.RetryRun(run_id="r4", retry_of="r1", owner="o", rolls_back="production"))
     await shop.lead()
     assert list(shop.states("r4").values()) == ["skipped", "queued", "pending"]
 
 
-async def test_a_holder_that_cannot_start_gives_way_to_the_run_that_it_waits_for(shop: DeployingCluster) -> None:
+async def test_blocked_lock_holder_yields_to_the_run_that_blocks_it(shop: DeployingCluster) -> None:
     group = Concurrency(group="one")
     shop.submit(replace(a_plan(ship()), concurrency=group), "r1")
     shop.submit(replace(a_plan(a_task("test"), ship()), concurrency=group), "r2")
@@ -207,7 +211,7 @@ async def test_a_holder_that_cannot_start_gives_way_to_the_run_that_it_waits_for
     assert (shop.run("r1")[0], shop.states("r2")["ship"]) == ("cancelled", "queued")
 
 
-async def test_a_rollback_that_never_ran_does_not_hide_what_is_deployed(shop: DeployingCluster) -> None:
+async def test_rollback_that_never_ran_does_not_hide_earlier_deployments(shop: DeployingCluster) -> None:
     for run_id in ("r1", "r2"):
         await start(shop, run_id)
         await finish(shop, run_id)
@@ -222,7 +226,7 @@ async def test_a_rollback_that_never_ran_does_not_hide_what_is_deployed(shop: De
     assert [one.title.partition("#")[2] for one in case.begun] == ["2", "1"]
 
 
-async def test_after_a_restore_a_deployment_that_never_ran_leaves_the_question_open(shop: DeployingCluster) -> None:
+async def test_restore_approval_is_asked_again_if_the_deployment_never_ran(shop: DeployingCluster) -> None:
     restores.cancel_unfinished(shop.db, shop.index, shop.now, is_all=False)
     await start(shop, "r1")
     await decide(shop, "r1")
@@ -233,7 +237,7 @@ async def test_after_a_restore_a_deployment_that_never_ran_leaves_the_question_o
     assert message.startswith("The cluster was restored")
 
 
-async def test_after_a_restore_an_admin_approves_the_first_deployment_of_each_environment(
+async def test_first_deployment_after_a_restore_needs_an_admin_approval(
     shop: DeployingCluster,
 ) -> None:
     for name, role in (("ada", Role.ADMIN), ("bob", Role.RUNNER)):
@@ -263,7 +267,7 @@ async def test_after_a_restore_an_admin_approves_the_first_deployment_of_each_en
         assert shop.states(run_id) == {"ship": state, "named": "pending"}
 
 
-async def test_retention_spares_the_last_successes_and_the_history_is_bounded(shop: DeployingCluster) -> None:
+async def test_retention_spares_recent_deployments_and_bounds_the_history(shop: DeployingCluster) -> None:
     ids = [f"r{number:03}" for number in range(limits.DEPLOYMENTS_KEPT + 3)]
     for run_id in ids:
         await start(shop, run_id)
@@ -290,7 +294,7 @@ async def test_a_removed_project_leaves_no_environment_and_no_history(shop: Depl
     assert shop.db.execute("SELECT project FROM environment UNION SELECT project FROM deployment").fetchall() == []
 
 
-def test_a_rollback_keeps_what_was_built_and_is_refused_without_its_artifacts() -> None:
+def test_rollback_reuses_the_build_and_requires_its_artifacts() -> None:
     lint = RetryCandidate(name="lint", state=State.FAILED)
     build = RetryCandidate(name="build", state=State.SUCCEEDED, needs=("lint",))
     deploy = RetryCandidate(name="ship", state=State.SUCCEEDED, needs=("build",))

@@ -1,4 +1,4 @@
-"""The state machine: tasks that wait for an approval, who may give it, and what follows."""
+"""Tests of approvals in the state machine: when a task waits, who may decide, and what follows."""
 
 import json
 from collections.abc import Iterator
@@ -28,7 +28,7 @@ WEEK_MS = 7 * 86_400_000
 
 @pytest.fixture
 def bare() -> Iterator[Cluster]:
-    """A cluster without users."""
+    """Yield a cluster without users."""
     cluster = Cluster()
     cluster.apply(c.RaiseVersion(at=1, command_version=4))
     cluster.register()
@@ -38,7 +38,7 @@ def bare() -> Iterator[Cluster]:
 
 @pytest.fixture
 def cluster(bare: Cluster) -> Cluster:
-    """`o` starts the runs, and `bot` is a service account."""
+    """Return a cluster with users. `o` starts the runs, and `bot` is a service account."""
     for name, role in ROLES.items():
         kind = UserKind.SERVICE if name == "bot" else UserKind.LOCAL
         assert bare.apply(c.AddUser(name=name, user_kind=kind, owner="cluster")).error is None
@@ -55,7 +55,7 @@ def gated_matrix() -> Task:
 
 
 def resolve(cluster: Cluster, **known: Any) -> None:
-    """Do what the leader does for the tasks that are due."""
+    """Resolve the due tasks, as the leader would."""
     due = cluster.db.execute("SELECT run_id, position FROM task WHERE late_state = 'due' AND state = 'pending'")
     resolutions = tuple(c.Resolution(run_id=run_id, position=position, **known) for run_id, position in due)
     assert resolutions
@@ -80,7 +80,7 @@ def approvals(cluster: Cluster, run_id: str = "r1") -> list[str]:
     return [state for (state,) in cluster.db.execute("SELECT state FROM approval WHERE run_id = ?", (run_id,))]
 
 
-def test_a_task_is_asked_for_when_its_needs_have_ended_and_is_queued_once_approved(cluster: Cluster) -> None:
+def test_task_waits_for_approval_after_its_needs_and_is_then_queued(cluster: Cluster) -> None:
     deploy = replace(gated(a_task("deploy", needs=("build",))), queue_timeout_s=1)
     cluster.submit(a_plan(a_task("build"), a_task("other"), deploy))
     assert code_of(decide(cluster)) is Code.CONFLICT, "nobody approves in advance"
@@ -98,7 +98,7 @@ def test_a_task_is_asked_for_when_its_needs_have_ended_and_is_queued_once_approv
     assert kept == [("ada", cluster.now, "fine")]
 
 
-def test_a_task_that_is_skipped_asks_nobody(cluster: Cluster) -> None:
+def test_skipped_task_requests_no_approval(cluster: Cluster) -> None:
     ask(cluster, skip_reason="its condition is false")
     cluster.submit(a_plan(a_task("build"), gated(a_task("deploy", needs=("build",)))), "r2")
     cluster.run_to("build", FAILED, "r2")
@@ -116,7 +116,9 @@ def test_a_task_that_is_skipped_asks_nobody(cluster: Cluster) -> None:
         ({"by": ("group:ops",)}, {"bob"}),
     ],
 )
-def test_only_people_decide_who_are_runners_and_named(cluster: Cluster, approval: Any, allowed: set[str]) -> None:
+def test_only_listed_human_users_with_the_runner_role_can_decide(
+    cluster: Cluster, approval: Any, allowed: set[str]
+) -> None:
     cluster.db.execute("UPDATE user SET groups = ? WHERE name IN ('bob', 'eve')", (json.dumps(["ops"]),))
     codes = {}
     for name in (*ROLES, "cluster", "local", "gone"):
@@ -125,7 +127,7 @@ def test_only_people_decide_who_are_runners_and_named(cluster: Cluster, approval
     assert codes == {name: None if name in allowed else Code.FORBIDDEN for name in codes}
 
 
-def test_roles_count_as_they_are_at_the_decision_and_as_the_token_narrows_them(cluster: Cluster) -> None:
+def test_decision_uses_the_current_role_limited_by_the_token(cluster: Cluster) -> None:
     ask(cluster, a_plan(gated(by=("role:admin",))))
     assert code_of(decide(cluster, role_max=Role.RUNNER)) is Code.FORBIDDEN
     cluster.apply(c.RemoveMember(project="default", user="ada"))
@@ -134,7 +136,7 @@ def test_roles_count_as_they_are_at_the_decision_and_as_the_token_narrows_them(c
     assert code_of(decide(cluster, "bob")) is None
 
 
-def test_the_token_decides_in_a_cluster_without_people(bare: Cluster) -> None:
+def test_cluster_token_can_decide_if_there_are_no_human_users(bare: Cluster) -> None:
     bare.apply(c.AddUser(name="bot", user_kind=UserKind.SERVICE, is_operator=True, owner="cluster"))
     ask(bare, a_plan(gated(by=("ada",))))
     assert code_of(decide(bare, "bot")) is Code.FORBIDDEN
@@ -149,7 +151,7 @@ def test_the_first_decision_counts_and_may_be_repeated(cluster: Cluster) -> None
     assert cluster.kinds().count("task_queued") == 1
 
 
-def test_a_rejection_cancels_the_task_whatever_may_fail_says(cluster: Cluster) -> None:
+def test_rejection_cancels_the_task_despite_may_fail(cluster: Cluster) -> None:
     after = [a_task(when, needs=("deploy",), when=when) for when in When]
     ask(cluster, a_plan(replace(gated(), may_fail=True), *after))
     decide(cluster, is_approved=False, comment="not today")
@@ -185,14 +187,14 @@ def test_a_cancel_withdraws_the_request(cluster: Cluster, is_matrix: bool, of_ta
     assert code_of(decide(cluster)) is Code.CONFLICT
 
 
-def test_a_further_attempt_needs_no_new_approval(cluster: Cluster) -> None:
+def test_automatic_retry_needs_no_new_approval(cluster: Cluster) -> None:
     ask(cluster, a_plan(gated(a_task("deploy", retry=retrying(failure=1)))))
     decide(cluster)
     cluster.run_to("deploy", FAILED)
     assert (cluster.states()["deploy"], cluster.kinds().count("approval_asked")) == ("queued", 1)
 
 
-def test_a_retry_asks_again_and_nobody_who_started_one_of_its_runs(cluster: Cluster) -> None:
+def test_retry_needs_a_new_approval_from_a_user_who_started_no_run(cluster: Cluster) -> None:
     cluster.apply(c.AddUser(name="cy", is_operator=True, owner="cluster"))
     ask(cluster)
     for earlier, run_id, owner in (("r1", "r2", "bob"), ("r2", "r3", "ada")):
@@ -206,7 +208,7 @@ def test_a_retry_asks_again_and_nobody_who_started_one_of_its_runs(cluster: Clus
     assert codes == [Code.FORBIDDEN, Code.FORBIDDEN, Code.FORBIDDEN, None]
 
 
-def test_a_run_after_another_is_started_by_both_owners(cluster: Cluster) -> None:
+def test_neither_owner_can_approve_a_downstream_run(cluster: Cluster) -> None:
     rule = AfterRule(afters=(After(pipeline="demo", state=Ending.SUCCEEDED),))
     put = c.PutAfter(at=cluster.now, id="a", project="default", owner="ada", definition="next", source="", rule=rule)
     fence = cluster.apply(put).index
@@ -221,7 +223,7 @@ def test_a_run_after_another_is_started_by_both_owners(cluster: Cluster) -> None
     assert codes == [Code.FORBIDDEN, Code.FORBIDDEN, None]
 
 
-def test_one_approval_is_for_all_legs_and_a_retry_of_some_needs_another(cluster: Cluster) -> None:
+def test_one_approval_covers_all_matrix_jobs_but_not_their_retry(cluster: Cluster) -> None:
     ask(cluster, a_plan(gated_matrix()), legs=LEGS)
     assert set(cluster.states().values()) == {"pending"}
     decide(cluster)
@@ -234,7 +236,7 @@ def test_one_approval_is_for_all_legs_and_a_retry_of_some_needs_another(cluster:
     assert cluster.states("r2") == {"deploy": "cancelled", "deploy:a": "succeeded", "deploy:b": "cancelled"}
 
 
-def test_a_run_that_has_begun_keeps_its_place_in_its_group_until_a_newer_one_cancels_it(cluster: Cluster) -> None:
+def test_run_awaiting_approval_keeps_its_concurrency_slot(cluster: Cluster) -> None:
     plan = a_plan(a_task("build"), gated(a_task("deploy", needs=("build",))))
     cluster.submit(replace(plan, concurrency=Concurrency(group="g")))
     cluster.run_to("build", DONE)
@@ -245,7 +247,7 @@ def test_a_run_that_has_begun_keeps_its_place_in_its_group_until_a_newer_one_can
     assert (cluster.run()[0], approvals(cluster)) == ("cancelled", ["withdrawn"])
 
 
-def test_a_task_whose_volumes_are_lost_waits_no_longer(cluster: Cluster) -> None:
+def test_approval_is_withdrawn_when_the_volumes_are_lost(cluster: Cluster) -> None:
     shared = {"gang": "g1", "volume": "v"}
     cluster.submit(a_plan(a_task("build", **shared), gated(a_task("deploy", needs=("build",), **shared))))
     cluster.run_to("build", DONE)
@@ -257,7 +259,7 @@ def test_a_task_whose_volumes_are_lost_waits_no_longer(cluster: Cluster) -> None
 @pytest.mark.parametrize(
     "known", [{}, {"legs": LEGS}, {"failure": "its message names no output"}], ids=["volumes", "legs", "values"]
 )
-def test_may_fail_lets_nothing_go_on_after_a_task_that_nobody_approved(cluster: Cluster, known: Any) -> None:
+def test_may_fail_does_not_bypass_a_missing_approval(cluster: Cluster, known: Any) -> None:
     shared = {"gang": "g1", "volume": "v"}
     gate = replace(gated(a_task("deploy", needs=("build",), **shared)), may_fail=True)
     gate = replace(gate, matrix=gated_matrix().matrix if "legs" in known else None)
@@ -268,7 +270,7 @@ def test_may_fail_lets_nothing_go_on_after_a_task_that_nobody_approved(cluster: 
     assert (cluster.states()["announce"], cluster.run()[0]) == ("skipped", "cancelled")
 
 
-def test_only_those_who_ask_get_a_notice_of_an_approval(cluster: Cluster) -> None:
+def test_only_subscribed_channels_are_notified_of_an_approval(cluster: Cluster) -> None:
     wishes = {"ends": {"on": tuple(End)}, "both": {"on": tuple(End), "on_approval": True}}
     for name, wish in wishes.items():
         receiver = Receiver(url="https://example.org/", **wish)
@@ -287,8 +289,8 @@ def idle_time(cluster: Cluster, run_id: str = "r1") -> tuple[int | None, int, in
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_idle_time_is_the_time_in_which_a_run_did_nothing_but_wait_for_approvals(cluster: Cluster, seed: int) -> None:
-    """The oracle looks at the tasks before each tick of the clock."""
+def test_idle_time_counts_only_waiting_for_approvals(cluster: Cluster, seed: int) -> None:
+    """The oracle inspects the tasks before each clock tick."""
     rng = Random(seed)
     cluster.apply(c.RaiseVersion(at=1, command_version=5))
     names = [f"t{number}" for number in range(6)]
@@ -318,7 +320,7 @@ def test_idle_time_is_the_time_in_which_a_run_did_nothing_but_wait_for_approvals
     assert idle_time(cluster) == (None, waited[True], waited[False])
 
 
-def test_idle_time_is_stored_once_all_masters_count_it_and_covers_a_wait_that_began_before(cluster: Cluster) -> None:
+def test_idle_time_covers_a_wait_that_started_before_the_upgrade(cluster: Cluster) -> None:
     ask(cluster, a_plan(a_task("test"), gated()))
     cluster.now = 5_000
     cluster.run_to("test", DONE)

@@ -1,4 +1,4 @@
-"""The state machine: artifacts, caches and reports of tests."""
+"""Tests of artifacts, caches and test reports in the state machine."""
 
 from collections.abc import Iterator
 
@@ -20,7 +20,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 def begin(cluster: Cluster, task: str = "main", run_id: str = "r1") -> dict[str, object]:
-    """Start an attempt; the fields that each of its events has."""
+    """Start an attempt and return the fields that all its events share."""
     attempt_id = f"{run_id}-{task}-{cluster.index}"
     fence = int(str(cluster.assign(task, attempt_id, run_id).value["fence"]))
     cluster.report(c.Accepted(at=cluster.now, attempt_id=attempt_id, fence=fence))
@@ -58,14 +58,14 @@ def test_an_artifact_of_the_next_attempt_replaces_that_of_the_last(cluster: Clus
     assert artifacts(cluster) == [("r1", "app", "b3", None), ("r1", "log", "b2", None)]
 
 
-def test_an_attempt_that_was_given_up_leaves_no_artifact(cluster: Cluster) -> None:
+def test_artifact_with_a_stale_fence_is_rejected(cluster: Cluster) -> None:
     cluster.submit()
     key = begin(cluster)
     assert cluster.report(artifact(key | {"fence": 1})).value == {"refused": [key["attempt_id"]]}
     assert artifacts(cluster) == []
 
 
-def test_artifacts_go_with_the_output_of_their_run_unless_they_have_a_time_of_their_own(cluster: Cluster) -> None:
+def test_artifacts_are_dropped_with_the_logs_unless_they_set_keep(cluster: Cluster) -> None:
     cluster.submit()
     key = begin(cluster)
     cluster.report(artifact(key), artifact(key, "model", keep_ms=1 << 53), c.Finished(**key, result=DONE))
@@ -73,7 +73,7 @@ def test_artifacts_go_with_the_output_of_their_run_unless_they_have_a_time_of_th
     assert artifacts(cluster) == [("r1", "model", "b1", 253_402_300_799_999)]
 
 
-def test_a_run_is_not_removed_while_an_artifact_of_it_is_kept(cluster: Cluster) -> None:
+def test_run_is_not_removed_while_it_has_a_retained_artifact(cluster: Cluster) -> None:
     cluster.submit()
     key = begin(cluster)
     cluster.report(artifact(key, keep_ms=1_000), c.Finished(**key, result=DONE))
@@ -87,14 +87,14 @@ def test_a_run_is_not_removed_while_an_artifact_of_it_is_kept(cluster: Cluster) 
     assert cluster.apply(removal).value["removed"] == ["r1"]
 
 
-def test_a_removed_run_leaves_nothing(cluster: Cluster) -> None:
+def test_removing_a_run_deletes_artifacts_and_reports_but_not_caches(cluster: Cluster) -> None:
     cluster.submit()
     key = begin(cluster)
     cluster.report(artifact(key), cache(key), c.Finished(**key, result=DONE, reports='{"passed":1}'))
     cluster.apply(c.RemoveRuns(at=cluster.now, removals=(Drop(run_id="r1", reason="old"),), owner="o"))
     assert artifacts(cluster) == []
     assert cluster.db.execute("SELECT COUNT(*) FROM test_report").fetchone() == (0,)
-    assert len(caches(cluster)) == 1  # it belongs to the pipeline
+    assert len(caches(cluster)) == 1  # a cache belongs to the pipeline
 
 
 def test_a_cache_is_replaced_by_its_key_and_the_hash_of_its_files(cluster: Cluster) -> None:
@@ -119,7 +119,7 @@ def test_notes_and_reports_come_with_the_end_of_an_attempt(cluster: Cluster) -> 
     ]
 
 
-def test_a_run_that_somebody_had_a_shell_in_stores_no_cache(cluster: Cluster) -> None:
+def test_debugged_run_stores_no_more_caches(cluster: Cluster) -> None:
     cluster.submit()
     key = begin(cluster)
     where = {"run_id": "r1", "task": "main", "attempt_id": key["attempt_id"], "step": "1", "agent_id": "a1"}
@@ -132,7 +132,7 @@ def test_a_run_that_somebody_had_a_shell_in_stores_no_cache(cluster: Cluster) ->
     assert "has just ended" in str(cluster.apply(c.MarkDebugged(**where, owner="bob")).error)
 
 
-def test_a_missing_cache_or_artifact_is_no_error_when_it_is_removed(cluster: Cluster) -> None:
+def test_removing_a_missing_cache_is_not_an_error(cluster: Cluster) -> None:
     one = c.CacheKey(project="default", pipeline="demo", is_untrusted=True, key="pip", files_hash="")
     outcome = cluster.apply(c.RemoveCaches(at=1, keys=(one,)))
     assert (outcome.error, outcome.value) == (None, {"removed": 0})

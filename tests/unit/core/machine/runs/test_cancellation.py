@@ -1,4 +1,4 @@
-"""The state machine: cancelled runs, and the cleanup after them."""
+"""Tests of cancelling runs and tasks in the state machine, and of the cleanup that follows."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -33,7 +33,7 @@ def always(name: str, *needs: str) -> Task:
     return a_task(name, needs=needs, when=When.ALWAYS, retry=retrying(lost=1))
 
 
-def test_after_a_cancel_tasks_that_run_always_clean_up_for_started_ones(cluster: Cluster) -> None:
+def test_always_tasks_clean_up_after_a_cancel(cluster: Cluster) -> None:
     cluster.submit(a_plan(a_task("make"), a_task("use", needs=("make",)), always("unmake", "use")))
     fence = int(str(cluster.assign("make").value["fence"]))
     until = cluster.now + TIME_MS
@@ -46,7 +46,7 @@ def test_after_a_cancel_tasks_that_run_always_clean_up_for_started_ones(cluster:
     assert cluster.run() == ("cancelled", "enough")
 
 
-def test_the_longest_cleanup_of_a_run_counts_for_all_its_tasks(cluster: Cluster) -> None:
+def test_longest_cleanup_timeout_applies_to_all_tasks_of_a_run(cluster: Cluster) -> None:
     plan = a_plan(replace(a_task("make"), cleanup_s=900.0), replace(a_task("other"), cleanup_s=60.0))
     cluster.submit(plan)
     cluster.assign("make")
@@ -96,7 +96,7 @@ def test_running_cleanup_tasks_survive_a_cancel_and_are_retried(cluster: Cluster
     assert cluster.run()[0] == "succeeded"
 
 
-def test_a_second_cancel_changes_nothing_but_a_final_one_ends_the_cleanup(cluster: Cluster) -> None:
+def test_only_a_final_cancel_ends_the_cleanup(cluster: Cluster) -> None:
     cluster.submit(a_plan(a_task("a"), always("b", "a"), always("c", "b")))
     cluster.run_to("a", FAILED)
     cluster.assign("b")
@@ -138,7 +138,7 @@ def test_a_cancelled_task_gets_time_for_cleanup_unless_the_cancel_is_final(clust
     ("ends", "follows"), [(STOPPED, "skipped"), (FAILED, "queued"), (DONE, "skipped")], ids=lambda end: str(end)[:30]
 )
 def test_a_task_with_when_failure_runs_only_after_a_failed_one(cluster: Cluster, ends: Result, follows: str) -> None:
-    """Also behind tasks that were skipped; a cancelled task is none, and neither is one that was not needed."""
+    """A failure propagates through skipped tasks. Cancelled tasks and unneeded failure handlers are not failures."""
     watcher = a_task("tell", needs=("undo",), when=When.FAILURE)
     plans = {
         "skipped for it": a_plan(a_task("do"), a_task("undo", needs=("do",)), watcher),

@@ -1,4 +1,4 @@
-"""The state machine: the counts of runs and tasks are those of their rows."""
+"""Tests that the state machine's run and task counters match the rows that they count."""
 
 import sqlite3
 from contextlib import closing
@@ -48,7 +48,7 @@ def a_history(cluster: Cluster, rng: Random) -> None:
         assert_counted(cluster.db)
 
 
-def test_the_counts_follow_every_change_and_a_migration_makes_them() -> None:
+def test_counters_match_the_rows_after_changes_and_migration() -> None:
     cluster = Cluster()
     with closing(cluster.db), closing(open_database()) as old:
         a_history(cluster, Random(1))

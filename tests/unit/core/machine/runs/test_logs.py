@@ -1,4 +1,4 @@
-"""The state machine: pins, retention settings, and dropped output."""
+"""Tests of log bookkeeping in the state machine: sizes, pins, retention settings, dropping and archiving."""
 
 from collections.abc import Iterator
 
@@ -37,7 +37,7 @@ def about(cluster: Cluster, run_id: str = "r1") -> tuple[object, ...]:
 
 
 def print_and_end(cluster: Cluster, *ends: tuple[int, int, int], run_id: str = "r1", result: Result = DONE) -> None:
-    """One attempt; a step for each of stdout's length, what of that is missing, and stderr's length."""
+    """Run one attempt with a step for each (stdout length, missing stdout bytes, stderr length) in `ends`."""
     attempt_id = f"{run_id}-{cluster.index}"
     fence = int(str(cluster.assign(attempt_id=attempt_id, run_id=run_id).value["fence"]))
     key = {"at": cluster.now, "attempt_id": attempt_id, "fence": fence}
@@ -54,34 +54,34 @@ def print_and_end(cluster: Cluster, *ends: tuple[int, int, int], run_id: str = "
     cluster.report(c.Accepted(**key), *steps, *steps, c.Finished(**key, result=result))
 
 
-def test_an_ended_run_records_the_size_of_its_output(cluster: Cluster) -> None:
+def test_finished_run_records_the_size_of_its_logs(cluster: Cluster) -> None:
     cluster.submit(a_plan(a_task(retry=retrying(failure=1))))
     print_and_end(cluster, (100, 0, 7), result=FAILED)
-    assert about(cluster) == (0, None, None, "")  # it goes on
+    assert about(cluster) == (0, None, None, "")  # the run has not finished yet
     cluster.now += 100_000
     print_and_end(cluster, (50, 20, 0), (0, 0, 3))
     assert about(cluster) == (0, 140, None, "")
 
 
-def test_a_run_without_executed_steps_has_no_output(cluster: Cluster) -> None:
+def test_run_without_executed_steps_has_no_logs(cluster: Cluster) -> None:
     cluster.submit(a_plan(a_task("a", skip_reason="not today")))
     cluster.submit(run_id="r2")
     cluster.apply(c.CancelRun(at=cluster.now, run_id="r2", owner="o", reason="x"))
     assert [about(cluster, run_id) for run_id in ("r1", "r2")] == [(0, 0, None, ""), (0, 0, None, "")]
 
 
-def test_an_output_size_too_large_for_the_database_is_capped(cluster: Cluster) -> None:
+def test_log_size_too_large_for_the_database_is_capped(cluster: Cluster) -> None:
     cluster.submit(a_plan(a_task()))
     most = 1 << 53
     print_and_end(cluster, *((most, 0, most) for _ in range(600)))  # their sum is beyond 64 bits
     assert about(cluster)[1] == most
     cluster.submit(a_plan(a_task()), run_id="r2")
-    print_and_end(cluster, (5, most, 3), run_id="r2")  # nobody prints less than nothing
+    print_and_end(cluster, (5, most, 3), run_id="r2")  # a negative size counts as zero
     assert about(cluster, "r2")[1] == 3
 
 
-def test_pinning_and_unpinning_a_run_is_recorded_with_its_user(cluster: Cluster) -> None:
-    cluster.submit()  # a run that goes on may be pinned, too
+def test_pinning_and_unpinning_a_run_is_recorded(cluster: Cluster) -> None:
+    cluster.submit()  # an unfinished run can be pinned too
     assert [pin(cluster).value, pin(cluster).value] == [{"is_new": True}, {"is_new": False}]
     assert about(cluster)[0] == 1
     assert pin(cluster, is_pinned=False).value == {"is_new": True}
@@ -90,7 +90,7 @@ def test_pinning_and_unpinning_a_run_is_recorded_with_its_user(cluster: Cluster)
     assert refused is not None and refused.code is Code.NOT_FOUND
 
 
-def test_output_is_dropped_once_on_every_master(cluster: Cluster) -> None:
+def test_logs_are_dropped_only_once(cluster: Cluster) -> None:
     cluster.submit()
     cluster.run_to("main", DONE)
     outcome = drop(cluster, "r1", "r1", "r9")
@@ -103,7 +103,7 @@ def test_output_is_dropped_once_on_every_master(cluster: Cluster) -> None:
     assert pin(cluster, is_pinned=False).error is None
 
 
-def test_output_of_active_and_pinned_runs_is_never_dropped(cluster: Cluster) -> None:
+def test_logs_of_active_and_pinned_runs_are_never_dropped(cluster: Cluster) -> None:
     for run_id in ("r1", "r2", "r3"):
         cluster.submit(run_id=run_id)
     cluster.run_to("main", DONE, "r2")
@@ -114,11 +114,11 @@ def test_output_of_active_and_pinned_runs_is_never_dropped(cluster: Cluster) -> 
     assert drop(cluster, "r1", "r2").value == {"dropped": ["r2"]}
 
 
-def test_output_is_not_dropped_while_an_active_or_pinned_retry_shows_it(cluster: Cluster) -> None:
+def test_logs_are_retained_while_an_active_or_pinned_retry_shows_them(cluster: Cluster) -> None:
     cluster.submit(a_plan(a_task("a"), a_task("b", needs=("a",))))
     cluster.run_to("a", DONE)
     cluster.run_to("b", FAILED)
-    for run_id, source in (("r2", "r1"), ("r3", "r2")):  # what r3 keeps from r2 stands in r1
+    for run_id, source in (("r2", "r1"), ("r3", "r2")):  # the logs that r3 carries over from r2 are stored in r1
         retry = c.RetryRun(at=cluster.now, run_id=run_id, retry_of=source, owner="o", kept=("a",))
         assert cluster.apply(retry).error is None
         assert drop(cluster, "r1").dropped == ()
@@ -149,7 +149,7 @@ def test_retention_is_set_and_reset_for_each_project(cluster: Cluster) -> None:
     ]
 
 
-def test_output_of_lost_attempts_counts_towards_the_size(cluster: Cluster) -> None:
+def test_logs_of_lost_attempts_count_towards_the_size(cluster: Cluster) -> None:
     cluster.submit(a_plan(a_task(retry=retrying(lost=0))))
     fence = int(str(cluster.assign().value["fence"]))
     key = {"at": cluster.now, "attempt_id": "t1", "fence": fence}
@@ -167,6 +167,7 @@ def test_only_ended_runs_can_be_archived(cluster: Cluster) -> None:
     cluster.apply(c.ArchiveOutput(at=7, run_ids=("r1", "r2", "nobody's"), url="s3://a", place="p1"))
     cluster.apply(c.ArchiveOutput(at=8, run_ids=("r1",), url="s3://b", place="p2"))
     rows = cluster.db.execute("SELECT run_id, url, place, at FROM archived").fetchall()
-    assert [tuple(row) for row in rows] == [("r1", "s3://a", "p1", 7)]  # of which there may be stubs by now
+    # The first location stays, as stubs may already point to it.
+    assert [tuple(row) for row in rows] == [("r1", "s3://a", "p1", 7)]
     cluster.apply(c.ForgetArchive(at=9, run_ids=("r1", "r2")))
     assert cluster.db.execute("SELECT COUNT(*) FROM archived").fetchone()[0] == 0

@@ -1,4 +1,4 @@
-"""Legs: tasks that are made while their run goes on, and whose ends together are that of their matrix."""
+"""Tests of matrix jobs in the state machine: they are created during the run and determine their task's result."""
 
 from dataclasses import replace
 
@@ -23,7 +23,7 @@ def split(cluster: Cluster, run_id: str = "r1", **allowed: bool) -> None:
 
 
 def begun(cluster: Cluster, plan: Plan, **allowed: bool) -> None:
-    """A run whose matrix has its legs."""
+    """Start a run and create its matrix jobs."""
     cluster.register(slots=10)
     cluster.submit(plan)
     assert cluster.run_to("list", DONE).has_due_tasks
@@ -31,12 +31,12 @@ def begun(cluster: Cluster, plan: Plan, **allowed: bool) -> None:
 
 
 def states(cluster: Cluster, run_id: str = "r1") -> str:
-    """The matrix, its legs, and who needs it."""
+    """Return the states of the matrix task, its jobs and its dependent task."""
     found = cluster.states(run_id)
     return " ".join(found[name] for name in ("load", "load:a", "load:b", "load:c", "sum") if name in found)
 
 
-def test_a_matrix_ends_with_the_last_of_its_legs(cluster: Cluster) -> None:
+def test_matrix_finishes_with_its_last_job(cluster: Cluster) -> None:
     begun(cluster, plan_with())
     assert states(cluster) == "pending queued queued queued pending"
     cluster.run_to("load:a", DONE)
@@ -48,7 +48,7 @@ def test_a_matrix_ends_with_the_last_of_its_legs(cluster: Cluster) -> None:
     assert cluster.run()[0] == "failed"
 
 
-def test_only_so_many_legs_run_at_one_time(cluster: Cluster) -> None:
+def test_max_parallel_limits_concurrent_jobs(cluster: Cluster) -> None:
     begun(cluster, plan_with(at_once=1))
     assert states(cluster) == "pending queued pending pending pending"
     cluster.run_to("load:a", DONE)
@@ -57,7 +57,7 @@ def test_only_so_many_legs_run_at_one_time(cluster: Cluster) -> None:
     assert states(cluster) == "pending succeeded cancelled queued pending"
 
 
-def test_the_first_failure_ends_the_other_legs_if_that_is_asked_for(cluster: Cluster) -> None:
+def test_fail_fast_cancels_the_other_jobs(cluster: Cluster) -> None:
     begun(cluster, plan_with(at_once=2, fail_fast=True))
     cluster.assign("load:b", "b")
     outcome = cluster.run_to("load:a", FAILED)
@@ -65,7 +65,7 @@ def test_the_first_failure_ends_the_other_legs_if_that_is_asked_for(cluster: Clu
     assert states(cluster) == "pending failed running cancelled pending"
 
 
-def test_a_failure_that_is_allowed_is_shown_and_fails_nothing(cluster: Cluster) -> None:
+def test_allowed_job_failure_is_reported_but_fails_nothing(cluster: Cluster) -> None:
     begun(cluster, plan_with(a_task("next", needs=("load",)), fail_fast=True), b=True)
     for leg, result in (("load:b", FAILED), ("load:a", DONE), ("load:c", DONE)):
         cluster.run_to(leg, result)
@@ -75,7 +75,7 @@ def test_a_failure_that_is_allowed_is_shown_and_fails_nothing(cluster: Cluster) 
     assert cluster.run() == ("succeeded", "1 that may fail did: load:b")
 
 
-def test_a_task_that_may_fail_lets_others_go_on(cluster: Cluster) -> None:
+def test_task_with_may_fail_does_not_block_dependents(cluster: Cluster) -> None:
     cluster.register()
     cluster.submit(a_plan(replace(a_task("lint"), may_fail=True), a_task("build", needs=("lint",))))
     cluster.run_to("lint", FAILED)
@@ -84,7 +84,7 @@ def test_a_task_that_may_fail_lets_others_go_on(cluster: Cluster) -> None:
     assert cluster.run() == ("succeeded", "1 that may fail did: lint")
 
 
-def test_a_cancelled_matrix_ends_once_its_legs_have(cluster: Cluster) -> None:
+def test_cancelled_matrix_finishes_after_its_running_jobs(cluster: Cluster) -> None:
     begun(cluster, plan_with())
     fence = int(str(cluster.assign("load:a", "a").value["fence"]))
     outcome = cluster.apply(c.CancelTask(at=cluster.now, run_id="r1", task="load", owner="o", reason="enough"))
@@ -94,14 +94,14 @@ def test_a_cancelled_matrix_ends_once_its_legs_have(cluster: Cluster) -> None:
     assert states(cluster) == "cancelled succeeded cancelled cancelled queued"
 
 
-def test_a_cancelled_run_ends_with_its_legs(cluster: Cluster) -> None:
+def test_cancelling_a_run_cancels_its_matrix_jobs(cluster: Cluster) -> None:
     begun(cluster, plan_with(at_once=1))
     cluster.apply(c.CancelRun(at=cluster.now, run_id="r1", owner="o", reason="enough"))
     assert states(cluster) == "cancelled cancelled cancelled cancelled cancelled"
     assert cluster.run() == ("cancelled", "enough")
 
 
-def test_a_retry_repeats_the_legs_that_failed_and_keeps_the_others(cluster: Cluster) -> None:
+def test_retry_reruns_only_the_failed_jobs(cluster: Cluster) -> None:
     begun(cluster, plan_with())
     for leg, result in (("load:a", DONE), ("load:b", FAILED), ("load:c", DONE), ("sum", DONE)):
         cluster.run_to(leg, result)
@@ -114,7 +114,7 @@ def test_a_retry_repeats_the_legs_that_failed_and_keeps_the_others(cluster: Clus
     assert states(cluster, "r2") == "succeeded succeeded succeeded succeeded queued"
 
 
-def test_a_retry_of_what_a_matrix_needs_makes_its_legs_anew(cluster: Cluster) -> None:
+def test_retrying_a_dependency_recreates_the_matrix_jobs(cluster: Cluster) -> None:
     begun(cluster, plan_with())
     for leg in ("load:a", "load:b", "load:c"):
         cluster.run_to(leg, DONE)
@@ -126,7 +126,7 @@ def test_a_retry_of_what_a_matrix_needs_makes_its_legs_anew(cluster: Cluster) ->
     assert states(cluster, "r2") == "pending queued queued queued pending"
 
 
-def test_legs_have_names_of_their_own(cluster: Cluster) -> None:
+def test_matrix_job_names_are_made_unique(cluster: Cluster) -> None:
     begun(cluster, plan_with(a_task("load:a")))
     names = [name for name in cluster.states() if name.startswith("load:")]
     assert names == ["load:a", "load:a (2)", "load:b", "load:c"]

@@ -1,4 +1,4 @@
-"""The state machine: ended runs are removed completely, unless something still needs them."""
+"""Tests of removing runs in the state machine: a finished run is deleted completely unless it is still needed."""
 
 from collections.abc import Iterator
 
@@ -26,7 +26,7 @@ def remove(cluster: Cluster, *run_ids: str) -> machine.Outcome:
 
 
 def mentions(cluster: Cluster, run_id: str) -> set[str]:
-    """The tables in which anything of the run is left."""
+    """Return the tables that still mention the run."""
     tables = [name for (name,) in cluster.db.execute("SELECT name FROM sqlite_master WHERE type = 'table'")]
     return {
         name for name in tables if any(run_id in map(str, row) for row in cluster.db.execute(f"SELECT * FROM {name}"))
@@ -42,10 +42,10 @@ def test_only_the_id_of_a_removed_run_is_left(cluster: Cluster) -> None:
     assert (outcome.value, outcome.dropped) == ({"removed": ["r1"], "refused": {}}, ("r1",))
     assert mentions(cluster, "r1") == {"removed_run"}
     assert {"run", "task", "event"} <= mentions(cluster, "r2")
-    assert cluster.submit(run_id="r3").value["number"] == 3  # a number is never given again
+    assert cluster.submit(run_id="r3").value["number"] == 3  # run numbers are never reused
 
 
-def test_runs_that_are_still_needed_are_not_removed_with_a_reason(cluster: Cluster) -> None:
+def test_removal_of_a_needed_run_is_rejected_with_a_reason(cluster: Cluster) -> None:
     cluster.submit()
     cluster.submit(a_plan(a_task("a"), a_task("b", needs=("a",))), run_id="r2")
     cluster.run_to("a", DONE, run_id="r2")
@@ -64,7 +64,7 @@ def test_runs_that_are_still_needed_are_not_removed_with_a_reason(cluster: Clust
     }
 
 
-def test_output_archived_after_a_removal_is_recorded_for_deletion(cluster: Cluster) -> None:
+def test_logs_archived_after_removal_are_recorded_for_deletion(cluster: Cluster) -> None:
     cluster.submit()
     cluster.run_to("main", DONE)
     remove(cluster, "r1")
@@ -83,7 +83,7 @@ def test_removals_are_remembered_for_a_limited_time(cluster: Cluster) -> None:
     assert cluster.db.execute("SELECT id FROM removed_run").fetchall() == [("r2",)]
 
 
-def test_retention_of_runs_needs_masters_that_all_know_it() -> None:
+def test_run_history_retention_requires_command_version_2() -> None:
     said = {"at": 1, "project": "default", "name": "*"}
     assert versions.version_of(c.PutRetention(**said, retention=Retention())) == 1
     assert versions.version_of(c.PutRetention(**said, retention=Retention(history_runs_max=5))) == 2

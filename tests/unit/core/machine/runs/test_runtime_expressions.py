@@ -1,4 +1,6 @@
-"""Tasks with late values: they wait for the leader to evaluate them, and are resolved once, also in a retry."""
+"""Tests of tasks with runtime expressions in the state machine: they wait until the leader resolves them, once per
+run.
+"""
 
 from dataclasses import replace
 
@@ -27,7 +29,7 @@ def resolve(cluster: Cluster, position: int = 1, run_id: str = "r1", **known: ob
 
 
 def finish_with(cluster: Cluster, task: str, outputs: str, run_id: str = "r1") -> bool:
-    """End a task with outputs; whether the leader is asked for values then."""
+    """Finish a task with outputs, and return whether the leader then has tasks to resolve."""
     outcome = cluster.assign(task, f"{run_id}-{task}", run_id)
     fence = int(str(outcome.value["fence"]))
     end = c.Finished(at=cluster.now, attempt_id=f"{run_id}-{task}", fence=fence, result=DONE, outputs=outputs)
@@ -39,7 +41,7 @@ def values(cluster: Cluster, run_id: str = "r1") -> list[tuple[int, str, str]]:
     return cluster.db.execute(sql, (run_id,)).fetchall()
 
 
-def test_a_late_task_is_queued_once_its_values_are_known(cluster: Cluster) -> None:
+def test_task_is_queued_once_its_expressions_are_resolved(cluster: Cluster) -> None:
     cluster.register()
     assert not cluster.submit(late_plan()).has_due_tasks
     assert resolve(cluster) == [["r1", 1]]
@@ -54,7 +56,7 @@ def test_a_late_task_is_queued_once_its_values_are_known(cluster: Cluster) -> No
     assert cluster.run() == ("succeeded", "")
 
 
-def test_a_late_task_that_is_skipped_holds_nobody_up_and_one_that_fails_fails_the_run(cluster: Cluster) -> None:
+def test_resolution_can_skip_the_task_or_fail_the_run(cluster: Cluster) -> None:
     cluster.register()
     cluster.submit(late_plan(a_task("three", needs=("two",))))
     cluster.run_to("one", DONE)
@@ -67,7 +69,7 @@ def test_a_late_task_that_is_skipped_holds_nobody_up_and_one_that_fails_fails_th
     assert cluster.run("r2") == ("failed", "task 'two': no such image")
 
 
-def test_a_late_task_is_due_only_if_it_would_run(cluster: Cluster) -> None:
+def test_task_is_resolved_only_if_it_would_run(cluster: Cluster) -> None:
     cluster.register()
     cluster.submit(late_plan())
     assert not cluster.run_to("one", FAILED).has_due_tasks
@@ -76,7 +78,7 @@ def test_a_late_task_is_due_only_if_it_would_run(cluster: Cluster) -> None:
     assert cluster.run_to("one", FAILED, "r2").has_due_tasks
 
 
-def test_a_late_task_that_needs_only_what_the_plan_skips_is_due_at_once(cluster: Cluster) -> None:
+def test_task_whose_needs_the_plan_skips_is_resolved_immediately(cluster: Cluster) -> None:
     skipped = replace(a_task("one", skip_reason="no"), outputs=(Output(name="x"),))
     outcome = cluster.submit(a_plan(skipped, replace(a_task("two", needs=("one",)), late=LATE)))
     assert outcome.has_due_tasks and outcome.changes == ()
@@ -84,7 +86,7 @@ def test_a_late_task_that_needs_only_what_the_plan_skips_is_due_at_once(cluster:
     assert resolve(cluster) == [] and cluster.states()["two"] == "queued"
 
 
-def test_a_cancelled_task_is_resolved_no_more(cluster: Cluster) -> None:
+def test_cancelled_task_is_not_resolved(cluster: Cluster) -> None:
     cluster.register()
     cluster.submit(late_plan())
     cluster.run_to("one", DONE)
@@ -94,7 +96,7 @@ def test_a_cancelled_task_is_resolved_no_more(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("zones", [("a", "b")])
-def test_a_late_constraint_counts_for_this_run_alone(cluster: Cluster, zones: tuple[str, str]) -> None:
+def test_runtime_constraint_applies_only_to_its_own_run(cluster: Cluster, zones: tuple[str, str]) -> None:
     late = (LateValue(kind=LateKind.AGENT, name="zone", text=LateText(template="{{ .needs.one.outputs.x }}")),)
     cluster.register()
     cluster.submit(a_plan(a_task("one"), replace(a_task("two", needs=("one",)), late=late)))
@@ -109,7 +111,7 @@ def test_a_late_constraint_counts_for_this_run_alone(cluster: Cluster, zones: tu
         cluster.run_to("two", FAILED, run_id)
 
 
-def test_a_retry_keeps_the_outputs_of_kept_tasks_and_resolves_the_others_anew(cluster: Cluster) -> None:
+def test_retry_carries_over_outputs_and_resolves_other_tasks_again(cluster: Cluster) -> None:
     cluster.register()
     cluster.submit(late_plan())
     finish_with(cluster, "one", '{"x": "1"}')
@@ -122,7 +124,7 @@ def test_a_retry_keeps_the_outputs_of_kept_tasks_and_resolves_the_others_anew(cl
     assert resolve(cluster, run_id="r2") == []
 
 
-def test_a_skipped_late_task_is_decided_anew_in_a_retry(cluster: Cluster) -> None:
+def test_task_skipped_at_run_time_is_evaluated_again_in_a_retry(cluster: Cluster) -> None:
     cluster.register()
     cluster.submit(late_plan(a_task("three", needs=("one",))))
     cluster.run_to("one", DONE)
@@ -132,7 +134,7 @@ def test_a_skipped_late_task_is_decided_anew_in_a_retry(cluster: Cluster) -> Non
     assert cluster.states("r2") == {"one": "queued", "two": "pending", "three": "pending"}
 
 
-def test_outputs_of_an_attempt_that_is_retried_are_forgotten(cluster: Cluster) -> None:
+def test_outputs_of_a_retried_attempt_are_discarded(cluster: Cluster) -> None:
     cluster.register()
     cluster.submit(a_plan(replace(a_task("one", retry=retrying(failure=1)), outputs=(Output(name="x"),))))
     fence = int(str(cluster.assign("one").value["fence"]))
@@ -140,7 +142,7 @@ def test_outputs_of_an_attempt_that_is_retried_are_forgotten(cluster: Cluster) -
     assert cluster.states() == {"one": "queued"} and values(cluster) == []
 
 
-def test_outputs_that_are_no_object_are_refused_before_they_reach_the_log() -> None:
+def test_outputs_that_are_not_a_json_object_are_rejected() -> None:
     event = c.Finished(at=1, attempt_id="a", fence=1, result=DONE)
     with pytest.raises(PistageError, match="must be JSON objects"):
         codec.from_plain(c.Finished, codec.to_plain(c.Finished, event) | {"outputs": "[]"})

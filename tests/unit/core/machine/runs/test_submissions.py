@@ -1,4 +1,4 @@
-"""Submissions: a batch makes the same tables as single submissions, once for each key."""
+"""Tests of batch submissions in the state machine: they equal single submissions and are idempotent per request key."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -40,7 +40,7 @@ def singles(batch: c.SubmitRuns) -> list[c.SubmitRun]:
 
 
 def tables(cluster: Cluster) -> dict[str, list[tuple[object, ...]]]:
-    """What the state holds of runs; events in their order, without their ids."""
+    """Return the rows of the run tables, and the events in order without their IDs."""
     rows = {name: cluster.db.execute(f"SELECT * FROM {name} ORDER BY 1, 2, 3").fetchall() for name in TABLES}
     rows["event"] = cluster.db.execute("SELECT run_id, at, kind, fields FROM event ORDER BY id").fetchall()
     return rows
@@ -76,7 +76,7 @@ def test_batches_and_single_runs_share_consecutive_numbers(cluster: Cluster) -> 
     assert cluster.submit(run_id="last").value["number"] == 4
 
 
-def test_a_repeated_batch_returns_the_runs_that_it_made(cluster: Cluster) -> None:
+def test_repeated_batch_returns_the_original_runs(cluster: Cluster) -> None:
     key = {"request_key": "k", "request_sha256": "s"}
     first = cluster.apply(a_batch(0, 1, **key))
     before = tables(cluster)
@@ -88,13 +88,13 @@ def test_a_repeated_batch_returns_the_runs_that_it_made(cluster: Cluster) -> Non
     assert tables(cluster) == before
 
 
-def test_a_batch_that_cannot_be_made_completely_changes_nothing(cluster: Cluster) -> None:
+def test_batch_that_fails_partway_changes_nothing(cluster: Cluster) -> None:
     with pytest.raises(ValueError, match="no plan"):
         a_batch(0, len(PLANS))
     cluster.submit(run_id="r0001")
     before = tables(cluster)
     cluster.db.execute("BEGIN")
-    with pytest.raises(Exception, match="UNIQUE"):  # a bug of the proposer's: the process stops, uncommitted
+    with pytest.raises(Exception, match="UNIQUE"):  # a bug in the proposer: the process stops without committing
         machine.apply(cluster.db, 9, a_batch(0, 0))
     cluster.db.execute("ROLLBACK")
     assert tables(cluster) == before
@@ -114,7 +114,7 @@ def test_expired_request_keys_are_ignored_and_deleted_gradually(cluster: Cluster
     assert cluster.submit(run_id="x", request_key="k9", request_sha256="t").value["run_id"] == "new"
 
 
-def test_the_end_of_an_independent_task_does_not_read_all_tasks_of_its_run(cluster: Cluster) -> None:
+def test_finishing_an_independent_task_does_not_read_all_tasks(cluster: Cluster) -> None:
     cluster.register()
     cluster.submit(a_plan(*(a_task(f"t{n}") for n in range(100))))
     seen: list[str] = []

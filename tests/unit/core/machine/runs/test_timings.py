@@ -1,4 +1,4 @@
-"""The state machine: how long attempts wait and take, and when the last backup ended."""
+"""Tests of timings in the state machine: wait time and duration of attempts, and the time of the last backup."""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -17,7 +17,7 @@ from tests.support.core.plans import a_plan, a_task, retrying
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
-    """A task has been ready since 1,000."""
+    """Yield a cluster with a task that has been ready since time 1,000."""
     made = Cluster()
     with closing(made.db):
         made.apply(c.RaiseVersion(command_version=versions.NEWEST))
@@ -37,7 +37,7 @@ def timings(cluster: Cluster, *events: c.AttemptEvent) -> list[tuple[str, int]]:
     return [(one.kind, one.elapsed_ms) for one in cluster.report(*events).timings]
 
 
-def test_a_wait_for_a_node_is_waiting_a_pull_is_not_and_repeats_count_once(cluster: Cluster) -> None:
+def test_wait_time_includes_waiting_for_a_node_but_not_pulls(cluster: Cluster) -> None:
     key = accepted(cluster, 2_000)
     events = (
         c.AttemptWaits(**key, at=2_100, reason="no node"),
@@ -68,7 +68,7 @@ def test_a_retry_waits_from_the_end_of_its_backoff(cluster: Cluster) -> None:
     assert timings(cluster, c.StepStarted(**key, at=cluster.now, step="1")) == [("wait", 70)]
 
 
-def test_a_backup_under_a_clock_that_was_ahead_keeps_its_age(cluster: Cluster) -> None:
+def test_backup_keeps_its_age_after_a_clock_correction(cluster: Cluster) -> None:
     cluster.apply(c.RecordBackup(at=900_000))
     cluster.apply(c.TurnBack(at=5_000, was=901_000))
 

@@ -1,4 +1,8 @@
-"""A stranger's definition names only what is open, and untrusted runs take no place of others."""
+"""Tests of untrusted runs in the state machine.
+
+An external contributor's pipeline may name only resources that allow untrusted runs, and these runs do not use up the
+limits of trusted runs.
+"""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -24,7 +28,7 @@ NOTIFY = tuple(Notify(**to, on=tuple(End), body="x") for to in ({"to": "closed"}
 
 @pytest.fixture
 def older() -> Iterator[Cluster]:
-    """One of whose masters has no allow-list."""
+    """Yield a cluster with a master that does not support allow-lists."""
     cluster = Cluster()
     cluster.apply(c.RaiseVersion(command_version=versions.ALLOW_LISTS_SINCE - 1))
     yield cluster
@@ -59,14 +63,14 @@ def test_every_field_of_a_plan_is_classified() -> None:
         assert sorted([*own.split(), *untrusted.GUARDED[kind]]) == sorted(kind.__struct_fields__)
 
 
-def test_a_field_that_nobody_classified_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unclassified_field_is_forbidden_in_untrusted_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(untrusted._ALLOWED, Plan, untrusted._ALLOWED[Plan] - {"start_node"})
     plans = (a_plan(), replace(a_plan(), start_node="x"))
     refusals = [untrusted.confined(plan, receivers=(), is_queue_open=True)[0].refusal for plan in plans]
     assert refusals == ["", "an untrusted run may not set start_node"]
 
 
-def test_a_stranger_names_only_open_receivers_and_queues(cluster: Cluster) -> None:
+def test_untrusted_run_uses_only_allowed_channels_and_queues(cluster: Cluster) -> None:
     plan = furnish(cluster)
     cluster.submit(plan, is_untrusted=True)
     cluster.submit(replace(plan, queue="open"), "r2", is_untrusted=True)
@@ -76,14 +80,14 @@ def test_a_stranger_names_only_open_receivers_and_queues(cluster: Cluster) -> No
     assert notified(cluster) == ["open"]
 
 
-def test_the_definition_of_an_untrusted_webhook_is_the_projects_own(cluster: Cluster) -> None:
+def test_pipeline_of_an_untrusted_webhook_is_not_restricted(cluster: Cluster) -> None:
     plan = furnish(cluster)
     put = cluster.apply(c.PutWebhook(**ABOUT, id="w", name="w", secret_if_new="s", webhook=Webhook(), source="x"))
     cluster.apply(c.DeliverWebhook(webhook_id="w", fence=put.index, keys=(), run_id="r1", plan=plan, is_untrusted=True))
     assert (column(cluster, "SELECT queue FROM run"), notified(cluster)) == (["closed"], ["closed", "open", None])
 
 
-def test_nothing_changes_until_all_masters_are_upgraded_and_what_they_had_stays_open(older: Cluster) -> None:
+def test_allow_lists_start_with_the_upgrade_and_admit_existing_objects(older: Cluster) -> None:
     older.submit(furnish(older), is_untrusted=True)
     assert notified(older) == ["closed", "open", None]
     older.apply(c.PutAction(**ABOUT, name="Earlier", text="1", sha256="1"))
@@ -103,7 +107,7 @@ def test_nothing_changes_until_all_masters_are_upgraded_and_what_they_had_stays_
     ],
 )
 @pytest.mark.parametrize(("version", "begun"), [(4, [("r1", False)]), (5, [("r1", True), ("r3", False)])])
-def test_an_untrusted_run_takes_no_place_of_a_trusted_one(
+def test_untrusted_run_does_not_take_the_slot_of_a_trusted_run(
     older: Cluster, limit: c.Command, version: int, begun: list[tuple[str, bool]]
 ) -> None:
     older.apply(c.RaiseVersion(command_version=version))

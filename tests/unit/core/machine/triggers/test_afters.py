@@ -1,4 +1,4 @@
-"""The state machine: definitions that run after other runs, once for each end."""
+"""Tests of `after` rules in the state machine: each finished run starts a downstream run exactly once."""
 
 from collections.abc import Iterator
 from typing import Any, cast
@@ -66,7 +66,7 @@ def history(cluster: Cluster) -> list[tuple[str, str, str | None, str]]:
     return cluster.db.execute(sql).fetchall()
 
 
-def test_the_end_of_a_run_starts_a_run_with_that_trigger(cluster: Cluster) -> None:
+def test_finished_run_starts_one_downstream_run(cluster: Cluster) -> None:
     put(cluster)
     end(cluster, "r1")
     assert due(cluster) == [("id-deploy", "r1")]
@@ -85,14 +85,14 @@ def test_the_leader_is_informed_of_due_runs(cluster: Cluster) -> None:
     assert outcome.has_due_afters
     cluster.submit(a_plan(name="other"), "r2")
     assert not cluster.run_to("main", DONE, "r2").has_due_afters
-    assert put(cluster).has_due_afters  # the plan that it had may be another now
+    assert put(cluster).has_due_afters  # the leader's cached plan may be outdated
 
 
 @pytest.mark.parametrize(
     ("wanted", "ends"),
     [(Ending.SUCCEEDED, {"done"}), (Ending.FAILED, {"failed"}), (Ending.ENDED, {"done", "failed", "cancelled"})],
 )
-def test_only_the_chosen_ends_start_a_run(cluster: Cluster, wanted: Ending, ends: set[str]) -> None:
+def test_only_the_chosen_results_start_a_downstream_run(cluster: Cluster, wanted: Ending, ends: set[str]) -> None:
     put(cluster, state=wanted)
     end(cluster, "done")
     end(cluster, "failed", result=FAILED)
@@ -125,7 +125,7 @@ def test_runs_of_other_projects_start_nothing(cluster: Cluster) -> None:
     assert due(cluster) == []
 
 
-def test_every_definition_after_a_pipeline_becomes_due(cluster: Cluster) -> None:
+def test_every_rule_that_follows_a_pipeline_becomes_due(cluster: Cluster) -> None:
     put(cluster)
     put(cluster, "report", "build", "test")
     end(cluster, "r1")
@@ -155,7 +155,7 @@ def test_a_leader_with_an_outdated_rule_decides_nothing(cluster: Cluster) -> Non
     assert fire(cluster, "r1", fence=old) == ["the definition has changed"]
     assert due(cluster) == [("id-deploy", "r1")]
     end(cluster, "r2")
-    assert due(cluster) == [("id-deploy", "r1")]  # it comes after another now
+    assert due(cluster) == [("id-deploy", "r1")]  # the rule follows a different pipeline
     assert fire(cluster, "r1") == [""]
 
 
@@ -183,7 +183,7 @@ def test_a_removed_rule_makes_no_more_runs_and_keeps_the_old_ones(cluster: Clust
         ([("b", "a"), ("c", "b"), ("d", "b")], ("a", "x", "c"), "a → b → c → a"),
     ],
 )
-def test_a_cycle_of_definitions_is_refused_with_its_names(
+def test_cycle_of_pipelines_is_rejected_with_their_names(
     cluster: Cluster, there: list[tuple[str, ...]], new: tuple[str, ...], told: str
 ) -> None:
     for definition, *pipelines in there:
@@ -206,7 +206,9 @@ def test_rules_without_a_cycle_are_accepted_also_after_breaking_one(cluster: Clu
 
 
 def test_an_endless_chain_of_runs_is_stopped(cluster: Cluster) -> None:
-    """A circle over names that was not seen: the definition was set first, and makes runs of its own name later."""
+    """This cycle is not detected when the rule is set, because the rule's runs only later get a name that it
+    follows.
+    """
     put(cluster, "deploy", "build", "loop")
     end(cluster, "r0")
     last = "r0"

@@ -1,4 +1,4 @@
-"""The state machine: regular runs that an old day has delayed in their concurrency group."""
+"""Tests of regular scheduled runs that a backfill has delayed in their concurrency group."""
 
 from dataclasses import replace
 
@@ -19,7 +19,10 @@ PERIOD_S = 10
 
 
 def play(cluster: Cluster, overflow: Overflow, *, old_s: int, regular_s: int, limit: int = 1) -> None:
-    """Old days fill the group just before the first of 20 times. Each run starts as soon as the group has room."""
+    """Simulate 20 occurrences, with backfill runs filling the group just before the first.
+
+    Each run starts as soon as the group has capacity.
+    """
     cluster.apply(c.RaiseVersion(at=cluster.now, command_version=versions.NEWEST))
     cluster.register()
     new = (c.NewSchedule(id="id-night", name="night", schedule=Schedule(cron="*/10 * * * * *")),)
@@ -51,7 +54,7 @@ def displaced(cluster: Cluster) -> int:
 
 
 @pytest.mark.parametrize(("old_s", "regular_s", "limit"), [(6, 6, 1), (9, 9, 1), (41, 4, 1), (45, 8, 1), (35, 17, 2)])
-def test_an_old_day_displaces_no_run_that_would_have_ended_in_time(
+def test_backfill_displaces_no_run_that_would_have_finished_in_time(
     cluster: Cluster, overflow: Overflow, old_s: int, regular_s: int, limit: int
 ) -> None:
     play(cluster, overflow, old_s=old_s, regular_s=regular_s, limit=limit)
@@ -63,5 +66,5 @@ def test_overflow_applies_again_once_a_run_is_too_long_by_itself(
     cluster: Cluster, overflow: Overflow, regular_s: int
 ) -> None:
     play(cluster, overflow, old_s=5, regular_s=regular_s)
-    assert displaced(cluster) >= 5  # every other one of the last ten times
+    assert displaced(cluster) >= 5  # every second one of the last ten occurrences
     assert runs_where(cluster, "created_at > 100000 AND started_at > created_at + 1000") == []

@@ -1,4 +1,4 @@
-"""The state machine: stored intervals, their upgrade, and the history of removed schedules."""
+"""Tests of schedule history in the state machine: stored intervals, their upgrade, and removed or renamed schedules."""
 
 from typing import Any
 
@@ -37,7 +37,7 @@ def run(cluster: Cluster, previous: int, hour: int, **more: Any) -> Any:
     return cluster.submit(a_plan().for_time(time), f"r{hour}").error
 
 
-def test_the_upgrade_takes_intervals_from_the_plans_that_are_left() -> None:
+def test_upgrade_derives_intervals_from_the_remaining_plans() -> None:
     cluster = a_cluster(5)
     run(cluster, 1, 2)
     run(cluster, 2, 3)
@@ -59,7 +59,7 @@ def test_an_interval_that_overlaps_a_stored_one_is_refused() -> None:
 
 
 @pytest.mark.parametrize(("version", "schedule_id", "results"), [(5, "second", 0), (6, "first", 1)])
-def test_a_removed_schedule_returns_with_its_results(version: int, schedule_id: str, results: int) -> None:
+def test_recreated_schedule_gets_its_results_back(version: int, schedule_id: str, results: int) -> None:
     cluster = a_cluster(version)
     run(cluster, 1, 2)
     cluster.apply(c.DeleteSchedule(project="default", name="Orders"))
@@ -107,7 +107,7 @@ UNNAMED = "schedule: '@daily'\nimage: alpine\nretry: 0\nrun: load orders\n"
         (UNNAMED.replace("load orders", "send mail"), False),
     ],
 )
-def test_a_file_without_a_name_may_be_edited_by_the_push_that_renames_it(source: str, is_related: bool) -> None:
+def test_unnamed_file_is_recognized_if_one_push_renames_and_edits_it(source: str, is_related: bool) -> None:
     former = identity_of("night", ' ["shop", "night.yaml", ""]', "{}", "shop", UNNAMED)
     new = identity_of("orders", ' ["shop", "orders.yaml", ""]', "{}", "shop", source)
     assert (new.likeness(former, is_same_push=True) is not None) is is_related

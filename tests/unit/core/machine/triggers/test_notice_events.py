@@ -1,4 +1,4 @@
-"""The state machine: notices about fixed pipelines, and about times of schedules that made no run."""
+"""Tests of `fixed` and `missed` notifications: recovered pipelines, and occurrences that started no run."""
 
 import json
 import random
@@ -48,13 +48,11 @@ def retry(cluster: Cluster, run_id: str, of: str) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_run_fixes_its_branch_if_the_newest_result_was_a_failure_and_is_now_its_own(
-    cluster: Cluster, seed: int
-) -> None:
+def test_run_is_a_fix_if_it_turns_the_newest_branch_result_green(cluster: Cluster, seed: int) -> None:
     rng = random.Random(seed)
     commit_of: dict[str, tuple[str, int]] = {}
     running: list[str] = []
-    results: list[tuple[str, int, int, bool]] = []  # branch, commit, order of the ends, and whether it passed
+    results: list[tuple[str, int, int, bool]] = []  # branch, commit, finishing order, and whether the run passed
     expected = []
     for step in range(120):
         run_id, ended = f"r{step:03}", sorted(commit_of.keys() - set(running))
@@ -106,7 +104,7 @@ def test_a_run_that_was_debugged_or_ran_nothing_fixes_nothing(cluster: Cluster) 
     assert fixes(cluster) == ["4"]
 
 
-def test_a_fix_is_told_once_and_always_keeps_its_meaning(cluster: Cluster) -> None:
+def test_fix_is_notified_once_and_always_excludes_missed_events(cluster: Cluster) -> None:
     put(cluster, "both", on=(End.SUCCEEDED,), on_events=(NoticeEvent.FIXED,))
     put(cluster, "failures", on=(End.FAILED,))
     for run_id, passes in (("1", False), ("2", True)):
@@ -132,7 +130,7 @@ def missed(cluster: Cluster) -> list[tuple[str | None, dict[str, Any]]]:
 
 
 @pytest.mark.parametrize(("is_stuck", "minutes"), [(True, [20, 1_400]), (False, list(range(20, 1_500, 60)))])
-def test_a_burst_of_skipped_times_has_one_notice_and_rare_reminders(
+def test_burst_of_skipped_occurrences_notifies_only_rarely(
     cluster: Cluster, is_stuck: bool, minutes: list[int]
 ) -> None:
     schedule(cluster)
@@ -144,7 +142,7 @@ def test_a_burst_of_skipped_times_has_one_notice_and_rare_reminders(
     assert [one["first"] // MINUTE for _, one in missed(cluster)] == minutes
 
 
-def test_times_that_one_command_skips_are_counted_together(cluster: Cluster) -> None:
+def test_occurrences_skipped_by_one_command_are_counted_together(cluster: Cluster) -> None:
     schedule(cluster)
     times = [decided_until(cluster), *range(MINUTE, 9 * MINUTE, MINUTE)]
     known = {"schedule_id": "id-night", "fence": fence(cluster), "plan": 0}
@@ -154,7 +152,7 @@ def test_times_that_one_command_skips_are_counted_together(cluster: Cluster) -> 
     assert (one["first"], one["last"], one["count"], one["pipeline"]) == (2 * MINUTE, 8 * MINUTE, 7, "demo")
 
 
-def test_missed_times_reach_who_the_pipeline_names_and_leave_few_rows(cluster: Cluster) -> None:
+def test_missed_occurrences_notify_the_channels_of_the_pipeline(cluster: Cluster) -> None:
     put(cluster, "ops", on_events=(NoticeEvent.MISSED,), pipelines=("other",))
     put(cluster, "data", on_events=(NoticeEvent.MISSED,), pipelines=("Sales",))
     schedule(cluster)

@@ -1,4 +1,4 @@
-"""The state machine: schedules, their decided times, overlap and pauses."""
+"""Tests of schedules in the state machine: deciding occurrences, overlap and pauses."""
 
 import json
 from collections.abc import Iterator
@@ -48,7 +48,7 @@ def runs(cluster: Cluster) -> list[tuple[str, int, str]]:
     return cluster.db.execute("SELECT schedule_id, nominal, state FROM run ORDER BY nominal, id").fetchall()
 
 
-def test_a_time_of_a_schedule_makes_one_run_with_that_trigger(cluster: Cluster) -> None:
+def test_occurrence_creates_exactly_one_run(cluster: Cluster) -> None:
     put(cluster)
     assert fire(cluster, 2 * HOUR) == ""
     assert fire(cluster, 2 * HOUR, run_id="another") == "another leader decided meanwhile"
@@ -64,7 +64,7 @@ def test_a_time_of_a_schedule_makes_one_run_with_that_trigger(cluster: Cluster) 
     assert history(cluster) == [(2 * HOUR, "ran", "")]
 
 
-def test_times_of_a_schedule_are_decided_in_order(cluster: Cluster) -> None:
+def test_occurrences_are_decided_in_order(cluster: Cluster) -> None:
     put(cluster)
     fire(cluster, 3 * HOUR)
     assert fire(cluster, 2 * HOUR) == "another leader decided meanwhile"
@@ -97,7 +97,7 @@ def test_unchanged_schedules_continue_and_omitted_ones_are_deleted(cluster: Clus
     assert fire(cluster, 2 * HOUR) == "another leader decided meanwhile"
 
 
-def test_a_schedule_written_differently_by_another_version_counts_as_unchanged(cluster: Cluster) -> None:
+def test_schedule_serialized_by_another_version_counts_as_unchanged(cluster: Cluster) -> None:
     put(cluster)
     known = fence(cluster)
     spec = json.loads(cluster.db.execute("SELECT spec FROM schedule").fetchone()[0])
@@ -155,7 +155,7 @@ def test_a_schedule_paused_by_a_user_stays_paused_when_it_is_set_again(cluster: 
     assert paused == (0, "somebody paused it")
 
 
-def test_a_one_time_schedule_pauses_after_its_run_and_resumes_when_set_again(cluster: Cluster) -> None:
+def test_one_time_schedule_pauses_after_its_run_until_set_again(cluster: Cluster) -> None:
     put(cluster, is_once=True)
     fire(cluster, HOUR)
     assert cluster.db.execute("SELECT is_enabled, paused_reason FROM schedule").fetchone() == (
@@ -173,10 +173,10 @@ def test_a_one_time_schedule_is_not_used_up_by_a_missed_time(cluster: Cluster) -
     assert fire(cluster, 2 * HOUR) == ""
 
 
-# --- what overlaps ------------------------------------------------------------------------------------------------
+# --- overlap ---
 
 
-def test_an_overlapping_time_is_skipped_with_the_running_run_as_reason(cluster: Cluster) -> None:
+def test_overlapping_occurrence_is_skipped_with_a_reason(cluster: Cluster) -> None:
     cluster.register()
     put(cluster)
     fire(cluster, HOUR)
@@ -214,7 +214,7 @@ def test_an_overlapping_run_can_replace_the_old_one(cluster: Cluster) -> None:
     assert [state for *_, state in runs(cluster)] == ["cancelled", "queued"]
 
 
-def test_a_concurrency_group_of_the_definition_decides_about_overlap(cluster: Cluster) -> None:
+def test_concurrency_group_of_the_pipeline_replaces_overlap(cluster: Cluster) -> None:
     put(cluster, "night", "day")
     plan = replace(a_plan(name="night"), concurrency=Concurrency(group="deploy"))
     fire(cluster, HOUR, plan=plan)
@@ -224,7 +224,7 @@ def test_a_concurrency_group_of_the_definition_decides_about_overlap(cluster: Cl
     assert {row[0] for row in cluster.db.execute("SELECT concurrency FROM run")} == {"default/deploy"}
 
 
-# --- what makes no run --------------------------------------------------------------------------------------------
+# --- missed and failed occurrences ---
 
 
 def test_missed_times_are_recorded_in_one_row_and_do_not_fire(cluster: Cluster) -> None:
@@ -235,9 +235,9 @@ def test_missed_times_are_recorded_in_one_row_and_do_not_fire(cluster: Cluster) 
     assert (fire(cluster, 5 * HOUR), fire(cluster, 6 * HOUR)) == ("another leader decided meanwhile", "")
 
 
-def test_a_definition_that_cannot_be_planned_makes_a_failed_run(cluster: Cluster) -> None:
+def test_pipeline_that_cannot_be_planned_creates_a_failed_run(cluster: Cluster) -> None:
     put(cluster)
-    fire(cluster, HOUR)  # which is not over: what failed overlaps with nothing
+    fire(cluster, HOUR)  # still unfinished, but a failed run never counts as overlapping
     refused = Plan(name="night", dialect="pistages", tasks=(), refusal="no action 'x'")
     assert fire(cluster, 2 * HOUR, plan=refused, outcome="failed") == ""
     assert history(cluster) == [(HOUR, "ran", ""), (2 * HOUR, "failed", "no action 'x'")]
@@ -248,7 +248,7 @@ def test_a_definition_that_cannot_be_planned_makes_a_failed_run(cluster: Cluster
     assert refusal is not None and refusal.message == "night#2 has nothing to try again: no action 'x'"
 
 
-def test_a_time_without_a_plan_is_recorded_as_failed_and_the_next_one_fires(cluster: Cluster) -> None:
+def test_occurrence_without_a_plan_fails_and_the_next_one_runs(cluster: Cluster) -> None:
     put(cluster)
     fire(cluster, HOUR, plan=None, outcome="failed", reason="no action 'x'")
     fire(cluster, 2 * HOUR)
@@ -263,7 +263,7 @@ def test_the_history_of_a_schedule_is_limited(cluster: Cluster, monkeypatch: pyt
     assert [nominal for nominal, *_ in history(cluster)] == [5 * HOUR, 6 * HOUR, 7 * HOUR]
 
 
-def test_fires_of_one_command_are_accepted_or_refused_one_by_one(cluster: Cluster) -> None:
+def test_occurrences_in_one_command_are_checked_individually(cluster: Cluster) -> None:
     names = [f"s{n}" for n in range(4)]
     put(cluster, *names)
     after = decided_until(cluster, "s1")
@@ -280,10 +280,10 @@ def test_fires_of_one_command_are_accepted_or_refused_one_by_one(cluster: Cluste
     assert numbers == [1, 2, 3, 4]
 
 
-# --- what is refused ----------------------------------------------------------------------------------------------
+# --- rejections ---
 
 
-def test_the_name_of_a_schedule_belongs_to_one_definition(cluster: Cluster) -> None:
+def test_schedule_name_belongs_to_one_pipeline(cluster: Cluster) -> None:
     put(cluster)
     refused = put(cluster, definition="other").error
     assert refused is not None and refused.code is Code.CONFLICT and "'night'" in refused.message
@@ -307,7 +307,7 @@ def test_a_damaged_schedule_is_replaced_when_it_is_set_again(cluster: Cluster) -
 def test_the_number_of_schedules_is_limited(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SCHEDULES_MAX", 2)
     assert put(cluster, "a", "b").error is None
-    assert put(cluster, "b", "c").error is None  # the other one goes
+    assert put(cluster, "b", "c").error is None  # replaces "a"
     assert put(cluster, "d", definition="more").error is not None
 
 
@@ -331,7 +331,7 @@ def test_removing_a_schedule_keeps_only_its_runs(cluster: Cluster) -> None:
     assert runs(cluster) == [("id-night", HOUR, "queued")]
 
 
-def test_a_retry_keeps_the_nominal_time_without_belonging_to_the_schedule(cluster: Cluster) -> None:
+def test_retry_keeps_the_nominal_time_but_not_the_schedule_id(cluster: Cluster) -> None:
     cluster.register()
     put(cluster)
     fire(cluster, HOUR)
@@ -342,7 +342,7 @@ def test_a_retry_keeps_the_nominal_time_without_belonging_to_the_schedule(cluste
     assert row == (HOUR, None, "default/schedule night")
 
 
-def test_a_schedule_fails_once_with_a_notice_and_pauses_when_its_maker_is_no_editor(cluster: Cluster) -> None:
+def test_schedule_fails_once_and_pauses_when_its_owner_loses_the_role(cluster: Cluster) -> None:
     cluster.apply(
         c.PutReceiver(project="default", owner="o", name="team", receiver=Receiver(url="https://chat.example"))
     )
@@ -358,7 +358,7 @@ def test_a_schedule_fails_once_with_a_notice_and_pauses_when_its_maker_is_no_edi
     assert "o, who is no editor" in cluster.db.execute("SELECT paused_reason FROM schedule").fetchone()[0]
 
 
-def test_who_sets_up_the_same_schedule_again_takes_it_over(cluster: Cluster) -> None:
+def test_setting_the_same_schedule_again_transfers_ownership(cluster: Cluster) -> None:
     cluster.apply(c.AddUser(name="o", owner="cluster"))
     put(cluster)
     cluster.db.execute("UPDATE schedule SET owner = 'another'")
@@ -366,7 +366,7 @@ def test_who_sets_up_the_same_schedule_again_takes_it_over(cluster: Cluster) -> 
     assert cluster.db.execute("SELECT owner FROM schedule").fetchall() == [("o",)]
 
 
-def test_an_upgrade_takes_the_results_of_times_from_runs_retries_and_history(cluster: Cluster) -> None:
+def test_upgrade_derives_results_from_runs_retries_and_history(cluster: Cluster) -> None:
     def retry(run_id: str, source: str) -> None:
         assert cluster.apply(c.RetryRun(at=cluster.now, run_id=run_id, retry_of=source, owner="o")).error is None
 

@@ -473,7 +473,7 @@ class World:
         for project in self._projects:
             await self.stage.poll(project)
 
-    # --- people and masters ------------------------------------------------------------------------------------------
+    # --- users and masters -------------------------------------------------------------------------------------------
 
     async def _add_user(self, who: Person) -> None:
         operator, shop = self._operator, self._projects[0]

@@ -183,7 +183,7 @@ class FakeMaster:
         assert len(frame.data) <= limits.FRAME_BYTES_MAX
         return self.store.append(frame)
 
-    # --- what tests say and ask -----------------------------------------------------------------------------
+    # --- the interface for tests ----------------------------------------------------------------------------
 
     async def send(self, message: wire.ToAgent) -> None:
         await self.until(lambda: bool(self.sockets))

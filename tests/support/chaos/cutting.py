@@ -193,7 +193,7 @@ class _Course:
         return (await self._client.fetch_run(self._run_id))["finished_at"] is not None
 
     async def settle(self, old: Signs, new: Signs) -> None:
-        """After recovery, check that one result counts, lost attempts stay lost, and no process or journal entry
+        """Check after recovery that one result counts, lost attempts stay lost, and no process or journal entry
         remains.
         """
         await self.ended()

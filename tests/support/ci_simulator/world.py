@@ -283,7 +283,7 @@ class World:
             self.reached["retry"] += self.leader.apply(command).error is None
 
     async def _retry_some_tasks(self) -> None:
-        """Retry a whole run, its failed tasks, or from a task on."""
+        """Retry a whole run, its failed tasks, or everything from one task on."""
         if run_id := self._a_run("finished_at NOT NULL"):
             async with self.leader.snapshot() as snapshot:
                 tasks = (await run_queries.run_to_retry(snapshot, run_id)).tasks
@@ -301,7 +301,7 @@ class World:
             self.leader.apply(c.CancelRun(run_id=run_id, owner="ada", reason="by hand"))
 
     def decide(self) -> bool:
-        """Approve or reject the commit of a fork. Returns whether one has waited."""
+        """Approve or reject a fork's commit. Return whether one was waiting."""
         waiting = self.leader.rows(
             "SELECT run_id FROM approval JOIN run ON id = run_id WHERE approval.state = 'waiting' ORDER BY run.rowid"
         )
@@ -315,14 +315,14 @@ class World:
             self.leader.apply(c.RemoveRuns(removals=(Drop(run_id=run_id, reason="by hand"),), owner="ada"))
 
     def _a_run(self, condition: str) -> str:
-        """A recent one. Half of the time it is of a head with a failed run and a successful one."""
+        """Choose a recent run; half of the time, of a commit with both a failed and a successful run."""
         if self._rng.random() < 0.5:
             condition += f" AND git_commit IN ({_CONTESTED})"
         rows = self.leader.rows(f"SELECT id FROM run WHERE {condition} ORDER BY rowid DESC LIMIT 10")
         return self._rng.choice(rows)["id"] if rows else ""
 
     async def show(self) -> dict[str, str]:
-        """Check the heads that Pistage shows as succeeded, and return their commits."""
+        """Check the refs that Pistage shows as succeeded, and return their commits."""
         green = {}
         async with self.leader.snapshot() as snapshot:
             repository = await head_queries.repository(snapshot, "default", "shop/app")
@@ -355,7 +355,9 @@ class World:
         self._is_calm = False
 
     async def fight_a_failure(self) -> None:
-        """Somebody tries all but a fix on a red head: another branch or base, a removal, retries of other runs."""
+        """Try to turn a failed ref green without a fix: by another branch or base, by removing a run, or by retrying
+        other runs.
+        """
         self.people.change_base()
         await self.come_to_rest()
         if red := self.leader.rows(_RED_HEADS):
@@ -371,7 +373,10 @@ class World:
             self.reached["failure fought"] += 1
 
     async def push_documentation(self) -> None:
-        """Twice: the first push finds the branch in any state, and may have to run what a retry or a removal left."""
+        """Push a documentation change twice.
+
+        The first push may have to run tasks that a retry or removal left unproven.
+        """
         await self.come_to_rest()
         ref = self._rng.choice([one for one in self.forge.refs if one.startswith(BRANCHES) and QUEUE not in one])
         if self._rng.random() < 0.4:
@@ -379,7 +384,7 @@ class World:
         self.people.push_readme(ref)
         await self.come_to_rest()
         if ref in await self.show():
-            if ref != MAIN and self._rng.random() < 0.5:  # whose results it may rely on
+            if ref != MAIN and self._rng.random() < 0.5:  # a branch may rely on the results of `main`
                 self.people.push(MAIN)
                 await self.come_to_rest()
             self._started.clear()

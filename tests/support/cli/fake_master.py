@@ -1,4 +1,4 @@
-"""A master made of canned answers."""
+"""A fake master with canned responses, for CLI tests."""
 
 import asyncio
 import json
@@ -23,7 +23,7 @@ def task(name: str, *steps: dict[str, Any], needs: tuple[str, ...] = ()) -> dict
 
 
 class FakeMaster:
-    """One run, `demo#1`, whose state, plan, events and output the test sets; everything asked is in `requests`."""
+    """Serves one run, `demo#1`, whose state, plan, events and logs the test sets. `requests` records all requests."""
 
     def __init__(self) -> None:
         self.url = ""
@@ -36,14 +36,14 @@ class FakeMaster:
         }
         self.events: list[dict[str, Any]] = []
         self.printed = Printed([Piece("a", "1", "stdout", b"hello\n")])
-        self.found: list[dict[str, Any]] = []  # what a search over many runs answers
+        self.found: list[dict[str, Any]] = []  # the result of a log search across runs
         self.action = "name: Clone\x1b[31m Repo\n"  # the text of each action
-        self.agent_ids: tuple[str, ...] = ("ag1",)  # all called "box"
-        self.missing = 0  # of what `a` printed on stdout
+        self.agent_ids: tuple[str, ...] = ("ag1",)  # all named "box"
+        self.missing = 0  # bytes missing from the stdout of task `a`
         self.refusal: PistageError | None = None
-        self.log_refusal: PistageError | None = None  # of output alone
+        self.log_refusal: PistageError | None = None  # for log requests only
         self.requests: list[tuple[str, str, Any]] = []
-        self.queries: list[dict[str, str]] = []  # of each request
+        self.queries: list[dict[str, str]] = []  # the query of each request
 
     def run(self) -> dict[str, Any]:
         is_over = self.state in {"succeeded", "failed", "cancelled", "lost"}

@@ -1,4 +1,7 @@
-"""Verbs in this process, and a fake master in a thread of its own, since a verb runs its own event loop."""
+"""Fixtures that run CLI commands in-process against a fake master.
+
+The master has a thread, since commands run their own loop.
+"""
 
 import asyncio
 import threading
@@ -15,7 +18,7 @@ from tests.support.ports import no_registry
 
 @pytest.fixture
 def new_master() -> FakeMaster:
-    """The master that is served; a module that needs another kind has a fixture of this name."""
+    """Return the master to serve. Override this fixture in a module that needs another kind."""
     return FakeMaster()
 
 
@@ -41,7 +44,7 @@ def master(new_master: FakeMaster) -> Iterator[FakeMaster]:
 
 @pytest.fixture(autouse=True)
 def clean_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No verb of a test sees the settings or the data of whoever runs the tests."""
+    """Hide the developer's own settings and data from the commands under test."""
     for name in (
         "PISTAGE_SERVER",
         "PISTAGE_TOKEN",
@@ -61,6 +64,6 @@ def clean_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def pistage(master: FakeMaster, monkeypatch: pytest.MonkeyPatch) -> Pistage:
-    """Call a verb as the shell would, with the fake master as the configured server; gives the exit code."""
+    """Return a function that runs a CLI command against the fake master and returns its exit code."""
     monkeypatch.setenv("PISTAGE_SERVER", master.url)
     return lambda *argv: execute(argv)

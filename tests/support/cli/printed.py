@@ -1,4 +1,4 @@
-"""What a fake master knows of output: pieces that the test sets, read as decision 0009 says, the plain and slow way."""
+"""The fake master's logs: chunks that the test sets, served by a simple, slow implementation of decision 0009."""
 
 import base64
 import json
@@ -13,7 +13,7 @@ AT = "2024-01-01T00:00:{:02}.000Z"
 
 @dataclass
 class Piece:
-    """Bytes of a stream; `gap` is the object that stands in their place where they are not kept."""
+    """A chunk of a log stream. If its bytes were not stored, `gap` is the object that replaces them."""
 
     task: str
     step: str
@@ -22,7 +22,7 @@ class Piece:
     second: int = 1
     attempt: int = 1
     gap: dict[str, Any] | None = None
-    matrix: str = ""  # of a leg
+    matrix: str = ""  # set for a matrix job
 
     @property
     def origin(self) -> tuple[str, int, str, str]:
@@ -31,14 +31,14 @@ class Piece:
 
 @dataclass
 class Printed:
-    """The output of one run. Parts are of `part_bytes`."""
+    """The logs of one run, in parts of `part_bytes`."""
 
     pieces: list[Piece] = field(default_factory=list)
     part_bytes: int = 64 * 1024
     is_over: bool = True
 
     def answer(self, accept: str, query: Query) -> Iterator[bytes]:
-        """The body of an answer, a JSON line or a piece at a time."""
+        """Yield the response body, one JSON line or chunk at a time."""
         if "json" not in accept:
             yield self.bytes(query)
             return
@@ -47,7 +47,7 @@ class Printed:
             yield json.dumps(value, ensure_ascii=False).encode() + b"\n"
 
     def bytes(self, query: Query) -> bytes:
-        """The bytes themselves."""
+        """Return the selected raw bytes."""
         chosen = self._chosen(query)
         offset, by = int(query.get("offset", 0)), query.get("by", "byte")
         if by == "piece":
@@ -59,7 +59,7 @@ class Printed:
         return b"".join(lines[offset : offset + int(query["limit"]) if "limit" in query else None])
 
     def numbered(self, query: Query) -> list[dict[str, Any]]:
-        """Pieces and gaps."""
+        """Return the selected chunks and gaps."""
         chosen = self._chosen(query)
         offset, limit = int(query.get("offset", 0)), int(query.get("limit", 1 << 60))
         first = chosen[max(0, len(chosen) + offset)][0] if offset < 0 and chosen else offset
@@ -68,11 +68,11 @@ class Printed:
         return [part for number, start, piece in chosen[:limit] for part in self._parts(number, start, piece)]
 
     def lines(self, query: Query) -> list[dict[str, Any]]:
-        """Lines, those that hold the pattern if there is one."""
+        """Return the selected lines, filtered by the pattern if there is one."""
         every: list[dict[str, Any]] = []
         open_lines: dict[Any, tuple[bytes, Piece]] = {}
         is_by_time = query.get("order") == "time"
-        before, count = {}, 0  # numbers are given by arrival, whatever the order
+        before, count = {}, 0  # lines are numbered by arrival, regardless of the order
         for number, _, piece in self._chosen({**query, "order": "arrival"}):
             before[number] = count
             count += piece.data.count(b"\n")
@@ -110,7 +110,9 @@ class Printed:
         return told
 
     def _from(self, every: list[dict[str, Any]], offset: int) -> list[dict[str, Any]]:
-        """From a line on: what comes behind the newline before it, and what that leaves of lines that had begun."""
+        """Return the output from line `offset` on: all after the preceding newline, including the rest of lines already
+        started.
+        """
         if offset < 0:
             lines = [place for place, one in enumerate(every) if one["kind"] == "line"]
             return every[lines[max(0, len(lines) + offset)] :] if lines else every
@@ -120,7 +122,7 @@ class Printed:
         return [one for one in every[ended[-1] + 1 if ended else 0 :] if one["kind"] == "gap" or one["line"] >= offset]
 
     def _chosen(self, query: Query) -> list[tuple[int, int, Piece]]:
-        """Number, offset and piece of what is selected."""
+        """Return the number, offset and chunk of each selected chunk."""
         ends: dict[Any, int] = {}
         chosen = []
         for number, piece in enumerate(self.pieces):
@@ -155,7 +157,7 @@ class Printed:
 
 
 def gap(task: str, step: str, text: str, *, missing: int | None = 7, reason: str = "limit") -> Piece:
-    """Output of stdout that is not kept."""
+    """Build a gap in stdout."""
     said = {"missing": missing, "reason": reason, "text": text}
     return Piece(task, step, "stdout", b"", gap=said)
 

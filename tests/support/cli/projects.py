@@ -11,9 +11,9 @@ WORKFLOW = ".github/workflows/ci.yml"
 class Project:
     files: Mapping[str, str]
     source: str  # the file with `a + b`
-    passed: str  # what the test runner prints, as a regular expression
+    passed: str  # regular expression for the test runner's output
     failed: str
-    has_report: bool = True  # with the file of `init`
+    has_report: bool = True  # with the pipeline file that `init` writes
     has_cache: bool = True
 
 
@@ -24,8 +24,8 @@ def _workflow(job: str) -> str:
 
 PYTHON = Project(
     files={
-        # Only the extra brings docopt. It has no wheel, so pip caches the one that it builds even where an index
-        # forbids caching its downloads.
+        # Only the extra installs docopt. It has no wheel, so pip caches the one that it builds, even if the index
+        # forbids caching downloads.
         "pyproject.toml": dedent("""\
             [build-system]
             requires = ["flit_core>=3.9,<4"]
@@ -96,7 +96,7 @@ GO = Project(
             func Test_adds(t *testing.T) { if sum := Add(2, 3); sum != 5 { t.Errorf("got %d", sum) } }
             func Test_keeps(t *testing.T) { if Add(2, 0) != 2 { t.Fail() } }
             """),
-        # Only with pipefail, which `shell: bash` means, does a failure get past `tee`.
+        # A failure passes through `tee` only with pipefail, which `shell: bash` sets.
         WORKFLOW: _workflow("""
             steps:
               - uses: actions/checkout@v4

@@ -1,4 +1,4 @@
-"""Verbs in this process against a real master."""
+"""Fixtures that run CLI commands in-process against a real master."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
@@ -20,7 +20,7 @@ class Said(NamedTuple):
 
 
 class Served(NamedTuple):
-    """A master in a thread of its own: verbs need the main one."""
+    """A master in a separate thread, because CLI commands need the main thread."""
 
     api: Api
     loop: asyncio.AbstractEventLoop
@@ -45,7 +45,7 @@ def served(tmp_path: Path) -> Iterator[Served]:
 
 @pytest.fixture
 def verb(served: Served, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Verb:
-    """Calls a verb with a token, the cluster's unless another is given."""
+    """Return a function that runs a CLI command with a token, by default the cluster token."""
     monkeypatch.setenv("PISTAGE_SERVER", served.api.url)
 
     def call(line: str, token: str = TOKEN) -> Said:

@@ -1,6 +1,6 @@
-"""Small projects for the templates of `init` that `projects` does not reach, by the file that selects each.
+"""Small projects for the `init` templates that `projects` does not cover, keyed by the file that selects the template.
 
-Lock files name no registry. Ruby and PHP use the test runners that Debian has installed.
+Lock files name no registry. Ruby and PHP use Debian's test runners.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Runs the program, and reports what it did to Python and to libraries: `watched_program.py REPORT ARGUMENT…`."""
+"""Runs Pistage and reports any monkey-patching of Python or libraries: `watched_program.py REPORT ARGUMENT…`."""
 
 import dataclasses
 import json
@@ -8,19 +8,19 @@ from importlib import import_module
 from pathlib import Path
 from types import FunctionType, ModuleType
 
-#: Compared with their first state at every import, for a patch may be undone before the end. typing_extensions patches
-#: typing itself, so it is loaded first.
+#: Modules that are compared with their initial state at every import, because a patch may be undone before exit.
+#: typing_extensions itself patches typing, so it is loaded first.
 WATCHED = ("typing_extensions", "typing", "asyncio", "builtins", "dataclasses", "enum", "json", "re", "socket", "ssl")
 
 
 def methods_of(kind: type) -> dict[str, str]:
-    """The file from which each function of a class was compiled."""
+    """Return the source file of each method of a class."""
     return {name: one.__code__.co_filename for name, one in vars(kind).items() if isinstance(one, FunctionType)}
 
 
 def is_ours(value: object) -> bool:
     value = value.__func__ if isinstance(value, classmethod | staticmethod) else value
-    if isinstance(value, FunctionType):  # by its globals: `functools.wraps` copies `__module__`
+    if isinstance(value, FunctionType):  # use its globals, because `functools.wraps` copies `__module__`
         module = value.__globals__.get("__name__")
     elif isinstance(value, ModuleType):
         module = value.__name__
@@ -34,7 +34,9 @@ def classes_in(module: ModuleType) -> list[type]:
 
 
 def intrusions(modules: list[ModuleType]) -> Iterator[str]:
-    """Attributes of other modules and of their classes that are ours, and their private methods that we override."""
+    """Yield the attributes that Pistage has put into other modules and their classes, and the private methods that it
+    overrides.
+    """
     for module in modules:
         if not is_ours(module):
             for owner in (module, *classes_in(module)):

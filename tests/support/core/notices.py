@@ -1,4 +1,4 @@
-"""A run, and what a notice tells of it."""
+"""A sample run and its notification content."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Plans made by hand, for tests that do not want a document."""
+"""Builders of plans, for tests that need no pipeline file."""
 
 from pistage.core.plans.plan import Block, Context, FailureClass, Mount, Plan, Resources, Retry, Step, Task, When
 

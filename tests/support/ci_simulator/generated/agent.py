@@ -27,7 +27,7 @@ class SimAttempt:
         self._artifacts = {
             posixpath.normpath(one.directory): blocks.artifacts[one.bundle].content for one in assign.files
         }
-        self.steps: dict[str, StepInputs] = {}  # of those that ran, by id
+        self.steps: dict[str, StepInputs] = {}  # the steps that ran, by id
         self.failed: list[str] = []
 
     async def execute(self) -> bool:

@@ -41,7 +41,7 @@ class GeneratedTask(TaskModel):
     """A task whose steps read the directories in `reads`. The fields that end in `_of` name earlier tasks."""
 
     steps: tuple[GeneratedStep, ...] = (GeneratedStep(),)
-    options: tuple[str, ...] = ()  # of each command
+    options: tuple[str, ...] = ()  # options of each command
     image: str = ""
     pull: str = ""
     flag: str = ""
@@ -119,7 +119,7 @@ class GeneratedPipeline(FileModel):
     tasks: tuple[GeneratedTask, ...]
     follows: str = ""  # the state of the runs that it follows
     scheduled_mode: str = ""  # without one, it has no schedule
-    group: str = ""  # of `concurrency`
+    group: str = ""  # the `concurrency` group
     overflow: str = "queue"
     is_reversed: bool = False  # the file lists the tasks in reverse order
 

@@ -17,7 +17,7 @@ from tests.support.ci_simulator.generated.program import StepInputs
 
 @dataclass(frozen=True)
 class RunRequest:
-    """What a run was started for. A pipeline outside the repository has no `contents`."""
+    """The request that started a run. A pipeline outside the repository has no `contents`."""
 
     pipeline: GeneratedPipeline
     contents: GeneratedContents | None
@@ -46,7 +46,7 @@ class RunRequest:
 
 @dataclass(frozen=True)
 class JobResult:
-    """How a task or a matrix job ends, and what its steps have read."""
+    """The final state of a task or matrix job, and the inputs of its steps."""
 
     state: str
     steps: tuple[StepInputs, ...] = ()
@@ -85,7 +85,7 @@ class ReferenceRun:
 
     @property
     def failures(self) -> list[str]:
-        """The jobs that fail the run."""
+        """Return the jobs that fail the run."""
         failed = (name for name, job in self.jobs.items() if job.state == "failed")
         return [name for name in failed if not self.request.pipeline.task_of(name).may_fail]
 

@@ -68,7 +68,7 @@ class GeneratingWorld(World):
         self.leader.at, self.leader.on_apply = int(_FIRST_DAY.timestamp()) * 1_000, self._note_command
         self._blocks, self._sessions, self._triggers = SimBlocks(), SimSessions(), SimTriggers(self.leader)
         self._follower = generator.generate_follower(self._rng)
-        self._followers: dict[str, GeneratedPipeline] = {}  # by their text
+        self._followers: dict[str, GeneratedPipeline] = {}  # by their source
         self._asked: dict[str, dict[str, Any]] = {}  # by run: the fields of its request that a user has chosen
         self._assigned: dict[str, wire.Assign] = {}  # by attempt
         self._caches: dict[str, tuple[ObservedRun, str]] = {}  # by bundle: the run that stored it, and its key

@@ -1,4 +1,4 @@
-"""The zones and expressions between which simulated schedules change. Their dates differ by up to 25 hours."""
+"""Time zones and cron expressions for simulated schedule edits. The zones differ by up to 25 hours."""
 
 ZONES = ("UTC", "Europe/Berlin", "America/Nuuk", "Pacific/Kiritimati", "Pacific/Pago_Pago", "America/Santiago")
 DAILY = ("30 2 * * *", "30 0 * * *", "30 23 * * *", "0 0 * * *", "15 12 * * *", "30 1 * * *")

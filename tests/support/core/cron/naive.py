@@ -1,7 +1,7 @@
-"""Naive: cron as a daemon does it, minute by minute, to compare with. It shares nothing with what it is compared to.
+"""A reference cron that checks every minute like a daemon. It shares no code with Pistage's implementation.
 
-Debian's rule as cron.c has it: what has a star in the minute or the hour runs when the clock shows its time; the rest
-runs once for every minute that the clock has not shown before, all skipped ones at the change.
+It follows Debian's cron.c for clock changes. An entry with a star in the minute or hour runs whenever the clock shows
+its time. Other entries run once per minute that the clock has not shown before; skipped minutes all run at the change.
 """
 
 import itertools
@@ -17,7 +17,7 @@ MINUTE = timedelta(minutes=1)
 
 
 def values(field: str, least: int, most: int, names: tuple[str, ...] = ()) -> set[int]:
-    """The values of a five-field crontab's field."""
+    """Return the values of one crontab field."""
 
     def value(word: str) -> int:
         return names.index(word.upper()) + least if word.upper() in names else int(word)
@@ -53,9 +53,9 @@ class Line:
 
 
 def walk(texts: Iterable[str], zone: ZoneInfo, start: datetime, end: datetime) -> dict[str, list[int]]:
-    """For each crontab every instant (ms) from `start` to before `end`, found by looking at every minute of them.
+    """Return each crontab entry's occurrences (ms) from `start` up to but excluding `end`, by checking every minute.
 
-    `start` must not lie in a repeated hour.
+    `start` must not be in a repeated hour.
     """
     lines = [Line(text) for text in texts]
     fired: dict[str, list[int]] = {line.text: [] for line in lines}
@@ -78,7 +78,7 @@ def walk(texts: Iterable[str], zone: ZoneInfo, start: datetime, end: datetime) -
 
 
 def invented(rng: random.Random, *, is_sparse: bool = False) -> str:
-    """A crontab of five fields that names at least one day, with stars, steps, ranges, lists and names."""
+    """Generate a five-field entry that matches at least one day, with stars, steps, ranges, lists and names."""
 
     def field(least: int, most: int, names: list[str], stars: float) -> str:
         if rng.random() < stars:
@@ -90,7 +90,7 @@ def invented(rng: random.Random, *, is_sparse: bool = False) -> str:
             if names and rng.random() < 0.3:
                 return rng.choice(names)
             shapes = [str(low), str(low), f"{low}-{high}", f"{low}/7"]
-            if low < high:  # cronsim takes 5-5/2 for 5/2; Debian's cron, and Pistage, for 5
+            if low < high:  # cronsim reads 5-5/2 as 5/2; Debian's cron and Pistage read it as 5
                 shapes.append(f"{low}-{high}/{rng.randint(1, 6)}")
             return rng.choice(shapes[:2] if is_sparse else shapes)
 
@@ -113,7 +113,7 @@ def invented(rng: random.Random, *, is_sparse: bool = False) -> str:
 
 
 def changes(zone: ZoneInfo, first_year: int, last_year: int) -> list[datetime]:
-    """The hours in which the zone's clocks change, found by looking at every one."""
+    """Return the hours in which the zone's clocks change, by checking every hour."""
     hours = range(int(datetime(first_year, 1, 1, tzinfo=UTC).timestamp()) // 3600, (last_year - 1969) * 8766)
     offsets = [datetime.fromtimestamp(hour * 3600, zone).utcoffset() for hour in hours]
     return [

@@ -1,4 +1,4 @@
-"""Commits with files in `.pistage/`, and their plans."""
+"""Builders of commits with pipeline files in `.pistage/`, and of their plans."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ uses:
 def a_commit(
     text: str | bytes, files: Mapping[str, str] | None = None, changed: tuple[str, ...] | None = None, **facts: Any
 ) -> Commit:
-    """A push to main whose file is `text`. `files` are others, by their paths below the directory."""
+    """Build a push to main with the pipeline file `text`. `files` has other files, by path under `.pistage/`."""
     known = {"repository": "shop/prices", "event": GitEvent.PUSH, "commit": "a" * 40, "branch": "main", "file": FILE}
     others = {f".pistage/{path}": one.encode() for path, one in (files or {}).items()}
     own = text.encode() if isinstance(text, str) else text
@@ -40,7 +40,7 @@ def a_commit(
 
 
 def of_pull_request(base: str = "main", **given: Any) -> dict[str, Any]:
-    """The facts of a pull request, for `a_commit`."""
+    """Return the arguments of `a_commit` for a pull request."""
     about = PullRequest(**{"number": 7, "branch": "topic", "base": base} | given)
     return {"event": GitEvent.PULL_REQUEST, "branch": "", "pull_request": about}
 

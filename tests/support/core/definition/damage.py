@@ -38,7 +38,7 @@ class Mutation(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """What a file does, and the warnings about it."""
+    """The behavior of a pipeline file, and its warnings."""
 
     behavior: object  # commands, and all guards except `when`
     conditions: object

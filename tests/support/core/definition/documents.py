@@ -1,4 +1,6 @@
-"""Documents for the tests: the seed's own, and a library of actions that is a dictionary."""
+"""Pipeline files for tests, including the original examples in `seeds`, and helpers to plan them with in-memory
+actions.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ from tests.support.paths import SEEDS
 
 
 def seed(name: str) -> str:
-    """A block of the seed documents, byte for byte."""
+    """Return a file from `seeds`, byte for byte."""
     file = next(SEEDS.glob(f"{name}.*"))
     return file.read_bytes().decode()
 
@@ -29,14 +31,14 @@ SLEEP = seed("sleep")
 
 
 def sound() -> dict[str, str]:
-    """Every example that is shipped and every seed, by name."""
+    """Return all shipped examples and seed files, by name."""
     return {one.name: one.text for one in examples()} | {
         f"seed {file.stem}": seed(file.stem) for file in sorted(SEEDS.iterdir())
     }
 
 
 def seed_actions() -> dict[str, str]:
-    """What the seed registers before it goes on."""
+    """Return the actions that the seed examples require."""
     return {
         "Clone Repo": seed("clone-repo"),
         "Clone Pistages": seed("clone-pistages"),
@@ -46,7 +48,7 @@ def seed_actions() -> dict[str, str]:
 
 
 def library(texts: Mapping[str, str]) -> Actions:
-    """A look-up among `texts`."""
+    """Return an action lookup function for these sources."""
     return lambda name: ActionText(name=name, text=texts[name], version=1) if name in texts else None
 
 
@@ -76,7 +78,7 @@ def only_step(text: str, actions: Mapping[str, str] | None = None, **parameters:
 
 
 def script_of(run: str, **parameters: object) -> str | None:
-    """What `run` is rendered to."""
+    """Return the rendered script of `run`."""
     indented = "".join(f"  {line}\n" for line in run.split("\n"))
     script = only_step(f"name: a\nimage: alpine\nrun: |-\n{indented}", None, **parameters).script
     return script
@@ -85,7 +87,7 @@ def script_of(run: str, **parameters: object) -> str | None:
 def refused(
     text: str | bytes, actions: Mapping[str, str] | None = None, parameters: Mapping[str, object] | None = None
 ) -> list[dict[str, object]]:
-    """The findings with which `text` is refused."""
+    """Assert that `text` is rejected, and return the diagnostics."""
     with pytest.raises(PistageError) as caught:
         planned(text, actions, parameters)
     assert caught.value.code is Code.INVALID
@@ -95,7 +97,7 @@ def refused(
 
 
 def runs(task: Task) -> list[tuple[str, str, str | None]]:
-    """What a task runs, in order: the image, the context, the script."""
+    """Return the image, context and script of each step of a task, in order."""
     return [(task.context_of(step).image, step.context, step.script) for step in task.steps()]
 
 

@@ -1,4 +1,4 @@
-"""A workflow, a pipeline of GitLab and a crontab that use most of what is converted. They run with bash alone."""
+"""A GitHub workflow, a GitLab pipeline and a crontab that use most importable features. They need only bash to run."""
 
 GITHUB = """
 name: Build

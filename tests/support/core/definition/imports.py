@@ -1,4 +1,4 @@
-"""Files of other tools, converted, and what the results would run."""
+"""Helpers for import tests: convert another tool's file and list the steps that the result would run."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -25,13 +25,13 @@ def said(text: str, kind: str = "todo", files: Mapping[str, str] | None = None) 
 
 
 def workflow(steps: str = "{run: x}", job: str = "", top: str = "on: [push, pull_request]") -> str:
-    """A workflow with the job `a`. `job` has further keys of it, each with a comma behind."""
+    """Build a workflow with the job `a`. `job` has further job keys, each followed by a comma."""
     runner = "" if "runs-on" in job else "runs-on: ubuntu-latest, "
     return f"{top}\njobs:\n  a: {{{runner}{job} steps: [{steps}]}}\n"
 
 
 def what_runs(text: str, files: Mapping[str, str] | None = None, **facts: Any) -> dict[str, list[Step]]:
-    """The steps that are not skipped, by the name of their task or matrix job. Their `context` is their image."""
+    """Return the steps that are not skipped, by task or matrix job. Each step's `context` is its image."""
     pipeline = converted(text, files).text
     assert lint(pipeline, actions=None).errors == (), pipeline
     parameters = facts.pop("parameters", None)

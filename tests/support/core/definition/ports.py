@@ -1,4 +1,4 @@
-"""Definitions as other tools write them."""
+"""Pipeline files written for other tools, and their versions ported by following Pistage's hints."""
 
 from dataclasses import dataclass
 
@@ -7,9 +7,9 @@ MAIN, OTHER, TAG = "refs/heads/main", "refs/heads/other", "refs/tags/v1"
 
 @dataclass(frozen=True)
 class Port:
-    """A file, and what it is after its hints. What stands in «» there is taken from a hint, word for word.
+    """A file before and after following its hints. Text in «» is quoted verbatim from a hint.
 
-    `runs` has for a ref what runs: the task, the image and the name of each step.
+    `runs` lists, for each ref, the task, image and name of each step that runs.
     """
 
     original: str

@@ -1,11 +1,11 @@
-"""Wrong documents, and exactly what is said of each. They stand in the snapshot `wrong.txt`:
+"""Invalid pipeline files and their exact diagnostics, stored in the snapshot `wrong.txt`:
 
     === NAME
     THE DOCUMENT
     --> SEVERITY CODE [in ACTION] at LINE:COLUMN PATH | MESSAGE | HINT
 
-A document that is not plain lines follows its name as a Python literal. To add a case, write its name and document.
-`python -m tests.support.core.definition.wrong` then writes the findings of all cases anew: read the diff.
+A file that is not plain lines follows its name as a Python literal. To add a case, write its name and content, run
+`python -m tests.support.core.definition.wrong` to regenerate all diagnostics, and review the diff.
 """
 
 import ast
@@ -17,7 +17,7 @@ from tests.support.core.definition.documents import refused
 
 SNAPSHOT = Path(__file__).with_suffix(".txt")
 
-#: What the documents may depend on.
+#: The actions that the files may use.
 ACTIONS = {
     "Clone Repo": "name: Clone Repo\nimage: alpine/git\nrun: git clone {{ .repo }}\n",
     "Bare": "name: Bare\nrun: x\n",
@@ -39,14 +39,14 @@ ACTIONS = {
     },
     "Double 15": "name: Double 15\nimage: alpine\nrun: x\n",
 }
-#: Documents that are too long for the snapshot, which has only their names and findings.
+#: Files that are too long for the snapshot, which has only their names and diagnostics.
 _LONG = {"too_deep": "[" * 25_000, "deep_blocks": "".join(f"{' ' * depth}a:\n" for depth in range(500))}
 _CASE = re.compile(r"(?P<source>=== (?P<name>\w+)(?P<literal>.*)\n(?P<lines>(?:(?!=== |--> ).*\n)*))(?:--> .*\n)*")
 
 
 @dataclass(frozen=True, slots=True)
 class Wrong:
-    """A case of the snapshot; `source` is its name and document as they stand there."""
+    """A snapshot case. `source` is its name and content as written in the snapshot."""
 
     name: str
     text: str | bytes
@@ -55,7 +55,7 @@ class Wrong:
 
 
 def findings_of(text: str | bytes) -> str:
-    """The findings with which a document is refused today, as the snapshot writes them."""
+    """Return the current diagnostics of a file, in the snapshot's format."""
     line = "--> {severity} {code}{where} at {line}:{column} {path} | {message} | {hint}\n"
     return "".join(
         line.format(**finding, where=f" in {finding['action']}" if finding["action"] else "")

@@ -1,4 +1,4 @@
-"""A state machine that a test drives by commands."""
+"""A replicated state machine that a test drives directly with commands, without Raft."""
 
 from dataclasses import replace
 from typing import cast
@@ -54,7 +54,7 @@ class Cluster:
         return int(str(outcome.value["epoch"]))
 
     def assign(self, task: str = "main", attempt_id: str = "t1", run_id: str = "r1", epoch: int = 1) -> machine.Outcome:
-        """The answer about this one assignment, as if it had a command of its own."""
+        """Assign one task, and return the outcome as if the assignment were its own command."""
         row = self.db.execute("SELECT position FROM task WHERE run_id = ? AND name = ?", (run_id, task)).fetchone()
         wanted = c.Assignment(
             attempt_id=attempt_id, run_id=run_id, position=row[0] if row else 99, agent_id="a1", agent_epoch=epoch

@@ -1,4 +1,4 @@
-"""The state machine with the leader's real verdicts on deployments, for runs without a repository."""
+"""A state machine with the leader's real deployment decisions, for runs without a repository."""
 
 import sqlite3
 from collections.abc import AsyncIterator, Sequence
@@ -17,7 +17,7 @@ _LEGS = (c.Leg(label="a", matrix="{}"), c.Leg(label="b", matrix="{}"))
 
 
 class DeployingCluster(Cluster):
-    """Stands in for `Replica` and its `Reader`, too."""
+    """A `Cluster` that also acts as a `Replica` and its `Reader`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -26,7 +26,7 @@ class DeployingCluster(Cluster):
         self.register()
 
     async def lead(self) -> None:
-        """Resolve late tasks, each matrix into two legs, and decide on deployments until nothing is due."""
+        """Resolve runtime expressions (each matrix into two jobs) and decide deployments until nothing is due."""
         me: Any = self
         while (due := self.db.execute(_DUE).fetchall()) or await Deployer(me, me).decide_due():
             made = (c.Resolution(run_id=run, position=at, legs=_LEGS if most else ()) for run, at, most in due)
@@ -39,7 +39,7 @@ class DeployingCluster(Cluster):
         return outcome
 
     def on_applied(self, listener: object) -> None:
-        """The test says when the leader works."""
+        """Ignore the listener, because the test decides when the leader works."""
 
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[Snapshot]:

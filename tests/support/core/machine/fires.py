@@ -1,4 +1,4 @@
-"""The commands and queries of schedules, for tests of the state machine."""
+"""Schedule commands and queries for state machine tests."""
 
 from dataclasses import replace
 from typing import Any, cast
@@ -20,7 +20,7 @@ def decided_until(cluster: Cluster, name: str = "night") -> int:
 
 
 def fire(cluster: Cluster, nominal: int, name: str = "night", plan: Plan | None = DEFAULT, **said: Any) -> str:
-    """The verdict; without a plan it makes no run."""
+    """Apply one schedule occurrence and return its verdict. Without a plan, it creates no run."""
     one = c.Fire(
         schedule_id=f"id-{name}",
         fence=said.pop("fence", None) or fence(cluster, name),

@@ -1,4 +1,4 @@
-"""A view that a test moves by hand: tasks and agents of few words, and decisions as name -> agent."""
+"""A scheduler view that a test drives directly, with short builders for agents and tasks."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ GIB = 1 << 30
 
 
 class Desk:
-    """A view, its time, and what a leader does with its decisions."""
+    """A scheduler view with a clock, which commits decisions as a leader would."""
 
     def __init__(self) -> None:
         self.view = View()
@@ -29,7 +29,7 @@ class Desk:
             self.view.take(change, self.now)
 
     def agent(self, name: str = "a1", *, is_present: bool = True, **given: Any) -> None:
-        """An agent of 4 cores, 1 GiB and 4 places, unless said otherwise."""
+        """Add an agent, by default with 4 cores, 1 GiB and 4 slots."""
         size = {"cpus_milli": 4000, "memory_bytes": GIB, "gpus": 0, "slots": 4}
         size |= {key: given.pop(key) for key in list(given) if key in size}
         about = {"runtimes": ("docker",), "labels": {}, "ignores_images": False}
@@ -40,7 +40,7 @@ class Desk:
         self.view.fleet.set_present(name, is_present=is_present)
 
     def task(self, name: str = "t", **given: Any) -> ch.WaitingTask:
-        """A task that waits: of a run of its own, unless `run_id` is given."""
+        """Add a waiting task, in its own run unless `run_id` is given."""
         self._count += 1
         asked = {key: given.pop(key) for key in ("resources", "constraints") if key in given}
         asked |= {"whole": asked.get("resources", Resources()), "needs_images": given.pop("needs_images", True)}
@@ -64,7 +64,7 @@ class Desk:
         return decide(self.view, self.now, **given)
 
     def places(self, **given: Any) -> dict[str, str]:
-        """Decide, and have all of it committed; task -> agent."""
+        """Schedule, commit all placements and return the agent of each task."""
         placements = self.decide(**given).placements
         for one in placements:
             self.commit(one.task, one.agent_id)
@@ -91,7 +91,7 @@ class Desk:
         )
 
     def end(self, name: str, *, is_run_over: bool = True) -> None:
-        """The task's attempt is over, and so is its run."""
+        """Finish the task's attempt and, by default, its run."""
         self.take(ch.AttemptEnded(self.attempts[name]))
         if is_run_over:
             self.take(ch.RunEnded(self.waiting[name].run_id))

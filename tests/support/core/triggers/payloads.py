@@ -1,4 +1,4 @@
-"""A payload with values of every kind."""
+"""A webhook payload with values of every type."""
 
 PAYLOAD = {
     "ref": "refs/heads/main",

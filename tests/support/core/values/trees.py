@@ -1,10 +1,10 @@
-"""Parsed documents as plain values."""
+"""Converts parsed documents to plain Python values."""
 
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode
 
 
 def plain(node: Node | None) -> object:
-    """A tree without its places, for comparing."""
+    """Return a tree without its source positions, for comparison."""
     match node:
         case None:
             return None

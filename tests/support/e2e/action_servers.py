@@ -1,7 +1,7 @@
-"""The servers that predefined actions talk to, all in one container: HTTP, Git, SSH, S3, mail, PostgreSQL and MariaDB.
+"""Servers for testing the predefined actions, all in one container: HTTP, Git, SSH, S3, mail, PostgreSQL and MariaDB.
 
-`action_servers` starts the container, with the programs of this machine in it. This file is what runs there: it answers
-on port 80 once all servers do.
+`action_servers` starts the container with this machine's programs. This file also runs inside it, and responds on port
+80 once all servers are ready.
 """
 
 from __future__ import annotations
@@ -34,27 +34,27 @@ WORK = Path("/srv/work")
 
 @dataclass(frozen=True, slots=True)
 class ActionServers:
-    """The servers at one address, and what clients must know of them."""
+    """The address of the servers, and the credentials that clients need."""
 
     host: str
     network: str
-    certificate: str  # of the mail server
-    key: str  # a private key that the SSH server takes
+    certificate: str  # the mail server's certificate
+    key: str  # a private key that the SSH server accepts
     known_hosts: str
 
     async def received(self, path: str) -> list[dict[str, Any]]:
-        """The requests or mails that came for `path`, the oldest first."""
+        """Return the requests or emails received for `path`, oldest first."""
         async with ClientSession() as http, http.get(f"http://{self.host}/received") as answer:
             return [one for one in await answer.json() if one["path"] == path]
 
 
 @contextmanager
 def action_servers(address: str) -> Iterator[ActionServers]:
-    """The servers in a container of the engine at `address`, and a network for those who call them.
+    """Start the servers in a container of the engine at `address`, with a network for their clients.
 
-    Engines of one machine give the same addresses on their own networks, but not on networks that are made.
+    Engines on one machine assign the same addresses on their default networks, but not on user-defined ones.
     """
-    name = f"action-servers-{os.getpid()}"  # names that begin with pistage- are for runs
+    name = f"action-servers-{os.getpid()}"  # the prefix pistage- is reserved for runs
     try:
         yield asyncio.run(_start(address, name))
     finally:
@@ -89,7 +89,7 @@ async def _ready(engine: Engine, name: str) -> ActionServers:
                 async with http.get(f"http://{host}/facts") as answer:
                     return ActionServers(host, name, **await answer.json())
             except OSError:
-                await asyncio.sleep(0.1)  # polls another process, which has no event of ours to wait for
+                await asyncio.sleep(0.1)  # the other process offers no event to wait for
 
 
 async def _remove(address: str, name: str) -> None:
@@ -137,7 +137,7 @@ async def _json(value: Any) -> web.Response:
 
 
 async def _record(request: web.Request) -> web.Response:
-    """Keep what came. A path with `refuse` in it is refused, and one with `moved` leads elsewhere."""
+    """Record a request. Reject it if the path contains `refuse`, and redirect it if the path contains `moved`."""
     text = await request.text()
     _received.append({"path": request.raw_path, "headers": dict(request.headers), "body": json.loads(text or "null")})
     if "moved" in request.path:
@@ -146,7 +146,7 @@ async def _record(request: web.Request) -> web.Response:
 
 
 async def _git(request: web.Request) -> web.Response:
-    """Git's own server for HTTP, for those who have the token."""
+    """Serve Git over HTTP to clients that have the token."""
     login = base64.b64decode(request.headers.get("Authorization", "").removeprefix("Basic ")).decode()
     if login.partition(":")[2] != TOKEN:
         return web.Response(status=401, headers={"WWW-Authenticate": 'Basic realm="git"'})

@@ -1,4 +1,4 @@
-"""Masters and named agents as processes, on an engine that may be shared, and what it says has happened there."""
+"""Master and agent processes on a possibly shared Docker engine, and a client that records the engine's events."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _END_S = 60.0
 
 
 class Fleet(Masters):
-    """A group of masters, and agents by name that know all of them."""
+    """A cluster of masters, with named agents that know all of them."""
 
     def __init__(self, directory: Path, masters: int = 1) -> None:
         super().__init__(directory, masters)
@@ -31,7 +31,7 @@ class Fleet(Masters):
         self.cluster_id = ""
 
     def start_agent(self, *flags: str, name: str = "agent", runtime: str = "host") -> None:
-        """Start it; `again` starts it with the same flags."""
+        """Start an agent. `again` restarts it with the same flags."""
         self.agents[name] = (runtime, flags)
         allowed = ("--allow-host-runtime", "--ignore-images") if runtime == "host" else ()
         urls = ",".join(self.urls.values())
@@ -47,7 +47,7 @@ class Fleet(Masters):
         return (self.data(name) / "id").read_text(encoding="ascii").strip()
 
     def stop_all(self) -> None:
-        """Agents first, so that they end their steps."""
+        """Stop all processes, agents first so that they stop their steps."""
         ending = {name: self.running.pop(name) for name in self.agents if name in self.running}
         for process in ending.values():
             process.send_signal(signal.SIGTERM)
@@ -64,9 +64,9 @@ class Fleet(Masters):
 async def a_fleet(
     directory: Path, *, masters: int = 1, master_flags: Sequence[str] = (), socket: str = ""
 ) -> AsyncIterator[tuple[Fleet, Api]]:
-    """Masters with a leader and no agent yet, and an API client for the first of them.
+    """Yield masters with a leader and no agents, and an API client for the first master.
 
-    What a test that failed leaves on the engine behind `socket` is removed, as far as it is of this cluster.
+    Whatever this cluster leaves in the engine at `socket` after a failed test is removed.
     """
     fleet = Fleet(directory, masters)
     try:
@@ -87,7 +87,7 @@ async def a_fleet(
 
 
 async def _founded(ask: Asking) -> str:
-    """The id of the cluster, once there is one."""
+    """Wait until the cluster exists, and return its id."""
 
     async def founded() -> str | None:
         status = await ask.cluster(await ask.leader())
@@ -107,7 +107,7 @@ async def _remove_leftovers(socket: str, label: str) -> None:
 
 
 async def connected(api: Api, *names: str) -> None:
-    """Return once these agents are there."""
+    """Wait until these agents are connected."""
 
     async def are_there() -> bool:
         return set(names) <= {item["name"] for item in await agents_of(api) if item["is_connected"]}
@@ -121,7 +121,7 @@ async def agents_of(api: Api) -> list[dict[str, Any]]:
 
 
 async def submit_batch(api: Api, definition: dict[str, Any], parameters: Iterable[dict[str, Any]]) -> list[str]:
-    """One run for each of the parameters, in one request; their ids."""
+    """Submit one run per parameter set in a single request, and return their ids."""
     body = {"definition": json.dumps(definition), "runs": [{"with": one} for one in parameters]}
     status, made = await api.call("POST", "/api/v1/runs/batch", json=body)
     assert status == 201, made
@@ -129,7 +129,7 @@ async def submit_batch(api: Api, definition: dict[str, Any], parameters: Iterabl
 
 
 async def all_ended(api: Api, run_ids: Sequence[str], timeout_s: float = 400.0) -> list[dict[str, Any]]:
-    """The runs in their order, once all are over."""
+    """Wait until all runs have finished, and return them in order."""
     ended: dict[str, dict[str, Any]] = {}
 
     async def are_over() -> bool:
@@ -154,19 +154,19 @@ def attempts_of(run: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 class EngineClient:
-    """The engine's own API, and what has happened to containers since it was opened, oldest first."""
+    """A Docker API client. `events` has the container events since it was opened, oldest first."""
 
     def __init__(self, http: aiohttp.ClientSession) -> None:
         self._http = http
         self.events: list[dict[str, Any]] = []
 
     async def call(self, method: str, path: str, body: Any = None) -> Any:
-        """The JSON that it answers; None where it refuses, or says nothing."""
+        """Return the JSON response, or None for an error or an empty response."""
         async with self._http.request(method, f"http://localhost{path}", json=body) as response:
             return await response.json() if response.status < 300 and "json" in response.content_type else None
 
     async def touch(self, container: str, path: str) -> None:
-        """Make an empty file in a container."""
+        """Create an empty file in a container."""
         archive = BytesIO()
         with tarfile.open(fileobj=archive, mode="w") as tar:
             tar.addfile(tarfile.TarInfo(path.lstrip("/")))
@@ -175,16 +175,16 @@ class EngineClient:
             assert response.status == 200, await response.text()
 
     async def containers(self, *labels: str) -> list[dict[str, Any]]:
-        """All with these labels, those that have ended too."""
+        """Return all containers with these labels, including stopped ones."""
         return list(await self.call("GET", f"/containers/json?all=1&filters={json.dumps({'label': labels})}") or [])
 
     def happened(self, action: str, label: str, value: str) -> list[str]:
-        """The names of the containers with such a label that this has happened to, once for each time."""
+        """Return the container name of each `action` event with this label."""
         own = [one["Actor"]["Attributes"] for one in self.events if one["Action"] == action]
         return [one["name"] for one in own if one.get(label) == value]
 
     def time_of(self, action: str, label: str, value: str) -> int:
-        """When this happened to the one container with such a label, nanoseconds."""
+        """Return the time, in nanoseconds, of the single `action` event with this label."""
         own = [one for one in self.events if one["Action"] == action]
         (found,) = [one for one in own if one["Actor"]["Attributes"].get(label) == value]
         return int(found["timeNano"])
@@ -199,7 +199,7 @@ class EngineClient:
 
 @asynccontextmanager
 async def the_engine(socket: str, *, is_followed: bool = False) -> AsyncIterator[EngineClient]:
-    """The engine behind the socket."""
+    """Yield a client for the engine at `socket`."""
     connector = aiohttp.UnixConnector(socket, limit=0)
     async with aiohttp.ClientSession(connector=connector) as http, asyncio.TaskGroup() as group:
         client = EngineClient(http)

@@ -1,4 +1,4 @@
-"""Secrets of many shapes, and the search for them in files and texts."""
+"""Secret values in many formats, and a search for leaks of them in files and output."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ VALUES = {
     "ssh-key": "-----BEGIN KEY-----\nMIIEvQIBADANBgkq\nhkiG9w0B/+AQEF==\n-----END KEY-----\n",
     "unused": "nobody-has-ever-asked-for-this",
 }
-#: Secrets that are no stored ones: of an input, registries, a webhook, a receiver of notices, and one kept in a file.
+#: Secrets outside the secret store: of an input, registries, a webhook and a notification channel, and one in a file.
 OTHERS = {
     "input": "given-to-the-run/+ü",
     "registry": 'authConfig\'s "password"',
@@ -25,13 +25,13 @@ OTHERS = {
     "header": "bearer-of-a-chat",
     "login": "kept-for-every-pull",
     "elsewhere": "stays/in+its file",
-    "id-token": "eyJhbGciOiJFUzI1NiIs",  # how each of them begins
+    "id-token": "eyJhbGciOiJFUzI1NiIs",  # the common prefix of identity tokens
 }
 EVERY = VALUES | OTHERS
 
 
 def spellings(value: str) -> Iterator[bytes]:
-    """The value and each of its lines: raw, in base64, in URLs, in hexadecimal digits."""
+    """Yield the value and each of its lines as raw bytes, base64, URL encoding and hex."""
     for text in {value, *value.splitlines()}:
         raw = text.encode()
         yield raw
@@ -43,12 +43,12 @@ def spellings(value: str) -> Iterator[bytes]:
 
 
 def secrets_in(text: bytes, values: Mapping[str, str] = EVERY) -> list[str]:
-    """The names of the secrets that are in the text, whatever they are spelled like."""
+    """Return the names of the secrets that occur in `text`, in any encoding."""
     return [name for name, value in values.items() if any(one in text for one in spellings(value))]
 
 
 def stored(directory: Path, values: Mapping[str, str] = EVERY) -> list[str]:
-    """Which files hold a secret: those of the programs, what they log, and backups."""
+    """Report the files that contain a secret, including data files, logs and backups."""
     found = []
     for path, content in contents_in(directory):
         found += [f"{path} holds {name}" for name in secrets_in(content, values)]

@@ -1,4 +1,4 @@
-"""The command line without a server."""
+"""Helpers for running the CLI in local mode, without a server."""
 
 import json
 import os
@@ -13,7 +13,7 @@ from tests.support.e2e.watching import Engine
 
 
 class Here:
-    """Runs commands as somebody with an engine and nothing else, in this process: each would start a master."""
+    """Runs CLI commands as a user with only a Docker engine. They run in-process, because each one starts a master."""
 
     def __init__(self, home: Path, capsys: pytest.CaptureFixture[str]) -> None:
         self.home, self._capsys = home, capsys
@@ -28,7 +28,7 @@ class Here:
         return self.call("run", "file.yaml", *words)[0]
 
     def shown(self, run: str) -> dict[str, dict[str, Any]]:
-        """The tasks of a run by name."""
+        """Return the tasks of a run by name."""
         code, out = self.call("show", run, "-o", "json")
         assert code == 0, out
         return {task["name"]: task for task in json.loads(out)["tasks"]}
@@ -47,7 +47,7 @@ class Here:
         ).stdout.strip()
 
     def commit(self, packages: dict[str, str]) -> str:
-        """Write these packages into the repository `src`; the id of the commit."""
+        """Commit these packages to the repository `src`, and return the commit id."""
         for name, text in packages.items():
             (self.home / "src/packages" / name).mkdir(parents=True, exist_ok=True)
             (self.home / "src/packages" / name / "x").write_text(f"{text}\n", encoding="ascii")

@@ -1,4 +1,4 @@
-"""Several masters as processes: started, damaged, and asked how far each of them is."""
+"""A cluster of master processes that a test can start, damage and query."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from tests.support.e2e.processes import TOKEN, Processes, until
 from tests.support.master.fakes import HELLO_YAML
 from tests.support.ports import free_port
 
-#: Between the submissions of a steady load, which is no measure of how many the masters can take.
+#: The pause between submissions of a steady load. The load does not measure throughput.
 LOAD_PAUSE_S: Final = 0.05 if nightly.IS_NIGHTLY else 0.1
 
 
 class Masters(Processes):
-    """A group of masters named m1, m2, …; `peers` is what each is configured with."""
+    """Masters named m1, m2, …; `peers` is the peer list that each is configured with."""
 
     def __init__(self, directory: Path, count: int = 3) -> None:
         super().__init__(directory)
@@ -30,14 +30,14 @@ class Masters(Processes):
         self.founders = [self.add() for _ in range(count)]
 
     def add(self) -> str:
-        """The name of one more; it does not run yet."""
+        """Add a master without starting it, and return its name."""
         name = f"m{len(self.urls) + 1}"
         self.urls[name] = f"http://127.0.0.1:{free_port()}"
         self.environ["PISTAGE_SERVER"] = ",".join(self.urls.values())
         return name
 
     def flags(self, name: str, peers: str | None = None) -> list[str]:
-        """The configuration of a master, the same for `serve` and `cluster join`."""
+        """Return a master's options, which are the same for `serve` and `cluster join`."""
         listen = self.urls[name].removeprefix("http://")
         return ["--listen", listen, "--peers", peers or ",".join(self.urls.values()), "--election-timeout", "1s"]
 
@@ -45,7 +45,7 @@ class Masters(Processes):
         self._start(name, "serve", "--role", "master", *self.flags(name, peers), *more)
 
     def stop_all(self) -> None:
-        """At once: a leader that is stopped with all the others would look for a successor among them."""
+        """Kill all masters. On a graceful stop, the leader would search for a successor among the stopping masters."""
         for name in list(self.running):
             self.kill(name)
 
@@ -56,7 +56,7 @@ class Masters(Processes):
         return self.kill(name, signal.SIGTERM)
 
     async def refused(self, name: str) -> str:
-        """What a master says that does not start: the exit code is not 0, and it is over by itself."""
+        """Start a master that must exit by itself with an error, and return its output."""
         before = len(self.log_of(name))
         self.serve(name)
         process = self.running[name]
@@ -66,21 +66,21 @@ class Masters(Processes):
         return self.log_of(name)[before:]
 
     async def offline(self, verb: str, name: str, *more: str, peers: str | None = None) -> tuple[int, str]:
-        """A verb on the machine of a master that does not run: exit code and what it says."""
+        """Run a `cluster` command on a stopped master's data, and return the exit code and output."""
         arguments = ["--data-dir", str(self.data(name)), *self.flags(name, peers), *more]
         code, out, err = await self.cli("cluster", verb, *arguments)
         return code, (out + err).decode()
 
 
 class Asking:
-    """HTTP to the masters of a group."""
+    """An HTTP client for the masters of a cluster."""
 
     def __init__(self, masters: Masters, session: aiohttp.ClientSession) -> None:
         self.masters, self.session = masters, session
         self.submitted: set[str] = set()
 
     async def cluster(self, name: str) -> dict[str, Any] | None:
-        """What a master says; None while it says nothing."""
+        """Return a master's cluster status, or None if it does not respond."""
         try:
             async with self.session.get(self.masters.urls[name] + "/api/v1/cluster") as response:
                 return dict(await response.json()) if response.status == 200 else None
@@ -88,7 +88,7 @@ class Asking:
             return None
 
     async def leader(self) -> str:
-        """The name of the master that leads, once all that run agree on one."""
+        """Wait until all running masters agree on a leader, and return its name."""
 
         async def agreed() -> str | None:
             masters = [name for name in self.masters.running if name in self.masters.urls]  # agents may run as well
@@ -100,14 +100,14 @@ class Asking:
         return str(await until(agreed))
 
     async def submit(self, count: int, *names: str) -> None:
-        """Runs, one after the other, each at the next of these masters; every one is acknowledged in the end."""
+        """Submit runs to these masters in turn, and wait until each is acknowledged."""
         names = names or tuple(self.masters.running)
         for n in range(count):
             url = self.masters.urls[names[n % len(names)]] + "/api/v1/runs"
             self.submitted.add(await self._submitted(url, {"Idempotency-Key": wire.new_id()}))
 
     async def _submitted(self, url: str, headers: dict[str, str]) -> str:
-        """As a client does: 503 means to ask again."""
+        """Submit a run, retrying on 503 as a client does."""
 
         async def asked() -> str | None:
             async with self.session.post(url, data=HELLO_YAML.encode(), headers=headers) as response:
@@ -119,7 +119,7 @@ class Asking:
 
     @asynccontextmanager
     async def steady_load(self, *names: str) -> AsyncIterator[None]:
-        """Runs are submitted at these masters all the while, and every one is acknowledged."""
+        """Submit runs to these masters throughout the block. Every one must be acknowledged."""
 
         async def go_on() -> None:
             while True:
@@ -132,7 +132,7 @@ class Asking:
             loading.cancel()
 
     async def voting(self, voters: int) -> dict[str, Any]:
-        """The leader's view, once so many vote, all who run among them, and nobody learns."""
+        """Wait for this many voters, including all running masters, and no learners. Return the leader's view."""
 
         async def promoted() -> dict[str, Any] | None:
             said = [await self.cluster(name) for name in self.masters.running]
@@ -144,7 +144,9 @@ class Asking:
         return dict(await until(promoted))
 
     async def settled(self, voters: int) -> dict[str, Any]:
-        """The leader's view, once so many vote, nobody learns, and all who run have equal states at an equal index."""
+        """Wait as `voting` does, and until all running masters have the same state and index. Return the leader's
+        view.
+        """
 
         async def equal() -> dict[str, Any] | None:
             view = await self.voting(voters)
@@ -155,7 +157,7 @@ class Asking:
         return dict(await until(equal))
 
     async def run_ids(self, name: str) -> set[str]:
-        """Every run that the state of this master holds."""
+        """Return the ids of all runs in this master's state."""
         found: set[str] = set()
         cursor = ""
         while True:
@@ -167,7 +169,7 @@ class Asking:
                 return found
 
     async def all_is_there(self, voters: int = 3) -> None:
-        """Equal states, and in each of them every run that was acknowledged."""
+        """Assert that all states are equal and contain every acknowledged run."""
         await self.settled(voters)
         for name in self.masters.running:
             assert self.submitted <= await self.run_ids(name), name
@@ -175,7 +177,7 @@ class Asking:
 
 @asynccontextmanager
 async def asking(masters: Masters) -> AsyncIterator[Asking]:
-    """HTTP with the token; shows what the masters logged when the test fails."""
+    """Yield an authenticated client, and show the masters' logs if the test fails."""
     headers = {"Authorization": f"Bearer {TOKEN}"}
     connector = aiohttp.TCPConnector(force_close=True)
     timeout = aiohttp.ClientTimeout(total=20)
@@ -191,7 +193,7 @@ async def asking(masters: Masters) -> AsyncIterator[Asking]:
 
 @asynccontextmanager
 async def a_group(directory: Path, count: int = 3, **environ: str) -> AsyncIterator[tuple[Masters, Asking]]:
-    """So many masters that have founded a group and have a leader."""
+    """Start a cluster of `count` masters and wait for a leader."""
     masters = Masters(directory, count)
     masters.environ |= environ
     try:

@@ -1,4 +1,4 @@
-"""Where the tests of output run steps: in a container of their own or a shared one, in a sandbox, on the host."""
+"""The environments in which log tests run steps: a dedicated or shared container, the sandbox, or the host."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.e2e.readback import wrong_as_reported, wrong_in_files, wrong_
 from tests.support.engine import require_engine
 from tests.support.master.fakes import Api
 
-#: Every kind of output in every runtime, a gigabyte too, for as long as that takes.
+#: Whether to test every kind of output in every runtime, including a gigabyte, however long it takes.
 IS_FULL: Final = os.environ.get("PISTAGE_TEST_OUTPUT") == "full"
 RUNTIMES: Final = {
     "own": ("--runtime", "docker"),
@@ -31,7 +31,7 @@ _ENGINE: Final = {"own", "shared"}
 
 
 def marks_of(where: str) -> tuple[pytest.MarkDecorator, ...]:
-    """What a test there needs."""
+    """Return the pytest marks that an environment needs."""
     return (pytest.mark.engine,) if where in _ENGINE else ()
 
 
@@ -40,7 +40,7 @@ WHERE: Final = [pytest.param(where, marks=marks_of(where)) for where in RUNTIMES
 
 @asynccontextmanager
 async def a_place(directory: Path, where: str, *master_flags: str) -> AsyncIterator[tuple[Group, Api]]:
-    """A master, and an agent of that runtime."""
+    """Start a master, and an agent with the runtime of this environment."""
     await _require(directory, where)
     shape = Shape(
         masters=1,
@@ -87,7 +87,10 @@ async def assert_exact(group: Group, api: Api, run: dict[str, Any], program: Pro
 
 
 def witness_of(run_id: str, bytes_min: int = 1) -> BinaryIO | None:
-    """The witness of the run's step, once it holds so much: opened, for it is removed with what the step runs in."""
+    """Return the step's witness file once it has `bytes_min` bytes.
+
+    It is opened, because it is deleted with the step's directory.
+    """
     for directory in Path("/proc").iterdir():  # a container's directory is reached through a process that runs there
         if directory.name.isdigit():
             with suppress(OSError):

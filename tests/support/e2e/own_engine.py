@@ -1,4 +1,4 @@
-"""A Docker engine that a test may kill."""
+"""A private Docker engine that a test may kill."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ENGINE = ROOT / "scripts" / "engine"
 
 
 class OwnEngine:
-    """An engine in a directory of its own, started as scripts/engine does it, and perhaps with more flags."""
+    """An engine in its own directory, started like `scripts/engine` does, optionally with more flags."""
 
     def __init__(self, directory: Path, *flags: str) -> None:
         self.directory, self.socket = directory, str(directory / "docker.sock")
@@ -26,10 +26,10 @@ class OwnEngine:
         self._process: subprocess.Popen[bytes] | None = None
 
     async def start(self) -> None:
-        """The first time: with images."""
+        """Start the engine for the first time, and load the images."""
         await self._script("start")
         await self._script("images", "busybox:latest")
-        # What this machine lets an engine have, such as a packet filter, is known to the one that runs.
+        # Copy the running engine's flags, which reflect what this machine supports, such as a packet filter.
         argv = Path(f"/proc/{self._pid()}/cmdline").read_bytes().split(b"\0")
         self._argv = [*(os.fsdecode(part) for part in argv if part), *self._flags]
         await self._script("stop")
@@ -40,7 +40,7 @@ class OwnEngine:
             await until(lambda: self._keep_up() and engine.call("GET", "/version"))
 
     def _keep_up(self) -> bool:
-        """Start it unless it runs: of several that start at once, one may give up over a lock of the machine."""
+        """Start the engine unless it is running. When several start at once, one may fail on a machine-wide lock."""
         if self._process is None or self._process.poll() is not None:
             for left in ("pid", "exec/containerd/containerd.pid"):
                 (self.directory / left).unlink(missing_ok=True)

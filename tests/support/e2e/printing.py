@@ -1,7 +1,7 @@
-"""Programs that print known bytes: shell scripts for any runtime, and what each of their streams must then hold.
+"""Shell scripts that print known bytes in any runtime, with the expected content of each stream.
 
-The scripts need no more than busybox has. No two places of what they print look alike, so that a piece that is lost,
-doubled or out of its place changes the SHA-256 whatever its length; empty lines, which are all alike, are counted.
+The scripts need only BusyBox. No two positions in their output are alike, so a lost, duplicated or misplaced chunk of
+any length changes the SHA-256. Empty lines are the exception, and are counted.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ WITNESS: Final = "witness"  # a file in the directory in which a step runs
 
 @dataclass(frozen=True, slots=True)
 class Sum:
-    """How much a stream holds, and its SHA-256."""
+    """The length and SHA-256 of a stream."""
 
     length: int
     sha256: str
@@ -28,7 +28,7 @@ class Sum:
 
 @lru_cache(maxsize=64)
 def printed_by(program: Program, stream: str) -> Sum:
-    """What a stream of it must hold."""
+    """Return the expected length and hash of a program's stream."""
     return sum_of(program.parts(stream))
 
 
@@ -46,7 +46,7 @@ def _nothing() -> Iterable[bytes]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Program:
-    """A script, and what it prints. One that `stays` has printed all of it, and goes on until it is killed."""
+    """A script and its expected output. With `stays`, it keeps running after printing, until it is killed."""
 
     title: str
     script: str
@@ -58,11 +58,11 @@ class Program:
         return {"stdout": self.stdout, "stderr": self.stderr}[stream]()
 
     def own(self, **more: Any) -> dict[str, Any]:
-        """A definition in which it is its container's own process."""
+        """Return a pipeline in which the script is the main process of its container."""
         return {"name": self.title, "image": "busybox", "retry": 0, "run": self.script} | more
 
     def shared(self, **more: Any) -> dict[str, Any]:
-        """A definition in which it is the second step of a container that steps share."""
+        """Return a pipeline in which the script is the second step in a shared container."""
         steps = [{"run": "true", "image": "busybox"}, {"run": self.script} | more]
         return {"name": self.title, "retry": 0, "uses": {"main": steps}}
 
@@ -74,13 +74,13 @@ _FILLER: Final = "x" * (_LINE_BYTES - 12)
 
 
 def text(size: int) -> Program:
-    """Numbered lines of 100 bytes, `size` bytes in all."""
+    """Return a program that prints `size` bytes as numbered 100-byte lines."""
     count = size // _LINE_BYTES
     return Program(title="Text", script=_numbering(count, "\\n"), stdout=lambda: _numbered(count, b"\n"))
 
 
 def one_line(size: int) -> Program:
-    """Numbered words of 100 bytes in one line, which is `size` bytes long and has no newline at its end."""
+    """Return a program that prints `size` bytes as numbered 100-byte words on one line, without a final newline."""
     count = size // _LINE_BYTES
     return Program(title="One line", script=_numbering(count, " "), stdout=lambda: _numbered(count, b" "))
 
@@ -100,7 +100,7 @@ def empty_lines(count: int) -> Program:
 
 
 def both(count: int) -> Program:
-    """A line on one stream, then one on the other, so many of each."""
+    """Return a program that alternately prints `count` lines to stdout and stderr."""
     script = f'i=0; while [ $i -lt {count} ]; do i=$((i+1)); echo "out $i"; echo "err $i" >&2; done'
     return Program(
         title="Both",
@@ -134,7 +134,9 @@ _MAKE_SHEET: Final = f"""{_MAKE_BLOCK}{_tails(_SHEET_BLOCKS, "block")} >"$d/shee
 
 
 def noise(size: int) -> Program:
-    """Random bytes, at least `size` of them: one sheet again and again, each time without one byte more at its head."""
+    """Return a program that prints at least `size` random bytes: one block repeated, each time one byte shorter at the
+    start.
+    """
     count = -(-size // len(_SHEET)) + 1
     return Program(
         title="Noise",
@@ -144,7 +146,7 @@ def noise(size: int) -> Program:
 
 
 def last_words() -> Program:
-    """Random bytes on both streams in the last moment before it exits, less than a pipe holds."""
+    """Return a program that prints random bytes to both streams just before it exits, less than a pipe buffer."""
     return Program(
         title="Last words",
         script=f"""{_MAKE_BLOCK}sleep 0.2; cat "$d/block" >&2; exec cat "$d/block\"""",
@@ -154,7 +156,9 @@ def last_words() -> Program:
 
 
 def until_killed() -> Program:
-    """Text and random bytes on both streams, and then a word in the witness; it does not heed that it should stop."""
+    """Return a program that prints text and random bytes to both streams, writes the witness file and ignores stop
+    signals.
+    """
     count = 2_000
     first = _numbering(count, "\\n")
     return Program(
@@ -167,7 +171,7 @@ cat "$d/block" >&2; cat "$d/block"; mkfifo "$d/never"; echo printed >{WITNESS}; 
     )
 
 
-#: Each line is printed first, and then noted in the witness.
+#: Prints each line first, then records it in the witness file.
 ENDLESS: Final = f'i=0; while :; do i=$((i+1)); echo "line $i"; echo "$i" >>{WITNESS}; done'
 
 
@@ -176,7 +180,7 @@ def endless_lines(count: int) -> bytes:
 
 
 def at_length(bursts: int) -> Program:
-    """A burst on each stream every tenth of a second: random bytes and a line that says which, 480 KB a second."""
+    """Return a program that prints a numbered burst of random bytes to each stream every 0.1 s, 480 KB/s in total."""
     script = f"""{_MAKE_BLOCK}i=0; while [ $i -lt {bursts} ]; do i=$((i+1))
 tail -c +$i "$d/block"; echo "burst $i"; tail -c +$((i+i)) "$d/block" >&2; echo "burst $i" >&2; sleep 0.1; done"""
     return Program(
@@ -191,7 +195,7 @@ FLOOD: Final = "Flood"
 
 
 def flood(bursts: int) -> Program:
-    """The same on standard output alone, in half as many bursts, of 780 KB each."""
+    """Return a program like `at_length` that prints half as many bursts, of 780 KB each, to stdout only."""
     script = f"""{_MAKE_SHEET}i=0; while [ $i -lt {bursts // 2} ]; do i=$((i+1))
 tail -c +$i "$d/sheet"; echo "burst $i"; sleep 0.2; done"""
     return Program(title=FLOOD, script=script, stdout=lambda: _bursts(_SHEET, bursts // 2, 1))

@@ -1,4 +1,4 @@
-"""Masters and agents as processes of their own, started and killed the way their users' machines do it."""
+"""Runs masters and agents as separate processes, and starts and kills them as production machines do."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ TOKEN = "token-of-the-end-to-end-tests"
 
 
 class Processes:
-    """Starts, kills and starts again; whatever is left is ended by `stop_all`."""
+    """Starts, kills and restarts server processes. `stop_all` stops those that remain."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.port = free_port()
         self.url = f"http://127.0.0.1:{self.port}"
-        self.program: tuple[str, ...] = program.PISTAGE  # of the servers that start next
+        self.program: tuple[str, ...] = program.PISTAGE  # the command for servers started from here on
         self.running: dict[str, subprocess.Popen[bytes]] = {}
         clean = {key: value for key, value in os.environ.items() if not key.startswith("PISTAGE_")}
         own = {"PISTAGE_TOKEN": TOKEN, "PISTAGE_SERVER": self.url, "PISTAGE_DRAIN_TIMEOUT": "0s"}
-        # On a slow machine a start takes long, and an agent is to be lost only where a test says so.
+        # Starts are slow on a busy machine, and an agent must be lost only when a test intends it.
         self.environ = clean | own | {"PISTAGE_LEASE": "5m"}
 
     def start_master(self, *flags: str, name: str = "master") -> None:
@@ -64,14 +64,14 @@ class Processes:
         return (self.directory / f"{name}.log").read_text(errors="replace")
 
     async def cli(self, *arguments: str, stdin: bytes | None = None) -> tuple[int, bytes, bytes]:
-        """Exit code, standard output and error of a verb."""
+        """Run a CLI command, and return its exit code, stdout and stderr."""
         async with asyncio.timeout(240):
             return await program.call(arguments, self.environ, directory=self.directory, stdin=stdin)
 
 
 @asynccontextmanager
 async def processes(directory: Path) -> AsyncIterator[tuple[Processes, Api]]:
-    """No process yet, and an API client for the master to be."""
+    """Yield an empty `Processes`, and an API client for the master that the test will start."""
     owned = Processes(directory)
     try:
         async with an_api(owned) as api:
@@ -82,7 +82,7 @@ async def processes(directory: Path) -> AsyncIterator[tuple[Processes, Api]]:
 
 @asynccontextmanager
 async def an_api(owned: Processes) -> AsyncIterator[Api]:
-    """A client for the master of these processes."""
+    """Yield an API client for the master of these processes."""
     timeout = aiohttp.ClientTimeout(total=100)
     headers = {"Authorization": f"Bearer {TOKEN}"}
     connector = aiohttp.TCPConnector(force_close=True)
@@ -94,7 +94,7 @@ async def an_api(owned: Processes) -> AsyncIterator[Api]:
 async def a_cluster(
     directory: Path, runtime: str = "docker", agent_flags: tuple[str, ...] = (), master_flags: tuple[str, ...] = ()
 ) -> AsyncIterator[tuple[Processes, Api]]:
-    """One master and one agent, connected."""
+    """Start one master and one agent, and wait until they are connected."""
     async with processes(directory) as (owned, api):
         owned.start_master(*master_flags)
         owned.start_agent(*agent_flags, runtime=runtime)
@@ -113,7 +113,10 @@ async def has_agent(api: Api) -> bool:
 
 
 async def until(condition: Callable[[], Any], timeout_s: float = 300.0) -> Any:
-    """What `condition` (which may be a coroutine function) gives, once that is true; without an answer it is false."""
+    """Poll `condition`, which may be async, and return its first true result.
+
+    A request without a response counts as false.
+    """
     pause_s = 0.05
     async with asyncio.timeout(timeout_s):
         while True:
@@ -125,14 +128,13 @@ async def until(condition: Callable[[], Any], timeout_s: float = 300.0) -> Any:
                 result = None
             if result:
                 return result
-            # Polls another process, which has no event of ours to wait for. Less often in time: what is waited for
-            # needs the processor, too.
+            # The other process offers no event to wait for. Back off, because it needs CPU time too.
             await asyncio.sleep(pause_s)
             pause_s = min(1.2 * pause_s, 0.3)
 
 
 async def output_of(api: Api, run_id: str, **asked: str) -> bytes:
-    """What a run printed, exactly: to standard output, unless another `stream` is asked for."""
+    """Return a run's exact stdout, or the requested `stream`."""
     async with api.session.get(
         f"{api.url}/api/v1/runs/{run_id}/logs",
         params={"stream": "stdout"} | asked,
@@ -143,7 +145,7 @@ async def output_of(api: Api, run_id: str, **asked: str) -> bytes:
 
 
 async def ended(api: Api, run_id: str, timeout_s: float = 400.0) -> dict[str, Any]:
-    """The run once it is over, however often the master goes away meanwhile."""
+    """Wait until the run finishes and return it, tolerating master outages."""
 
     async def over() -> dict[str, Any] | None:
         run = await api.run(run_id)

@@ -1,4 +1,4 @@
-"""How far a run on the engine has come, and whether it left anything there."""
+"""Waits for a Docker run's output, and for the cleanup of its resources."""
 
 from typing import Any
 
@@ -7,7 +7,7 @@ from tests.support.master.fakes import Api
 
 
 async def printed(api: Api, run_id: str, count: int) -> None:
-    """Return once the run has printed some lines."""
+    """Wait until the run has printed `count` lines."""
 
     async def has_printed() -> bool:
         return (await output_of(api, run_id)).count(b"\n") >= count
@@ -20,7 +20,10 @@ def attempts_of(run: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 async def nothing_left(engine: Any) -> None:
-    """No container, network or volume of ours is on the engine; the agent removes them just after a run's end."""
+    """Wait until the test's containers, networks and volumes are gone.
+
+    The agent removes them just after a run finishes.
+    """
 
     async def is_clean() -> bool:
         return not await engine.leftovers()

@@ -1,4 +1,4 @@
-"""What became of what a step printed: as each master answers it over HTTP, and as it stands in the files of each."""
+"""Compares a step's expected output with each master's HTTP responses and log files."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from tests.support.e2e.printing import Program, Sum, printed_by, sum_of
 
 STREAMS = {"stdout": 1, "stderr": 2}
 _READ_BYTES = 1 << 20
-#: Of a gap that does not say how much is missing: what an engine that ends has read and not written, or less.
+#: The maximum size of a gap of unknown length: the output that a stopping engine has read but not written.
 UNKNOWN_BYTES_MAX = 256 * 1024
 
 
 def step_of(run: Mapping[str, Any]) -> dict[str, Any]:
-    """The last step of the only attempt of the run's only task."""
+    """Return the last step of a run that has one task with one attempt."""
     (task,) = run["tasks"]
     (attempt,) = task["attempts"]
     step: dict[str, Any] = attempt["steps"][-1]
@@ -37,7 +37,7 @@ def step_of(run: Mapping[str, Any]) -> dict[str, Any]:
 async def pieces_of(
     http: aiohttp.ClientSession, url: str, run_id: str, step: str, stream: str, **query: str
 ) -> AsyncIterator[bytes]:
-    """The bytes of one stream of a step, as they come."""
+    """Yield the bytes of a step's stream as they arrive."""
     given = {"step": step, "stream": stream} | query
     async for piece in _answer(http, url, run_id, given, "application/octet-stream"):
         yield piece
@@ -63,7 +63,7 @@ async def _answer(
 async def wrong_when_read(
     http: aiohttp.ClientSession, url: str, run: Mapping[str, Any], program: Program, **query: str
 ) -> list[str]:
-    """How what that master answers differs from what the program printed."""
+    """Return the differences between a master's responses and the program's output."""
     wrong = []
     step = step_of(run)
     for stream in STREAMS:
@@ -94,7 +94,7 @@ async def _first_difference(
 
 
 class _Cursor:
-    """Takes bytes off parts in portions of any size."""
+    """Reads any number of bytes at a time from a sequence of chunks."""
 
     def __init__(self, parts: Iterable[bytes]) -> None:
         self._parts, self._rest = iter(parts), b""
@@ -111,7 +111,7 @@ class _Cursor:
 
 
 def wrong_as_reported(run: Mapping[str, Any], program: Program) -> list[str]:
-    """How what the step's end says of its output differs from what the program printed."""
+    """Return the differences between the step's final report and the program's output."""
     wrong = []
     step = step_of(run)
     for stream in STREAMS:
@@ -127,7 +127,7 @@ def wrong_as_reported(run: Mapping[str, Any], program: Program) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """Before the kept byte `place` so many printed ones are missing; 0 where nobody knows how many."""
+    """`length` printed bytes are missing before the stored byte `place`; 0 means an unknown number."""
 
     place: int
     length: int
@@ -136,7 +136,7 @@ class Gap:
 
 @dataclass(slots=True)
 class Kept:
-    """A stream in a master's files: its bytes, how much was printed, and what of it is not there, and why."""
+    """A stream in a master's files: its bytes, the printed length, and the gaps with their reasons."""
 
     printed: int = 0
     length: int = 0
@@ -146,7 +146,7 @@ class Kept:
 
 
 def kept_in(directory: Path) -> dict[StreamKey, Kept]:
-    """Every stream of the run in `directory`; AssertionError where index and files contradict each other."""
+    """Read every stream of the run in `directory`. Raise AssertionError if the index and the files disagree."""
     found: dict[StreamKey, Kept] = defaultdict(Kept)
     for record in run_index.all_records(directory / "index"):
         if record.is_barrier:
@@ -176,7 +176,7 @@ class _Counting:
 
 
 def _bytes_of(directory: Path, key: StreamKey) -> Iterator[bytes]:
-    """All there is, whatever the index says; of an attempt that is sealed, perhaps while this is read."""
+    """Yield all stored bytes regardless of the index, even if the attempt is compacted during the read."""
     attempt_id, step, stream = key
     try:
         with run_index.stream_path(directory, key).open("rb") as plain:
@@ -188,7 +188,7 @@ def _bytes_of(directory: Path, key: StreamKey) -> Iterator[bytes]:
 
 
 def wrong_in_files(directories: Mapping[str, Path], run: Mapping[str, Any], program: Program) -> list[str]:
-    """How the files of masters, by name, differ from what the program printed, and from each other."""
+    """Return how the masters' files differ from the program's output and from each other."""
     wrong = _wrong_between(directories, run)
     for name, stream, one in _kept_by(directories, run, wrong):
         printed = printed_by(program, stream)
@@ -209,7 +209,7 @@ def _wrong_between(directories: Mapping[str, Path], run: Mapping[str, Any]) -> l
 def _kept_by(
     directories: Mapping[str, Path], run: Mapping[str, Any], wrong: list[str]
 ) -> Iterator[tuple[str, str, Kept]]:
-    """Master, stream, and what that one has of the run's last step."""
+    """Yield the master, stream name and stored stream for the run's last step."""
     step = step_of(run)
     for name, directory in directories.items():
         try:
@@ -221,13 +221,13 @@ def _kept_by(
             yield name, stream, kept.get(number, Kept())
 
 
-# --- where some of it may be missing ---------------------------------------------------------------------------------
+# --- logs with gaps --------------------------------------------------------------------------------------------------
 
 
 def wrong_but_for_gaps(
     directories: Mapping[str, Path], run: Mapping[str, Any], program: Program, reason: str
 ) -> list[str]:
-    """As `wrong_in_files`, where bytes may be missing at gaps of that reason, and only there."""
+    """Compare like `wrong_in_files`, but allow missing bytes at gaps with this reason."""
     wrong = _wrong_between(directories, run)
     step = step_of(run)
     for name, stream, one in _kept_by(directories, run, wrong):
@@ -246,7 +246,7 @@ def wrong_but_for_gaps(
 async def wrong_when_shown(
     http: aiohttp.ClientSession, url: str, run: Mapping[str, Any], gaps: Mapping[str, Sequence[Gap]]
 ) -> list[str]:
-    """How the gaps that a master shows differ from those of its files, by stream: as JSON, and in text for people."""
+    """Return how the gaps that a master shows, in JSON and in plain text, differ from those in its files."""
     wrong = []
     for stream, expected in gaps.items():
         found = await _gaps_shown(http, url, run, stream)
@@ -262,7 +262,7 @@ async def wrong_when_shown(
 async def wrong_where_lost(
     http: aiohttp.ClientSession, url: str, run: Mapping[str, Any], program: Program
 ) -> list[str]:
-    """How a master fails to say that all output of an ended step is lost: by refusing its bytes, and by gaps."""
+    """Return how a master fails to report a finished step's output as lost. It must reject raw reads and show gaps."""
     wrong = []
     for stream in STREAMS:
         printed = printed_by(program, stream).length
@@ -285,18 +285,20 @@ async def _gaps_shown(
 
 
 def gaps_in(directory: Path, run: Mapping[str, Any]) -> dict[str, list[Gap]]:
-    """By stream, those of the run's last step, for streams that have any."""
+    """Return the gaps of the run's last step, for each stream that has any."""
     kept = {key[2]: one for key, one in kept_in(directory).items() if key[1] == step_of(run)["id"]}
     return {stream: kept[number].gaps for stream, number in STREAMS.items() if number in kept and kept[number].gaps}
 
 
 def wrong_order(kept: bytes, gaps: Sequence[Gap], printed: bytes, unknown_max: int = UNKNOWN_BYTES_MAX) -> str:
-    """Why what is kept is not what was printed with something missing at each gap, and nowhere else; "" if it is.
+    """Check that the stored bytes equal the printed ones except at the gaps.
 
-    Where a gap does not say how much is missing, that may be `unknown_max` bytes.
+    Return the difference, or "" if there is none.
+
+    A gap of unknown length may hide up to `unknown_max` bytes.
     """
     at = start = 0
-    least = most = 0  # bytes that are missing before what comes next
+    least = most = 0  # bounds on the bytes missing before the next segment
     known = [(gap.place, gap.length, 0 if gap.length else unknown_max) for gap in gaps]
     for place, length, more in [*known, (len(kept), 0, 0)]:
         if piece := kept[start:place]:

@@ -1,5 +1,4 @@
-"""Packages for scripts to require, and the directories of them that an agent is given: a wheel, and what `npm pack`
-would make."""
+"""Builds Python wheels and npm tarballs that script steps can require, and the package directories for an agent."""
 
 import io
 import json
@@ -10,7 +9,7 @@ from pathlib import Path
 
 
 def wheel(directory: Path, name: str, version: str, code: str) -> Path:
-    """A wheel with one module, called as the package."""
+    """Build a wheel with one module named after the package."""
     info = f"{name}-{version}.dist-info"
     file = directory / f"{name}-{version}-py3-none-any.whl"
     with zipfile.ZipFile(file, "w") as packed:
@@ -24,7 +23,7 @@ def wheel(directory: Path, name: str, version: str, code: str) -> Path:
 
 
 def installed_wheel(directory: Path, name: str) -> Path:
-    """The wheel of a package in pure Python that is installed here."""
+    """Build a wheel from an installed pure-Python package."""
     installed = distribution(name)
     file = directory / f"{name}-{installed.version}-py3-none-any.whl"
     with zipfile.ZipFile(file, "w") as packed:
@@ -35,7 +34,7 @@ def installed_wheel(directory: Path, name: str) -> Path:
 
 
 def tarball(directory: Path, name: str, version: str, code: str) -> Path:
-    """What `npm pack` makes of a package with one file."""
+    """Build the `npm pack` tarball of a package with one file."""
     file = directory / f"{name.removeprefix('@').replace('/', '-')}-{version}.tgz"
     described = json.dumps({"name": name, "version": version, "main": "index.js"})
     with tarfile.open(file, "w:gz") as packed:
@@ -47,7 +46,7 @@ def tarball(directory: Path, name: str, version: str, code: str) -> Path:
 
 
 def write_both(directory: Path) -> Path:
-    """A directory with `greeting` for both languages, in two versions."""
+    """Write two versions of the package `greeting` for both Python and Node.js."""
     directory.mkdir(exist_ok=True)
     for version in ("1.0.0", "1.10.0"):
         wheel(directory, "greeting", version, f"def greet(name):\n    return f'hello {{name}} from {version}'\n")

@@ -1,4 +1,4 @@
-"""Masters as processes that speak TLS."""
+"""Master processes that use TLS."""
 
 from pathlib import Path
 
@@ -10,7 +10,7 @@ from tests.support.e2e.processes import TOKEN
 
 
 class SecureMasters(Masters):
-    """Masters that share a cluster key, and agents and verbs that know its authority."""
+    """Masters that share a cluster key, with agents and CLI commands that trust its CA."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)

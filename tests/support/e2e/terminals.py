@@ -1,4 +1,4 @@
-"""Verbs that go on beside a test, as in a second terminal."""
+"""Runs a CLI command in the background, as in a second terminal."""
 
 import asyncio
 import subprocess
@@ -12,7 +12,7 @@ from tests.support.e2e.processes import until
 
 @asynccontextmanager
 async def in_a_terminal(environ: Mapping[str, str], log: Path, *words: str) -> AsyncIterator[subprocess.Popen[bytes]]:
-    """A verb that goes on during the block, and writes to `log`."""
+    """Run a CLI command during the block, with its output in `log`."""
     with log.open("wb") as file:
         process = program.start(words, environ, file)
     try:

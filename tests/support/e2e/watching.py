@@ -1,4 +1,4 @@
-"""What the engine itself says was made: containers, commands run in them, networks and volumes, as they were made."""
+"""Records the containers, execs, networks and volumes that a Docker engine creates, from its own event stream."""
 
 from __future__ import annotations
 
@@ -17,11 +17,10 @@ from tests.support.live_files import contents_in
 
 
 class Watch:
-    """Fills itself from the engine's event stream; an object is inspected the moment it is made.
+    """Follows the engine's events, and inspects each object as soon as it is created.
 
-    The events may come later than the end of a run: wait for what there should be.
-
-    Other tests may use the engine too: what is left over is what the agents below `directory` have left.
+    Events may arrive after a run has finished, so wait for the expected ones. Other tests may share the engine, so only
+    objects of the agents under `directory` count as leftovers.
     """
 
     def __init__(self, http: aiohttp.ClientSession, directory: Path) -> None:
@@ -30,7 +29,7 @@ class Watch:
         self._networks: dict[str, dict[str, Any]] = {}
         self._volumes: dict[str, dict[str, Any]] = {}
         self._execs: dict[str, list[str]] = {}
-        self._strangers: set[str] = set()  # agents
+        self._strangers: set[str] = set()  # agents of other tests
 
     def containers_of(self, run_id: str) -> list[dict[str, Any]]:
         return [one for one in self.containers.values() if one["Config"]["Labels"].get("pistage.run") == run_id]
@@ -39,11 +38,11 @@ class Watch:
         return [one for one in self._networks.values() if (one["Labels"] or {}).get("pistage.run") == run_id]
 
     def volumes_of(self, run_id: str) -> list[dict[str, Any]]:
-        """One each, although the engine tells of a volume's creation again when it is asked for one that exists."""
+        """Return a run's volumes once each, although the engine repeats the create event for an existing volume."""
         return [one for one in self._volumes.values() if (one["Labels"] or {}).get("pistage.run") == run_id]
 
     def execs_of(self, container: dict[str, Any]) -> list[str]:
-        """The command line of each exec in the container that ran a step's command, in order."""
+        """Return the command line of each exec that ran a step in the container, in order."""
         return self._execs.get(container["Id"], [])
 
     async def get(self, path: str) -> Any:
@@ -51,7 +50,7 @@ class Watch:
             return await response.json() if response.status == 200 else None
 
     async def leftovers(self) -> set[str]:
-        """Containers, networks and volumes that the agents made for runs."""
+        """Return the remaining containers, networks and volumes that the agents created for runs."""
         agents = self._agents()
         query = json.dumps({"label": ["pistage.run"]})
         containers = await self.get(f"/containers/json?all=1&filters={query}")
@@ -61,7 +60,7 @@ class Watch:
         return {name for each, name in found if each["Labels"].get("pistage.agent") in agents}
 
     async def until_clean(self) -> None:
-        """Wait until nothing is left; agents remove just after a run's end."""
+        """Wait until nothing is left. Agents clean up just after a run finishes."""
 
         async def is_clean() -> bool:
             return not await self.leftovers()
@@ -74,11 +73,11 @@ class Watch:
             asyncio.TaskGroup() as looks,
         ):
             ready.set()
-            async for line in events.content:  # a container may be gone soon: no look waits for another
+            async for line in events.content:  # inspect concurrently, because a container may disappear soon
                 looks.create_task(self._take(json.loads(line)))
 
     def _is_of_others(self, agent: str) -> bool:
-        """Whether a container with this agent's label is none of ours, so that it holds up the look at none of them."""
+        """Return whether the agent belongs to another test, so that its containers do not delay our inspections."""
         if agent not in self._strangers and agent not in self._agents():
             self._strangers.add(agent)
         return agent in self._strangers
@@ -121,12 +120,12 @@ async def watching(engine: Any) -> AsyncIterator[Watch]:
 
 @dataclass(frozen=True, slots=True)
 class Engine:
-    """A Docker-compatible engine that answers, which other tests use too; this one's agents are below `directory`."""
+    """A running Docker-compatible engine that tests share. This test's agents are under `directory`."""
 
     socket: str
     directory: Path
 
     async def leftovers(self) -> set[str]:
-        """Containers, networks and volumes that these agents made for runs."""
+        """Return the remaining containers, networks and volumes that these agents created for runs."""
         async with aiohttp.ClientSession(connector=aiohttp.UnixConnector(self.socket)) as http:
             return await Watch(http, self.directory).leftovers()

@@ -1,4 +1,4 @@
-"""A master with a repository at a fake forge, whose pushes deploy with a bound secret."""
+"""A master with a repository at a fake Git provider, whose pushes deploy with a bound secret."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -52,7 +52,7 @@ class Deploys:
         return (await self.api.call("GET", route_of(PATH)))[1]
 
     async def given(self) -> str:
-        """Do the next task; the secret that it gets, or the refusal."""
+        """Execute the next task, and return the secret that it receives or the rejection."""
         assign = await self.agent.receive(wire.Assign)
         asked = pack_fields(SecretsRequest(attempt_id=assign.attempt_id, fence=assign.fence, incarnation="i1"))
         async with self.api.session.post(self.api.url + SECRETS_PATH, data=asked) as answer:
@@ -62,7 +62,7 @@ class Deploys:
         return unpack_fields(GivenSecrets, body).values["key"] if answer.ok else body.decode()
 
     async def deploy(self, branch: str = "main") -> str:
-        """Push, and return what its task is given."""
+        """Push, and return the secret or rejection that the task receives."""
         await self.run_of(await self.push(branch))
         return await self.given()
 

@@ -1,4 +1,4 @@
-"""The real Gitea as a `Site`."""
+"""Adapts a real Gitea to the `Site` interface."""
 
 from base64 import b64encode
 from collections.abc import Mapping
@@ -8,7 +8,10 @@ from tests.support.gitea.server import Gitea
 
 
 class GiteaSite:
-    """The organization `shop` has the repositories. The masters are `bot`, whose token has a single scope."""
+    """A Gitea whose repositories belong to the organization `shop`.
+
+    Masters use the account `bot`, with a single-scope token.
+    """
 
     kind = ForgeKind.GITEA
 

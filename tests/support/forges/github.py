@@ -1,4 +1,4 @@
-"""A GitHub Enterprise Server as far as the masters ask it, made from GitHub's documented answers and limits."""
+"""A fake GitHub Enterprise Server with the API that masters use, based on GitHub's documented responses and limits."""
 
 import time
 from functools import cache
@@ -27,14 +27,14 @@ def refusal(status: int, message: str, *errors: str, **headers: str) -> web.Resp
 
 
 class FakeGitHub(FakeForge):
-    """It takes the token of a user, and those that it has issued to the App."""
+    """A fake GitHub that accepts a user's token and the tokens that it has issued to the App."""
 
     kind = ForgeKind.GITHUB
     PULL_REF = "refs/pull/{}/head"
 
     def __init__(self, *given: Any) -> None:
         super().__init__(*given)
-        self.issued: dict[str, dict[str, Any]] = {}  # what each token of the App is for
+        self.issued: dict[str, dict[str, Any]] = {}  # the scope of each App token
 
     def may_clone(self, path: str, password: str) -> bool:
         return self._is_for(password, path, "contents") or super().may_clone(path, password)
@@ -128,7 +128,7 @@ class FakeGitHub(FakeForge):
 
 
 class FakeGitHubForApp(FakeGitHub):
-    """The same, which is added with the key of the App."""
+    """A fake GitHub that masters access with the App's private key."""
 
     @property
     def body(self) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""A GitLab as far as the masters ask it, made from its documented answers and limits."""
+"""A fake GitLab with the API that masters use, based on GitLab's documented responses and limits."""
 
 import asyncio
 from typing import Any
@@ -17,12 +17,12 @@ def refusal(status: int, message: object) -> web.Response:
 
 
 class FakeGitLab(FakeForge):
-    """Its statuses have `context` beside `name`, as tests read them."""
+    """A fake GitLab. Its statuses have `context` in addition to `name`, because tests read that key."""
 
     kind = ForgeKind.GITLAB
     PULL_REF = "refs/merge-requests/{}/head"
     has_merge_requests = True
-    level = 40  # of a token that may write: Maintainer
+    level = 40  # access level of a token with write access: Maintainer
 
     async def tell(self, kept: Kept, event: str, moved: Moved | None = None) -> list[int]:
         flag, name = _EVENTS[event]

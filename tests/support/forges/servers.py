@@ -1,4 +1,4 @@
-"""Starts forges for tests, and masters that know one."""
+"""Starts fake Git providers, and masters that are connected to one."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -25,7 +25,7 @@ CI = "name: CI\non: {push: [main], pull_request: true}\nimage: busybox\nrun: ech
 async def a_forge(
     kind: type[Fake], root: Path, *, host: str = "127.0.0.1", port: int = 0, **server: Any
 ) -> AsyncIterator[Fake]:
-    """On loopback; `server` may have `ssl`."""
+    """Serve a fake provider on loopback. `server` may contain `ssl`."""
     async with aiohttp.ClientSession() as session:
         forge, application = kind(root, session), web.Application()
         application.router.add_route("*", "/{path:.*}", forge.answer)
@@ -40,7 +40,7 @@ async def a_forge(
 
 @asynccontextmanager
 async def a_master_of(site: Site, directory: Path, **settings: Any) -> AsyncIterator[Api]:
-    """A master with a cluster key, which knows the forge as `git`."""
+    """Start a master with a cluster key, and add the provider under the name `git`."""
     directory.mkdir(parents=True, exist_ok=True)
     make_key_file(directory / "key")
     async with a_master(directory / "master", cluster_key_file=directory / "key", **settings) as api:
@@ -50,7 +50,7 @@ async def a_master_of(site: Site, directory: Path, **settings: Any) -> AsyncIter
 
 
 def be_patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Deadlines that a busy machine keeps."""
+    """Extend the provider timeouts so that a busy machine meets them."""
     for module, names in ((http, "_ANSWER_S"), (hooks, "_DELIVERY_WAIT_S"), (setup, "_FORGE_S _ANSWER_S _REMOVAL_S")):
         for name in names.split():
             monkeypatch.setattr(module, name, 120.0)
@@ -61,7 +61,7 @@ def route_of(name: str) -> str:
 
 
 async def add_repository(api: Api, path: str, **body: Any) -> dict[str, Any]:
-    """Add a repository of the forge `git`, and return the answer."""
+    """Add a repository of the provider `git`, and return the response."""
     status, added = await api.call("PUT", route_of(path), json={"forge": "git", "path": path} | body)
     assert status in {200, 201}, added
     return dict(added)

@@ -1,4 +1,4 @@
-"""What tests do at a forge as its users would, whether it is the real Gitea or a server made for them."""
+"""`Site`, the user actions that tests perform at a real or fake Git provider, and the base class of the fakes."""
 
 import asyncio
 import hashlib
@@ -25,25 +25,25 @@ ZEROS = "0" * 40
 
 
 class Site(Protocol):
-    """Its repositories are private. `body` is what adds it to a master."""
+    """A Git provider with private repositories. `body` is the request body that adds it to a master."""
 
     kind: ForgeKind
     url: str
     body: dict[str, str]
 
     async def add_repository(self, path: str) -> None:
-        """An empty one, whose default branch will be `main`."""
+        """Create an empty repository whose default branch will be `main`."""
 
     async def push(self, path: str, files: Mapping[str, str], branch: str = "main") -> str:
-        """Commit new files to a branch, which begins at `main` if it is new. Returns the commit."""
+        """Commit new files to a branch and return the commit. A new branch starts from `main`."""
 
     async def open_pull_request(self, path: str, branch: str, *, is_fork: bool = False) -> tuple[int, str]:
-        """Of a new branch with one commit, by `bob`. Returns its number and that commit."""
+        """Open a pull request by `bob` from a new branch with one commit. Return its number and that commit."""
 
     async def delete_fork(self, path: str) -> None: ...
 
     async def statuses(self, path: str, commit: str) -> dict[str, dict[str, str]]:
-        """The newest of each context, with `state`, `description` and `target_url`."""
+        """Return the newest status of each context, with `state`, `description` and `target_url`."""
 
 
 @dataclass
@@ -51,12 +51,12 @@ class Pull:
     number: int
     branch: str
     commit: str
-    head_id: int | None  # of its repository
+    head_id: int | None  # id of the source repository
 
 
 @dataclass
 class Moved:
-    """A push in the history of a repository. A commit of zeros is a ref that is not there."""
+    """A push in a repository's history. An all-zero commit means that the ref does not exist."""
 
     branch: str
     before: str
@@ -71,7 +71,7 @@ class Moved:
 
 @dataclass
 class Kept:
-    """A repository of a fake forge."""
+    """A repository at a fake Git provider."""
 
     id: int
     path: str
@@ -84,7 +84,7 @@ class Kept:
 
 
 class FakeForge:
-    """The base of the fake GitHub and GitLab. An answer of `interfere` takes the place of the forge's own."""
+    """The base class of the fake GitHub and GitLab. A response from `interfere` replaces the normal one."""
 
     kind: ForgeKind
     PULL_REF: str
@@ -92,7 +92,7 @@ class FakeForge:
     def __init__(self, root: Path, session: aiohttp.ClientSession) -> None:
         self.url, self.git, self._session, self.ids = "", GitServer(root), session, count(1000)
         self.repositories: dict[str, Kept] = {}
-        self.requests: list[tuple[str, str, int]] = []  # of the API: method, path and status
+        self.requests: list[tuple[str, str, int]] = []  # API requests: method, path and status
         self.git_logins: list[tuple[str, str]] = []
         self.interfere: Callable[[web.Request], Awaitable[web.Response | None]] | None = None
         self.may_write = self.delivers = True
@@ -139,7 +139,7 @@ class FakeForge:
         return {one["context"]: one for one in self.repositories[path].statuses.get(commit, [])}
 
     async def tell(self, kept: Kept, event: str, moved: Moved | None = None) -> list[int]:
-        """Deliver an event to the hooks that ask for it, and return what they answered; 0 if nothing."""
+        """Deliver an event to the subscribed webhooks, and return their response statuses (0 for no response)."""
         raise NotImplementedError
 
     async def answer_api(self, request: web.Request, token: str) -> web.Response:
@@ -181,7 +181,7 @@ class FakeForge:
 
 
 def page_of(request: web.Request, items: list[Any], default_size: int) -> web.Response:
-    """A page as both forges make it: at most 100 items, a Link to the next, and 304 for the ETag of the same body."""
+    """Paginate like both providers: at most 100 items, a Link to the next page, and 304 for a matching ETag."""
     size, number = min(int(request.query.get("per_page", default_size)), 100), int(request.query.get("page", 1))
     text = json.dumps(items[(number - 1) * size : number * size])
     headers = {"ETag": f'W/"{hashlib.sha256(text.encode()).hexdigest()}"'}
@@ -193,7 +193,7 @@ def page_of(request: web.Request, items: list[Any], default_size: int) -> web.Re
 
 
 def _commit(kept: Kept, files: Mapping[str, str], *refs: str) -> str:
-    """The commit is made apart, so that HEAD names `main` for whoever fetches meanwhile."""
+    """Commit without a checkout, so that HEAD still points to `main` for concurrent fetches."""
     tree = kept.tree
     parents = tree.git("for-each-ref", "--format=%(objectname)", refs[0]) or (
         "" if kept.is_empty else tree.git("rev-parse", "main")

@@ -1,4 +1,4 @@
-"""A watched repository with an agent that ends its tasks as a test says, and the statuses that come of that."""
+"""A watched repository with a scripted agent, for testing the commit statuses that its runs produce."""
 
 from collections.abc import AsyncIterator, Collection, Mapping
 from contextlib import asynccontextmanager
@@ -28,12 +28,12 @@ class Checked:
     agent: FakeAgent
 
     async def push(self, files: Mapping[str, str | None], *, message: str = "Change", **how: Any) -> list[str]:
-        """Commit, and `work`."""
+        """Commit the files, then call `work`."""
         self.watched.tree.commit(files, message)
         return await self.work(**how)
 
     async def work(self, *, fails: Collection[str] = (), has_shell: bool = False) -> list[str]:
-        """Look, let all runs end, and return the names of the tasks that ran. Those that `fails` names fail."""
+        """Poll, finish all runs and return the names of the tasks that ran. The tasks in `fails` fail."""
         await self.watched.look()
         ran = []
         while (await until(self._busy, 60, is_there=lambda busy: busy[0] or not busy[1]))[0]:
@@ -46,14 +46,14 @@ class Checked:
         return sorted(ran)
 
     async def status(self, commit: str = "HEAD", context: str = "Pistage/ci") -> str:
-        """State and description of the last status of a commit, once all is posted."""
+        """Wait until all statuses are posted, and return the state and description of a commit's last one."""
         await until(lambda: self.watched.rows(_UNPOSTED), 60, is_there=lambda rows: rows == [(0,)])
         wanted = (self.watched.tree.git("rev-parse", commit), context)
         found = [one for one in self.watched.forge.statuses if (one.commit, one.context) == wanted]
         return f"{found[-1].state} {found[-1].description}" if found else ""
 
     async def on_run(self, method: str, number: int, below: str = "", **body: object) -> Any:
-        """A request about the run with this number."""
+        """Send an API request for the run with this number."""
         ((run_id,),) = await self.watched.rows(f"SELECT id FROM run WHERE number = {number}")
         status, said = await self.watched.api.call(method, f"/api/v1/runs/{run_id}{below}", json=body or None)
         assert status < 300, said

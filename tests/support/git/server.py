@@ -1,4 +1,4 @@
-"""Git repositories for tests, and a server that has them over HTTP: the real `git http-backend` behind aiohttp."""
+"""Git repositories for tests, and an HTTP server for them: the real `git http-backend` behind aiohttp."""
 
 import asyncio
 import os
@@ -23,7 +23,7 @@ ENVIRONMENT = {
 
 
 class WorkingTree:
-    """A repository with its files, on the branch `main` at first."""
+    """A repository with a working tree, initially on the branch `main`."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -51,18 +51,18 @@ class WorkingTree:
 
 @dataclass
 class GitServer:
-    """Has each working tree below `root` at `url`/NAME: a commit there is as good as pushed."""
+    """Serves each working tree under `root` at `url`/NAME, so a commit there needs no push."""
 
     root: Path
     url: str = ""
-    login: tuple[str, str] | None = None  # that every request must have
+    login: tuple[str, str] | None = None  # credentials that every request must have
     requests: list[str] = field(default_factory=list)
 
     def repository(self, name: str) -> WorkingTree:
         return WorkingTree(self.root / name)
 
     async def answer(self, request: web.Request) -> web.Response:
-        """A handler for all requests of Git, also in other servers."""
+        """Handle any Git request. Other servers use this handler too."""
         self.requests.append(request.path_qs)
         expected = self.login and f"Basic {b64encode(':'.join(self.login).encode()).decode()}"
         if expected and request.headers.get("Authorization") != expected:

@@ -1,4 +1,4 @@
-"""A master that watches a repository at a real Git server. Its forge is a fake at the door of the interface."""
+"""A master that watches a repository on a real Git server, with an in-process fake of the provider API."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -31,7 +31,7 @@ def a_file(on: str = "{push: true, tag: true, pull_request: true}", name: str = 
 
 @dataclass
 class FakeForge:
-    """Fails with `error` while that is set."""
+    """A fake provider client that raises `error` while it is set."""
 
     remote: GitRemote
     url: str = "https://git.example.org/shop/prices"
@@ -92,7 +92,7 @@ class Watched:
     _seen: set[str] = field(default_factory=set)
 
     async def look(self) -> list[Plan]:
-        """The plans of the runs that were made since the last call, without their tasks."""
+        """Poll, and return the plans (without tasks) of the runs created since the last call."""
         await self.api.master.context.watcher.look_now(self.id)
         new = [row for row in await self.rows("SELECT id, plan FROM run ORDER BY rowid") if row[0] not in self._seen]
         self._seen |= {run_id for run_id, _ in new}
@@ -110,11 +110,12 @@ class Watched:
 async def a_watched(
     directory: Path, text: str = a_file(), *, kind: ForgeKind = ForgeKind.GITEA, **settings: Any
 ) -> AsyncIterator[Watched]:
-    """`shop/prices`, whose `main` has the file `text`, after the first look."""
+    """Yield the repository `shop/prices` after its first poll, with the pipeline file `text` on `main`."""
     async with a_git_server(directory / "git") as server, a_master(directory / "master", **settings) as api:
         url = f"{server.url}/prices"
         (served := server.repository("prices")).commit({FILE: text})
-        served.git("worktree", "add", "--force", str(directory / "tree"), "main")  # to switch leaves the default branch
+        # So that switching branches leaves the default branch unchanged.
+        served.git("worktree", "add", "--force", str(directory / "tree"), "main")
         served.git("config", "core.bare", "true")
         watched = Watched(api, server, WorkingTree(directory / "tree"), FakeForge(GitRemote(url=url)))
         remotes = api.master.context.remotes

@@ -1,1 +1,1 @@
-"""Gitea for tests: the program on loopback, and what its administrator sets up."""
+"""A real Gitea on loopback for tests, with helpers to set it up as its administrator."""

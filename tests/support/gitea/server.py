@@ -1,4 +1,4 @@
-"""A real Gitea with SQLite. It listens on loopback and asks no other machine for anything."""
+"""Runs a real Gitea with SQLite. It listens on loopback and contacts no other machine."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from tests.support.ports import free_port
 
-PASSWORD = "a-password-of-tests"  # of every user
+PASSWORD = "a-password-of-tests"  # the same for every user
 ADMINISTRATOR = "keeper"
-_PATIENCE_S = 600  # the first start takes some seconds on a machine with nothing else to do
+_PATIENCE_S = 600  # the first start takes seconds even on an idle machine
 _SETTINGS = """\
 RUN_MODE = prod
 RUN_USER = {user}
@@ -69,13 +69,13 @@ LEVEL = Warn
 
 
 class Gitea:
-    """The API of a running Gitea, as its administrator."""
+    """An administrator's API client for a running Gitea."""
 
     def __init__(self, url: str, session: aiohttp.ClientSession, program: Path, directory: Path) -> None:
         self.url, self._session, self._program, self._directory = url, session, program, directory
 
     async def call(self, method: str, path: str, body: Any = None) -> Any:
-        """The JSON of the answer at a path below /api/v1. An error fails the test."""
+        """Request a path under /api/v1 and return the JSON response. An error fails the test."""
         async with self._session.request(method, f"{self.url}/api/v1{path}", json=body) as answer:
             assert answer.ok, f"{method} {path}: {answer.status} {await answer.text()}"
             return await answer.json(content_type=None)
@@ -97,21 +97,21 @@ class Gitea:
         await self.call("POST", "/orgs", {"username": name})
 
     async def add_team(self, organization: str, name: str, *members: str) -> None:
-        """Its members may push, and are in the groups ORGANIZATION and ORGANIZATION:NAME."""
+        """Add a team whose members may push and belong to the groups ORGANIZATION and ORGANIZATION:NAME."""
         team = {"name": name, "includes_all_repositories": True, "units_map": {"repo.code": "write"}}
         made = await self.call("POST", f"/orgs/{organization}/teams", team)
         for member in members:
             await self.call("PUT", f"/teams/{made['id']}/members/{member}")
 
     async def add_application(self, redirect_uri: str) -> tuple[str, str]:
-        """Register a client of OpenID Connect; returns its id and its secret."""
+        """Register an OpenID Connect client, and return its id and secret."""
         client = {"name": "Pistage", "redirect_uris": [redirect_uri], "confidential_client": True}
         made = await self.call("POST", "/user/applications/oauth2", client)
         return made["client_id"], made["client_secret"]
 
 
 def gitea_path() -> Path:
-    """The program: as PISTAGE_TEST_GITEA says, or on the PATH. Without one, skips the test; fails it in CI."""
+    """Return the Gitea executable from PISTAGE_TEST_GITEA or the PATH. Without one, skip the test (fail in CI)."""
     if path := shutil.which(os.environ.get("PISTAGE_TEST_GITEA") or "gitea"):
         return Path(path)
     if os.environ.get("CI") == "true":
@@ -121,7 +121,7 @@ def gitea_path() -> Path:
 
 @contextlib.asynccontextmanager
 async def a_gitea(directory: Path) -> AsyncIterator[Gitea]:
-    """A new Gitea with all its files in `directory`, and no user but its administrator."""
+    """Start a new Gitea with its files in `directory` and only an administrator account."""
     program, port = gitea_path(), free_port()
     url = f"http://127.0.0.1:{port}"
     _prepare(directory, port)
@@ -140,7 +140,7 @@ def _prepare(directory: Path, port: int) -> None:
     directory.mkdir(parents=True)
     user = pwd.getpwuid(os.getuid()).pw_name
     (directory / "app.ini").write_text(_SETTINGS.format(user=user, directory=directory, port=port))
-    # Gitea would make a key of 4,096 bits, which takes up to ten seconds.
+    # Gitea would generate a 4,096-bit key, which takes up to ten seconds.
     key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
     (directory / "signing-key.pem").write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
 
@@ -148,7 +148,7 @@ def _prepare(directory: Path, port: int) -> None:
 @contextlib.asynccontextmanager
 async def _started(program: Path, directory: Path, *words: str) -> AsyncIterator[asyncio.subprocess.Process]:
     environ = {
-        "PATH": f"{program.parent}{os.pathsep}{os.environ['PATH']}",  # conda puts Git beside it
+        "PATH": f"{program.parent}{os.pathsep}{os.environ['PATH']}",  # conda installs Git in the same directory
         "HOME": str(directory),
         "USER": pwd.getpwuid(os.getuid()).pw_name,
     }

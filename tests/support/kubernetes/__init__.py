@@ -1,1 +1,1 @@
-"""The cluster of scripts/services/kubernetes, and what tests do with it."""
+"""Helpers for tests on the Kubernetes cluster that `scripts/services/kubernetes` starts."""

@@ -1,4 +1,7 @@
-"""The cluster that PISTAGE_TEST_KUBERNETES names. Tests share it, so what one breaks is a spare of its own."""
+"""The Kubernetes cluster that PISTAGE_TEST_KUBERNETES names.
+
+Tests share it, so they break only spare nodes and API servers.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +24,14 @@ from pistage.agent.runtimes.kubernetes.checks import RIGHTS
 from tests.support.paths import ROOT
 
 AGENT_RIGHTS: Final = RIGHTS
-#: The registry that has the same images as the others, and its login.
+#: A registry that needs a login and has the same images as the others.
 PRIVATE_REGISTRY: Final = "private.example.org"
 PRIVATE_LOGIN: Final = {"username": "puller", "password": "password"}
 WAIT_S: Final = 400
 
 
 def require_cluster() -> Cluster:
-    """The cluster; without one, skips the test. scripts/test does not start in CI without one."""
+    """Return the cluster, or skip the test if there is none. In CI, `scripts/test` does not start without one."""
     directory = os.environ.get("PISTAGE_TEST_KUBERNETES", "")
     if not directory:
         pytest.skip(
@@ -38,14 +41,14 @@ def require_cluster() -> Cluster:
 
 
 class Cluster:
-    """The cluster as its administrator sees it."""
+    """The Kubernetes cluster, with administrator access."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.kubeconfig = directory / "kubeconfig"
         self.address = (directory / "address").read_text().strip()
         self.server = f"https://{self.address}:6443"
-        #: Where this machine reaches what nodes get for the registries that images name.
+        #: The addresses at which this machine reaches the nodes' registry mirrors.
         self.mirrors = {
             **dict.fromkeys(("docker.io", "ghcr.io", "quay.io", "registry.example.org"), f"http://{self.address}:5000"),
             PRIVATE_REGISTRY: f"http://{self.address}:5001",
@@ -61,7 +64,7 @@ class Cluster:
         )
 
     async def helm(self, *words: str, values: dict[str, Any] | None = None) -> str:
-        """Helm, with none of this user's settings, and with these values if there are any."""
+        """Run Helm without the user's own settings, with `values` if given."""
         home = [f"HELM_{part}_HOME={self.directory}/cache/helm" for part in ("CACHE", "CONFIG", "DATA")]
         program = (str(self.directory / "programs/bin/helm"), f"--kubeconfig={self.kubeconfig}")
         more = () if values is None else ("--values=-",)
@@ -69,7 +72,7 @@ class Cluster:
 
     @contextlib.asynccontextmanager
     async def namespace(self, files: Path, *, security: str = "restricted") -> AsyncIterator[Namespace]:
-        """A new namespace that enforces that level of Pod Security. Its kubeconfig is written into `files`."""
+        """Create a namespace that enforces this Pod Security level, and write its kubeconfig into `files`."""
         name = f"test-{secrets.token_hex(5)}"
         space = Namespace(self, name, files / f"{name}.kubeconfig")
         try:
@@ -77,7 +80,7 @@ class Cluster:
             token = await space.kubectl("create", "token", "agent", "--duration=24h")
             space.token_file.write_text(token.strip())
             space.write_kubeconfig(space.kubeconfig, self.server)
-            # A controller makes the account `default`, without which pods are refused.
+            # Pods are rejected until a controller has created the `default` service account.
             await space.until("serviceaccounts", lambda accounts: len(accounts) == 2)
             yield space
         finally:
@@ -85,11 +88,11 @@ class Cluster:
 
     @contextlib.asynccontextmanager
     async def spare_node(self) -> AsyncIterator[SpareNode]:
-        """A node that is ready, and gets only the pods that ask for it."""
+        """Yield a ready node that runs only the pods that request it."""
         with self._free_number("node", range(2, 10)) as number:
             node = SpareNode(self, number)
             try:
-                await node.kill()  # that of a test that was killed
+                await node.kill()  # a killed test may have left this node running
                 await node.start()
                 yield node
             finally:
@@ -98,7 +101,7 @@ class Cluster:
 
     @contextlib.asynccontextmanager
     async def spare_api_server(self) -> AsyncIterator[SpareApiServer]:
-        """One more API server of the same cluster, which nobody else asks."""
+        """Yield an additional API server of the cluster that no other client uses."""
         with self._free_number("api", range(1, 10)) as number:
             server = SpareApiServer(self, number)
             try:
@@ -122,7 +125,7 @@ class Cluster:
 
 @dataclass(frozen=True)
 class Namespace:
-    """A test's own namespace. `kubeconfig` has the account `agent`, with AGENT_RIGHTS; the methods have all rights."""
+    """A test's namespace. `kubeconfig` uses the account `agent` with `AGENT_RIGHTS`; the methods have full rights."""
 
     cluster: Cluster
     name: str
@@ -148,12 +151,12 @@ class Namespace:
         await self.kubectl("create", "--validate=false", "--filename=-", stdin=json.dumps(listed))
 
     async def listed(self, kinds: str) -> list[dict[str, Any]]:
-        """The objects of kinds such as `pods` or `pods,secrets`."""
+        """Return the objects of kinds such as `pods` or `pods,secrets`."""
         items: list[dict[str, Any]] = json.loads(await self.kubectl("get", kinds, "--output=json"))["items"]
         return items
 
     async def until(self, kinds: str, claim: Callable[[list[dict[str, Any]]], Any]) -> list[dict[str, Any]]:
-        """The objects of these kinds, once `claim` holds of them."""
+        """Wait until `claim` is true for the objects of these kinds, and return them."""
         deadline = asyncio.get_running_loop().time() + WAIT_S
         while not claim(found := await self.listed(kinds)):
             assert asyncio.get_running_loop().time() < deadline, (
@@ -165,7 +168,7 @@ class Namespace:
 
 @dataclass(frozen=True)
 class SpareNode:
-    """A node to break. A silent one is "not ready" after 20 seconds."""
+    """A node that a test may break. It becomes "not ready" after 20 seconds of silence."""
 
     cluster: Cluster
     number: int
@@ -176,7 +179,7 @@ class SpareNode:
 
     @property
     def placement(self) -> dict[str, Any]:
-        """The part of a pod's `spec` that puts it here while this node is ready, and else on node 1."""
+        """Return the part of a pod's `spec` that prefers this node while it is ready, and otherwise node 1."""
         here = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": [self.name]}]}
         preferred = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "preference": here}]}
         return {"tolerations": [{"key": "spare", "value": self.name}], "affinity": {"nodeAffinity": preferred}}
@@ -196,7 +199,7 @@ class SpareNode:
 
 @dataclass(frozen=True)
 class SpareApiServer:
-    """An API server to break."""
+    """An API server that a test may break."""
 
     cluster: Cluster
     number: int
@@ -215,7 +218,7 @@ class SpareApiServer:
 
 
 async def output_of(*words: str, stdin: str = "") -> str:
-    """What a command printed. It must succeed."""
+    """Run a command that must succeed, and return its output."""
     process = await asyncio.create_subprocess_exec(
         *words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
     )

@@ -1,5 +1,4 @@
-"""An image of this checkout, made of this machine's files: the base image and the packages of conf/deploy/Dockerfile
-would need the internet."""
+"""Builds a Pistage image of this checkout from local files, because conf/deploy/Dockerfile needs the internet."""
 
 import importlib.metadata
 import io
@@ -24,7 +23,7 @@ _UNUSED = re.compile(r"(^|/)(test|site-packages|idlelib|ensurepip|config-[^/]*)(
 
 
 def push_own_image(registry: str) -> str:
-    """Put the image into the registry at that address; its name for nodes."""
+    """Push the image to the registry at this address, and return the name by which nodes pull it."""
     python = Path(sys.executable).resolve()
     files = _files_of(python)
     layer = io.BytesIO()
@@ -52,7 +51,7 @@ def push_own_image(registry: str) -> str:
 
 
 def _files_of(python: Path) -> dict[str, Path]:
-    """By their paths in the image."""
+    """Return the local files to include, keyed by their path in the image."""
     library = Path(sysconfig.get_path("stdlib"))
     own = [file for file in library.rglob("*") if not _UNUSED.search(str(file.relative_to(library)))]
     files = {str(file): file for file in (python, *own)} | {"bin/sh": Path(shutil.which("busybox") or "busybox")}

@@ -1,7 +1,9 @@
-"""A simulated API server, for more pods than a machine can run. It speaks TLS, the larger part of a connection.
+"""A simulated Kubernetes API server, for more pods than one machine can run.
 
-Pods run at once. Each command prints a line, and goes on until `finish`, that of a service until a signal. The
-forwarder of ports and health checks end at once.
+It uses TLS, the main cost of a connection.
+
+Pods start at once. Each command prints a line and runs until `finish`, or until a signal for a service. The port
+forwarder and health checks exit immediately.
 """
 
 from __future__ import annotations
@@ -33,30 +35,33 @@ _PODS_A_NODE = 50
 
 
 class SimulatedCluster:
-    """`requests` counts by verb and resource; `running` has the pods whose command has been started."""
+    """The simulated cluster.
+
+    `requests` counts by API method and resource; `running` has the pods whose command has started.
+    """
 
     def __init__(self) -> None:
         self.requests: Counter[str] = Counter()
         self.pods: dict[str, dict[str, Any]] = {}
         self.running: dict[str, bytes] = {}  # with the nonce of each
-        self.orders: list[tuple[str, str, list[bytes]]] = []  # each with its container, but for pings and leases
+        self.orders: list[tuple[str, str, list[bytes]]] = []  # with their containers; excludes pings and leases
         self._nonces: dict[tuple[str, bytes], bytes] = {}  # by pod and key
         self._followers: dict[web.WebSocketResponse, tuple[str, bytes]] = {}  # with the pod and the key of each
         self._is_finished = False
         self._others: dict[str, dict[str, Any]] = {}  # by path
-        self._changes: list[bytes] = []  # a version is the number of those before it
+        self._changes: list[bytes] = []  # a change's version is the number of earlier changes
         self._changed = asyncio.Event()
         self._numbers = itertools.count()
 
     async def finish(self) -> None:
-        """End all commands with 0, also those that nobody follows just now."""
+        """Make all commands exit with 0, including those that no client is following."""
         self._is_finished = True
         for socket in list(self._followers):
             with suppress(ConnectionError):
                 await self._send_end(socket)
 
     async def interrupt(self, printed: bytes, *, ends_pod: bool) -> None:
-        """Let followed commands print something. Then their pods are stopped, or else only their execs break off."""
+        """Make followed commands print something, then stop their pods or only break their exec connections."""
         for socket in list(self._followers):
             await socket.send_bytes(b"\x01" + frame(SupervisorAnswer.STDOUT, printed))
             if ends_pod:
@@ -105,7 +110,7 @@ class SimulatedCluster:
         return body
 
     def _run(self, pod: dict[str, Any]) -> dict[str, Any]:
-        """Returns the pod as it was created."""
+        """Start a pod, and return it as it was at creation."""
         self.pods[pod["metadata"]["name"]] = pod
         self._tell("ADDED", pod)
         created = copy.deepcopy(pod)
@@ -137,7 +142,7 @@ class SimulatedCluster:
         return response
 
     async def _attend(self, request: web.BaseRequest) -> web.StreamResponse:
-        """The supervisor's side of an exec, as far as a step without files needs it."""
+        """Play the supervisor's side of an exec, as far as a step without files needs."""
         socket = web.WebSocketResponse(protocols=["v5.channel.k8s.io"])
         await socket.prepare(request)
         orders, pod = b"", request.path.split("/")[-2]
@@ -175,7 +180,7 @@ class SimulatedCluster:
 
 @asynccontextmanager
 async def a_simulated_cluster(kubeconfig: Path) -> AsyncIterator[SimulatedCluster]:
-    """One on loopback; `kubeconfig` is written for it."""
+    """Start a simulated cluster on loopback, and write `kubeconfig` for it."""
     authority, tls, cluster = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), SimulatedCluster()
     authority.issue_cert("127.0.0.1").configure_cert(tls)
     runner = web.ServerRunner(web.Server(cluster.answer, handler_cancellation=True), shutdown_timeout=0.1)
@@ -195,7 +200,7 @@ async def a_simulated_cluster(kubeconfig: Path) -> AsyncIterator[SimulatedCluste
 
 
 def resident_bytes(pid: int) -> int:
-    """The most memory that a process has had."""
+    """Return the peak resident memory of a process."""
     found = re.search(r"VmHWM:\s*(\d+) kB", Path(f"/proc/{pid}/status").read_text())
     assert found is not None
     return 1024 * int(found[1])

@@ -23,14 +23,17 @@ _SEND_SOCKET = "from socket import *; made = socket(); send_fds(socket(fileno=0)
 
 
 def a_container(name: str, text: str, **more: Any) -> dict[str, Any]:
-    """One that runs a script, and passes restricted Pod Security."""
+    """Return a container that runs a script and satisfies restricted Pod Security."""
     security = RESTRICTED | {"runAsUser": 1}
     return {"name": name, "image": "alpine:3", "command": ["sh", "-c", text], "securityContext": security, **more}
 
 
 @asynccontextmanager
 async def a_webhook(namespace: Namespace, change: Callable[[str, dict[str, Any]], str | None]) -> AsyncIterator[None]:
-    """`change` gets the name of a task and the `spec` of its pod. It edits that, or returns a refusal."""
+    """Serve a webhook that calls `change` with a task's name and pod `spec`.
+
+    It edits the spec or returns a rejection message.
+    """
     is_asked = asyncio.Event()
 
     async def answer(request: web.BaseRequest) -> web.Response:
@@ -63,7 +66,7 @@ async def a_webhook(namespace: Namespace, change: Callable[[str, dict[str, Any]]
 
 
 async def _socket_beside_api_server(cluster: Cluster) -> socket.socket:
-    """The API server has a network of its own. A socket stays in the network where it was made."""
+    """Create a socket in the API server's network namespace. A socket stays in the namespace where it was created."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
         words = (ROOT / "scripts/services/kubernetes", "run", cluster.directory, sys.executable, "-c", _SEND_SOCKET)

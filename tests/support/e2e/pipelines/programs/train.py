@@ -1,4 +1,4 @@
-"""Stands in for a training: an epoch is a number in a file. The first attempt of all stays at the third one."""
+"""A fake training job that records each epoch as a number in a file. The very first attempt hangs at epoch three."""
 
 import argparse
 import json
@@ -18,6 +18,6 @@ options.resume_from.mkdir(exist_ok=True)
 for epoch in range(done + 1, options.epochs + 1):
     last.write_text(str(epoch))
     while epoch == 3:
-        time.sleep(1)  # until somebody ends it
+        time.sleep(1)  # until it is killed
 Path("model.pt").write_text(f"trained {options.epochs} epochs")
 Path("metrics.json").write_text(json.dumps({"accuracy": 0.95}))

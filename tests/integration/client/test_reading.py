@@ -1,4 +1,4 @@
-"""The client and a real master, with a line between them that breaks: what is read is what is there, once."""
+"""Tests of reading logs from a real master over a connection that keeps breaking. All data must arrive exactly once."""
 
 import asyncio
 import random
@@ -22,7 +22,7 @@ async def collected(stream: AsyncGenerator[Any, None]) -> list[Any]:
 def readings(
     client: Client, run_id: str, chance: random.Random, *, is_followed: bool
 ) -> list[AsyncGenerator[Any, None]]:
-    """Every way of reading, with what differs from one call to another drawn once."""
+    """Return one reader for every way of reading logs, with parameters drawn from `chance`."""
     out = client.output(run_id)
     some = Selection(task=chance.choice([None, *printed.TASKS]), stream=chance.choice([None, "stdout"]))
     since = str(printed.BEGIN + chance.randrange(6000))
@@ -52,7 +52,7 @@ def readings(
 
 
 def joined(values: Sequence[Any]) -> Any:
-    """What was read, whatever it was cut into."""
+    """Join the values that were read, so that results compare equal regardless of how they were split."""
     if all(isinstance(value, bytes) for value in values):
         return b"".join(values)
     texts: dict[Any, str] = {}
@@ -64,12 +64,12 @@ def joined(values: Sequence[Any]) -> Any:
 
 
 def some_cuts(chance: random.Random) -> list[int]:
-    """How many bytes of answers there are from one break to the next: a head has some 300."""
+    """Return random numbers of response bytes between connection breaks. A response header has about 300 bytes."""
     return [chance.randrange(200, 4000) for _ in range(chance.randrange(5))]
 
 
 @pytest.mark.parametrize("seed", range(nightly.seeds(2, 5)))
-async def test_what_is_read_over_a_line_that_breaks_is_what_is_there(tmp_path: Path, seed: int) -> None:
+async def test_reads_are_exact_over_a_breaking_connection(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         run = await printed.a_printed_run(api, agent, printed.some_frames(chance, 400))
@@ -84,7 +84,7 @@ async def test_what_is_read_over_a_line_that_breaks_is_what_is_there(tmp_path: P
 
 
 @pytest.mark.parametrize("seed", range(nightly.seeds(2, 3)))
-async def test_what_is_followed_over_a_line_that_breaks_is_what_was_printed(tmp_path: Path, seed: int) -> None:
+async def test_followed_logs_are_exact_over_a_breaking_connection(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     frames = printed.some_frames(chance, 300)
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
@@ -124,10 +124,10 @@ async def test_what_is_followed_over_a_line_that_breaks_is_what_was_printed(tmp_
 
 
 @pytest.mark.parametrize("seed", range(nightly.seeds(2, 3)))
-async def test_a_search_over_a_line_that_breaks_finds_what_is_there(tmp_path: Path, seed: int) -> None:
+async def test_search_is_exact_over_a_breaking_connection(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
-        for _ in range(2):  # as many as the agent has room for
+        for _ in range(2):  # the agent has capacity for two runs
             await printed.a_printed_run(api, agent, printed.some_frames(chance, 150))
         pattern = Pattern(text="x|a line", is_regex=True)
         async with Client([api.url], TOKEN) as direct, through_a_breaking_line(api) as (client, line):

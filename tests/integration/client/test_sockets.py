@@ -1,4 +1,6 @@
-"""What only the network of commands can get wrong: addresses, certificates, connections used again, threads."""
+"""Tests of the CLI's socket-based network layer against raw servers: addresses, certificates, connection reuse and
+threads.
+"""
 
 import socket
 import ssl
@@ -22,7 +24,10 @@ Serve = Callable[..., int]
 
 @pytest.fixture
 def serve() -> Iterator[Serve]:
-    """Answer each request of a connection with the next of these answers, then close it; the port."""
+    """Yield a function that starts a server and returns its port.
+
+    On each connection, the server sends the given responses in order, one per request, and then closes it.
+    """
     with ExitStack() as stack:
 
         def start(*answers: bytes, context: ssl.SSLContext | None = None, host: str = "127.0.0.1") -> int:
@@ -65,19 +70,19 @@ def fetched(client: Client, times: int = 1) -> list[dict[str, object]]:
     return run_blocking(fetch())
 
 
-def test_a_connection_is_used_again_and_one_that_was_closed_meanwhile_is_no_failure(serve: Serve) -> None:
+def test_connection_is_reused_until_the_server_closes_it(serve: Serve) -> None:
     port = serve(answer('{"place": 1}'), answer('{"place": 2}'))
     said = fetched(client_of(f"http://127.0.0.1:{port}"), times=5)
     assert [one["place"] for one in said] == [1, 2, 1, 2, 1]
 
 
-def test_an_address_that_does_not_answer_holds_nobody_up(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A name may have an address that no packet comes back from, and one where nothing listens."""
+def test_unresponsive_address_does_not_delay_the_connection(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The name also resolves to an address that drops packets and to an address where nothing listens."""
     port = serve(answer("{}"))
     found = socket.getaddrinfo("127.0.0.1", port, type=socket.SOCK_STREAM)
     with socket.create_server(("127.0.0.1", 0), backlog=0) as full, ExitStack() as stack:
         silent = full.getsockname()
-        for _ in range(3):  # its queue is full, so it says nothing to the next one
+        for _ in range(3):  # fill the accept queue, so that the next connection gets no response
             waiting = stack.enter_context(socket.socket())
             waiting.setblocking(False)
             waiting.connect_ex(silent)
@@ -102,7 +107,7 @@ def test_a_certificate_is_checked(serve: Serve, tmp_path: Path, monkeypatch: pyt
     assert fetched(client_of(f"https://localhost:{port}")) == [{"node": "a"}]
 
 
-def test_why_there_is_no_connection_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connection_failure_states_its_cause(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         with pytest.raises(PistageError, match="connection refused"):
@@ -116,8 +121,8 @@ def test_why_there_is_no_connection_is_said(monkeypatch: pytest.MonkeyPatch) -> 
         fetched(client_of("http://masters.test"))
 
 
-def test_workers_end_with_their_block_whatever_they_wait_for(serve: Serve) -> None:
-    """One waits for an answer, one sleeps, and one tells more than anybody takes."""
+def test_blocked_workers_stop_when_their_with_block_exits(serve: Serve) -> None:
+    """One worker waits for a response, one sleeps, and one sends more results than are consumed."""
     port = serve(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n{")
     before = threading.active_count()
 

@@ -1,4 +1,4 @@
-"""Workers of a command, and its main thread, which waits for their reports."""
+"""Tests of the worker threads of a CLI command, whose results the main thread waits for."""
 
 import signal
 import threading
@@ -10,7 +10,7 @@ from pistage.client.sockets import SocketNetwork
 from pistage.client.workers import SendResult, Workers
 
 
-def test_an_interrupt_that_another_thread_gets_ends_the_wait_for_reports() -> None:
+def test_signal_delivered_to_a_worker_interrupts_the_main_thread() -> None:
     async def get_the_signal(client: Client, _: SendResult) -> None:
         await client.pause(0.1)  # the main thread waits by then
         signal.pthread_kill(threading.get_ident(), signal.SIGUSR1)

@@ -1,4 +1,4 @@
-"""The archive stores, reads and deletes objects, in a directory and in an S3 store, and reports errors."""
+"""Tests of storing, reading and deleting objects in the archive, against a directory and a local S3 server (moto)."""
 
 import contextvars
 import subprocess
@@ -21,7 +21,7 @@ from tests.support.ports import free_port
 
 @pytest.fixture(scope="module")
 def s3() -> Iterator[str]:
-    """The endpoint of a local S3 store with one bucket."""
+    """Start a local S3 server with one bucket, and yield its endpoint."""
     endpoint = f"http://127.0.0.1:{free_port()}"
     command = [
         sys.executable,
@@ -62,7 +62,7 @@ def archive(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
     return Archive(f"s3://bucket/{tmp_path.name}")
 
 
-def test_a_stored_object_can_be_read_in_any_part(archive: Archive, tmp_path: Path) -> None:
+def test_any_range_of_a_stored_object_can_be_read(archive: Archive, tmp_path: Path) -> None:
     whole = bytes(range(256)) * 50_000  # more than one part of an upload
     (tmp_path / "file").write_bytes(whole)
     archive.put("cluster/run/attempt", tmp_path / "file")
@@ -130,15 +130,13 @@ def test_a_stopped_upload_ends_between_two_parts(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("url", ["", "s3", "nowhere://bucket", "/srv/archive"])
-def test_a_url_that_names_no_store_is_refused(url: str) -> None:
+def test_url_that_is_not_an_object_store_is_rejected(url: str) -> None:
     with pytest.raises(PistageError, match="not an object store") as caught:
         Archive(url)
     assert caught.value.code is Code.USAGE
 
 
-def test_a_store_that_does_not_answer_is_reported_as_unavailable(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_unresponsive_store_is_reported_as_unavailable(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     environment(monkeypatch, f"http://127.0.0.1:{free_port()}")
     with pytest.raises(PistageError) as caught:
         Archive("s3://bucket/x").size("a")

@@ -1,4 +1,7 @@
-"""Archiving: sealed output is uploaded once, read from the archive when it is old, and deleted when it is dropped."""
+"""Tests of log archiving, with real masters and a directory as the archive.
+
+Compacted logs are uploaded once, read from the archive when they are old, and deleted when retention drops them.
+"""
 
 import asyncio
 import contextlib
@@ -60,7 +63,7 @@ def files_of(data_dir: Path, run: dict[str, Any], logs: str = "logs") -> set[str
 
 
 def is_archived(data_dir: Path, run: dict[str, Any]) -> bool:
-    """Whether the state says that the run is archived."""
+    """Return whether the state database marks the run as archived."""
     with contextlib.closing(sqlite3.connect(f"file:{data_dir}/state/1/state.db?mode=ro", uri=True)) as state:
         return bool(state.execute("SELECT 1 FROM archived WHERE run_id = ?", (run["id"],)).fetchone())
 
@@ -76,7 +79,7 @@ async def read(api: Api, run: dict[str, Any]) -> bytes:
         return await response.read()
 
 
-async def test_archived_output_is_read_as_before_and_deleted_once_it_is_dropped(tmp_path: Path, url: str) -> None:
+async def test_archived_logs_stay_readable_until_retention_deletes_them(tmp_path: Path, url: str) -> None:
     data_dir = tmp_path / "m1"
     async with a_master(data_dir, archive=url, archive_after="1ms") as api, an_agent(api) as (agent, _):
         old = await a_run(api, agent)
@@ -89,7 +92,7 @@ async def test_archived_output_is_read_as_before_and_deleted_once_it_is_dropped(
         assert (await api.run(live["id"]))["output_dropped_at"] is None
 
 
-async def test_recent_output_stays_on_the_master_as_well(tmp_path: Path, url: str) -> None:
+async def test_recent_logs_also_stay_on_the_master(tmp_path: Path, url: str) -> None:
     data_dir = tmp_path / "m1"
     async with a_master(data_dir, archive=url) as api, an_agent(api) as (agent, _):
         run = await a_run(api, agent)
@@ -100,9 +103,7 @@ async def test_recent_output_stays_on_the_master_as_well(tmp_path: Path, url: st
         assert await read(api, run) == LINES
 
 
-async def test_a_sealed_file_is_replaced_by_a_stub_only_if_the_archive_has_the_same_output(
-    tmp_path: Path, url: str
-) -> None:
+async def test_file_becomes_a_stub_only_if_the_archive_has_the_same_logs(tmp_path: Path, url: str) -> None:
     data_dir = tmp_path / "m1"
     async with a_master(data_dir, archive=url) as api, an_agent(api) as (agent, _):
         run = await a_run(api, agent)
@@ -121,7 +122,7 @@ async def test_a_sealed_file_is_replaced_by_a_stub_only_if_the_archive_has_the_s
             assert await read(api, run) == LINES
 
 
-async def test_a_master_that_joins_later_gets_stubs_of_archived_output(tmp_path: Path, url: str) -> None:
+async def test_master_that_joins_later_gets_stubs_of_archived_logs(tmp_path: Path, url: str) -> None:
     async with a_master(tmp_path / "m1", archive=url, archive_after="1ms") as api, an_agent(api) as (agent, _):
         run = await a_run(api, agent)
         await until(lambda: files_of(tmp_path / "m1", run) == {"index", ".stub"})
@@ -136,7 +137,8 @@ async def test_a_master_that_joins_later_gets_stubs_of_archived_output(tmp_path:
         half = replace(
             batch, records=batch.records[:RECORD_BYTES], data=LINES[: run_index.unpack(batch.records)[0].kept]
         )
-        await store.extend(1, (replace(half, stubs=()),))  # records it has already; their bytes are in the stub as well
+        # The store already has these records, and the stub also covers their bytes.
+        await store.extend(1, (replace(half, stubs=()),))
         (fit,) = await store.extend(1, question.batches)
         assert fit.is_taken
         assert files_of(tmp_path, run, "m2") == {"index", ".stub"}
@@ -161,7 +163,7 @@ async def test_a_master_that_joins_later_gets_stubs_of_archived_output(tmp_path:
                 await store.extend(1, (replace(batch, run_id=wire.new_id(), stubs=((attempt_id, poison),)),))
 
 
-async def test_an_unreachable_archive_is_reported_and_output_is_stored_later(tmp_path: Path, url: str) -> None:
+async def test_upload_is_retried_after_an_archive_outage(tmp_path: Path, url: str) -> None:
     data_dir = tmp_path / "m1"
     (tmp_path / "archive").rmdir()
     (tmp_path / "archive").write_text("no directory")
@@ -210,7 +212,7 @@ async def test_an_incomplete_run_is_not_archived(tmp_path: Path, url: str) -> No
         await until(lambda: stored(tmp_path) == [".sealed", ".sealed", "index", "index"])
 
 
-async def test_an_unreachable_former_archive_does_not_stop_uploads_to_the_current_one(
+async def test_unreachable_former_archive_does_not_block_uploads(
     tmp_path: Path, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data_dir = tmp_path / "m1"
@@ -237,7 +239,7 @@ async def test_an_unreachable_former_archive_does_not_stop_uploads_to_the_curren
         await until(lambda: {path.parent.parent.name for path in (tmp_path / "other").glob("*/*/*/index")} == there)
 
 
-async def test_a_damaged_file_does_not_keep_others_from_being_replaced_by_stubs(tmp_path: Path, url: str) -> None:
+async def test_damaged_file_does_not_block_stubs_for_other_runs(tmp_path: Path, url: str) -> None:
     data_dir = tmp_path / "m1"
     async with a_master(data_dir, archive=url) as api, an_agent(api) as (agent, _):
         runs = [await a_run(api, agent) for _ in range(3)]
@@ -251,7 +253,7 @@ async def test_a_damaged_file_does_not_keep_others_from_being_replaced_by_stubs(
 
 
 @pytest.mark.parametrize("end", ["goes on", "times out"])
-async def test_a_late_upload_of_a_former_leader_does_not_harm_that_of_the_next(
+async def test_delayed_upload_of_a_former_leader_is_harmless(
     tmp_path: Path, url: str, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
     put, delete_below = Archive.put, Archive.delete_below
@@ -285,7 +287,7 @@ async def test_a_late_upload_of_a_former_leader_does_not_harm_that_of_the_next(
         others = {one["id"]: tmp_path / one["url"].rpartition(":")[2] for one in cluster["masters"]}
         former = others.pop(cluster["leader"])
 
-        def heirs() -> list[str]:  # masters that have sealed the run; another would have to fetch it first
+        def heirs() -> list[str]:  # masters that have compacted the run; others would have to fetch it first
             there = {master: path for master, path in others.items() if (path / "logs" / run["id"]).is_dir()}
             return [master for master, path in there.items() if ".sealed" in files_of(path, run)]
 
@@ -306,13 +308,13 @@ async def test_a_file_that_was_missing_during_an_upload_is_uploaded_next_time(
     put, delete, away = Archive.put, Archive.delete_below, list[Path]()
 
     def overtaken(archive: Archive, name: str, path: Path) -> None:
-        if path.suffix == ".sealed" and not away:  # late output came
+        if path.suffix == ".sealed" and not away:  # more log data arrived
             away.append(path.rename(path.with_suffix(".away")))
         put(archive, name, path)
 
     def slow(archive: Archive, name: str) -> None:
         delete(archive, name)
-        if away[0].exists():  # and was sealed
+        if away[0].exists():  # the new data has been compacted
             away[0].rename(away[0].with_suffix(".sealed"))
 
     monkeypatch.setattr(Archive, "put", overtaken)

@@ -1,4 +1,6 @@
-"""Sealed files hold the bytes of the plain ones, detect damage, and are read block by block."""
+"""Tests of the compacted log file format: exact content, damage detection, block-wise reads, expansion and archive
+stubs.
+"""
 
 import hashlib
 import os
@@ -26,7 +28,7 @@ def lines(chance: random.Random, length: int) -> bytes:
 
 
 def some_streams(seed: int) -> Streams:
-    """Text, noise and empty streams, of sizes around the block size."""
+    """Return streams of text, random bytes or zeros, with sizes from zero to around multiples of the block size."""
     chance = random.Random(seed)
     block = compacted_file.BLOCK_BYTES
     sizes = [0, 1, 5, 1_000, block - 1, block, block + 1, 2 * block, 2 * block + 77]
@@ -51,7 +53,7 @@ def a_sealed_file(directory: Path, streams: Streams, codec: Codec = Codec.ZLIB) 
 
 @pytest.mark.parametrize("codec", Codec)
 @pytest.mark.parametrize("seed", range(4))
-def test_any_read_of_a_sealed_file_returns_the_bytes_of_the_plain_file(tmp_path: Path, codec: Codec, seed: int) -> None:
+def test_any_read_returns_the_bytes_of_the_plain_file(tmp_path: Path, codec: Codec, seed: int) -> None:
     streams, chance = some_streams(seed), random.Random(seed)
     file = CompactedFile.open(a_sealed_file(tmp_path, streams, codec))
     for (step, stream), data in streams.items():
@@ -65,7 +67,7 @@ def test_any_read_of_a_sealed_file_returns_the_bytes_of_the_plain_file(tmp_path:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_sealed_file_has_the_length_and_sha_256_of_the_plain_files(tmp_path: Path, seed: int) -> None:
+def test_length_and_sha_256_of_each_stream_are_recorded(tmp_path: Path, seed: int) -> None:
     streams = some_streams(seed)
     path = tmp_path / "attempt.sealed"
     told = compacted_file.write(path, plain_files(tmp_path / "plain", streams), codec=Codec.ZSTD)
@@ -75,13 +77,13 @@ def test_a_sealed_file_has_the_length_and_sha_256_of_the_plain_files(tmp_path: P
     assert CompactedFile.open(path).streams == told
 
 
-def test_only_the_given_length_of_a_plain_file_is_sealed(tmp_path: Path) -> None:
+def test_only_the_given_length_of_a_plain_file_is_compacted(tmp_path: Path) -> None:
     (source,) = plain_files(tmp_path / "plain", {("1", 1): b"kept, and what a crash left"})
     compacted_file.write(tmp_path / "s", [StreamFile("1", 1, source.path, 4)], codec=Codec.ZLIB)
     assert CompactedFile.open(tmp_path / "s").read("1", 1, 0, 99) == b"kept"
 
 
-def test_a_plain_file_that_is_too_short_is_refused_and_leaves_no_sealed_file(tmp_path: Path) -> None:
+def test_short_plain_file_is_rejected_without_leaving_a_file(tmp_path: Path) -> None:
     (source,) = plain_files(tmp_path / "plain", {("1", 1): b"hello"})
     with pytest.raises(PistageError, match="5 bytes of 6") as refusal:
         compacted_file.write(tmp_path / "s", [StreamFile("1", 1, source.path, 6)], codec=Codec.ZLIB)
@@ -89,7 +91,7 @@ def test_a_plain_file_that_is_too_short_is_refused_and_leaves_no_sealed_file(tmp
     assert not (tmp_path / "s").exists()
 
 
-def test_interrupted_sealing_leaves_no_file(tmp_path: Path) -> None:
+def test_interrupted_compaction_leaves_no_file(tmp_path: Path) -> None:
     class EnoughError(Exception):
         pass
 
@@ -103,7 +105,7 @@ def test_interrupted_sealing_leaves_no_file(tmp_path: Path) -> None:
     assert os.listdir(tmp_path) == ["plain"]  # noqa: PTH208 - two names, no paths
 
 
-def test_incompressible_blocks_are_stored_as_they_are(tmp_path: Path) -> None:
+def test_incompressible_blocks_are_stored_uncompressed(tmp_path: Path) -> None:
     noise = random.Random(1).randbytes(3 * compacted_file.BLOCK_BYTES)
     text = b"the same line, again and again\n" * 30_000
     path = a_sealed_file(tmp_path, {("1", 1): noise, ("1", 2): text})
@@ -111,7 +113,7 @@ def test_incompressible_blocks_are_stored_as_they_are(tmp_path: Path) -> None:
     assert CompactedFile.open(path).read("1", 1, 0, len(noise)) == noise
 
 
-def test_a_faulty_compressor_costs_no_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_faulty_compressor_loses_no_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compacted_file, "decompress", lambda codec, raw, size: b"x" * size)
     text = b"the same line, again and again\n" * 3_000
     path = a_sealed_file(tmp_path, {("1", 1): text})
@@ -120,9 +122,7 @@ def test_a_faulty_compressor_costs_no_output(tmp_path: Path, monkeypatch: pytest
 
 
 @pytest.mark.parametrize("codec", Codec)
-def test_any_changed_byte_of_a_sealed_file_is_detected(
-    tmp_path: Path, codec: Codec, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_any_changed_byte_is_detected(tmp_path: Path, codec: Codec, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compacted_file, "BLOCK_BYTES", 64)
     streams = {("1", 1): lines(random.Random(3), 150), ("2", 2): b"x" * 100}
     path = a_sealed_file(tmp_path, streams, codec)
@@ -137,7 +137,7 @@ def test_any_changed_byte_of_a_sealed_file_is_detected(
         assert str(path) in str(refusal.value)
 
 
-def test_a_truncated_sealed_file_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_truncated_file_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compacted_file, "BLOCK_BYTES", 64)
     path = a_sealed_file(tmp_path, {("1", 1): b"x" * 150})
     whole = path.read_bytes()
@@ -161,16 +161,14 @@ def test_a_damaged_block_leaves_the_others_readable(tmp_path: Path) -> None:
         reading.read("1", 1, first - 1, 2)
 
 
-def test_a_read_of_a_sealed_file_touches_only_the_blocks_it_needs(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_read_loads_only_the_blocks_it_needs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = CompactedFile.open(
         a_sealed_file(tmp_path, {("1", 1): lines(random.Random(1), 4 * compacted_file.BLOCK_BYTES)})
     )
     touched: list[int] = []
     real = os.pread
     monkeypatch.setattr(os, "pread", lambda fd, length, at: touched.append(at) or real(fd, length, at))
-    # small ones, one behind the other
+    # Consecutive small reads load each block once.
     for place in range(compacted_file.BLOCK_BYTES - 500, compacted_file.BLOCK_BYTES + 500, 10):
         file.read("1", 1, place, 10)
     assert len(touched) == 2
@@ -179,7 +177,7 @@ def test_a_read_of_a_sealed_file_touches_only_the_blocks_it_needs(
     assert len(touched) == 6
 
 
-def test_many_threads_read_one_sealed_file(tmp_path: Path) -> None:
+def test_many_threads_can_read_one_file(tmp_path: Path) -> None:
     data = lines(random.Random(1), 3 * compacted_file.BLOCK_BYTES + 5)
     file = CompactedFile.open(a_sealed_file(tmp_path, {("1", 1): data}, Codec.ZSTD))
     places = [random.Random(seed).randrange(len(data)) for seed in range(300)]
@@ -192,7 +190,7 @@ def test_many_threads_read_one_sealed_file(tmp_path: Path) -> None:
 # --- back to plain files ---------------------------------------------------------------------------------------------
 
 
-def test_unsealing_restores_the_plain_files(tmp_path: Path) -> None:
+def test_expanding_restores_the_plain_files(tmp_path: Path) -> None:
     streams = some_streams(7)
     path = a_sealed_file(tmp_path, streams, Codec.ZSTD)
     expand_compacted(path, tmp_path / "attempt")
@@ -202,7 +200,7 @@ def test_unsealing_restores_the_plain_files(tmp_path: Path) -> None:
     assert sorted(os.listdir(tmp_path)) == ["attempt", "plain"]  # noqa: PTH208 - two names, no paths
 
 
-def test_a_damaged_file_is_not_unsealed(tmp_path: Path) -> None:
+def test_damaged_file_is_not_expanded(tmp_path: Path) -> None:
     path = a_sealed_file(tmp_path, {("1", 1): random.Random(1).randbytes(1_000)})
     raw = bytearray(path.read_bytes())
     raw[500] ^= 1
@@ -213,11 +211,11 @@ def test_a_damaged_file_is_not_unsealed(tmp_path: Path) -> None:
 
 
 class Crash(BaseException):
-    """Stands for the end of the process."""
+    """A simulated crash of the process."""
 
 
 def crash_at(patch: pytest.MonkeyPatch, step: int) -> Callable[[], int]:
-    """Let the calls that change directories fail from number `step` on; returns a counter of them."""
+    """Make calls that modify directories fail after the first `step` calls. Return a function that counts the calls."""
     calls = 0
 
     def stopped(real: Callable[..., object]) -> Callable[..., object]:
@@ -235,7 +233,7 @@ def crash_at(patch: pytest.MonkeyPatch, step: int) -> Callable[[], int]:
     return lambda: calls
 
 
-def test_a_crash_during_unsealing_leaves_the_sealed_or_the_plain_files_whole(tmp_path: Path) -> None:
+def test_crash_during_expansion_leaves_one_intact_form(tmp_path: Path) -> None:
     streams = {("1", 1): b"hello " * 20, ("2", 2): b"world"}
     for step in range(100):
         directory = tmp_path / str(step)
@@ -261,7 +259,7 @@ def test_a_crash_during_unsealing_leaves_the_sealed_or_the_plain_files_whole(tmp
 # --- files that stay open --------------------------------------------------------------------------------------------
 
 
-def test_a_replaced_sealed_file_is_opened_again(tmp_path: Path) -> None:
+def test_replaced_file_is_reopened(tmp_path: Path) -> None:
     files = OpenFiles()
     path = a_sealed_file(tmp_path, {("1", 1): b"before"})
     first = files.at(path)
@@ -277,7 +275,7 @@ def test_a_replaced_sealed_file_is_opened_again(tmp_path: Path) -> None:
     assert first.read("1", 1, 0, 99) == b"before"  # an open file keeps its old content
 
 
-def test_sealed_files_without_readers_are_closed(tmp_path: Path) -> None:
+def test_files_without_readers_are_closed(tmp_path: Path) -> None:
     before = len(os.listdir("/proc/self/fd"))  # noqa: PTH208 - what is counted is this process
     files = OpenFiles(files_max=3)
     for name in map(str, range(9)):
@@ -288,7 +286,7 @@ def test_sealed_files_without_readers_are_closed(tmp_path: Path) -> None:
     assert len(os.listdir("/proc/self/fd")) == before  # noqa: PTH208
 
 
-def test_a_large_stream_is_sealed_and_read_whole(tmp_path: Path) -> None:
+def test_large_stream_survives_compaction(tmp_path: Path) -> None:
     data = lines(random.Random(1), 500_001) * 40
     file = CompactedFile.open(a_sealed_file(tmp_path, {("1", 1): data}, Codec.ZSTD))
     digest = hashlib.sha256()
@@ -297,7 +295,7 @@ def test_a_large_stream_is_sealed_and_read_whole(tmp_path: Path) -> None:
     assert digest.digest() == hashlib.sha256(data).digest()
 
 
-def test_a_stub_reads_from_the_archive_and_reports_a_missing_object(tmp_path: Path) -> None:
+def test_stub_reads_from_the_archive_until_the_object_is_lost(tmp_path: Path) -> None:
     streams = some_streams(3)
     path, stub = a_sealed_file(tmp_path, streams), tmp_path / "attempt.stub"
     (tmp_path / "archive").mkdir()

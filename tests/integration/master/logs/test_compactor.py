@@ -1,4 +1,7 @@
-"""Sealing: an ended attempt becomes one compressed file that reads as before; damage is repaired or reported."""
+"""Tests of log compaction ("sealing" in identifiers), with log stores in this process and with real masters.
+
+The logs of a finished attempt become one compressed file with the same content. Damage is repaired or reported.
+"""
 
 import asyncio
 import hashlib
@@ -46,7 +49,9 @@ TEXT = b"a line that a step printed\n" * 2_000
 
 
 class AttemptTables:
-    """The tables of the state that say which attempts have ended, and what their agents reported."""
+    """The state tables that record which attempts have finished, and the log lengths and hashes that their agents
+    reported.
+    """
 
     def __init__(self, path: Path) -> None:
         self._db = open_database(path)
@@ -83,7 +88,7 @@ class AttemptTables:
 
 
 class LocalTransport:
-    """Sends requests to stores in this process."""
+    """A transport that sends requests to stores in this process."""
 
     def __init__(self, stores: dict[str, OutputStore]) -> None:
         self._stores = stores
@@ -96,7 +101,7 @@ class LocalTransport:
 
 
 class Group:
-    """The group that a repair sees."""
+    """A fake Raft group, as seen by the log repair."""
 
     node_id, leader, term = "here", "leader", 3
 
@@ -105,7 +110,7 @@ class Group:
 
 
 class Place:
-    """A store, its sealer, and the state that the sealer reads."""
+    """A log store, its compactor, and the state tables that the compactor reads."""
 
     def __init__(self, directory: Path, store: OutputStore, sealer: LogCompactor, tables: AttemptTables) -> None:
         self.directory, self.store, self.sealer, self.tables = directory, store, sealer, tables
@@ -153,10 +158,10 @@ def sha256(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()
 
 
-# --- what is over is sealed ------------------------------------------------------------------------------------------
+# --- finished attempts ---
 
 
-async def test_the_output_of_an_ended_attempt_becomes_one_smaller_file_that_reads_the_same(tmp_path: Path) -> None:
+async def test_finished_attempt_becomes_one_smaller_equivalent_file(tmp_path: Path) -> None:
     async with a_place(tmp_path) as place:
         await place.put(TEXT)
         await place.put(b"error\n", stream=2)
@@ -167,12 +172,13 @@ async def test_the_output_of_an_ended_attempt_becomes_one_smaller_file_that_read
         assert place.sealed.stat().st_size < len(TEXT) // 10
         assert (await place.read(1), await place.read(2)) == (TEXT, b"error\n")
         assert bytes_in(place.store, RUN, (ATTEMPT, "1", 1), 1_000, 50) == TEXT[1_000:1_050]
-        assert await place.store.read_batch(RUN, 0, 10, 1 << 20) == before  # so another master gets a copy
+        # So replication to other masters still works.
+        assert await place.store.read_batch(RUN, 0, 10, 1 << 20) == before
         assert await place.seal() is CompactionOutcome.NOTHING
         assert place.sealer.sealed_count == 1
 
 
-async def test_a_run_that_is_not_open_is_sealed_from_its_index(tmp_path: Path) -> None:
+async def test_closed_run_is_compacted_from_its_index(tmp_path: Path) -> None:
     async with a_place(tmp_path) as place:
         await place.put(b"before a restart")
         await place.store.end(RUN)
@@ -182,7 +188,7 @@ async def test_a_run_that_is_not_open_is_sealed_from_its_index(tmp_path: Path) -
         assert await place.put(b"", 16) == AppendResult(16)
 
 
-async def test_running_and_unknown_attempts_are_not_sealed(tmp_path: Path) -> None:
+async def test_running_and_unknown_attempts_are_not_compacted(tmp_path: Path) -> None:
     async with a_place(tmp_path) as place:
         await place.put(b"so far")
         assert await place.seal() is CompactionOutcome.NOTHING
@@ -191,10 +197,11 @@ async def test_running_and_unknown_attempts_are_not_sealed(tmp_path: Path) -> No
         assert place.plain.exists()
 
 
-async def test_output_that_is_incomplete_here_is_not_sealed_yet(tmp_path: Path) -> None:
+async def test_incomplete_logs_are_compacted_later(tmp_path: Path) -> None:
     async with a_place(tmp_path) as place:
         place.tables.ended(ATTEMPT, b"hello world")
-        assert await place.seal() is CompactionOutcome.NOTHING  # nothing of the run is here: it is found when it comes
+        # No logs of the run are here yet; they are found when they arrive.
+        assert await place.seal() is CompactionOutcome.NOTHING
         await place.put(b"of another attempt", attempt=wire.new_id())
         assert await place.seal() is CompactionOutcome.LATER
         await place.put(b"hello")
@@ -204,7 +211,7 @@ async def test_output_that_is_incomplete_here_is_not_sealed_yet(tmp_path: Path) 
         assert await place.read() == b"hello world"
 
 
-async def test_the_stored_part_of_a_stream_with_a_gap_is_sealed(tmp_path: Path) -> None:
+async def test_stored_part_of_a_stream_with_a_gap_is_compacted(tmp_path: Path) -> None:
     async with a_place(tmp_path) as place:
         await place.put(b"head")
         gap = wire.OutputGap(attempt_id=ATTEMPT, step="1", stream=1, offset=4, length=90, at=7, reason=GapReason.LIMIT)
@@ -215,7 +222,7 @@ async def test_the_stored_part_of_a_stream_with_a_gap_is_sealed(tmp_path: Path) 
         assert await place.read() == b"headtail"
 
 
-async def test_output_that_no_agent_reported_is_sealed_an_hour_later(tmp_path: Path) -> None:
+async def test_unreported_logs_are_compacted_after_an_hour(tmp_path: Path) -> None:
     async with a_place(tmp_path) as place:
         await place.put(b"then the agent was gone")
         place.tables.attempt(ATTEMPT, state="lost", finished_at=wire.now_ms())
@@ -226,16 +233,14 @@ async def test_output_that_no_agent_reported_is_sealed_an_hour_later(tmp_path: P
         assert await place.read() == b"then the agent was gone"
 
 
-async def test_an_attempt_without_output_is_not_sealed(tmp_path: Path) -> None:
+async def test_attempt_without_logs_is_not_compacted(tmp_path: Path) -> None:
     async with a_place(tmp_path) as place:
         await place.put(b"of another attempt", attempt=wire.new_id())
         place.tables.ended(ATTEMPT, b"")
         assert await place.seal() is CompactionOutcome.NOTHING
 
 
-async def test_output_that_changes_while_it_is_sealed_stays_plain(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_logs_that_change_during_compaction_stay_plain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with a_place(tmp_path) as place:
         await place.put(b"so far")
         place.tables.attempt(ATTEMPT, state="lost")
@@ -255,9 +260,7 @@ async def test_output_that_changes_while_it_is_sealed_stays_plain(
         assert await place.read() == b"so far, and more"
 
 
-async def test_output_is_not_sealed_while_the_disk_has_no_room_for_both_forms(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_compaction_waits_for_enough_disk_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with a_place(tmp_path) as place:
         await place.put(TEXT)
         place.tables.ended(ATTEMPT, TEXT)
@@ -270,7 +273,7 @@ async def test_output_is_not_sealed_while_the_disk_has_no_room_for_both_forms(
         assert await place.seal() is CompactionOutcome.SEALED
 
 
-async def test_sealing_and_unsealing_keep_the_file_permissions(tmp_path: Path) -> None:
+async def test_compaction_and_expansion_preserve_file_permissions(tmp_path: Path) -> None:
     async with a_place(tmp_path) as place:
         await place.put(b"hello")
         mode = (place.plain / "1.1").stat().st_mode
@@ -284,7 +287,7 @@ async def test_sealing_and_unsealing_keep_the_file_permissions(tmp_path: Path) -
 # --- damage ----------------------------------------------------------------------------------------------------------
 
 
-async def test_output_that_differs_from_its_sha_256_stays_plain_and_is_logged_once(
+async def test_sha_256_mismatch_prevents_compaction_and_is_logged_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with a_place(tmp_path) as place:
@@ -306,7 +309,7 @@ async def test_output_that_differs_from_its_sha_256_stays_plain_and_is_logged_on
         assert place.sealer.damaged == {}
 
 
-async def test_a_plain_file_shorter_than_its_index_says_counts_as_damaged(tmp_path: Path) -> None:
+async def test_plain_file_shorter_than_its_index_is_damaged(tmp_path: Path) -> None:
     async with a_place(tmp_path) as place:
         await place.put(TEXT)
         place.tables.ended(ATTEMPT, TEXT)
@@ -314,7 +317,7 @@ async def test_a_plain_file_shorter_than_its_index_says_counts_as_damaged(tmp_pa
         assert await place.seal() is CompactionOutcome.DAMAGED
 
 
-async def test_readers_of_a_damaged_sealed_file_get_an_error_and_other_attempts_are_read(tmp_path: Path) -> None:
+async def test_damaged_compacted_file_affects_only_its_own_attempt(tmp_path: Path) -> None:
     other = wire.new_id()
     async with a_place(tmp_path) as place:
         await place.put(TEXT)
@@ -323,7 +326,7 @@ async def test_readers_of_a_damaged_sealed_file_get_an_error_and_other_attempts_
         assert await place.seal() is CompactionOutcome.SEALED
         spoil(place.sealed)
         await place.store.end(RUN)
-        assert await place.put(b"", 5, attempt=other) == AppendResult(5)  # its index is as it was
+        assert await place.put(b"", 5, attempt=other) == AppendResult(5)  # the index is unchanged
         assert bytes_in(place.store, RUN, (other, "1", 1), 0, 9) == b"whole"
         with pytest.raises(PistageError, match="damaged") as refusal:
             await place.read()
@@ -331,9 +334,7 @@ async def test_readers_of_a_damaged_sealed_file_get_an_error_and_other_attempts_
 
 
 @pytest.mark.parametrize("whole_at", ["leader", "other"])
-async def test_damaged_output_is_repaired_from_a_master_that_has_what_was_printed(
-    tmp_path: Path, whole_at: str
-) -> None:
+async def test_damaged_logs_are_repaired_from_an_intact_master(tmp_path: Path, whole_at: str) -> None:
     pieces = [random.Random(n).randbytes(1_000) for n in range(20)]
     whole = b"".join(pieces)
     async with (
@@ -360,7 +361,7 @@ async def test_damaged_output_is_repaired_from_a_master_that_has_what_was_printe
         assert sorted(path.name for path in (tmp_path / "logs").iterdir()) == [RUN]
 
 
-async def test_each_stream_is_sealed_from_the_master_where_it_is_intact(tmp_path: Path) -> None:
+async def test_each_stream_is_taken_from_the_master_where_it_is_intact(tmp_path: Path) -> None:
     async with (
         a_store(tmp_path / "leader") as leader,
         a_place(tmp_path, group=Group("here", "leader"), stores={"leader": leader}) as place,
@@ -377,7 +378,7 @@ async def test_each_stream_is_sealed_from_the_master_where_it_is_intact(tmp_path
 
 
 @pytest.mark.parametrize("archived", ["the damaged one", "another"])
-async def test_damaged_output_is_repaired_from_a_master_that_has_only_stubs(tmp_path: Path, archived: str) -> None:
+async def test_damaged_logs_are_repaired_from_a_master_with_only_stubs(tmp_path: Path, archived: str) -> None:
     (tmp_path / "archive").mkdir()
     url, other = f"file://{tmp_path}/archive", wire.new_id()
     async with (
@@ -526,7 +527,7 @@ async def test_a_damaged_sealed_file_that_the_leader_writes_to_is_set_aside_and_
             assert bytes_in(place.store, RUN, (second, "1", 1), 0, 9) == b"2"
 
 
-async def test_sealed_output_beyond_the_index_is_cut_off_when_the_run_is_opened(tmp_path: Path) -> None:
+async def test_compacted_data_beyond_the_index_is_truncated_on_open(tmp_path: Path) -> None:
     async with a_place(tmp_path) as place:
         await place.put(b"hello")
         await place.put(b" world", 5)
@@ -534,7 +535,7 @@ async def test_sealed_output_beyond_the_index_is_cut_off_when_the_run_is_opened(
         assert await place.seal() is CompactionOutcome.SEALED
         await place.store.end(RUN)
         os.truncate(tmp_path / "logs" / RUN / "index", RECORD_BYTES)
-        (place.plain.with_suffix(".unsealing")).mkdir()  # and what a crash has left of that
+        (place.plain.with_suffix(".unsealing")).mkdir()  # left by a crash during expansion
         assert await place.put(b"") == AppendResult(5)
         assert await place.read() == b"hello"
         assert await place.put(b", you", 5) == AppendResult(10)
@@ -559,21 +560,21 @@ def open_files() -> list[str]:
     for fd in os.listdir("/proc/self/fd"):  # noqa: PTH208 - numbers, no paths
         try:
             found.append(os.readlink(f"/proc/self/fd/{fd}"))  # noqa: PTH115
-        except FileNotFoundError:  # that of the listing itself
+        except FileNotFoundError:  # the descriptor of the listing itself
             continue
     return found
 
 
-# --- crashes, and readers meanwhile ----------------------------------------------------------------------------------
+# --- crashes and concurrent readers ---
 
 
 class CrashError(BaseException):
-    """Stands for the end of the process."""
+    """A simulated crash of the process."""
 
 
 @contextmanager
 def a_crash_after(steps: int) -> Iterator[None]:
-    """Let so many calls that change directories succeed, and all later ones fail."""
+    """Let the first `steps` calls that modify the file system succeed, and make all later calls fail."""
     left = steps
 
     def stopped(real: Callable[..., object]) -> Callable[..., object]:
@@ -593,7 +594,7 @@ def a_crash_after(steps: int) -> Iterator[None]:
 
 
 def seal_by_hand(writer: OutputWriter, directory: Path, text: bytes) -> None:
-    """Seal an attempt as the service does, in this thread."""
+    """Compact an attempt as the compactor does, but in this thread."""
     plain = directory / RUN / ATTEMPT
     seen = file_stamps(plain)
     fresh = directory / f"{ATTEMPT}.sealing"
@@ -603,7 +604,7 @@ def seal_by_hand(writer: OutputWriter, directory: Path, text: bytes) -> None:
     shutil.rmtree(aside)
 
 
-def test_a_crash_at_any_step_of_sealing_leaves_the_output_readable_and_writable(tmp_path: Path) -> None:
+def test_logs_survive_a_crash_at_any_step_of_compaction(tmp_path: Path) -> None:
     frame = wire.OutputFrame(attempt_id=ATTEMPT, step="1", stream=1, offset=0, at=7, data=b"hello")
     late = wire.OutputFrame(attempt_id=ATTEMPT, step="1", stream=1, offset=5, at=7, data=b" world")
     key, steps = (ATTEMPT, "1", 1), 0
@@ -628,7 +629,7 @@ def test_a_crash_at_any_step_of_sealing_leaves_the_output_readable_and_writable(
     run_index.close_compacted(tmp_path)
 
 
-def test_output_is_read_whole_while_it_is_sealed_and_unsealed(tmp_path: Path) -> None:
+def test_reads_are_exact_during_compaction_and_expansion(tmp_path: Path) -> None:
     text = random.Random(1).randbytes(5_000)
     frame = wire.OutputFrame(attempt_id=ATTEMPT, step="1", stream=1, offset=0, at=7, data=text)
     is_over = threading.Event()
@@ -659,7 +660,7 @@ def test_output_is_read_whole_while_it_is_sealed_and_unsealed(tmp_path: Path) ->
 # --- the service -----------------------------------------------------------------------------------------------------
 
 
-async def test_a_new_sealer_finds_attempts_that_ended_before_and_removes_the_rests_of_a_crash(tmp_path: Path) -> None:
+async def test_new_compactor_finishes_the_work_left_by_a_crash(tmp_path: Path) -> None:
     alive, both = wire.new_id(), wire.new_id()
     async with a_place(tmp_path) as place:
         for attempt in (ATTEMPT, alive, both):
@@ -680,7 +681,7 @@ async def test_a_new_sealer_finds_attempts_that_ended_before_and_removes_the_res
         assert not (tmp_path / "logs" / RUN / both).exists()
 
 
-async def test_an_attempt_whose_output_is_incomplete_is_tried_again_until_it_is_sealed(
+async def test_incomplete_attempt_is_retried_until_it_is_compacted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sealer, "_PAUSE_S", 0.01)
@@ -718,7 +719,7 @@ async def test_damaged_attempts_are_counted_until_their_run_is_removed(tmp_path:
         assert place.sealer.damaged == {}
 
 
-async def test_attempts_that_do_not_fit_in_the_queue_are_sealed_by_the_next_scan(
+async def test_attempts_beyond_the_queue_limit_are_found_by_the_next_scan(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sealer, "_WAITING_MAX", 4)
@@ -733,7 +734,7 @@ async def test_attempts_that_do_not_fit_in_the_queue_are_sealed_by_the_next_scan
             await until(lambda: place.sealer.sealed_count == len(attempts))
 
 
-async def test_an_attempt_whose_output_never_arrives_leaves_the_queue_to_others(
+async def test_attempt_with_missing_logs_does_not_block_the_queue(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sealer, "_WAITING_MAX", 1)
@@ -751,7 +752,7 @@ async def test_an_attempt_whose_output_never_arrives_leaves_the_queue_to_others(
             await until(lambda: place.sealer.sealed_count == 1)
 
 
-async def test_a_stop_in_the_middle_of_sealing_leaves_the_output_as_it_was(tmp_path: Path) -> None:
+async def test_stop_during_compaction_leaves_the_logs_unchanged(tmp_path: Path) -> None:
     async with a_place(tmp_path) as place:
         text = b"x" * 250_000
         for number in range(12):
@@ -765,11 +766,11 @@ async def test_a_stop_in_the_middle_of_sealing_leaves_the_output_as_it_was(tmp_p
         assert list((tmp_path / "logs").glob("*.sealing")) == []
 
 
-# --- through the masters ---------------------------------------------------------------------------------------------
+# --- with real masters ---
 
 
 async def finish(agent: FakeAgent, assign: wire.Assign, out: bytes) -> None:
-    """End the attempt, reporting the length and SHA-256 of its output."""
+    """Finish the attempt, reporting the length and SHA-256 of its logs."""
     result = Result(state=State.SUCCEEDED, exit_code=0)
     key = {"at": wire.now_ms(), "attempt_id": assign.attempt_id, "fence": assign.fence}
     streams = [StreamEnd(length=len(one), sha256=sha256(one)) for one in (out, b"")]
@@ -783,7 +784,7 @@ def sealed_of(run: dict[str, Any], assign: wire.Assign, data_dir: Path) -> Path:
     return data_dir / "logs" / str(run["id"]) / f"{assign.attempt_id}.sealed"
 
 
-async def test_a_master_seals_what_has_ended_and_shows_it_as_before(tmp_path: Path) -> None:
+async def test_master_serves_the_same_logs_after_compaction(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         api.master.context.sealer._delay_s = 0.0  # type: ignore[attr-defined]
         run = await api.submit()
@@ -799,9 +800,7 @@ async def test_a_master_seals_what_has_ended_and_shows_it_as_before(tmp_path: Pa
         assert "\npistage_output_damaged 0\n" in metrics
 
 
-async def test_each_master_seals_its_own_copy_and_the_next_leader_serves_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_each_master_compacts_its_own_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sealer, "_PAUSE_S", 0.1)
     text = random.Random(3).randbytes(40_000).hex().encode()
     async with three_masters(tmp_path) as masters:
@@ -821,11 +820,11 @@ async def test_each_master_seals_its_own_copy_and_the_next_leader_serves_it(
         assert await second.call("GET", f"/api/v1/runs/{run['id']}/logs") == (200, text.decode())
 
 
-# --- beside copies that go on ----------------------------------------------------------------------------------------
+# --- during replication ---
 
 
 async def seal_all_there_is(group: replicas.Group, name: str) -> bool:
-    """Seal a running attempt, which no master does."""
+    """Compact a running attempt, which a real master never does. Return whether that succeeded."""
     store, directory = group.up[name].store, group.directory / name
     plain, fresh = directory / replicas.RUN / replicas.ATTEMPT, directory / "fresh"
     seen = file_stamps(plain)
@@ -836,7 +835,7 @@ async def seal_all_there_is(group: replicas.Group, name: str) -> bool:
             return False
         await asyncio.to_thread(sealed.write, fresh, sources, codec=Codec.ZSTD)
         return await store.seal(replicas.RUN, replicas.ATTEMPT, fresh, seen)
-    except (PistageError, FileNotFoundError):  # it is stopped, or something was cut off meanwhile
+    except (PistageError, FileNotFoundError):  # the store has stopped, or the logs were truncated meanwhile
         return False
 
 
@@ -848,7 +847,7 @@ async def seal_now_and_then(group: replicas.Group, chance: random.Random) -> Non
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_nothing_acknowledged_is_lost_by_sealing_and_unsealing(tmp_path: Path, seed: int) -> None:
+async def test_compaction_during_replication_loses_no_acknowledged_data(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     whole = chance.randbytes(200_000)
     sealed_count = 0

@@ -1,4 +1,4 @@
-"""Output that cannot be read any more is reported as lost at once, however it is asked for."""
+"""Tests that a real master reports lost or damaged logs as an error immediately, in every format."""
 
 import hashlib
 import shutil
@@ -16,9 +16,7 @@ from tests.support.master.backup.clusters import a_build, an_archive, archive_un
 from tests.support.master.fakes import TOKEN, a_master, an_agent
 
 
-async def test_output_that_the_archive_has_lost_is_answered_with_that(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_logs_lost_by_the_archive_return_507(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with a_master(tmp_path / "m", archive=an_archive(tmp_path), archive_after="1ms") as api:
         await until_archived(api, run_id := await a_build(api, "lost", is_sealed=True))
         await archive_until(api, lambda: any(tmp_path.glob("m/logs/*/*.stub")))
@@ -30,7 +28,7 @@ async def test_output_that_the_archive_has_lost_is_answered_with_that(
     assert f"run={run_id} cannot read the logs: the archive" in caplog.text
 
 
-async def test_bytes_of_which_nothing_is_left_are_not_answered_as_empty(tmp_path: Path) -> None:
+async def test_completely_lost_logs_return_507_instead_of_an_empty_body(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         run_id = await a_build(api, "lost")
     shutil.rmtree(tmp_path / "logs" / run_id)
@@ -42,7 +40,7 @@ async def test_bytes_of_which_nothing_is_left_are_not_answered_as_empty(tmp_path
             assert (answer.status, await answer.read()) == (200, b"")
 
 
-async def test_a_client_is_told_of_damage_in_the_middle_of_the_output(tmp_path: Path) -> None:
+async def test_client_gets_an_error_for_damage_in_the_middle_of_a_log(tmp_path: Path) -> None:
     data = b"".join(b"%0100d\n" % number for number in range(3 * BLOCK_BYTES // 100))
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         run = await api.submit()

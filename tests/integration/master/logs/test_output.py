@@ -1,4 +1,6 @@
-"""Output over HTTP: every format, gaps and lost output, long lines, searches over many runs, and invalid queries."""
+"""Tests of the log HTTP API of a real master: formats, gaps, lost logs, long lines, searches across runs, and invalid
+queries.
+"""
 
 import asyncio
 import json
@@ -41,7 +43,7 @@ async def ended(agent: FakeAgent, assign: wire.Assign, *, length: int, missing: 
     await agent.report(c.StepFinished(**key, step="1", result=result, stdout=stdout), c.Finished(**key, result=result))
 
 
-async def test_text_is_for_people_and_bytes_are_what_was_printed(tmp_path: Path) -> None:
+async def test_text_format_is_cleaned_and_byte_format_is_exact(tmp_path: Path) -> None:
     async with a_run(tmp_path) as (api, agent, assign, run_id):
         whole = "\x1b[32mgrün\x1b[0m\r\n".encode() + b"\xff\n"
         await frame(agent, assign, whole[:7], 0)
@@ -97,7 +99,7 @@ async def test_a_gap_is_reported_at_its_position_in_every_format_but_raw_bytes(t
         ]
 
 
-async def test_acknowledged_output_that_no_master_has_is_reported_as_lost(tmp_path: Path) -> None:
+async def test_acknowledged_logs_that_no_master_has_are_reported_as_lost(tmp_path: Path) -> None:
     async with a_run(tmp_path) as (api, agent, assign, run_id):
         await frame(agent, assign, b"all that is left", 0)
         assert "lost" not in await read(api, run_id)
@@ -114,7 +116,7 @@ async def test_acknowledged_output_that_no_master_has_is_reported_as_lost(tmp_pa
         assert await read(api, run_id, headers=BYTES) == "all that is left"
 
 
-async def test_a_large_piece_becomes_several_events_and_reading_can_resume_at_each(tmp_path: Path) -> None:
+async def test_large_chunk_is_split_into_resumable_events(tmp_path: Path) -> None:
     data = ("ä" * 20_000 + "\x00" * 9_000).encode() + b"\xff" * 20_000
     async with a_run(tmp_path) as (api, agent, assign, run_id):
         await frame(agent, assign, b"first\n", 0)
@@ -133,7 +135,7 @@ async def test_a_large_piece_becomes_several_events_and_reading_can_resume_at_ea
 
 
 def _events(text: str) -> list[tuple[str, str, str]]:
-    """Id, kind and data."""
+    """Parse server-sent events into tuples of id, kind and data."""
     found = []
     for raw in text.split("\n\n")[:-1]:
         fields = dict(line.partition(": ")[::2] for line in raw.splitlines())
@@ -159,10 +161,10 @@ async def test_a_long_line_is_sent_in_parts_that_carry_its_number(tmp_path: Path
 
 
 @pytest.mark.parametrize("by", ["piece", "line", "byte"])
-async def test_following_from_any_position_continues_until_the_run_is_over(tmp_path: Path, by: str) -> None:
+async def test_following_from_any_position_continues_until_the_run_ends(tmp_path: Path, by: str) -> None:
     async with a_run(tmp_path) as (api, agent, assign, run_id):
         await frame(agent, assign, b"one\ntwo\n", 0)
-        offset = {"piece": 2, "line": 3, "byte": 10}[by]  # which is not there yet
+        offset = {"piece": 2, "line": 3, "byte": 10}[by]  # beyond the current end of the logs
         url = f"{api.url}/api/v1/runs/{run_id}/logs?follow=1&by={by}&offset={offset}"
         async with asyncio.timeout(60), api.session.get(url, headers=BYTES) as response:
             await frame(agent, assign, b"three\n", 8)
@@ -196,7 +198,7 @@ async def a_printed_run(tmp_path: Path) -> AsyncIterator[tuple[Api, str]]:
         ("since=2026-01-01T00:00:00%2B02:00&until=1790000000000", {}, 200),
     ],
 )
-async def test_an_invalid_query_is_refused_before_the_answer_begins(
+async def test_invalid_query_is_rejected_before_streaming_starts(
     a_printed_run: tuple[Api, str], query: str, headers: dict[str, str], status: int
 ) -> None:
     api, run_id = a_printed_run
@@ -204,7 +206,7 @@ async def test_an_invalid_query_is_refused_before_the_answer_begins(
     assert found[0] == status, found
 
 
-async def test_a_search_over_many_runs_begins_with_the_newest_and_can_be_continued(tmp_path: Path) -> None:
+async def test_search_across_runs_pages_from_newest_to_oldest(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         titles = []
         for number in range(5):

@@ -1,4 +1,6 @@
-"""Three masters in one process: output continues with the next leader at the right byte, and is complete."""
+"""Tests of step logs during a failover of three in-process masters: they continue at the right byte and stay
+complete.
+"""
 
 import hashlib
 import random
@@ -13,7 +15,9 @@ from tests.support.master.three_masters import three_masters
 
 
 async def say(agent: FakeAgent, assign: wire.Assign, whole: bytes, start: int) -> int:
-    """Send `whole` in frames from `start` on; returns the acknowledged length once all of it is acknowledged."""
+    """Send up to 20 frames of `whole` from `start`, wait for their acknowledgement, and return the acknowledged
+    length.
+    """
     offset = start
     for _ in range(20):
         end = len(whole) if offset + 7_000 > len(whole) else offset + 7_000
@@ -42,7 +46,7 @@ async def test_a_reader_connected_to_a_follower_continues_at_the_next_leader(
             async with masters.session.get(url) as response:
                 assert await response.content.readexactly(5) == b"hello"
                 await masters.stop(first.url)
-                with pytest.raises(aiohttp.ClientPayloadError):  # a normal end would mean that the output is complete
+                with pytest.raises(aiohttp.ClientPayloadError):  # a normal end would mean that the logs are complete
                     await response.content.read()
         second = await masters.leader(other_than=first.url)
         async with an_agent(second, agent.id) as (again, _), masters.session.get(url + "&offset=5") as response:
@@ -50,7 +54,7 @@ async def test_a_reader_connected_to_a_follower_continues_at_the_next_leader(
             assert await response.content.readexactly(6) == b" world"
 
 
-async def test_output_continues_with_the_next_leader_and_nothing_acknowledged_is_lost(tmp_path: Path) -> None:
+async def test_no_acknowledged_logs_are_lost_in_a_failover(tmp_path: Path) -> None:
     whole = random.Random(1).randbytes(280_000)
     async with three_masters(tmp_path) as masters:
         first = await masters.leader()

@@ -1,4 +1,6 @@
-"""Many readers that follow one run: each gets all its output, even if others are slow or leave; and their turns."""
+"""Tests of many readers following one run: each gets all logs even if others stall or leave, and they share time
+fairly.
+"""
 
 import asyncio
 import json
@@ -26,7 +28,10 @@ EVENTS = {"Accept": "text/event-stream"}
 
 
 async def events_of(api: Api, run_id: str, wanted: Wanted, chance: random.Random) -> list[tuple[str, dict[str, Any]]]:
-    """Kind and object of each event. The connection breaks at random, and reading resumes after the last event."""
+    """Return the kind and data of each event.
+
+    The connection breaks at random, and reading resumes after the last event.
+    """
     found: list[tuple[str, dict[str, Any]]] = []
     last: dict[str, str] = {}
     while not found or found[-1][0] != "end":
@@ -55,7 +60,7 @@ async def _event(content: aiohttp.StreamReader) -> tuple[str, str, dict[str, Any
 
 
 def put_together(events: list[tuple[str, dict[str, Any]]]) -> list[tuple[Any, ...]]:
-    """Join the events of each piece, as large pieces come in several."""
+    """Join the events of each chunk, because a large chunk is sent as several events."""
     whole: list[tuple[Any, ...]] = []
     for kind, told in events:
         assert told["kind"] == kind
@@ -74,7 +79,7 @@ def expected(frames: list[Frame], wanted: Wanted) -> list[tuple[Any, ...]]:
     return [(frame.number, frame.offset, frame.reason or frame.data) for frame in printed.pieces(frames, wanted)]
 
 
-async def test_each_of_many_followers_gets_all_the_output_it_asked_for(tmp_path: Path) -> None:
+async def test_each_of_many_followers_gets_all_requested_logs(tmp_path: Path) -> None:
     chance = random.Random(3)
     pieces = [*[b"a line\n"] * 12, b"\xff" * 3000, b"x" * 40_000, b"\x00" * 9000, "é".encode() * 9000]
     frames = printed.some_frames(chance, 300, pieces=pieces, reasons=["lost"])
@@ -97,7 +102,7 @@ async def test_each_of_many_followers_gets_all_the_output_it_asked_for(tmp_path:
             assert put_together(one.result()) == expected(frames, wanted), wanted
 
 
-async def test_a_follower_that_does_not_read_delays_no_other_and_is_released_when_gone(tmp_path: Path) -> None:
+async def test_stalled_followers_do_not_delay_others(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         frames = printed.some_frames(random.Random(1), 50, pieces=[b"z" * 20_000 + b"\n"], reasons=["lost"])
         run = await printed.a_printed_run(api, agent, [])
@@ -121,7 +126,7 @@ async def test_a_follower_that_does_not_read_delays_no_other_and_is_released_whe
             connection.close()
 
 
-async def test_a_follower_that_is_gone_at_a_heartbeat_gives_up_its_turn(
+async def test_follower_that_fails_a_heartbeat_releases_its_turn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made: list[FairShare] = []
@@ -149,7 +154,7 @@ async def test_a_follower_that_is_gone_at_a_heartbeat_gives_up_its_turn(
             assert turns._granted == 0
 
 
-def test_a_page_that_two_readers_loaded_counts_once() -> None:
+def test_page_cached_by_two_readers_is_counted_once() -> None:
     cache = EventCache(None, FairShare())  # type: ignore[arg-type]
     for start in range(500):
         for size in (5_000, 90_000, 40_000):
@@ -165,7 +170,7 @@ class Clock:
         self.now = self.cpu = 0.0
 
 
-async def test_a_hundred_readers_get_turns_in_order_and_share_the_time_of_the_loop() -> None:
+async def test_a_hundred_readers_get_turns_in_order() -> None:
     clock = Clock()
     turns = FairShare(lambda: clock.now, lambda: clock.cpu)
     turns.readers = 100
@@ -202,7 +207,7 @@ async def test_the_share_of_readers_shrinks_while_the_process_is_busy(busy: floa
     assert turns.share == pytest.approx(share, abs=0.02)
 
 
-async def test_readers_that_have_used_their_share_wait_until_it_is_earned() -> None:
+async def test_readers_wait_after_using_up_their_time_share() -> None:
     clock = Clock()
     turns = FairShare(lambda: clock.now, lambda: clock.cpu)
     turns.readers = 100
@@ -231,7 +236,7 @@ async def test_a_reader_that_leaves_the_queue_passes_its_turn_on() -> None:
             turns.done()
 
 
-async def test_readers_beyond_the_limit_are_told_to_try_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_readers_beyond_the_limit_get_503(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "READERS_MAX", 2)
     async with a_master(tmp_path) as api:
         run = await api.submit()

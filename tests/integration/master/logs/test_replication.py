@@ -1,4 +1,7 @@
-"""Replication of output: what was acknowledged is on enough masters, whichever of them leads, and is never lost."""
+"""Tests of log replication between in-process stores.
+
+Acknowledged logs are on enough masters to survive any leader change.
+"""
 
 import asyncio
 import hashlib
@@ -48,9 +51,7 @@ async def test_a_frame_is_acknowledged_once_two_masters_have_it(tmp_path: Path) 
 
 
 @pytest.mark.parametrize(("away", "is_kept"), [({"m3"}, True), ({"m2", "m3"}, False)])
-async def test_output_is_acknowledged_without_one_of_three_masters_but_not_without_two(
-    tmp_path: Path, away: set[str], is_kept: bool
-) -> None:
+async def test_acknowledgement_requires_two_of_three_masters(tmp_path: Path, away: set[str], is_kept: bool) -> None:
     async with a_group(tmp_path) as group:
         leader = await group.elect("m1")
         assert await put(leader, b"hello") == 5
@@ -66,7 +67,7 @@ async def test_output_is_acknowledged_without_one_of_three_masters_but_not_witho
         assert await group.until_alike() == b"hello world"
 
 
-async def test_a_single_master_acknowledges_output_alone(tmp_path: Path) -> None:
+async def test_single_master_acknowledges_logs_alone(tmp_path: Path) -> None:
     async with a_group(tmp_path, ("m1",)) as group:
         leader = await group.elect("m1")
         assert await put(leader, b"hello") == 5
@@ -83,13 +84,13 @@ async def test_a_new_leader_continues_after_the_last_acknowledged_byte(tmp_path:
             await put(leader, b"%08d" % n, 8 * n)
         group.away = set()
         await group.stop("m1")
-        leader = await group.elect("m3")  # which has nothing at all
+        leader = await group.elect("m3")  # m3 has none of the logs
         assert await put(leader, b"") == 160
         assert await put(leader, b"more", 160) == 164
         assert await group.until_alike() == b"".join(b"%08d" % n for n in range(20)) + b"more"
 
 
-async def test_a_new_leader_waits_until_enough_masters_report_what_they_have(tmp_path: Path) -> None:
+async def test_new_leader_waits_for_enough_masters_to_report_their_logs(tmp_path: Path) -> None:
     async with a_group(tmp_path) as group:
         leader = await group.elect("m1")
         group.away = {"m3"}
@@ -104,7 +105,7 @@ async def test_a_new_leader_waits_until_enough_masters_report_what_they_have(tmp
         assert await put(leader, b"", 0) == 5
 
 
-async def test_output_that_only_a_deposed_leader_has_is_cut_off(tmp_path: Path) -> None:
+async def test_logs_only_on_a_deposed_leader_are_truncated(tmp_path: Path) -> None:
     async with a_group(tmp_path) as group:
         old = await group.elect("m1")
         await put(old, b"hello")
@@ -114,7 +115,7 @@ async def test_output_that_only_a_deposed_leader_has_is_cut_off(tmp_path: Path) 
         await until(lambda: group.content("m1") != b"hello")
         leader = await group.elect("m2")
         assert await put(leader, b" world", 5) == 11
-        group.away = set()  # the old one does not know yet
+        group.away = set()  # the old leader does not know yet that it is deposed
         with pytest.raises(PistageError):
             await late
         with pytest.raises(PistageError):
@@ -135,7 +136,7 @@ async def test_a_leader_that_promised_a_later_term_acknowledges_nothing_more(tmp
             await put_once(old, b" lost", 5)  # although m3 still accepts term 1
 
 
-async def test_a_new_leader_replicates_what_it_found_before_it_acknowledges_it(tmp_path: Path) -> None:
+async def test_new_leader_replicates_inherited_logs_before_acknowledging(tmp_path: Path) -> None:
     async with a_group(tmp_path) as group:
         leader = await group.elect("m1")
         await put(leader, b"hello")
@@ -144,13 +145,15 @@ async def test_a_new_leader_replicates_what_it_found_before_it_acknowledges_it(t
         leader = await group.elect("m2")
         with pytest.raises(PistageError, match="2 masters must have it"):
             await put_once(leader, b"")
-        assert await leader.replication.readable(RUN) == 2  # it may be read
+        assert await leader.replication.readable(RUN) == 2  # the logs are readable nevertheless
         group.lost = ()
         assert await put(leader, b"") == 5
 
 
-async def test_two_different_unacknowledged_tails_become_one(tmp_path: Path) -> None:
-    """Figure 8 of the paper: a shorter log of a later term must not replace what another leader has acknowledged."""
+async def test_diverging_unacknowledged_tails_converge(tmp_path: Path) -> None:
+    """Figure 8 of the Raft paper: a shorter log of a later term must not replace data that another leader has
+    acknowledged.
+    """
     async with a_group(tmp_path) as group:
         first = await group.elect("m1")
         await put(first, b"0123")
@@ -227,7 +230,7 @@ async def test_the_sweep_repairs_runs_that_are_not_in_use(tmp_path: Path, monkey
         assert before == {run_id: (tmp_path / "m1" / run_id / "index").read_bytes() for run_id in runs}
 
 
-async def test_output_that_a_follower_has_lost_is_sent_again_in_the_same_term(tmp_path: Path) -> None:
+async def test_logs_lost_by_a_follower_are_resent_in_the_same_term(tmp_path: Path) -> None:
     async with a_group(tmp_path, NAMES[:2], timing=replace(SHORT_WAITS, sweep_interval_s=0.05)) as group:
         leader = await group.elect("m1")
         await put(leader, b"hello")
@@ -239,7 +242,7 @@ async def test_output_that_a_follower_has_lost_is_sent_again_in_the_same_term(tm
         assert group.content("m2") == b"hello world"
 
 
-async def test_output_is_not_shown_before_it_is_replicated(tmp_path: Path) -> None:
+async def test_logs_are_not_readable_before_they_are_replicated(tmp_path: Path) -> None:
     async with a_group(tmp_path) as group:
         leader = await group.elect("m1")
         await put(leader, b"hello")
@@ -257,7 +260,7 @@ async def test_output_is_not_shown_before_it_is_replicated(tmp_path: Path) -> No
             await leader.replication.readable(RUN)
 
 
-async def test_output_without_records_after_a_crash_is_sent_again(tmp_path: Path) -> None:
+async def test_unindexed_data_after_a_crash_is_resent(tmp_path: Path) -> None:
     async with a_group(tmp_path) as group:
         leader = await group.elect("m1")
         await put(leader, b"hello")
@@ -272,9 +275,7 @@ async def test_output_without_records_after_a_crash_is_sent_again(tmp_path: Path
         assert await group.until_alike() == b"hello world"
 
 
-async def test_output_that_comes_while_a_feed_reads_is_sent_as_well(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_logs_appended_while_a_feed_reads_are_also_sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     read = OutputStore.read_batch
 
     async def read_slowly(*asked: Any) -> RecordBatch:
@@ -319,9 +320,7 @@ async def test_a_damaged_run_does_not_delay_the_replication_of_others(tmp_path: 
 
 
 @pytest.mark.parametrize("seed", range(6))
-async def test_no_acknowledged_output_is_lost_when_masters_are_cut_off_stopped_or_elected(
-    tmp_path: Path, seed: int
-) -> None:
+async def test_acknowledged_logs_survive_partitions_stops_and_elections(tmp_path: Path, seed: int) -> None:
     """One master at a time is cut off or stopped, and some leaders do not notice that they are deposed."""
     chance = random.Random(seed)
     whole = chance.randbytes(200_000)
@@ -355,7 +354,7 @@ async def test_no_acknowledged_output_is_lost_when_masters_are_cut_off_stopped_o
         assert len(gaps) == len(GAPS)
 
 
-async def test_a_recovered_group_starts_in_a_later_term_than_its_output(tmp_path: Path) -> None:
+async def test_recovered_cluster_starts_in_a_later_term_than_its_logs(tmp_path: Path) -> None:
     async with a_replica(tmp_path):
         pass
     (tmp_path / "logs").mkdir()
@@ -367,7 +366,7 @@ async def test_a_recovered_group_starts_in_a_later_term_than_its_output(tmp_path
 
 
 @pytest.mark.parametrize("is_another_due", [False, True])
-async def test_a_run_that_is_forgotten_while_its_batch_is_refused_skips_no_other_run(is_another_due: bool) -> None:
+async def test_run_discarded_during_a_rejected_batch_skips_no_other_run(is_another_due: bool) -> None:
     class Store:
         async def read_batch(self, run_id: str, start: int, end: int, most: int) -> RecordBatch:
             return RecordBatch(run_id, start, b"", b"x" * RECORD_BYTES, b"")

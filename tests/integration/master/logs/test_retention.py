@@ -1,4 +1,6 @@
-"""Retention through a master: dropped output is removed from the disk for good, and pinned runs keep theirs."""
+"""Tests of log retention with real masters: dropped logs are deleted from disk permanently, and pinned runs keep their
+logs.
+"""
 
 import itertools
 import json
@@ -30,7 +32,7 @@ async def events_of(api: Api, run: dict[str, Any]) -> list[str]:
     return [event["kind"] for event in listed["items"]]
 
 
-async def test_setting_a_limit_drops_the_output_beyond_it_at_once_and_the_run_says_why(tmp_path: Path) -> None:
+async def test_new_limit_drops_excess_logs_immediately_with_a_reason(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         first, second = await a_run(api, agent, b"1" * 10), await a_run(api, agent, b"2" * 20)
         other = await a_run(api, agent, text=OTHER)
@@ -63,7 +65,7 @@ async def retain(api: Api, name: str) -> dict[str, Any]:
     return next(dict(item) for item in listed["items"] if item["name"] == name)
 
 
-async def test_output_is_dropped_by_age_and_size_and_settings_of_a_pipeline_replace_the_general_ones(
+async def test_pipeline_limits_override_the_general_retention(
     tmp_path: Path,
 ) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
@@ -109,7 +111,7 @@ async def test_a_pinned_run_stays_until_it_is_unpinned(tmp_path: Path) -> None:
         await until(lambda: not has_output(tmp_path, old))
 
 
-async def test_output_of_kept_tasks_stays_until_the_run_that_kept_them_has_ended(tmp_path: Path) -> None:
+async def test_logs_of_kept_tasks_stay_until_the_retry_has_finished(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         old = await failed_chain(api, agent)
         _, again = await retry(api, old["id"], {"failed": True})
@@ -125,7 +127,7 @@ async def test_output_of_kept_tasks_stays_until_the_run_that_kept_them_has_ended
         await until(lambda: not has_output(tmp_path, old))
 
 
-async def test_the_output_of_many_runs_is_dropped_in_batches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_logs_of_many_runs_are_dropped_in_batches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pistage.master.logs.retention.DROPS_MAX", 2)
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         runs = [await a_run(api, agent) for _ in range(6)]
@@ -139,7 +141,7 @@ async def test_the_output_of_many_runs_is_dropped_in_batches(tmp_path: Path, mon
         assert [len(dropped) for dropped in proposed if dropped] == [2, 2, 2, 1]
 
 
-async def test_output_dropped_while_a_master_was_down_is_removed_when_it_starts(tmp_path: Path) -> None:
+async def test_logs_dropped_while_a_master_was_down_are_removed_at_start(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         old, new = await a_run(api, agent), await a_run(api, agent)
         await keep(api, runs_max=1)
@@ -148,8 +150,8 @@ async def test_output_dropped_while_a_master_was_down_is_removed_when_it_starts(
     for left in (
         directory / old["id"],
         directory / f"{old['id']}.removed",
-    ):  # from before, and from the middle of a removal
-        left.mkdir(exist_ok=True)  # a master that stops in the middle of a removal leaves the rest of it
+    ):  # one left from before a removal, and one from the middle of it
+        left.mkdir(exist_ok=True)  # the master may have stopped in the middle of the removal and left this directory
         (left / "index").write_bytes(b"")
     async with a_master(tmp_path) as api:
         await until(lambda: not has_output(tmp_path, old) and not (directory / f"{old['id']}.removed").exists())
@@ -158,7 +160,7 @@ async def test_output_dropped_while_a_master_was_down_is_removed_when_it_starts(
         assert (status, text) == (200, "hello\n")
 
 
-async def test_reading_dropped_output_says_when_and_why_it_was_dropped(tmp_path: Path) -> None:
+async def test_reading_dropped_logs_returns_404_with_time_and_reason(tmp_path: Path) -> None:
     kinds = ("text/plain", "application/octet-stream", "application/x-ndjson", "text/event-stream")
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         old = await a_run(api, agent)
@@ -168,13 +170,13 @@ async def test_reading_dropped_output_says_when_and_why_it_was_dropped(tmp_path:
         for accept, query in itertools.product(kinds, ("", "?follow=1", "?grep=hello", "?offset=-1&by=line")):
             status, refused = await api.call("GET", f"/api/v1/runs/{old['id']}/logs{query}", headers={"Accept": accept})
             if (status, "grep" in query or "by" in query) == (400, True):
-                continue  # events have no lines
+                continue  # event streams do not support line queries
             assert (status, refused["code"]) == (404, "not_found")
             told = refused["detail"]
             assert told.startswith("the logs of Hello#1 were deleted at 20") and told.endswith("1 run is kept")
 
 
-async def test_a_retry_reports_the_dropped_output_of_its_kept_tasks_in_its_place(tmp_path: Path) -> None:
+async def test_retry_shows_a_gap_for_dropped_logs_of_kept_tasks(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         old = await failed_chain(api, agent)
         _, again = await retry(api, old["id"], {"failed": True})
@@ -220,7 +222,7 @@ async def test_a_failed_removal_is_retried_and_does_not_stop_the_master(
         assert len(failures) == 3 and await a_run(api, agent)
 
 
-async def test_retention_is_listed_with_current_usage_and_invalid_settings_are_refused(tmp_path: Path) -> None:
+async def test_retention_api_lists_usage_and_validates_settings(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         await a_run(api, agent, bytes(7))
         await a_run(api, agent, bytes(5), OTHER)
@@ -273,8 +275,8 @@ async def test_the_queries_of_retention_use_an_index() -> None:
     assert not any(step.startswith(("SCAN run", "SCAN task", "USE TEMP")) for step in explained.steps), explained.steps
 
 
-async def test_dropped_output_does_not_come_back_from_a_master_that_has_not_removed_it_yet(tmp_path: Path) -> None:
-    missing, dropped = wire.new_id(), wire.new_id()  # a sweep comes to the newer one first
+async def test_dropped_logs_are_not_restored_from_another_master(tmp_path: Path) -> None:
+    missing, dropped = wire.new_id(), wire.new_id()  # a sweep reaches the newer run first
     async with a_group(tmp_path, ("m1", "m2"), timing=replace(SHORT_WAITS, sweep_interval_s=0.1)) as group:
         leader = await group.elect("m1")
         for run_id in (missing, dropped):
@@ -284,7 +286,7 @@ async def test_dropped_output_does_not_come_back_from_a_master_that_has_not_remo
         for run_id in (missing, dropped):
             await leader.store.remove(run_id)
         leader.replication.drop([missing, dropped])
-        await group.elect("m1")  # which then asks what the other has
+        await group.elect("m1")  # the new leader requests the other master's inventory
         await until((tmp_path / "m1" / missing / "index").exists)
         await group.until_alike(missing)
         assert (tmp_path / "m2" / dropped).exists() and not (tmp_path / "m1" / dropped).exists()
@@ -306,7 +308,7 @@ async def test_dropping_a_run_stops_its_replication(tmp_path: Path) -> None:
         assert len(group.asked) - asked < 20
 
 
-async def test_a_master_that_was_away_removes_output_dropped_meanwhile(
+async def test_returning_master_removes_logs_dropped_in_its_absence(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     often = ReplicationTiming(sweep_interval_s=0.1, sweep_check_s=0.05)
@@ -327,6 +329,6 @@ async def test_a_master_that_was_away_removes_output_dropped_meanwhile(
         assert has_output(places[away], old)
         async with Master(settings, token=TOKEN):
             await until(lambda: not has_output(places[away], old))
-            await keep(leader, runs_max=5)  # a change that all three have had
+            await keep(leader, runs_max=5)  # a later change that reaches all three masters
             assert [has_output(place, old) for place in places.values()] == [False] * 3
             assert [has_output(place, new) for place in places.values()] == [True] * 3

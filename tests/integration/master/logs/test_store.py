@@ -1,4 +1,6 @@
-"""The store of output: exact bytes, in the order of arrival, and intact after a crash."""
+"""Tests of the master's log store on real files: exact bytes in order of arrival, size limits, and recovery after a
+crash.
+"""
 
 import asyncio
 import hashlib
@@ -59,7 +61,7 @@ async def test_a_stream_holds_exactly_the_appended_bytes(tmp_path: Path) -> None
         assert [(r.offset, r.length) for r in records][:2] == [(0, len(pieces[0])), (len(pieces[0]), len(pieces[1]))]
 
 
-async def test_a_repeated_frame_is_trimmed_and_one_beyond_the_end_is_refused(tmp_path: Path) -> None:
+async def test_repeated_frame_is_trimmed_and_early_frame_is_rejected(tmp_path: Path) -> None:
     async with a_store(tmp_path) as store:
         assert await put(store, a_frame(b"hello")) == AppendResult(5)
         assert await put(store, a_frame(b"hello")) == AppendResult(5)
@@ -69,7 +71,7 @@ async def test_a_repeated_frame_is_trimmed_and_one_beyond_the_end_is_refused(tmp
         assert bytes_in(store, RUN, (ATTEMPT, "1", 1), 0, 100) == b"hello world"
 
 
-async def test_foreign_files_beside_the_output_are_ignored(tmp_path: Path) -> None:
+async def test_unrelated_files_in_the_log_directory_are_ignored(tmp_path: Path) -> None:
     async with a_store(tmp_path) as store:
         await put(store, a_frame(b"hello"))
     (tmp_path / RUN / ATTEMPT / "1.1.bak").write_bytes(b"hello")
@@ -100,7 +102,7 @@ async def test_stubs_count_towards_the_size_of_a_batch(tmp_path: Path) -> None:
         assert len((await store.read_batch(RUN, 0, 4, 300)).records) == RECORD_BYTES
 
 
-async def test_streams_steps_and_attempts_are_kept_apart(tmp_path: Path) -> None:
+async def test_streams_steps_and_attempts_are_stored_separately(tmp_path: Path) -> None:
     other = wire.new_id()
     async with a_store(tmp_path) as store:
         for n, frame in enumerate(
@@ -112,14 +114,14 @@ async def test_streams_steps_and_attempts_are_kept_apart(tmp_path: Path) -> None
         assert [record.key for record in records_in(store, RUN, 3, 10)] == [(other, "1", 1)]
 
 
-async def test_lengths_are_found_again_after_a_restart(tmp_path: Path) -> None:
+async def test_stream_lengths_are_recovered_after_a_restart(tmp_path: Path) -> None:
     async with a_store(tmp_path) as store:
         await put(store, a_frame(b"hello"))
     async with a_store(tmp_path) as store:
         assert await put(store, a_frame(b" world", 5)) == AppendResult(11)
 
 
-async def test_bytes_beyond_the_index_after_a_crash_are_cut_off_and_accepted_again(tmp_path: Path) -> None:
+async def test_bytes_beyond_the_index_are_truncated_after_a_crash(tmp_path: Path) -> None:
     async with a_store(tmp_path) as store:
         await put(store, a_frame(b"hello"))
     with (tmp_path / RUN / ATTEMPT / "1.1").open("ab") as file:
@@ -133,7 +135,7 @@ async def test_bytes_beyond_the_index_after_a_crash_are_cut_off_and_accepted_aga
         assert len(records_in(store, RUN, 0, 10)) == 2
 
 
-async def test_a_full_disk_refuses_output_until_there_is_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_disk_rejects_logs_until_there_is_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with a_store(tmp_path) as store:
         await put(store, a_frame(b"hello"))
         real_write = os.write
@@ -146,16 +148,14 @@ async def test_a_full_disk_refuses_output_until_there_is_space(tmp_path: Path, m
         assert await put(store, a_frame(b" world", 5)) == AppendResult(11)
 
 
-async def test_output_is_refused_when_less_than_the_reserve_is_free(tmp_path: Path) -> None:
+async def test_logs_are_rejected_below_the_free_space_reserve(tmp_path: Path) -> None:
     async with a_store(tmp_path, free_bytes_min=1 << 60) as store:
         with pytest.raises(PistageError, match="disk is full"):
             await put(store, a_frame(b"x"))
 
 
 @pytest.mark.parametrize("bound", ["run_bytes_max", "step_bytes_max"])
-async def test_a_stream_at_its_limit_accepts_a_gap_and_then_a_tail_also_after_a_restart(
-    tmp_path: Path, bound: str
-) -> None:
+async def test_stream_at_its_limit_accepts_a_gap_and_then_a_tail(tmp_path: Path, bound: str) -> None:
     async with a_store(tmp_path, **{bound: 1_000}) as store:
         await put(store, a_frame(b"x" * 800))
         assert await put(store, a_frame(b"y" * 300, 800)) == AppendResult(800, is_full=True)
@@ -264,7 +264,7 @@ async def test_index_blocks_match_the_records_even_if_their_file_was_damaged(tmp
             assert blocks_in(store, RUN) == expected
 
 
-async def test_a_run_is_recovered_equally_with_and_without_its_index_blocks(
+async def test_recovery_gives_the_same_result_without_index_blocks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     chance = random.Random(9)
@@ -288,7 +288,7 @@ async def test_a_run_is_recovered_equally_with_and_without_its_index_blocks(
 
     monkeypatch.setattr(run_state, "_add_records", counted)
     believed = run_state.recover_run(path)
-    assert looked_at == [1_024, 1_024, 380]  # those with gaps, and those of no block yet
+    assert looked_at == [1_024, 1_024, 380]  # two blocks with gaps, and the records that are in no block yet
     (path / "blocks").unlink()
     assert run_state.recover_run(path) == believed
     assert (path / "blocks").read_bytes() == whole
@@ -296,7 +296,7 @@ async def test_a_run_is_recovered_equally_with_and_without_its_index_blocks(
 
 
 @pytest.mark.parametrize("spoiled", ["index", "data"])
-async def test_output_damaged_below_an_index_block_is_cut_off(tmp_path: Path, spoiled: str) -> None:
+async def test_logs_damaged_within_an_index_block_are_truncated(tmp_path: Path, spoiled: str) -> None:
     async with a_store(tmp_path) as store:
         for offset in range(2_100):
             await store.append(RUN, a_frame(b"x", offset), term=0)
@@ -344,7 +344,7 @@ async def test_many_runs_keep_few_files_open(tmp_path: Path, monkeypatch: pytest
     assert len(os.listdir("/proc/self/fd")) == before  # noqa: PTH208
 
 
-async def test_a_cancelled_listing_of_runs_does_not_close_a_directory_that_a_thread_reads(
+async def test_cancelled_listing_does_not_close_a_directory_in_use(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reading, go_on, told = threading.Event(), threading.Event(), list[str]()
@@ -381,9 +381,7 @@ async def test_a_cancelled_listing_of_runs_does_not_close_a_directory_that_a_thr
         await until(lambda: told == ["read", "closed"])
 
 
-async def test_an_index_of_many_records_is_read_in_parts_and_a_tail_of_zeros_is_cut_off(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_trailing_zeros_of_a_long_index_are_truncated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pistage.master.logs.run_index._RECORDS_AT_ONCE", 3)
     async with a_store(tmp_path) as store:
         for offset in range(10):

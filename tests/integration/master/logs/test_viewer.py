@@ -1,4 +1,6 @@
-"""What a viewer of output needs: how many lines there are, where a text is in all of them, and a file to keep."""
+"""Tests of the log API features that a log viewer needs, with a real master: line counts, search hits and download
+names.
+"""
 
 import json
 import random
@@ -13,7 +15,7 @@ from tests.support.master.logs.frames import JSON, a_run, frame, objects
 from tests.support.master.logs.selections import printed_runs, some_selection
 
 
-async def test_an_answer_by_lines_says_how_many_there_are(tmp_path: Path) -> None:
+async def test_response_by_lines_includes_the_line_count(tmp_path: Path) -> None:
     async with a_run(tmp_path) as (api, agent, assign, run_id):
         url = f"{api.url}/api/v1/runs/{run_id}/logs?by=line"
 
@@ -24,14 +26,14 @@ async def test_an_answer_by_lines_says_how_many_there_are(tmp_path: Path) -> Non
 
         assert await count() == 0
         await frame(agent, assign, b"one\ntwo\nthr", 0)
-        assert (await count(), await count("&stream=stderr")) == (3, 0)  # with the line that has not ended
+        assert (await count(), await count("&stream=stderr")) == (3, 0)  # including the unfinished line
         await frame(agent, assign, b"ee\n", 11)
         assert await count("&offset=2&limit=1") == 3
         async with api.session.get(url + "&offset=2&limit=1", headers=JSON) as response:
             assert (response.headers["Pistage-Lines"], json.loads(await response.read())["text"]) == ("3", "three")
 
 
-async def test_the_first_line_of_a_time_has_its_number(tmp_path: Path) -> None:
+async def test_line_found_by_time_has_its_line_number(tmp_path: Path) -> None:
     async with a_run(tmp_path) as (api, agent, assign, run_id):
         for number in range(5):
             await frame(agent, assign, b"line\n", 5 * number, at=1000 * number)
@@ -77,5 +79,5 @@ async def test_hits_beyond_the_limit_are_counted(tmp_path: Path, monkeypatch: py
         ([""], "output.log", "output.log"),
     ],
 )
-def test_a_file_is_named_after_what_it_holds(parts: list[str], plain: str, full: str) -> None:
+def test_download_file_name_is_derived_and_sanitized(parts: list[str], plain: str, full: str) -> None:
     assert attachment(parts) == f"attachment; filename=\"{plain}\"; filename*=UTF-8''{full}"

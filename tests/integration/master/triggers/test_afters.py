@@ -1,4 +1,4 @@
-"""What comes after runs, over HTTP: set by sending a definition, made by the leader, by the next one too."""
+"""Tests of `after` triggers over the HTTP API of real masters: setting them, starting downstream runs, and failover."""
 
 import asyncio
 import json
@@ -23,7 +23,7 @@ async def put(api: Api, text: str = DEPLOY, **more: Any) -> dict[str, Any]:
     return dict(made)
 
 
-async def test_the_end_of_a_run_starts_the_run_of_its_after_rule(tmp_path: Path) -> None:
+async def test_finished_run_starts_its_downstream_run(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         made = await put(api, **{"with": {"to": "there"}})
         assert (made["schedules"], made["after"]["after"]) == ([], [{"pipeline": "Build", "state": "succeeded"}])
@@ -50,9 +50,10 @@ async def test_an_after_rule_that_cannot_be_planned_records_the_reason(tmp_path:
         assert (latest["outcome"], latest["run"]["state"], "'Hello'" in latest["reason"]) == ("failed", "failed", True)
 
 
-async def test_receivers_get_a_notice_if_an_after_rule_cannot_run(tmp_path: Path) -> None:
+async def test_notification_is_sent_if_a_downstream_run_cannot_start(tmp_path: Path) -> None:
     async with a_receiver() as receiver, a_master(tmp_path, notice_allow=("127.0.0.0/8",)) as api:
-        await api.call("PUT", "/api/v1/notices/ops", json={"url": receiver.url, "pipelines": []})  # told when named
+        # Notified only by pipelines that name the channel.
+        await api.call("PUT", "/api/v1/notices/ops", json={"url": receiver.url, "pipelines": []})
         await api.call("PUT", "/api/v1/actions/Hello", data=b"name: Hello\nimage: busybox\nrun: echo\n")
         await put(api, "name: Deploy\nafter: {pipeline: Build, state: ended}\nnotify: ops\nuses: {g: [{dep: Hello}]}\n")
         await api.call("DELETE", "/api/v1/actions/Hello")
@@ -63,7 +64,7 @@ async def test_receivers_get_a_notice_if_an_after_rule_cannot_run(tmp_path: Path
         assert (run["name"], run["state"], "no action" in run["reason"]) == ("Deploy", "failed", True)
 
 
-async def test_an_after_document_runs_at_once_on_request_and_can_be_replaced(tmp_path: Path) -> None:
+async def test_after_pipeline_can_be_run_now_replaced_and_removed(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await put(api)
         status, run = await api.call("POST", "/api/v1/runs?now=1", data=DEPLOY.encode())
@@ -102,7 +103,7 @@ async def test_after_rules_are_paged_by_name(tmp_path: Path) -> None:
         assert rest["next"] is None
 
 
-async def test_after_rules_are_retried_after_transient_errors_and_decided_after_permanent_ones(
+async def test_after_rule_is_retried_only_after_transient_errors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     refusals = [PistageError(Code.UNAVAILABLE, "no majority"), PistageError(Code.TOO_LARGE, "too much of it")]
@@ -125,7 +126,7 @@ async def test_after_rules_are_retried_after_transient_errors_and_decided_after_
 async def test_the_next_leader_starts_due_after_runs_exactly_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first leader sees runs end and does nothing about it."""
+    """The first leader sees the runs finish, but is patched so that it starts no downstream runs."""
     async with three_masters(tmp_path) as masters:
         leader = await masters.leader()
         await put(leader)
@@ -147,7 +148,7 @@ async def test_the_next_leader_starts_due_after_runs_exactly_once(
         assert sorted(one["started_by"]["name"] for one in items) == ["Build#1", "Build#2", "Build#3"]
 
 
-async def test_an_after_rule_warns_of_a_pipeline_that_is_not_known(tmp_path: Path) -> None:
+async def test_after_rule_warns_about_an_unknown_pipeline(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         (warning,) = (await put(api))["warnings"]
         assert (warning["code"], "'Build'" in warning["message"]) == ("no-pipeline", True)

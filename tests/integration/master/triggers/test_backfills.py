@@ -1,4 +1,4 @@
-"""Runs of schedules for past dates, over HTTP: one day, a range, and what they leave alone."""
+"""Tests of backfills (runs of a schedule for past dates) over the HTTP API of a real master, with fake agents."""
 
 import asyncio
 import subprocess
@@ -27,7 +27,7 @@ from tests.support.master.repositories import NAME, a_push, a_repository, a_run_
 from tests.support.master.triggers.outcomes import until_fired
 
 PATH = "/api/v1/schedules/Orders"
-# No test meets the regular time of this schedule, since it is paused.
+# The schedule is paused, so its regular runs cannot interfere with a test.
 ORDERS = """
 name: Orders
 schedule: {cron: '30 0 * * *', timezone: Europe/Berlin, enabled: false}
@@ -75,7 +75,7 @@ def script_of(assign: wire.Assign) -> str | None:
     return next(assign.task.steps()).script
 
 
-async def test_each_day_has_the_result_of_its_newest_run_even_after_that_is_removed(tmp_path: Path) -> None:
+async def test_day_keeps_the_result_of_its_newest_run_after_removal(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
         await api.call("POST", "/api/v1/runs", data=ORDERS)
         assert (await backfill(api, 1, 3))[0] == 201
@@ -103,7 +103,7 @@ async def test_each_day_has_the_result_of_its_newest_run_even_after_that_is_remo
         assert (await progress(api))["succeeded"] == 1
 
 
-async def test_a_backfill_that_cannot_be_right_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_invalid_or_conflicting_backfill_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "TIME_RESULTS_KEPT", 2)
     ahead = (datetime.now(UTC) + timedelta(days=2)).date().isoformat()
     async with a_master(tmp_path) as api:
@@ -136,9 +136,7 @@ async def states_of(api: Api) -> list[str]:
 
 
 @pytest.mark.parametrize("overflow", ["cancel-old", "refuse", "queue"])
-async def test_regular_runs_wait_for_one_old_day_of_their_group_and_then_go_first(
-    tmp_path: Path, overflow: str
-) -> None:
+async def test_regular_runs_go_before_queued_backfill_runs_of_their_group(tmp_path: Path, overflow: str) -> None:
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
         await api.call("POST", "/api/v1/runs", data=ONCE + f"concurrency: {{limit: 1, overflow: {overflow}}}")
         made = [(await api.call("POST", f"{PATH}/run", json={"at": f"2025-03-01T00:00:0{n}"}))[1] for n in (1, 2)]
@@ -158,7 +156,7 @@ async def test_regular_runs_wait_for_one_old_day_of_their_group_and_then_go_firs
 
 
 @pytest.mark.parametrize(("overflow", "states"), [("cancel-old", ["cancelled", "queued"]), ("refuse", ["queued"])])
-async def test_overflow_applies_to_regular_runs_while_old_days_only_wait(
+async def test_overflow_policy_does_not_apply_to_backfill_runs(
     tmp_path: Path, overflow: str, states: list[str]
 ) -> None:
     async with a_master(tmp_path) as api:
@@ -168,7 +166,7 @@ async def test_overflow_applies_to_regular_runs_while_old_days_only_wait(
         assert await states_of(api) == ["queued", *states]
 
 
-async def test_without_a_group_a_backfill_and_the_regular_run_leave_each_other_alone(tmp_path: Path) -> None:
+async def test_backfill_without_a_group_does_not_block_the_regular_run(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
         await propose(api, c.PutProject(name="default", quota=Quota(runs=1), owner="cluster"))
         await api.call("POST", "/api/v1/runs", data=ONCE)
@@ -199,7 +197,7 @@ async def test_a_backfill_waits_for_another_run_of_the_same_time(tmp_path: Path)
 
 
 @pytest.mark.parametrize("change", ["cron", "role", "action"])
-async def test_a_backfill_stops_with_a_reason(tmp_path: Path, change: str) -> None:
+async def test_backfill_stops_if_its_cron_role_or_action_changes(tmp_path: Path, change: str) -> None:
     body = {"action": "Orders", "schedule": {"cron": "@daily", "enabled": False}}
     async with a_master(tmp_path) as api:
         await api.call("PUT", "/api/v1/actions/Orders", data=ORDERS)
@@ -221,7 +219,7 @@ async def test_a_backfill_stops_with_a_reason(tmp_path: Path, change: str) -> No
         assert (found["state"], reason in found["reason"], found["failed"]) == ("stopped", True, 1)
 
 
-async def test_given_values_stay_text_and_leave_the_schedule_as_it_is(tmp_path: Path) -> None:
+async def test_manual_run_parameters_are_validated_and_not_stored(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
         await api.call("POST", "/api/v1/runs", data=ORDERS)
         ada = await a_user(api, "ada", default="runner")
@@ -230,7 +228,7 @@ async def test_given_values_stay_text_and_leave_the_schedule_as_it_is(tmp_path: 
             assert status in {403, 422}, said
         await ada.call("POST", f"{PATH}/run", json={"at": "2025-03-01", "with": {"note": "again"}})
         assert script_of(await work(agent)) == "load 2025-03-01 again"
-        assert await chosen(api, "missing") == [1, 2, 3, 4]  # other values may do other work
+        assert await chosen(api, "missing") == [1, 2, 3, 4]  # a run with other parameters does not count for its day
         assert (await api.call("GET", PATH))[1]["with"] == {}
         await api.call(
             "POST", "/api/v1/runs", data=ORDERS.replace("inputs: {note: {default: none}}", "with: {note: a}")
@@ -239,7 +237,7 @@ async def test_given_values_stay_text_and_leave_the_schedule_as_it_is(tmp_path: 
         assert (await api.call("POST", f"{PATH}/run", json={"with": {"note": "b"}}))[0] == 201
 
 
-async def test_a_task_that_reads_the_variables_waits_for_an_agent_that_has_them(tmp_path: Path) -> None:
+async def test_schedule_variables_require_an_agent_that_supports_them(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api):
         run = await api.submit("name: A\nimage: busybox\nrun: load $PISTAGE_SCHEDULE_DATE\n")
         async with an_agent(api, **ALL) as (agent, _):
@@ -247,7 +245,7 @@ async def test_a_task_that_reads_the_variables_waits_for_an_agent_that_has_them(
             assert (assign.run_id, assign.scheduled_at, assign.scheduled.timezone) == (run["id"], None, "UTC")
 
 
-async def test_an_old_agent_gets_no_old_day_and_its_scripts_have_the_date_of_a_regular_run(tmp_path: Path) -> None:
+async def test_older_agent_gets_regular_runs_but_no_backfill_runs(tmp_path: Path) -> None:
     (tmp_path / "load").write_text("echo $PISTAGE_SCHEDULE_AT")
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         await api.call("POST", "/api/v1/runs", data=ONCE.replace("run: load", "run: sh load"))
@@ -279,7 +277,7 @@ async def test_a_backfill_waits_for_the_approval_of_each_day(tmp_path: Path) -> 
         assert await chosen(api, "failed") == [2, 3]
 
 
-async def test_a_pipeline_after_a_backfill_has_its_dates_and_cancels_none(tmp_path: Path) -> None:
+async def test_downstream_runs_inherit_backfill_dates_without_cancelling(tmp_path: Path) -> None:
     later = "name: Sum\nretry: 0\nafter: Orders\nimage: busybox\n"
     later += "concurrency: {overflow: cancel-old}\nrun: sum {{ .schedule.date }}"
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
@@ -294,7 +292,7 @@ async def test_a_pipeline_after_a_backfill_has_its_dates_and_cancels_none(tmp_pa
         assert sorted(one["scheduled_at"] for one in listed) == [f"2025-03-0{day}T00:30:00+01:00" for day in (1, 2)]
 
 
-async def test_times_that_are_caught_up_together_each_have_their_date(tmp_path: Path) -> None:
+async def test_each_caught_up_occurrence_has_its_own_date(tmp_path: Path) -> None:
     text = "name: Orders\nimage: busybox\nrun: load {{ .schedule.at }}\n"
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
         schedule = c.NewSchedule(id="s", name="Orders", schedule=parse_schedule({"cron": "@daily", "catch_up": "all"}))
@@ -313,7 +311,7 @@ async def push_orders(api: Api) -> None:
     await follow_default_branch(context.replica, context.planner, repository, commit)
 
 
-async def test_an_old_day_of_a_repository_runs_the_newest_commit_and_leaves_the_branch_alone(tmp_path: Path) -> None:
+async def test_repository_backfill_does_not_change_the_branch_status(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
         await a_repository(api)
         await a_run_of(api, PUSH, "name: Orders\nimage: busybox\nrun: test\n")
@@ -341,7 +339,7 @@ async def test_a_past_date_is_not_deployed(tmp_path: Path) -> None:
         assert (await backfill(api, 1, 2))[0] == 201
 
 
-async def test_a_time_whose_run_has_not_ended_is_not_run_beside_it(tmp_path: Path) -> None:
+async def test_scheduled_time_cannot_have_two_unfinished_runs(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
         await api.call("POST", "/api/v1/runs", data=ORDERS)
 
@@ -358,7 +356,7 @@ async def test_a_time_whose_run_has_not_ended_is_not_run_beside_it(tmp_path: Pat
 
 
 @pytest.mark.parametrize("is_of_repository", [False, True])
-async def test_old_days_count_in_statistics_only_if_there_are_no_other_runs(
+async def test_backfill_runs_count_in_statistics_only_without_other_runs(
     tmp_path: Path, is_of_repository: bool
 ) -> None:
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
@@ -376,7 +374,7 @@ async def test_old_days_count_in_statistics_only_if_there_are_no_other_runs(
         assert shown == [[1], [2], [2]]
 
 
-async def test_a_time_that_is_started_while_the_backfill_plans_it_runs_once(
+async def test_time_started_manually_during_backfill_planning_runs_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
@@ -397,7 +395,7 @@ async def test_a_time_that_is_started_while_the_backfill_plans_it_runs_once(
 LOAD = "name: Load\nretry: 0\nafter: Orders\nimage: busybox\nrun: sum {{ .schedule.date }}"
 
 
-async def test_a_day_includes_its_followers_and_a_retry_of_one_fixes_it(tmp_path: Path) -> None:
+async def test_result_of_a_day_includes_its_downstream_runs(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
         for text in (ORDERS, LOAD):
             await api.call("POST", "/api/v1/runs", data=text)
@@ -420,7 +418,7 @@ async def test_a_day_includes_its_followers_and_a_retry_of_one_fixes_it(tmp_path
         assert (await progress(api, lambda one: not one["running"]))["failed"] == 1
 
 
-async def test_a_resumed_reload_repeats_its_failures_and_runs_the_rest_with_their_intervals(tmp_path: Path) -> None:
+async def test_resumed_backfill_runs_failed_and_remaining_days(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
         await api.call("POST", "/api/v1/runs", data=ORDERS)
         assert (await backfill(api, 1, 3, resume=True))[0] == 404
@@ -436,7 +434,7 @@ async def test_a_resumed_reload_repeats_its_failures_and_runs_the_rest_with_thei
         assert (await progress(api))["state"] == "finished"
 
 
-async def test_an_older_agent_gets_no_day_whose_date_it_would_compute_wrongly(tmp_path: Path) -> None:
+async def test_older_agent_gets_no_day_whose_date_it_would_miscompute(tmp_path: Path) -> None:
     older = {"features": tuple(one for one in Feature if one is not Feature.DAYS)}
     async with a_master(tmp_path) as api, an_agent(api, **older) as (agent, _):
         await api.call("POST", "/api/v1/runs", data=ORDERS)
@@ -451,7 +449,7 @@ async def test_an_older_agent_gets_no_day_whose_date_it_would_compute_wrongly(tm
         assert (time.date, time.at) == ("2025-03-01", "2025-02-28T23:30:00Z")
 
 
-async def test_a_second_retry_of_the_same_follower_fixes_its_day(tmp_path: Path) -> None:
+async def test_second_retry_of_a_downstream_run_fixes_its_day(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
         for text in (ORDERS, LOAD):
             await api.call("POST", "/api/v1/runs", data=text)
@@ -475,7 +473,7 @@ async def test_a_resumed_backfill_waits_for_the_retry_of_its_failed_day(tmp_path
         assert [script_of(await work(agent)) for _ in "12"] == ["load 2025-03-01 none", "load 2025-03-02 none"]
 
 
-async def test_a_retry_of_the_regular_run_waits_for_the_followers_of_a_backfill(tmp_path: Path) -> None:
+async def test_retry_is_rejected_while_backfill_downstream_runs_continue(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
         await api.call("POST", "/api/v1/runs", data=LOAD)
         await api.call("POST", "/api/v1/runs", data=ONCE.replace("enabled: false", "enabled: true") + "retry: 0")
@@ -490,7 +488,7 @@ async def test_a_retry_of_the_regular_run_waits_for_the_followers_of_a_backfill(
         assert (await progress(api))["succeeded"] == 1
 
 
-async def test_a_day_before_the_stored_results_includes_its_followers(
+async def test_day_older_than_stored_results_includes_downstream_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "TIME_RESULTS_KEPT", 2)

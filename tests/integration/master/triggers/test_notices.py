@@ -1,4 +1,6 @@
-"""Notices through a master: a receiver on this machine is told of each end, signed, tried again, and given up."""
+"""Tests of notifications from real masters to a local HTTP server: delivery, signatures, retries and SSRF
+protection.
+"""
 
 import asyncio
 import json
@@ -28,7 +30,7 @@ SECRET = "a secret of tests"
 
 
 async def a_run(api: Api, agent: FakeAgent, text: str = HELLO_YAML, *, exit_code: int = 0) -> dict[str, Any]:
-    """A run of one task that ends so."""
+    """Run a pipeline with one task that ends with `exit_code`, and return the finished run."""
     run = await api.submit(text)
     assign = await agent.receive(wire.Assign)
     await agent.accept(assign)
@@ -50,7 +52,10 @@ async def notices(api: Api, run: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 async def settled(api: Api, run: dict[str, Any], *, tries: int | None = None) -> list[dict[str, Any]]:
-    """The notices of a run once none waits, or the first was tried so often; nobody else is told of that."""
+    """Return the notifications of a run once none is waiting, or once the first has been tried `tries` times.
+
+    This polls, because no event signals these changes.
+    """
     async with asyncio.timeout(60):
         while True:
             found = await notices(api, run)
@@ -61,11 +66,11 @@ async def settled(api: Api, run: dict[str, Any], *, tries: int | None = None) ->
 
 @pytest.fixture
 def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Tries follow each other without a wait."""
+    """Remove the delay between delivery attempts."""
     monkeypatch.setattr("pistage.master.triggers.notifier.retry_delay_ms", lambda tries, share, asked_ms: 1)
 
 
-async def test_a_notice_says_that_somebody_had_a_shell_in_its_run(tmp_path: Path) -> None:
+async def test_notification_reports_a_debug_shell_in_its_run(tmp_path: Path) -> None:
     async with a_receiver() as receiver, a_master(tmp_path, **LOOPBACK) as api, an_agent(api) as (agent, _):
         await put(api, receiver, on=["succeeded"])
         await api.submit(HELLO_YAML)
@@ -77,10 +82,10 @@ async def test_a_notice_says_that_somebody_had_a_shell_in_its_run(tmp_path: Path
     assert (told["reason"], told["debugged"]) == ("ada had a shell in Hello#1", run["debugged"])
 
 
-async def test_a_notice_of_a_runs_end_is_sent_once_signed_and_complete(tmp_path: Path) -> None:
+async def test_finished_run_sends_one_signed_notification(tmp_path: Path) -> None:
     async with a_receiver() as receiver, a_master(tmp_path, **LOOPBACK) as api, an_agent(api) as (agent, _):
         await put(api, receiver, secret=SECRET, headers={"Authorization": "Bearer of-tests"}, on=["failed"])
-        await a_run(api, agent)  # succeeds, of which nobody asked to be told
+        await a_run(api, agent)  # the channel is not subscribed to successes
         run = await a_run(api, agent, exit_code=3)
         (told,) = await settled(api, run)
         assert (told["receiver"], told["state"], told["tries"], told["status"]) == ("ops", "delivered", 1, 204)
@@ -97,7 +102,7 @@ async def test_a_notice_of_a_runs_end_is_sent_once_signed_and_complete(tmp_path:
         assert (await api.run(run["id"]))["notices"] == [told]
 
 
-async def test_a_definition_can_notify_a_receiver_or_a_url_with_its_own_body(tmp_path: Path) -> None:
+async def test_pipeline_can_notify_a_channel_or_url_with_a_custom_body(tmp_path: Path) -> None:
     text = f"""{HELLO_YAML}
 notify:
   - to: ops
@@ -142,7 +147,7 @@ notify:
 
 
 @pytest.mark.usefixtures("at_once")
-async def test_a_failed_notice_is_retried_with_the_same_delivery_id(tmp_path: Path) -> None:
+async def test_failed_notification_is_retried_with_the_same_delivery_id(tmp_path: Path) -> None:
     statuses = [500, 503, 429, 408]
     async with (
         a_receiver(statuses=statuses) as receiver,
@@ -160,8 +165,8 @@ async def test_a_failed_notice_is_retried_with_the_same_delivery_id(tmp_path: Pa
 
 @pytest.mark.parametrize("status", [302, 400, 404, 410])
 @pytest.mark.usefixtures("at_once")
-async def test_a_permanent_error_of_the_receiver_gives_up_at_once(tmp_path: Path, status: int) -> None:
-    # Were the redirect followed, there would be no answer for a long time.
+async def test_permanent_http_error_is_not_retried(tmp_path: Path, status: int) -> None:
+    # If the redirect were followed, the request would hang for a long time.
     headers = {"Location": "http://169.254.169.254/latest/meta-data/"}
     async with (
         a_receiver(statuses=[status], headers=headers) as receiver,
@@ -176,7 +181,7 @@ async def test_a_permanent_error_of_the_receiver_gives_up_at_once(tmp_path: Path
 
 
 @pytest.mark.usefixtures("at_once")
-async def test_a_notice_is_given_up_with_its_reason_after_ten_tries(tmp_path: Path) -> None:
+async def test_notification_is_given_up_after_ten_tries(tmp_path: Path) -> None:
     async with (
         a_receiver(statuses=[500] * 50) as receiver,
         a_master(tmp_path, **LOOPBACK) as api,
@@ -189,7 +194,7 @@ async def test_a_notice_is_given_up_with_its_reason_after_ten_tries(tmp_path: Pa
         assert len(receiver.got) == limits.NOTICE_TRIES_MAX
 
 
-async def test_a_hanging_receiver_is_disconnected_and_delays_no_other(
+async def test_hanging_channel_times_out_without_delaying_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "NOTICE_TOTAL_S", 0.2)
@@ -214,7 +219,7 @@ async def test_a_hanging_receiver_is_disconnected_and_delays_no_other(
         assert held["reason"].startswith("no answer within") and held["due_at"] > held["created_at"]
 
 
-async def test_a_huge_answer_of_a_receiver_is_read_only_up_to_the_limit(tmp_path: Path) -> None:
+async def test_huge_response_is_read_only_up_to_the_limit(tmp_path: Path) -> None:
     written = 0
 
     async def flood(request: web.Request) -> web.StreamResponse:
@@ -230,10 +235,10 @@ async def test_a_huge_answer_of_a_receiver_is_read_only_up_to_the_limit(tmp_path
         await put(api, receiver)
         (told,) = await settled(api, await a_run(api, agent, exit_code=1))
         assert (told["state"], told["status"]) == ("delivered", 200)
-        assert written < 64 << 20  # what the kernel holds between the two
+        assert written < 64 << 20  # allows for the kernel's socket buffers
 
 
-async def test_notices_reach_local_addresses_only_if_they_are_allowed(tmp_path: Path) -> None:
+async def test_notifications_to_local_addresses_require_notice_allow(tmp_path: Path) -> None:
     async with a_receiver() as receiver, a_master(tmp_path) as api, an_agent(api) as (agent, _):
         for url in (receiver.url, "http://169.254.169.254/", "http://[::1]/", "http://10.0.0.1/", "http://0.0.0.0/"):
             status, refused = await api.call("PUT", "/api/v1/notices/ops", json={"url": url})
@@ -247,9 +252,7 @@ async def test_notices_reach_local_addresses_only_if_they_are_allowed(tmp_path: 
         assert receiver.got == []
 
 
-async def test_secrets_of_a_receiver_are_neither_shown_nor_logged(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_channel_secrets_are_neither_shown_nor_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
     async with (
         a_receiver(statuses=[404]) as receiver,
@@ -267,7 +270,7 @@ async def test_secrets_of_a_receiver_are_neither_shown_nor_logged(
             assert hidden not in caplog.text
 
 
-async def test_a_receiver_can_be_tested_replaced_and_removed(tmp_path: Path) -> None:
+async def test_channel_can_be_tested_replaced_and_removed(tmp_path: Path) -> None:
     async with a_receiver(statuses=[204, 500]) as receiver, a_master(tmp_path, **LOOPBACK) as api:
         await put(api, receiver, secret=SECRET, body="{{ event }} of {{ run.name }}")
         said = [(await api.call("POST", "/api/v1/notices/ops/test"))[1] for _ in range(2)]
@@ -283,7 +286,7 @@ async def test_a_receiver_can_be_tested_replaced_and_removed(tmp_path: Path) -> 
         assert (await api.call("DELETE", "/api/v1/notices/ops"))[0] == 404
 
 
-async def test_all_errors_of_a_receiver_are_reported_together(tmp_path: Path) -> None:
+async def test_all_errors_in_a_channel_are_reported_together(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         asked = {
             "url": "http://u:p@example.org/",
@@ -302,7 +305,7 @@ async def test_all_errors_of_a_receiver_are_reported_together(tmp_path: Path) ->
 
 
 @pytest.mark.usefixtures("at_once")
-async def test_removing_a_receiver_gives_up_its_waiting_notices(tmp_path: Path) -> None:
+async def test_removing_a_channel_gives_up_its_waiting_notifications(tmp_path: Path) -> None:
     begun, go_on = asyncio.Event(), asyncio.Event()
 
     async def slow(request: web.Request) -> web.StreamResponse:
@@ -318,14 +321,14 @@ async def test_removing_a_receiver_gives_up_its_waiting_notices(tmp_path: Path) 
         go_on.set()
         (told,) = await settled(api, run)
         assert (told["state"], told["reason"]) == ("given_up", "its receiver was removed")
-        await put(api, receiver)  # one of the same name is another one
+        await put(api, receiver)  # a new channel with the same name is a different channel
         other = await a_run(api, agent, exit_code=1)
         await settled(api, other, tries=1)
         deliveries = [got.headers["X-Pistage-Delivery"] for got in receiver.got]
         assert deliveries[0] == f"{run['id']}-1" and set(deliveries[1:]) == {f"{other['id']}-1"}
 
 
-async def test_the_next_leader_sends_a_notice_that_the_last_one_left(tmp_path: Path) -> None:
+async def test_next_leader_resends_an_unconfirmed_notification(tmp_path: Path) -> None:
     go_on = asyncio.Event()
 
     async def slow(request: web.Request) -> web.StreamResponse:
@@ -337,7 +340,7 @@ async def test_the_next_leader_sends_a_notice_that_the_last_one_left(tmp_path: P
         await put(first, receiver, secret=SECRET)
         async with an_agent(first) as (agent, _):
             run = await a_run(first, agent, exit_code=1)
-        await receiver.until(lambda got: got)  # it is on its way, and nothing of that is recorded
+        await receiver.until(lambda got: got)  # the request is in flight, and nothing has been recorded
         await masters.stop(first.url)
         second = await masters.leader(other_than=first.url)
         go_on.set()
@@ -370,7 +373,7 @@ async def test_a_restarted_master_continues_with_the_recorded_tries(tmp_path: Pa
             assert {got.headers["X-Pistage-Delivery"] for got in receiver.got} == {told["delivery"]}
 
 
-async def test_receiver_tests_are_limited_in_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_channel_test_has_a_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pistage.master.triggers.notifier._TEST_S", 0.2)
 
     async def hang(request: web.Request) -> web.StreamResponse:
@@ -383,7 +386,7 @@ async def test_receiver_tests_are_limited_in_time(tmp_path: Path, monkeypatch: p
         assert (status, said["reason"]) == (200, "no answer within 0.2 s")
 
 
-async def test_receiver_tests_are_limited_in_number(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_channel_tests_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pistage.master.triggers.notifier._TEST_S", 60.0)
     is_released = asyncio.Event()
 
@@ -402,13 +405,13 @@ async def test_receiver_tests_are_limited_in_number(tmp_path: Path, monkeypatch:
         assert [task.result()[0] for task in allowed] == [200] * count
 
 
-async def test_an_embedded_cluster_sends_its_notices_before_it_stops(
+async def test_embedded_cluster_sends_its_notifications_before_it_stops(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PISTAGE_NOTICE_ALLOW", "127.0.0.0/8")
     home = LocalDataDir(tmp_path)
     async with a_receiver(statuses=[204, 500]) as receiver:
-        for number in (1, 2):  # the second is refused, and not waited for
+        for number in (1, 2):  # the second delivery fails, and the cluster does not wait for its retry
             async with (
                 embedded.cluster(home, choice=None) as cluster,
                 aiohttp.ClientSession(headers={"Authorization": f"Bearer {cluster.token}"}) as session,
@@ -431,7 +434,7 @@ async def until_got(receiver: FakeReceiver, count: int) -> list[Any]:
 
 
 @pytest.mark.parametrize("public_url", ["", "https://ci.example.org"])
-async def test_a_notice_links_to_its_run_and_says_that_it_is_fixed(tmp_path: Path, public_url: str) -> None:
+async def test_fixed_notification_links_to_its_run(tmp_path: Path, public_url: str) -> None:
     async with (
         a_receiver() as receiver,
         a_master(tmp_path, public_url=public_url, **LOOPBACK) as api,
@@ -448,7 +451,7 @@ async def test_a_notice_links_to_its_run_and_says_that_it_is_fixed(tmp_path: Pat
     assert plain["run"].keys() == sample_notice("", "", "").run.keys(), "templates may read only what the sample has"
 
 
-async def test_a_skipped_time_is_told_with_a_link_to_its_schedule(tmp_path: Path) -> None:
+async def test_missed_occurrence_notification_links_to_its_schedule(tmp_path: Path) -> None:
     schedule = {"cron": "* * * * * *", "timezone": "Asia/Kolkata"}
     async with a_receiver() as receiver, a_master(tmp_path, **LOOPBACK) as api:
         await put(api, receiver, "chat", on=["missed"], format="slack")
@@ -460,7 +463,7 @@ async def test_a_skipped_time_is_told_with_a_link_to_its_schedule(tmp_path: Path
     assert chat["text"] == "Schedule each second did not run"
 
 
-async def test_times_that_pass_without_a_leader_are_told_once_to_who_the_pipeline_names(tmp_path: Path) -> None:
+async def test_occurrences_missed_without_a_leader_send_one_notification(tmp_path: Path) -> None:
     async with a_receiver() as receiver, a_master(tmp_path, **LOOPBACK) as api:
         text = f"{HELLO_YAML}\nnotify: {{url: '{receiver.url}', on: missed}}"
         new = (NewSchedule(id="0" * 26, name="daily", schedule=Schedule(cron="0 0 1 1 *")),)
@@ -471,7 +474,7 @@ async def test_times_that_pass_without_a_leader_are_told_once_to_who_the_pipelin
     assert told["run"]["reason"].startswith(f"{told['schedule']['count']} times from 2021-01-01T00:00:00Z to ")
 
 
-async def test_the_url_sets_the_format_of_a_channel_unless_that_changes_what_a_server_gets(tmp_path: Path) -> None:
+async def test_format_is_inferred_from_the_url_unless_already_chosen(tmp_path: Path) -> None:
     async def format_after(name: str, **given: Any) -> str:
         body = {"url": "http://127.0.0.1:9/hooks/" + "a" * 26} | given
         said = (await api.call("PUT", f"/api/v1/notices/{name}", json=body))[1]

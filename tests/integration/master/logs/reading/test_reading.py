@@ -1,4 +1,4 @@
-"""Reading output: every query returns the same as a full scan."""
+"""Tests that random log queries against a real master return the same results as a full scan."""
 
 import json
 import random
@@ -78,9 +78,9 @@ def expected_line(told: ExpectedLine) -> tuple[Any, ...]:
 
 
 @pytest.mark.parametrize("seed", range(nightly.seeds(1, 6)))
-async def test_any_query_returns_what_a_full_scan_returns(tmp_path: Path, seed: int) -> None:
+async def test_random_queries_match_a_full_scan(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
-    # Blocks are of 1,024 records: one run has none, one has a few.
+    # An index block has 1,024 records, so one run has no block and the other has a few.
     runs = [printed.some_frames(chance, chance.choice([1, 40])), printed.some_frames(chance, 2_500)]
     async with printed_runs(tmp_path, *runs) as (api, made, _):
         for _ in range(150):
@@ -116,7 +116,7 @@ async def ask_at_random(api: Api, run: Run, chance: random.Random) -> None:
             assert shown == printed.text(printed.lines(run, wanted), stamp), wanted
 
 
-async def test_a_large_piece_becomes_text_a_slice_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_chunk_is_converted_to_text_in_slices(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     sizes, feed = [], PlainBytes.feed
     monkeypatch.setattr(PlainBytes, "feed", lambda *given, **more: sizes.append(len(given[1])) or feed(*given, **more))
     frame = Frame(0, TASKS[0], "1", 1, 0, BEGIN, "\x1b[1;32mgrün\x1b[0m\r\n".encode() * 14_000 + b"!")
@@ -144,7 +144,10 @@ SEARCHED = (
 
 
 def matcher(wanted: Wanted) -> Callable[[bytes], bool]:
-    """Match with the `re` module, which knows these expressions. To RE2, a byte that is not UTF-8 is no character."""
+    """Return a line matcher that uses `re`, which supports these expressions.
+
+    For RE2, an invalid UTF-8 byte is not a character.
+    """
     text, flags = wanted["grep"].encode(), re.IGNORECASE if "ignore_case" in wanted else 0
     expression = re.compile(text if "regex" in wanted else re.escape(text), flags)
     return lambda line: expression.search(line) is not None
@@ -156,7 +159,7 @@ async def test_a_search_finds_the_same_lines_as_a_full_scan(
 ) -> None:
     chance = random.Random(seed)
     runs = [printed.some_frames(chance, 40), printed.some_frames(chance, 2_500)]
-    if seed % 2:  # chunks, tasks and batches end everywhere
+    if seed % 2:  # small limits put chunk, task and batch boundaries everywhere
         monkeypatch.setattr(search, "_CHUNK_BYTES", 700)
         monkeypatch.setattr(search, "_AT_ONCE_BYTES", 64 * 300)
         monkeypatch.setattr(search, "_FOUND_AT_ONCE", 40)
@@ -169,7 +172,7 @@ async def test_a_search_finds_the_same_lines_as_a_full_scan(
             wanted |= {"by": "line", "grep": text.upper() if (ignores_case := chance.random() < 0.3) else text}
             wanted |= ({"regex": "1"} if is_regex else {}) | ({"ignore_case": "1"} if ignores_case else {})
             if ignores_case and not re.fullmatch(r"[ -\[\]-~]*", text):
-                continue  # \A is not \a, and bytes have no É
+                continue  # uppercasing would change an escape such as \a, and byte patterns cannot fold É
             found = [seen_line(line) for line in await get_json(api, run.id, wanted)]
             told = printed.lines(run, wanted, has_line=matcher(wanted))
             assert found == [expected_line(one) for one in told], wanted

@@ -1,4 +1,4 @@
-"""Waiting for approvals, and deciding on them."""
+"""Helpers that wait for approval requests and decide them."""
 
 import asyncio
 from typing import Any
@@ -7,7 +7,7 @@ from tests.support.master.fakes import Api
 
 
 async def waiting(api: Api, run_id: str, count: int = 1) -> dict[str, Any]:
-    """The first approval of a run, once so many wait."""
+    """Wait until a run has `count` pending approvals, and return the first."""
     async with asyncio.timeout(120):
         while True:
             status, page = await api.call("GET", f"/api/v1/approvals?run={run_id}")

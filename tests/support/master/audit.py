@@ -1,4 +1,4 @@
-"""The audit trail of a master, as tests read it."""
+"""Helpers that read a master's audit log."""
 
 import asyncio
 import json
@@ -11,13 +11,13 @@ from pistage.master.audit.descriptions import action_of
 from pistage.master.web.permissions import Permission
 from tests.support.master.fakes import Api
 
-#: Changes that have no row: they are a master's or an agent's own work, or anybody may send them and nothing is stored.
+#: Changes that are not audited: internal requests of masters and agents, and public requests that store nothing.
 _OF_PARTS = {Permission.AGENT, Permission.PEER}
 _WITHOUT_ROW = {"logout"}  # without a cookie
 
 
 async def rows_of(api: Api, **wanted: object) -> list[dict[str, Any]]:
-    """All wanted rows, the oldest first."""
+    """Return all matching audit entries, oldest first."""
     rows, query = [], {"limit": 500, **wanted}
     while True:
         status, page = await Api.call(api, "GET", f"/api/v1/audit?{urlencode(query)}", headers=_headers_of(api))
@@ -33,7 +33,7 @@ def _headers_of(api: Api) -> dict[str, str]:
 
 
 async def until_refusals(api: Api, count: int, **wanted: object) -> list[dict[str, Any]]:
-    """The wanted rows of refusals, once they count that many."""
+    """Wait until the matching entries record `count` rejections, and return them."""
     async with asyncio.timeout(120):
         while True:
             rows = await rows_of(api, outcome="refused", **wanted)
@@ -47,7 +47,9 @@ def said(row: dict[str, Any], *keys: str) -> tuple[Any, ...]:
 
 
 async def assert_changes_have_rows(api: Api, *, values: Sequence[str]) -> None:
-    """After a walk over all routes: each that changes something has a row, and no row has one of these values."""
+    """Assert, after all routes were called, that each mutating route has an audit entry and no entry contains
+    `values`.
+    """
     rows = await rows_of(api, outcome="done")
     changes = (route for route in declared_routes() if route.is_change and route.permission not in _OF_PARTS)
     missing = {action_of(route.method, route.template) for route in changes} - {row["action"] for row in rows}

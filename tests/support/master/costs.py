@@ -1,4 +1,4 @@
-"""Counts what a master in this process does: statements, SQLite's steps, commits, hand-overs between threads."""
+"""Counts an in-process master's work: SQL statements, SQLite steps, commits and handovers between threads."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from pistage.master.state.step_budget import StepBudget
 
 
 def without_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make the counts of a master that starts after this the same on every machine."""
+    """Disable time-dependent work, so that a master started afterwards has the same counts on every machine."""
     monkeypatch.setattr("pistage.master.state.step_budget.SECONDS_MAX", math.inf)
     for name in ("agents.failure_detector._CHECK_EVERY_S", "group.due_work._CHECK_EVERY_S"):
         monkeypatch.setattr(f"pistage.master.{name}", 3_600.0)
@@ -27,10 +27,10 @@ def without_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @contextmanager
 def costs_of(replica: Replica) -> Iterator[Counter[str]]:
-    """What the block costs.
+    """Count the work done during the block.
 
-    `appends` to the log, `commits` of the state, its `writes` (any statement of its writer) and those of them
-    `off_loop`, `reads`, the `steps` of SQL on the loop, and `hand_overs` from a thread to the loop.
+    The counters are `appends` to the log, `commits` of the state, `writes` (any statement of the state's writer) and
+    those of them `off_loop`, `reads`, SQL `steps` on the loop, and `hand_overs` from a thread to the loop.
     """
     costs: Counter[str] = Counter()
     loop, here, driver = asyncio.get_running_loop(), threading.get_ident(), replica._driver

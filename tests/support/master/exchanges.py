@@ -1,4 +1,4 @@
-"""An API whose every request and answer is held against the OpenAPI document that it gives of itself."""
+"""An API client that validates every request and response against the master's own OpenAPI document."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ FORMATS = FormatChecker(formats=())
 FORMATS.checks("date-time", raises=ValueError)(
     lambda value: not isinstance(value, str) or datetime.fromisoformat(value).tzinfo is not None
 )
-#: Shapes that may have keys of their own.
+#: Schemas that may have additional keys.
 OPEN = {"RunEvent", "Problem"}
 
 
 def closed(schemas: dict[str, Any]) -> dict[str, Any]:
-    """The schemas with no other keys allowed than they name: what is answered must be in the document."""
+    """Return the schemas with additional keys forbidden, so that every response key must be documented."""
 
     def close(value: Any) -> Any:
         if isinstance(value, list):
@@ -42,7 +42,7 @@ def closed(schemas: dict[str, Any]) -> dict[str, Any]:
 
 
 class Exchanges:
-    """The document, and which operations it was held against."""
+    """The OpenAPI document, and the operations that have been validated against it."""
 
     def __init__(self, document: dict[str, Any]) -> None:
         self.document = document
@@ -54,7 +54,7 @@ class Exchanges:
         return Draft202012Validator({**self._components, **json.loads(schema)}, format_checker=FORMATS)
 
     def operation(self, method: str, url: str) -> tuple[str, dict[str, Any]]:
-        """The operation of a request, by the template of its path; one without a placeholder goes first."""
+        """Find a request's operation by its path template, preferring templates without placeholders."""
         path = urlsplit(url).path
         for template in sorted(self.document["paths"], key=lambda template: template.count("{")):
             expression = re.sub(r"\\{\w+\\}", "[^/]+", re.escape(template))
@@ -101,7 +101,7 @@ class Exchanges:
 
 
 class CheckedApi(Api):
-    """As `Api`; what does not go with the document is an AssertionError."""
+    """An `Api` that raises AssertionError for anything that contradicts the OpenAPI document."""
 
     exchanges: Exchanges
 
@@ -111,7 +111,7 @@ class CheckedApi(Api):
             data = await response.read()
             status, media = response.status, response.content_type
         text = data.decode("utf-8", "replace")
-        if status < 400:  # else it may be the request that is wrong
+        if status < 400:  # otherwise the request may be invalid on purpose
             body = json.dumps(given["json"]) if "json" in given else given.get("data")
             self.exchanges.check_request(operation, body, set(parse_qs(urlsplit(path).query)), what)
             self.exchanges.seen.add(what)

@@ -1,4 +1,4 @@
-"""A receiver of notices on this machine, that answers what a test says."""
+"""A fake notification channel: a local HTTP server with scripted responses."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Answer = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 @dataclass(frozen=True, slots=True)
 class Got:
-    """A request as it came."""
+    """A received request."""
 
     headers: dict[str, str]
     body: bytes
@@ -31,7 +31,7 @@ class Got:
 
 @dataclass(slots=True)
 class FakeReceiver:
-    """Answers with `statuses` in turn, then with 204; or as `answer` does."""
+    """A server that responds with `statuses` in turn and then with 204, unless `answer` handles the request."""
 
     url: str = ""
     statuses: list[int] = field(default_factory=list)

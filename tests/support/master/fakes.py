@@ -1,4 +1,4 @@
-"""A master in this process, a plain HTTP client for it, and an agent that does only what a test says."""
+"""The basic helpers of master tests: an in-process master, a plain HTTP client and a scripted fake agent."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ HELLO_YAML = "name: Hello\nimage: busybox\nrun: echo hello\nretry: 0\n"
 
 
 def a_log(data_dir: Path) -> RaftLog:
-    """The log in that directory; of a master that is alone, where there is none."""
+    """Open the Raft log in the directory, creating one for a single master if there is none."""
     path = data_dir / "raft.db"
     if not path.exists():
         identity = Identity(node_id="m1", group_id="g", founders={"m1": "http://m1"})
@@ -33,21 +33,21 @@ def a_log(data_dir: Path) -> RaftLog:
 
 
 def write(store: RaftLog, entries: Sequence[raft.Entry], **changes: Any) -> None:
-    """One durable write with these entries."""
+    """Write these entries in one durable write."""
     last_index = entries[-1].index if entries else store.last_index
     store.write([raft.Persist(seq=1, term=1, last_index=last_index, entries=tuple(entries), **changes)])
 
 
 @asynccontextmanager
 async def a_replica(data_dir: Path, *, entries_kept: int = 10_000) -> AsyncIterator[Replica]:
-    """A group of one that leads."""
+    """Yield a single-member replica once it is the leader."""
     async with Replica(a_log(data_dir), data_dir, entries_kept=entries_kept).running() as replica:
         await replica.until_leading()
         yield replica
 
 
 class Api:
-    """HTTP calls that give status and JSON."""
+    """An HTTP client whose calls return the status and the JSON body."""
 
     def __init__(self, session: aiohttp.ClientSession, url: str) -> None:
         self.session = session
@@ -69,7 +69,7 @@ class Api:
         return dict(run)
 
     async def ended(self, run_id: str) -> dict[str, Any]:
-        """The run, once it is over."""
+        """Wait until the run finishes, and return it."""
         async with asyncio.timeout(60):
             headers = {"Accept": "text/event-stream"}
             async with self.session.get(f"{self.url}/api/v1/runs/{run_id}/events", headers=headers) as events:
@@ -91,7 +91,10 @@ async def a_master(data_dir: Path, *, token: str | None = TOKEN, **settings: Any
 
 
 class FakeAgent:
-    """Speaks the session protocol; every message of the master waits in a queue of its kind."""
+    """A scripted agent that speaks the session protocol.
+
+    The master's messages are queued until the test asks for their type.
+    """
 
     def __init__(self, socket: aiohttp.ClientWebSocketResponse, agent_id: str) -> None:
         self.socket = socket
@@ -103,7 +106,7 @@ class FakeAgent:
         await self.socket.send_bytes(wire.pack_message(message))
 
     async def receive(self, kind: type[Any]) -> Any:
-        """The next message of this kind; others before it are kept for later."""
+        """Return the next message of this type, saving earlier messages of other types."""
         for kept in self._kept:
             if isinstance(kept, kind):
                 self._kept.remove(kept)

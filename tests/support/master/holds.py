@@ -1,4 +1,4 @@
-"""Runs whose step a fake agent holds."""
+"""Helpers for runs whose step a fake agent pauses for debugging."""
 
 from typing import Any
 
@@ -29,7 +29,7 @@ async def a_held_run(api: Api, agent: FakeAgent, text: str = HELLO_YAML) -> wire
 
 
 async def mark_debugged(api: Api, agent: FakeAgent, assign: wire.Assign) -> None:
-    """As if ada had asked for a shell in an attempt that runs."""
+    """Mark a running attempt as if the user `ada` had opened a shell in it."""
     where = {"run_id": assign.run_id, "task": assign.task.name, "attempt_id": assign.attempt_id, "step": "1"}
     await propose(api, MarkDebugged(**where, owner="ada", agent_id=agent.id))
 

@@ -1,4 +1,4 @@
-"""Agents that join by an invitation, and then speak with a secret of their own."""
+"""Helpers for agents that join with a join token and then authenticate with their own secret."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ INVITATIONS = "/api/v1/agents/invitations"
 
 
 async def a_line(api: Api, **grant: Any) -> dict[str, Any]:
-    """A new invitation."""
+    """Create a join token."""
     status, made = await api.call("POST", INVITATIONS, json=grant)
     assert status == 201, made
     return dict(made)
 
 
 async def join(api: Api, made: Mapping[str, Any], agent_id: str, secret: str = "") -> int:
-    """The status with which an agent is let in. Its secret is its id, unless said otherwise."""
+    """Join as an agent and return the HTTP status. The agent's secret defaults to its id."""
     body = {"invitation": parse_join_token(made["line"]).secret, "agent_id": agent_id}
     return (await api.call("POST", JOIN_PATH, json=body | {"digest": digest_of(secret or agent_id)}))[0]
 
 
 @asynccontextmanager
 async def shown(api: Api, secret: str) -> AsyncIterator[Api]:
-    """The same master, for whoever has this secret."""
+    """Yield a client for the same master that authenticates with `secret`."""
     async with aiohttp.ClientSession(headers={"Authorization": f"Bearer {secret}"}) as session:
         yield Api(session, api.url)
 
@@ -41,7 +41,7 @@ async def shown(api: Api, secret: str) -> AsyncIterator[Api]:
 async def connected(
     own: Api, agent_id: str, name: str = "fake", *, held: tuple[wire.HeldAttempt, ...] = (), **about: Any
 ) -> AsyncIterator[tuple[FakeAgent, Any]]:
-    """An agent that says so of itself, and the first answer of the master."""
+    """Connect an agent with this metadata, and yield it with the master's first response."""
     async with own.session.ws_connect(own.url + "/agent/v1/session") as socket:
         agent = FakeAgent(socket, agent_id)
         info = replace(an_info(agent_id, features=tuple(Feature), **about), name=name)

@@ -1,4 +1,4 @@
-"""Users of an in-process master who have a password or an invitation."""
+"""Creates users with a password or an invitation link on an in-process master."""
 
 import secrets
 from functools import cache
@@ -14,14 +14,14 @@ _hash_of = cache(hash_of)
 
 
 async def a_person(api: Api, name: str, **rights: Any) -> UserApi:
-    """As `a_user`, with `PASSWORD`."""
+    """Create a user like `a_user`, with the password `PASSWORD`."""
     user = await a_user(api, name, **rights)
     await propose(api, c.SetPassword(user=name, password=_hash_of(PASSWORD)))
     return user
 
 
 async def an_invitation(api: Api, name: str) -> str:
-    """The code of a new invitation for a user."""
+    """Create an invitation link for a user, and return its code."""
     code = secrets.token_urlsafe(32)
     await propose(api, c.MakeLoginLink(digest=api.master.context.logins.digest_of(code), owner=name, age_ms=DAY_MS))
     return code

@@ -1,4 +1,4 @@
-"""Users of an in-process master, made by commands."""
+"""Creates users on an in-process master by proposing Raft commands."""
 
 import secrets
 from typing import Any
@@ -14,7 +14,10 @@ DAY_MS = 86_400_000
 
 
 class UserApi(Api):
-    """Calls with a user's token. It borrows the session of another `Api`: give `headers` to requests of your own."""
+    """A client with a user's token.
+
+    It shares another `Api`'s session, so pass `headers` to requests that you make directly.
+    """
 
     def __init__(self, api: Api, token_id: str, token: str) -> None:
         super().__init__(api.session, api.url)
@@ -25,7 +28,7 @@ class UserApi(Api):
         return await super().call(method, path, **given | {"headers": self.headers | given.get("headers", {})})
 
     def get(self, path: str, **headers: str) -> Any:
-        """A request whose answer is read bit by bit."""
+        """Send a GET request whose response is streamed."""
         return self.session.get(self.url + path, headers=self.headers | headers, timeout=aiohttp.ClientTimeout())
 
 
@@ -40,7 +43,7 @@ async def a_project(api: Api, name: str, *, is_public: bool = False, is_strict: 
 async def a_user(
     api: Api, name: str, *, is_operator: bool = False, kind: UserKind = UserKind.LOCAL, **roles: str
 ) -> UserApi:
-    """A new user with a role for each project that is named, and a token that narrows nothing."""
+    """Create a user with a role in each named project, and an unrestricted token."""
     await propose(api, c.AddUser(name=name, user_kind=kind, is_operator=is_operator, owner="cluster"))
     for project, role in roles.items():
         await propose(api, c.PutMember(project=project, user=name, role=Role(role), owner="cluster"))
@@ -65,7 +68,7 @@ async def a_token(
 
 
 async def a_cookie(api: Api, owner: str) -> dict[str, str]:
-    """The headers of a browser that is logged in, on a page of the master."""
+    """Return the headers of a logged-in browser on one of the master's pages."""
     logins, secret = api.master.context.logins, secrets.token_urlsafe(32)
     await propose(api, c.LogIn(digest=logins.digest_of(secret), owner=owner, idle_ms=DAY_MS, age_ms=DAY_MS))
     return {"Authorization": "", "Cookie": f"{logins.cookie}={secret}", "Origin": api.url}

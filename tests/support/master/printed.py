@@ -1,4 +1,4 @@
-"""Random output that a fake agent prints, and the expected result of each way of reading it, by a full scan."""
+"""Random log output from a fake agent, and a full-scan reference for the result of each kind of log query."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Wanted = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """A frame as it was printed, or a gap of `missing` bytes."""
+    """A printed frame, or a gap of `missing` bytes."""
 
     number: int
     task: str
@@ -44,13 +44,13 @@ class Frame:
 
 @dataclass(frozen=True, slots=True)
 class ExpectedLine:
-    """A line, or with `frame.reason` a gap. `count` newlines came before it ended, or broke off (`is_open`)."""
+    """A line, or a gap if `frame.reason` is set. `count` newlines preceded its end, or its cutoff if `is_open`."""
 
     count: int
     frame: Frame
     data: bytes = b""
     is_open: bool = False
-    is_at_end: bool = False  # what has not ended yet
+    is_at_end: bool = False  # the unfinished last line
 
     @property
     def is_gap(self) -> bool:
@@ -64,7 +64,7 @@ def some_frames(
     pieces: Sequence[bytes] | None = None,
     reasons: Sequence[str] = ("limit", "lost"),
 ) -> list[Frame]:
-    """Frames of several streams, lines cut anywhere, clocks that differ, and gaps."""
+    """Generate frames of several streams, with lines split anywhere, skewed clocks and gaps."""
     known = [(task, step, stream) for task in TASKS for step in ("1", "2") for stream in (1, 2)]
     keys = chance.sample(known, chance.randint(1, 5))
     ends = dict.fromkeys(keys, 0)
@@ -75,7 +75,7 @@ def some_frames(
         key = chance.choice(keys)
         at = BEGIN + number * 100 + skew[key] + chance.randint(-50, 50)
         if chance.random() < 0.06:
-            # The second of two that say the same of the same place is taken for a repeat.
+            # A second identical gap at the same position would be treated as a duplicate.
             reason = chance.choice([*reasons] if key in engine_gaps else [*reasons, "engine"])
             engine_gaps.add(key)
             missing = 0 if reason == "engine" else chance.randint(1, 5000)
@@ -149,7 +149,7 @@ async def a_printed_run(api: Api, agent: FakeAgent, frames: Sequence[Frame]) -> 
     return Run(run["id"], frames, assigns)
 
 
-# --- what it must be --------------------------------------------------------------------------------------------------
+# --- expected results ------------------------------------------------------------------------------------------------
 
 
 def is_selected(frame: Frame, wanted: Wanted) -> bool:
@@ -165,7 +165,7 @@ def is_in_time(frame: Frame, wanted: Wanted) -> bool:
 
 
 def pieces(frames: Sequence[Frame], wanted: Wanted) -> list[Frame]:
-    """The expected pieces and gaps."""
+    """Return the expected chunks and gaps."""
     found = [frame for frame in frames if is_selected(frame, wanted) and is_in_time(frame, wanted)]
     offset = int(wanted.get("offset", 0))
     found = [frame for frame in found if frame.number >= offset] if offset >= 0 else found[offset:]
@@ -186,7 +186,7 @@ def by_time(frames: Sequence[Frame]) -> list[Frame]:
 
 
 def raw(frames: Sequence[Frame], wanted: Wanted) -> bytes:
-    """The expected bytes, counted by bytes or by lines."""
+    """Return the expected raw bytes, with offsets in bytes or lines."""
     selected = [frame for frame in frames if is_selected(frame, wanted)]
     timed = b"".join(frame.data for frame in selected if is_in_time(frame, wanted))
     offset = int(wanted.get("offset", 0))
@@ -197,7 +197,7 @@ def raw(frames: Sequence[Frame], wanted: Wanted) -> bytes:
         return timed[start : ends[stop] if stop < len(ends) else len(timed)]
     if offset < 0:
         return timed[offset:][: _limit(wanted)]
-    # What is before byte N is counted whenever it was printed.
+    # A byte offset counts all earlier bytes, regardless of the time filter.
     place, rest = 0, b""
     for frame in selected:
         fresh = frame.data[max(0, offset - place) :]
@@ -207,7 +207,7 @@ def raw(frames: Sequence[Frame], wanted: Wanted) -> bytes:
 
 
 def lines(run: Run, wanted: Wanted, *, has_line: Callable[[bytes], bool] | None = None) -> list[ExpectedLine]:
-    """The expected lines and gaps."""
+    """Return the expected lines and gaps."""
     told = _all_lines(run, wanted)
     offset = int(wanted.get("offset", 0))
     shown = [one for one in told if is_in_time(one.frame, wanted)]
@@ -259,7 +259,7 @@ def _all_lines(run: Run, wanted: Wanted) -> list[ExpectedLine]:
 
 
 def text(told: Sequence[ExpectedLine], stamp: Callable[[int], str]) -> str:
-    """Lines and gaps as text for people, with their times."""
+    """Format lines and gaps as plain text with timestamps."""
     shown = []
     for one in told:
         body = sentence(one.frame) if one.is_gap else PlainBytes().feed(one.data, is_last=True).removesuffix("\n")
@@ -279,5 +279,5 @@ def sentence(gap: Frame) -> str:
 
 
 def bytes_of(piece: dict[str, Any]) -> bytes:
-    """The bytes of a piece in JSON."""
+    """Decode the bytes of a JSON chunk."""
     return base64.b64decode(piece["data"]) if "data" in piece else piece["text"].encode()

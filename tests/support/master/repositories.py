@@ -1,4 +1,4 @@
-"""Repositories of an in-process master and runs of their commits, made by commands."""
+"""Creates repositories and commit runs on an in-process master by proposing Raft commands."""
 
 from contextlib import suppress
 from dataclasses import replace
@@ -17,7 +17,7 @@ from tests.support.master.fakes import Api
 from tests.support.master.people import propose
 
 NAME = "shop/prices"
-#: Nothing can listen there.
+#: A URL at which no server can listen.
 NOWHERE = "http://127.0.0.1:0/shop/prices.git"
 
 
@@ -36,12 +36,12 @@ def a_pull_request(
 async def a_repository(
     api: Api, name: str = NAME, *, project: str = "default", url: str = NOWHERE, **given: Any
 ) -> str:
-    """Add a repository that has no heads yet, and return its id."""
+    """Add a repository without refs, and return its id."""
     settings = Repository(url=url, **given)
     put = c.PutRepository(id=wire.new_id(), project=project, owner="cluster", name=name, repository=settings)
     made = await api.master.context.replica.propose(put)
     begin = c.BeginHeads(repository_id=made.value["id"], fence=made.index, default_branch="main", heads=())
-    with suppress(PistageError):  # the leader's own first look may have been quicker
+    with suppress(PistageError):  # the leader's own first poll may have been faster
         await propose(api, begin)
     return str(made.value["id"])
 
@@ -49,9 +49,10 @@ async def a_repository(
 async def a_run_of(
     api: Api, git: GitFacts, text: str, *, project: str = "default", is_file: bool = False, uses: tuple[str, ...] = ()
 ) -> str:
-    """Move a head as the leader does, with a run of this definition, and return the id of that.
+    """Move a ref as the leader does, start a run of this pipeline and return the run's id.
 
-    If it `is_file`, it is planned as a file of the commit: its tasks have checkouts. It `uses` registered actions.
+    With `is_file`, the pipeline is planned as a file of the commit, so its tasks have checkouts. `uses` names the
+    registered actions that it calls.
     """
     commit = Commit(git=git, files={git.file: text.encode()}) if is_file else None
     planner = api.master.context.planner

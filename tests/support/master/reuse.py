@@ -1,4 +1,6 @@
-"""A real agent beside a master of this process, and runs that tell which of their tasks were reused."""
+"""Helpers for task reuse tests: a real agent with an in-process master, and finished runs that report their reused
+tasks.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -37,7 +39,7 @@ class Ended:
         return sorted(name for name, task in self.tasks.items() if task["reuse"] and task["reuse"]["is_hit"])
 
     def miss(self, task: str = "main") -> str:
-        """Why the task was not reused."""
+        """Assert that the task was not reused, and return the reason."""
         reuse = self.tasks[task]["reuse"]
         assert not reuse["is_hit"], self.tasks[task]["reason"]
         return str(reuse["reason"])
@@ -72,14 +74,14 @@ async def put(api: Api, path: str, **body: object) -> None:
 
 
 async def results(api: Api) -> list[tuple[str, str | None]]:
-    """Task and ref of each result."""
+    """Return the task and ref of each stored result."""
     _, page = await api.call("GET", "/api/v1/caches")
     return [(one["key"], one["ref"]) for one in page["items"] if one["is_result"]]
 
 
 @asynccontextmanager
 async def a_real_agent(urls: Sequence[str], directory: Path, **settings: object) -> AsyncIterator[AgentService]:
-    """On the runtime `host` by default."""
+    """Start a real in-process agent, by default with the `host` runtime."""
     usual = {"runtime": "host", "allow_host_runtime": True, "ignore_images": "runtime" not in settings, "slots": 4}
     config = AgentConfig.model_validate({"data_dir": directory / "agent", "masters": urls} | usual | settings)
     agent = AgentService(config, token=TOKEN)
@@ -100,7 +102,7 @@ async def a_cluster(directory: Path) -> AsyncIterator[Api]:
 
 @dataclass
 class Site:
-    """A watched repository whose runs really run."""
+    """A watched repository whose runs execute on a real agent."""
 
     watched: Watched
 
@@ -109,13 +111,13 @@ class Site:
         return await self.look()
 
     async def look(self) -> Ended:
-        """The one run that has come of the last change."""
+        """Poll, and return the single run that the last change started, once it finishes."""
         assert len([plan for plan in await self.watched.look() if plan.git]) == 1
         ((run_id,),) = await self.watched.rows("SELECT id FROM run ORDER BY rowid DESC LIMIT 1")
         return Ended(self.watched.api, await self.watched.api.ended(run_id))
 
     async def push_from_fork(self, number: int, files: Mapping[str, str | None] | None = None) -> Ended:
-        """A pull request on top of `main`, which is approved."""
+        """Open a fork's pull request on top of `main`, and approve its run."""
         tree, api = self.watched.tree, self.watched.api
         tree.git("switch", "--detach", "main")
         tree.git("update-ref", f"refs/pull/{number}/head", commit := tree.commit(files))
@@ -134,7 +136,7 @@ async def approve(api: Api, run_id: str) -> None:
 
 
 def forge_of(watched: Watched) -> Any:
-    """In place of `Remotes.load_forge`: the fake forge has no credentials."""
+    """Return a replacement for `Remotes.load_forge`, because the fake provider has no credentials."""
 
     async def load(project: str, name: str) -> Any:
         return SimpleNamespace(settings=Forge(kind=ForgeKind.GITEA, url=watched.server.url))

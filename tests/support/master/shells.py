@@ -1,4 +1,4 @@
-"""A step that runs on a real agent, for shells beside it."""
+"""A step running on a real agent, for debug shell tests."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -17,7 +17,7 @@ WAITS = "name: Waits\nrun: sleep 1000\nretry: 0\n"
 async def at_work(
     api: Api, directory: Path, *masters: str, text: str = WAITS, **more: object
 ) -> AsyncIterator[tuple[str, AgentService]]:
-    """A run whose step runs on an agent of its own."""
+    """Start a run whose step is running on its own agent."""
     settings = {"runtime": "host", "allow_host_runtime": True, "ignore_images": True, "data_dir": directory / "agent"}
     agent = AgentService(AgentConfig.model_validate(settings | {"masters": masters or (api.url,)} | more), token=TOKEN)
     async with running(agent.run()), Client([api.url], TOKEN) as client:

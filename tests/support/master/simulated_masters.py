@@ -1,7 +1,7 @@
-"""Three masters that lead in turn, in simulated time, to test the services of a leader without Raft.
+"""Three masters that take turns leading in simulated time, for testing leader services without Raft.
 
-They share one log and one state. Leaders fail while their proposals are under way: these are lost, or committed without
-an answer.
+They share one log and one state. Leaders fail with proposals in flight, which are then lost or committed without a
+response.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from tests.support.scheduler_simulator.loop import SimLoop
 
 
 class Loop(SimLoop):
-    """There are no threads: work for an executor runs at once."""
+    """A simulated event loop without threads: executor work runs immediately."""
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
         done = self.create_future()
@@ -38,14 +38,14 @@ class Service(Protocol):
 
 @dataclass(slots=True)
 class Proposal:
-    """A command on its way into the log; `answer` gets its outcome."""
+    """A pending command. `answer` receives its outcome."""
 
     command: c.Command
     answer: asyncio.Future[Outcome]
 
 
 class Master:
-    """Takes the place of a replica for a real service."""
+    """A fake replica that hosts a real leader service."""
 
     service: Service
 
@@ -84,7 +84,7 @@ class Master:
     single = snapshot
 
     def timed(self, command: c.Command) -> c.Command:
-        """The command with the time of the log."""
+        """Return the command with the log's timestamp."""
         return replace(command, at=self.now_ms())
 
     async def propose(self, command: c.Command) -> Outcome:
@@ -101,9 +101,12 @@ class Master:
 
 
 class Group:
-    """The group. `kind` makes its masters. The first leader comes with `elect`; with `is_deadly` leaders fail."""
+    """The simulated cluster.
 
-    #: How long leaders last, and how long there is none, in seconds, before a random cut.
+    `kind` creates its masters, `elect` chooses the first leader, and `is_deadly` makes leaders fail.
+    """
+
+    #: Durations of leadership and of leaderless periods, in seconds, before they are randomly shortened.
     lives_s: Sequence[float] = (3.0, 60.0, 1800.0)
     pauses_s: Sequence[float] = (0.5, 3.0, 100.0, 1000.0)
     #: The share of proposals during which the leader fails.
@@ -158,7 +161,7 @@ class Group:
             self.loop.call_later(life_s, self.kill, self.leader)
 
     def kill(self, master: Master) -> None:
-        """Make the leader fail. Its proposals are lost, or committed without an answer."""
+        """Make the leader fail. Its proposals are lost, or committed without a response."""
         if self.leader is not master or master.task is None or not self.is_deadly:
             return
         master.task.cancel()

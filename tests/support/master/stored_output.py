@@ -1,4 +1,4 @@
-"""Reads what an output store has written to its files."""
+"""Reads the files that a master's log store has written."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -13,17 +13,17 @@ from pistage.master.logs.writer import OutputLimits
 
 
 def records_in(store: OutputStore, run_id: str, start: int, count: int) -> list[FrameRecord]:
-    """Up to `count` records from number `start` on; none at the end."""
+    """Return up to `count` index records starting at number `start`."""
     return run_index.read_records(store.directory / run_id / "index", start, count)
 
 
 def blocks_in(store: OutputStore, run_id: str) -> list[IndexBlock]:
-    """The blocks in the run's file of blocks."""
+    """Return the run's index blocks."""
     return index_blocks.read(store.directory / run_id / "blocks")
 
 
 def bytes_in(store: OutputStore, run_id: str, key: StreamKey, place: int, length: int) -> bytes:
-    """Bytes of a stream from the stored byte `place` on; fewer than `length` at its end."""
+    """Return up to `length` bytes of a stream, starting at the stored byte `place`."""
     return run_index.read_bytes(store.directory / run_id, key, place, length)
 
 

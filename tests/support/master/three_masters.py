@@ -1,4 +1,4 @@
-"""A group of three whole masters in this process."""
+"""A cluster of three complete masters in this process."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -48,7 +48,7 @@ class Masters:
         await self._ended[url].wait()
 
     async def leader(self, *, other_than: str = "") -> Api:
-        """The leader, once all running masters agree on it."""
+        """Wait until all running masters agree on a leader, and return its client."""
         async with asyncio.timeout(60):
             while True:
                 told = [await self._leader_known_at(url) for url in self.up]

@@ -1,4 +1,4 @@
-"""Waits for what a master makes of its agents."""
+"""Reads and waits for the agent states that a master reports."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ async def states(api: Api) -> list[str]:
 
 
 async def until_lost(api: Api, count: int) -> float:
-    """Wait until `count` agents are lost; returns after how many seconds."""
+    """Wait until `count` agents are lost, and return the elapsed seconds."""
     began = asyncio.get_running_loop().time()
     async with asyncio.timeout(60):
         while (await states(api)).count("lost") < count:  # noqa: ASYNC110 - the API has no event of it

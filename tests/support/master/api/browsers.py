@@ -13,8 +13,8 @@ SESSION = "/api/v1/session"
 
 @asynccontextmanager
 async def a_browser(url: str, *, address: str = "127.0.0.1") -> AsyncIterator[Api]:
-    """Keeps cookies, and says of each request that a page at `url` sends it. `address` is its own, on loopback."""
-    jar = aiohttp.CookieJar(unsafe=True)  # which also means: of addresses
+    """Yield a client that stores cookies and sends `url` as its Origin. `address` is its loopback source address."""
+    jar = aiohttp.CookieJar(unsafe=True)  # accept cookies from IP addresses
     connector = aiohttp.TCPConnector(local_addr=(address, 0))
     async with aiohttp.ClientSession(connector=connector, cookie_jar=jar, headers={"Origin": url}) as session:
         yield Api(session, url)

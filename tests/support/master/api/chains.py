@@ -1,4 +1,4 @@
-"""Runs whose tasks a fake agent works off one by one."""
+"""A pipeline of sequential tasks, which a fake agent executes one by one."""
 
 from typing import Any
 
@@ -17,7 +17,7 @@ uses:
 
 
 async def work(agent: FakeAgent, data: bytes, *, exit_code: int = 0) -> wire.Assign:
-    """Do the next task: print, and end."""
+    """Execute the next task: print `data` and finish."""
     assign: wire.Assign = await agent.receive(wire.Assign)
     await agent.accept(assign)
     await agent.print(assign, data)
@@ -26,7 +26,7 @@ async def work(agent: FakeAgent, data: bytes, *, exit_code: int = 0) -> wire.Ass
 
 
 async def failed_chain(api: Api, agent: FakeAgent) -> dict[str, Any]:
-    """A run whose second task failed."""
+    """Return a run whose second task has failed."""
     run = await api.submit(CHAIN)
     await work(agent, b"fetched\n")
     await work(agent, b"broken\n", exit_code=1)

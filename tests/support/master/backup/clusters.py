@@ -1,4 +1,4 @@
-"""A master in this process with output and artifacts, its backups, and directories that are restored from them."""
+"""Helpers for backup tests: an in-process master with logs and artifacts, its backups and restored data directories."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def context_of(api: Api) -> ApiContext:
 
 
 async def a_build(api: Api, word: str, *, is_sealed: bool = False, definition: str = HELLO_YAML) -> str:
-    """A run that has ended, printed `printed(word)`, and left the artifact `out` with that in the file `made`."""
+    """Complete a run that prints `printed(word)` and stores the same bytes as the file `made` of the artifact `out`."""
     data = printed(word)
     bundle, root = await store_bundle(api, {"made": data}, block_bytes=len(data) // 2 + 1)
     async with an_agent(api) as (agent, _):
@@ -50,7 +50,7 @@ def printed(word: str) -> bytes:
 
 
 async def read(api: Api, run_id: str) -> tuple[bytes, bytes]:
-    """The output of such a run, and the file of its artifact."""
+    """Return the log and the artifact file of a run from `a_build`."""
     found = []
     for path in ("logs?download=1", "artifacts/main/out/made"):
         async with api.session.get(f"{api.url}/api/v1/runs/{run_id}/{path}") as answer:
@@ -84,7 +84,7 @@ def an_archive(directory: Path) -> str:
 
 
 async def until_archived(api: Api, run_id: str) -> None:
-    """Copy all artifacts, and the sealed output of this run."""
+    """Archive all artifacts and this run's compacted logs."""
     await context_of(api).files.archiver.store_new()
     with closing(open_read_only(context_of(api).replica.reader.path)) as db:
         await archive_until(
@@ -93,7 +93,7 @@ async def until_archived(api: Api, run_id: str) -> None:
 
 
 async def archive_until(api: Api, claim: Callable[[], bool]) -> None:
-    """Have the archiver act again and again, until the claim holds."""
+    """Wake the archiver repeatedly until `claim` is true."""
 
     def holds() -> bool:
         context_of(api).archiver.wake()

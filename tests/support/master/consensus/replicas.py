@@ -1,4 +1,4 @@
-"""Replicas in this process, joined by links that a test can cut."""
+"""In-process Raft replicas, connected by links that a test can cut."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -18,7 +18,7 @@ NAMES = ("m1", "m2", "m3")
 
 
 class Links:
-    """Carries messages between the replicas, but for those that are cut off."""
+    """Delivers messages between the replicas that are not cut off."""
 
     def __init__(self) -> None:
         self.replicas: dict[str, Replica] = {}
@@ -49,7 +49,7 @@ class _Carrier:
 
 
 class Group:
-    """Starts and stops its members one by one."""
+    """A Raft group whose members can be started and stopped individually."""
 
     def __init__(self, directory: Path, entries_kept: int) -> None:
         self.links = Links()
@@ -96,7 +96,7 @@ class Group:
                 await asyncio.sleep(0.01)
 
     async def propose(self, command: c.Command) -> None:
-        """To whoever leads: on a slow machine that can change between two proposals."""
+        """Propose a command to the current leader, which can change between proposals on a slow machine."""
         while True:
             leader = await self.leader()
             try:
@@ -107,7 +107,7 @@ class Group:
                     raise
 
     async def settle(self) -> None:
-        """Until all are where the leader is, with the same digest."""
+        """Wait until all replicas reach the leader's index, and assert that their digests match."""
         leader = await self.leader()
         await eventually(lambda: all(one.applied_index == leader.applied_index for one in self.replicas))
         assert len({one.digest for one in self.replicas}) == 1

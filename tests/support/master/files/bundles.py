@@ -1,4 +1,4 @@
-"""Bundles of a few files, stored by the routes of agents."""
+"""Builds small file bundles and stores them through the agent routes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.master.fakes import Api, an_agent
 
 
 def entries_of(files: Mapping[str, bytes | str | None]) -> list[BundleEntry]:
-    """Entries: bytes are the content of a file, a text is where a link leads, None makes a directory."""
+    """Build bundle entries: bytes become a file, a string a symlink to that target, and None a directory."""
     made = []
     for path, what in files.items():
         match what:
@@ -41,7 +41,7 @@ async def put(api: Api, data: bytes) -> None:
 async def store_bundle(
     api: Api, files: Mapping[str, bytes | str | None], block_bytes: int = BLOCK_BYTES_MAX
 ) -> tuple[str, BundleRoot]:
-    """Store the files; returns the name of their bundle, and its root."""
+    """Store the files, and return the name and root of their bundle."""
     contents, entries = list(contents_of(files, block_bytes)), list(pack_entries(entries_of(files)))
     root = BundleRoot(
         contents=tuple(map(block_of, contents)),
@@ -59,7 +59,7 @@ async def a_run_with(
     artifacts: Mapping[str, tuple[str, BundleRoot]],
     caches: Mapping[str, tuple[str, BundleRoot]] | None = None,
 ) -> str:
-    """A run that has ended and left these bundles, by name."""
+    """Complete a run that stores these bundles as artifacts, by name."""
     async with an_agent(api) as (agent, _):
         run = await api.submit()
         assign = await agent.receive(wire.Assign)

@@ -1,4 +1,4 @@
-"""An agent that restores and stores a cache."""
+"""Restores and stores a cache as a fake agent."""
 
 from pistage import wire
 from pistage.core import commands as c
@@ -7,7 +7,7 @@ from tests.support.master.fakes import Api, FakeAgent
 
 
 async def swap_cache(api: Api, agent: FakeAgent, name: str, names: dict[str, str]) -> str | None:
-    """Do the next task, which stores a cache of this name; returns the name of the one that it began with."""
+    """Execute the next task, storing a cache called `name`. Return the name of the cache that it restored."""
     assign = await agent.receive(wire.Assign)
     await agent.accept(assign)
     about = {"attempt_id": assign.attempt_id, "fence": assign.fence}

@@ -1,4 +1,4 @@
-"""A group of masters in this process, as far as blocks are concerned: real files, and a network that can fail."""
+"""The block stores of an in-process cluster, with real files and a network that can fail."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from pistage.wire.bundles import FileBlock, block_of
 
 @dataclass
 class Member:
-    """What a store knows of its group."""
+    """A block store's view of its cluster."""
 
     node_id: str
     membership: raft.Membership
 
 
 class Network:
-    """Carries the requests of stores to each other, but for masters that are `away`. Some may be `damaging`."""
+    """Delivers requests between stores, except for masters that are `away`. Masters in `damaging` corrupt data."""
 
     def __init__(self) -> None:
         self.stores: dict[str, BlockStore] = {}
@@ -48,7 +48,7 @@ class Network:
 
 
 class StoreGroup:
-    """Masters named m1, m2, …"""
+    """The block stores of the masters m1, m2, …"""
 
     def __init__(self, directory: Path, count: int) -> None:
         self.directory, self.network = directory, Network()

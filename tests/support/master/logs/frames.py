@@ -1,4 +1,4 @@
-"""Output that is sent to a master in frames, and read back from it."""
+"""Sends log frames to a master and reads the logs back."""
 
 import json
 from collections.abc import AsyncIterator

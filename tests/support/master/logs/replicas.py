@@ -1,4 +1,4 @@
-"""Masters that replicate output, and an agent that sends it; the test elects and cuts them off."""
+"""Masters that replicate logs, and an agent that sends them. The test controls elections and partitions."""
 
 import asyncio
 import random
@@ -38,7 +38,7 @@ SHORT_WAITS = ReplicationTiming(
 
 
 class OutputMaster:
-    """The part of a master that replicates output; it is also its own view of the group, and its transport."""
+    """The log replication of one master, which also acts as its cluster view and transport."""
 
     def __init__(self, group: "Group", node_id: str, directory: Path, replicas: int, timing: ReplicationTiming) -> None:
         self.group, self.node_id = group, node_id
@@ -78,7 +78,7 @@ class Group:
 
     def __init__(self, directory: Path, names: tuple[str, ...], replicas: int, timing: ReplicationTiming) -> None:
         self.directory, self.names, self.replicas, self.timing = directory, names, replicas, timing
-        self.dropped: set[str] = set()  # runs whose output is dropped, by the state
+        self.dropped: set[str] = set()  # runs whose logs the state marks as deleted
         self.up: dict[str, OutputMaster] = {}
         self.away: set[str] = set()
         self.cut: set[frozenset[str]] = set()
@@ -122,7 +122,7 @@ class Group:
             await self.stop(name)
 
     async def until_alike(self, run_id: str = RUN) -> bytes:
-        """Wait until all running masters have the same index and bytes; returns the stream."""
+        """Wait until all running masters have the same index and bytes, and return the stream."""
         async with asyncio.timeout(60):
             while True:
                 indexes = {
@@ -175,12 +175,12 @@ def a_gap(offset: int, length: int) -> wire.OutputGap:
 
 
 async def put_once(leader: OutputMaster, data: bytes, offset: int = 0, run_id: str = RUN) -> int:
-    """Send a frame; returns the acknowledged length."""
+    """Send a frame and return the acknowledged length."""
     return (await (await leader.replication.append(run_id, a_frame(data, offset)))).length
 
 
 async def put(leader: OutputMaster, data: bytes, offset: int = 0, run_id: str = RUN) -> int:
-    """The same, again and again until it is acknowledged, as agents do it: masters of a busy machine may take long."""
+    """Send a frame until it is acknowledged, as agents do. Masters on a busy machine may be slow."""
     async with asyncio.timeout(120):
         while True:
             try:
@@ -201,7 +201,7 @@ class OutputAgent:
         self.acked = 0
 
     async def print(self, chance: random.Random) -> None:
-        """Send some frames without waiting for each. After a refusal, ask for the length first next time."""
+        """Send some frames without waiting for each. After a rejection, query the stored length first next time."""
         if self.leader.node_id not in self.group.up or self.group.up[self.leader.node_id] is not self.leader:
             return
         try:

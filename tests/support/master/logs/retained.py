@@ -1,4 +1,4 @@
-"""Ended runs with output, and the rules that say how long they are kept."""
+"""Helpers for retention tests: finished runs with logs, and retention rules."""
 
 from pathlib import Path
 from typing import Any
@@ -8,7 +8,7 @@ from tests.support.master.fakes import Api, FakeAgent
 
 
 async def a_run(api: Api, agent: FakeAgent, data: bytes = b"hello\n", text: str | None = None) -> dict[str, Any]:
-    """A run that has printed `data` and ended."""
+    """Complete a run that prints `data`."""
     run = await (api.submit() if text is None else api.submit(text))
     await work(agent, data)
     return await api.ended(run["id"])

@@ -1,4 +1,4 @@
-"""Printed runs and random selections of their output."""
+"""Runs with log output, and random queries over it."""
 
 import random
 from collections.abc import AsyncIterator, Sequence

@@ -1,4 +1,4 @@
-"""An agent that asks for the secrets of an attempt."""
+"""Requests an attempt's secrets as an agent does."""
 
 from typing import Any
 
@@ -17,7 +17,7 @@ FEATURES = {"features": tuple(Feature), "labels": {"zone": "prod"}}
 
 
 async def asked(api: Api, assign: wire.Assign, **other: Any) -> dict[str, str] | str:
-    """The secrets of an attempt, or the code of the refusal."""
+    """Return the secrets of an attempt, or the error code of the rejection."""
     given = {"attempt_id": assign.attempt_id, "fence": assign.fence, "incarnation": "i1"} | other
     async with api.session.post(api.url + SECRETS_PATH, data=pack_fields(SecretsRequest(**given))) as answer:
         if answer.status != 200:

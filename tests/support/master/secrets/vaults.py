@@ -1,6 +1,6 @@
-"""Two Vaults for one set of tests: the program itself, where it is installed, and a stand-in that answers as it does.
+"""Two Vault servers for the same tests: the real program, if it is installed, and a fake with the same responses.
 
-Both have the engines `team` and `group/kv` of the kind KV, version 2, and `old` of version 1.
+Both have the KV version 2 engines `team` and `group/kv`, and the version 1 engine `old`.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ ENGINES = {"team/": "2", "group/kv/": "2", "old/": "1"}
 
 
 def engine_of(place: str) -> str:
-    """The engine of a place such as `team/app`, with a `/` at its end; "" if there is none."""
+    """Return the engine of a path such as `team/app`, with a trailing slash, or "" if there is none."""
     return next((engine for engine in ENGINES if place.startswith(engine)), "")
 
 
 def path_of(place: str, kind: str = "data") -> str:
-    """Where the API has a secret; `kind` tells its values from other things of it."""
+    """Return the API path of a secret. `kind` selects its data or another endpoint."""
     engine = engine_of(place)
     return f"{engine}{kind}/{place.removeprefix(engine)}" if ENGINES[engine] == "2" else place
 
 
 class AnyVault(ABC):
-    """What tests do to a Vault. `url` and `authority`, a file, are for who reads it."""
+    """The Vault operations that tests use. Clients connect with `url` and the CA file `authority`."""
 
     url: str
     authority: Path
@@ -52,35 +52,38 @@ class AnyVault(ABC):
 
     @abstractmethod
     def delete(self, place: str) -> None:
-        """Delete the newest version, which may come back."""
+        """Soft-delete the newest version."""
 
     @abstractmethod
     def destroy(self, place: str) -> None:
-        """Remove the first version for good."""
+        """Permanently destroy the first version."""
 
     @abstractmethod
     def token(self, *places: str, period_s: int = 0) -> str:
-        """A new token that may read these places alone; with a period, it ends unless it is renewed within each."""
+        """Create a token that may read only these paths.
+
+        With a period, it expires unless it is renewed within each period.
+        """
 
     @abstractmethod
     def renewed_at(self, token: str) -> object:
-        """What changes when a token is renewed; None before the first time."""
+        """Return a value that changes whenever the token is renewed, or None before the first renewal."""
 
     @abstractmethod
     def revoke(self, token: str) -> None:
-        """End a token, as its time does."""
+        """Revoke a token, which has the same effect as expiry."""
 
     @abstractmethod
     def seal(self) -> None:
-        """Close it, until `unseal`."""
+        """Put Vault into its `sealed` state until `unseal` is called."""
 
     @abstractmethod
     def unseal(self) -> None:
-        """Open it."""
+        """Unseal Vault."""
 
 
 class StandInVault(AnyVault):
-    """Answers requests as Vault 2.0 was seen to."""
+    """A fake Vault that reproduces the observed responses of Vault 2.0."""
 
     def __init__(self) -> None:
         self._is_sealed = False
@@ -122,7 +125,7 @@ class StandInVault(AnyVault):
         self._is_sealed = False
 
     def app(self) -> web.Application:
-        """The routes that masters use. Below /standby a node answers that is not the active one."""
+        """Return the routes that masters use. Paths under /standby behave like a standby node."""
         app = web.Application()
         app.router.add_get("/v1/{path:.+}", self._answer)
         app.router.add_post("/v1/{path:auth/token/renew-self}", self._answer)
@@ -176,7 +179,7 @@ def _errors(status: int, *errors: str) -> web.Response:
 
 
 class InstalledVault(AnyVault):
-    """The program, with a file for its storage. What a test writes stays for the next."""
+    """A real Vault with file storage. Data that one test writes remains for the next."""
 
     def __init__(self, port: int, authority: Path) -> None:
         self.url, self.authority = f"https://127.0.0.1:{port}", authority
@@ -217,7 +220,7 @@ class InstalledVault(AnyVault):
         self._ask("PUT", "sys/unseal", {"key": self._key})
 
     def _ask(self, method: str, path: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
-        """The answer, once there is one: it takes a moment to start, to unseal, and to make an engine."""
+        """Send a request, retrying while Vault starts, unseals or creates an engine."""
         deadline = time.monotonic() + 60
         while True:
             request = urllib.request.Request(
@@ -235,13 +238,13 @@ class InstalledVault(AnyVault):
 
 
 def installed_program() -> str | None:
-    """Where the program is: as PISTAGE_TEST_VAULT says, or on the PATH."""
+    """Return the Vault executable from PISTAGE_TEST_VAULT or the PATH."""
     return shutil.which(os.environ.get("PISTAGE_TEST_VAULT") or "vault")
 
 
 @contextmanager
 def running_vault(program: str, directory: Path) -> Iterator[InstalledVault]:
-    """The program with a certificate of its own."""
+    """Start a real Vault with its own certificate."""
     authority, port = certified(directory), free_port()
     (directory / "vault.json").write_text(
         json.dumps(
@@ -270,7 +273,7 @@ def running_vault(program: str, directory: Path) -> Iterator[InstalledVault]:
 
 
 def certified(directory: Path) -> Path:
-    """Write a certificate for 127.0.0.1 with its key as `certificate`, and return the file of its authority."""
+    """Write a certificate and key for 127.0.0.1 to `certificate`, and return the CA file."""
     authority = trustme.CA()
     authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(str(directory / "certificate"))
     authority.cert_pem.write_to_path(str(directory / "authority"))

@@ -1,4 +1,4 @@
-"""A provider of OpenID Connect in this process. It checks its client, and makes the mistakes that it is told."""
+"""A fake in-process OpenID Connect provider. It validates its client, and misbehaves as a test instructs."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from tests.support.ports import free_port
 from tests.support.sites import DrainingSite
 
 CLIENT_ID = "pistage"
-CLIENT_SECRET = "a secret: of+tests"  # with what Basic authentication must escape
+CLIENT_SECRET = "a secret: of+tests"  # contains characters that Basic authentication must escape
 DISCOVERY = "/.well-known/openid-configuration"
 
 
 class FakeProvider:
-    """Logs in `user` at once. `claims` and `metadata` change what it says; None leaves a key out."""
+    """A provider that logs in `user` immediately. `claims` and `metadata` override its responses; None omits a key."""
 
     def __init__(self, directory: Path, tls: ssl.SSLContext | None) -> None:
         self._port, self._tls = free_port(), tls

@@ -1,4 +1,4 @@
-"""A listener of the cluster's events."""
+"""A test client for the cluster's event stream."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.master.fakes import Api
 
 @dataclass(frozen=True, slots=True)
 class Heard:
-    """An event: `index` is its id."""
+    """A received event. `index` is its id."""
 
     index: int
     kind: str
@@ -31,7 +31,7 @@ class Listener:
     heard: list[Heard] = field(default_factory=list)
 
     async def next(self) -> Heard:
-        """The next event."""
+        """Return the next event."""
         fields: dict[str, str] = {}
         async with asyncio.timeout(60):
             while True:
@@ -48,7 +48,7 @@ class Listener:
         return heard
 
     async def until(self, is_wanted: Callable[[Heard], bool]) -> Heard:
-        """The next event for which this holds."""
+        """Return the next event that `is_wanted` accepts."""
         while not is_wanted(heard := await self.next()):
             pass
         return heard
@@ -58,7 +58,7 @@ class Listener:
 async def listening(
     api: Api, query: str = "", *, after: int | None = None, project: str = "default"
 ) -> AsyncIterator[Listener]:
-    """A listener that has been answered."""
+    """Yield a listener once the master has responded."""
     headers = {"Accept": "text/event-stream"} | ({} if after is None else {"Last-Event-ID": str(after)})
     url = f"{api.url}/api/v1/events?project={project}{query}"
     async with api.session.get(url, headers=headers, timeout=aiohttp.ClientTimeout(total=None)) as response:

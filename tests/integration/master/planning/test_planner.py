@@ -63,7 +63,7 @@ async def test_cancelled_requests_do_not_affect_the_others() -> None:
     assert [one.result().name for one in asked[1::2]] == [f"d{n}" for n in range(1, 20, 2)]
 
 
-async def test_a_failed_action_look_up_is_reported_to_its_own_request() -> None:
+async def test_failed_action_lookup_raises_for_its_caller() -> None:
     planner = CountedPlanner()
     with pytest.raises(Exception, match="unable to open"):
         await planner.find_action("anything", "")

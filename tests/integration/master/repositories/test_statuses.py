@@ -1,4 +1,4 @@
-"""The forge is told how the newest run of each file of a commit stands."""
+"""Commit statuses: the master reports the state of the newest run of each pipeline file to a (fake) Git provider."""
 
 import json
 from collections import Counter
@@ -19,7 +19,7 @@ from tests.support.master.repositories import a_repository
 
 
 async def says(watched: Watched, beginning: str) -> None:
-    """Wait until the last status is this one."""
+    """Wait until the state and description of the last status start with `beginning`."""
     statuses = watched.forge.statuses
     await until(lambda: statuses and f"{statuses[-1].state} {statuses[-1].description}".startswith(beginning), 60)
 
@@ -30,7 +30,7 @@ async def a_push(watched: Watched) -> tuple[str, str]:
     return commit, (await watched.rows("SELECT id FROM run ORDER BY rowid DESC LIMIT 1"))[0][0]
 
 
-async def test_a_status_follows_the_run_through_a_cancel_and_a_retry(tmp_path: Path) -> None:
+async def test_status_follows_the_run_through_cancel_and_retry(tmp_path: Path) -> None:
     async with a_watched(tmp_path, public_url="https://ci.example.org") as watched:
         api = watched.api
         commit, run_id = await a_push(watched)
@@ -50,7 +50,7 @@ async def test_a_status_follows_the_run_through_a_cancel_and_a_retry(tmp_path: P
         assert (len(statuses), statuses[-1].url) == (5, f"https://ci.example.org/runs/{again['id']}")
 
 
-async def test_a_status_says_that_somebody_had_a_shell(tmp_path: Path) -> None:
+async def test_status_reports_that_the_run_was_debugged_in_a_shell(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched, an_agent(watched.api, features=tuple(Feature)) as (agent, _):
         _, run_id = await a_push(watched)
         assign = await agent.receive(Assign)
@@ -61,7 +61,7 @@ async def test_a_status_says_that_somebody_had_a_shell(tmp_path: Path) -> None:
         await says(watched, "failure Debugged in a shell: #1 does not count as passed")
 
 
-async def test_a_forge_that_comes_back_is_told_only_the_latest(tmp_path: Path) -> None:
+async def test_provider_gets_only_the_latest_status_after_an_outage(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched:
         _, run_id = await a_push(watched)
         await says(watched, "pending")
@@ -78,7 +78,7 @@ async def test_a_forge_that_comes_back_is_told_only_the_latest(tmp_path: Path) -
         assert [one.description[:7] for one in forge.statuses] == ["#1 wait", "#2 was "]
 
 
-async def test_neither_a_tag_nor_a_pull_request_hides_the_status_of_the_default_branch(tmp_path: Path) -> None:
+async def test_tag_or_pull_request_does_not_hide_the_default_branch_status(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched:
         commit, run_id = await a_push(watched)
         watched.tree.git("tag", "v1")
@@ -92,7 +92,7 @@ async def test_neither_a_tag_nor_a_pull_request_hides_the_status_of_the_default_
         assert told == {"Pistage/ci": "cancelled On branch main: #1 was", "Pistage/ci (tag)": "pending #3 is queued"}
 
 
-async def test_a_file_does_not_hide_the_failure_of_one_with_the_same_status(tmp_path: Path) -> None:
+async def test_files_with_the_same_status_name_do_not_hide_a_failure(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched:
         watched.tree.commit({FILE: "on: push\nrun: [", ".pistage/ci.yml": a_file()})
         await watched.look()
@@ -100,14 +100,14 @@ async def test_a_file_does_not_hide_the_failure_of_one_with_the_same_status(tmp_
         assert (status.state, "rename one" in status.description) == ("failure", True)
 
 
-async def test_a_run_whose_tasks_are_all_skipped_says_so(tmp_path: Path) -> None:
+async def test_status_of_a_fully_skipped_run_is_nothing_to_do(tmp_path: Path) -> None:
     async with a_watched(tmp_path, "on: push\nuses: {test: {when: false, image: alpine, run: x}}") as watched:
         await a_push(watched)
         (status,) = await until(lambda: watched.forge.statuses, 60)
         assert (status.state, status.description) == ("success", "#1 had nothing to do")
 
 
-async def test_a_status_on_which_the_forge_always_fails_holds_up_no_other(tmp_path: Path) -> None:
+async def test_permanently_failing_status_does_not_block_others(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched:
         forge, tries = watched.forge, Counter[str]()
         gone = watched.tree.commit()
@@ -124,7 +124,7 @@ async def test_a_status_on_which_the_forge_always_fails_holds_up_no_other(tmp_pa
         await says(watched, "pending #2 is queued")
 
 
-async def test_a_run_is_not_removed_before_the_forge_knows_its_end(tmp_path: Path) -> None:
+async def test_run_cannot_be_removed_until_its_final_status_is_posted(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched:
         api, (_, run_id) = watched.api, await a_push(watched)
         watched.forge.error = RateLimitedError("too many requests", 0.1)
@@ -135,7 +135,7 @@ async def test_a_run_is_not_removed_before_the_forge_knows_its_end(tmp_path: Pat
         assert (await api.call("DELETE", f"/api/v1/runs/{run_id}"))[0] == 204
 
 
-async def test_a_retry_posts_nothing_to_another_repository_of_the_same_name(tmp_path: Path) -> None:
+async def test_retry_posts_no_status_to_a_recreated_repository(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched:
         api, (_, run_id) = watched.api, await a_push(watched)
         await api.call("POST", f"/api/v1/runs/{run_id}/cancel")
@@ -156,7 +156,7 @@ async def test_a_status_names_the_first_failed_tests(tmp_path: Path) -> None:
         await says(watched, f"failure #1 failed: 7 tests (a [0m, {'b' * 59}…, c, …); task ")
 
 
-def test_a_status_has_no_test_names_of_a_stranger() -> None:
+def test_status_of_an_untrusted_run_hides_test_names() -> None:
     run = RunStatusInputs(
         number=1, state=State.FAILED, is_untrusted=True, failed_tests=1, failed_test_names=("visit me",)
     )

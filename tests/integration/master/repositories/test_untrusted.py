@@ -1,4 +1,8 @@
-"""Untrusted runs of repositories: marked branches, and what the files of forks can find out."""
+"""Untrusted runs of repositories: branches marked as untrusted, and the information and queues that are available to
+forks.
+
+Uses a real Git server and a fake Git provider.
+"""
 
 from pathlib import Path
 from typing import Any
@@ -27,7 +31,7 @@ async def from_fork(ci: Checked, text: str) -> list[str]:
     return await ci.work()
 
 
-async def test_a_fork_finds_only_open_actions_and_its_status_names_nothing(tmp_path: Path) -> None:
+async def test_fork_can_use_only_actions_opened_to_untrusted_runs(tmp_path: Path) -> None:
     async with a_checked(tmp_path, a_file()) as ci:
         api, path = ci.watched.api, "/api/v1/actions/Migrate Billing"
         await configure(ci, forks=ForkRule.RUN)
@@ -45,7 +49,7 @@ async def test_a_fork_finds_only_open_actions_and_its_status_names_nothing(tmp_p
         assert await from_fork(ci, "dep: Migrate Billing\nname: Closed") == []
 
 
-async def test_the_retry_of_a_fork_loses_a_queue_that_was_closed(tmp_path: Path) -> None:
+async def test_retried_fork_run_cannot_use_a_queue_that_was_closed(tmp_path: Path) -> None:
     async with a_checked(tmp_path, a_file()) as ci:
         await configure(ci, forks=ForkRule.RUN)
         await propose(ci.watched.api, c.PutQueue(queue=QueueSettings(name="deploys"), allows_untrusted=True))
@@ -55,7 +59,7 @@ async def test_the_retry_of_a_fork_loses_a_queue_that_was_closed(tmp_path: Path)
         assert await ci.watched.rows("SELECT queue FROM run ORDER BY number") == [("deploys",), ("default",)]
 
 
-async def test_a_marked_branch_runs_at_once_and_no_trusted_run_relies_on_it(tmp_path: Path) -> None:
+async def test_trusted_run_ignores_results_from_an_untrusted_branch(tmp_path: Path) -> None:
     async with a_checked(tmp_path, "on: push\nimage: alpine\nuses: {test: {paths: [src], run: x}}\n") as ci:
         await configure(ci, untrusted_branches=("try/*",))
         ci.watched.tree.git("switch", "-c", "try/a")
@@ -68,7 +72,7 @@ async def test_a_marked_branch_runs_at_once_and_no_trusted_run_relies_on_it(tmp_
         assert strangers == [("branch try/a of repository shop/prices",)] * 2 + [(None,)]
 
 
-async def test_in_a_strict_project_a_bot_is_untrusted_and_so_is_what_is_queued_behind_it(tmp_path: Path) -> None:
+async def test_strict_project_distrusts_bots_and_later_merge_queue_entries(tmp_path: Path) -> None:
     async with a_checked(tmp_path, a_file("{pull_request: main}"), kind=ForgeKind.GITHUB) as ci:
         tree, branches = ci.watched.tree, {1: "first", 2: "dependabot/pip/flask", 3: "third"}
         await propose(ci.watched.api, c.PutProject(name="default", owner="cluster", is_strict=True))

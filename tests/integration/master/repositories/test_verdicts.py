@@ -1,4 +1,6 @@
-"""A failure is replaced only by proof, and each forge gets statuses as it counts them."""
+"""The combined commit status of several runs: only a run that proves success replaces a failure, and each (fake) Git
+provider gets statuses in the form that it evaluates correctly.
+"""
 
 from dataclasses import replace
 from pathlib import Path
@@ -38,7 +40,10 @@ QUEUE = "gh-readonly-queue/main/pr-"
 
 
 def a_pull_request(ci: Checked, number: int = 1, *, is_fork: bool = False, base: str = "main") -> str:
-    """Of one commit on top of `main`, at which the tree stays."""
+    """Open a pull request with one commit on top of `main`, and return that commit.
+
+    The working tree stays at the commit.
+    """
     tree = ci.watched.tree
     tree.git("switch", "--detach", "main")
     commit = tree.commit({f"change-{number}": "1"})
@@ -53,7 +58,7 @@ async def set_forks(ci: Checked, forks: ForkRule) -> None:
     await propose(ci.watched.api, put)
 
 
-async def test_only_its_own_ref_replaces_a_failure_even_if_that_is_closed_or_its_run_is_removed(tmp_path: Path) -> None:
+async def test_failure_is_replaced_only_by_a_run_of_the_same_ref(tmp_path: Path) -> None:
     async with a_checked(tmp_path, BY_EVENT) as ci:
         commit = a_pull_request(ci)
         await ci.work(fails=["test"])
@@ -88,7 +93,7 @@ async def test_a_cancelled_run_counts_until_its_ref_has_left_the_commit(tmp_path
         assert (await ci.status()).startswith("success #2")
 
 
-async def test_a_fork_counts_beside_a_trusted_run_only_for_the_steps_that_this_lacks(tmp_path: Path) -> None:
+async def test_fork_failure_counts_until_a_trusted_run_covers_its_steps(tmp_path: Path) -> None:
     async with a_checked(tmp_path, BY_EVENT) as ci:
         await set_forks(ci, ForkRule.RUN)
         commit = a_pull_request(ci, is_fork=True)
@@ -101,7 +106,7 @@ async def test_a_fork_counts_beside_a_trusted_run_only_for_the_steps_that_this_l
         assert (await ci.status()).startswith("success #3")
 
 
-async def test_a_run_with_a_shell_fails_its_check_and_a_clean_retry_passes_it(tmp_path: Path) -> None:
+async def test_debugged_run_fails_the_check_until_a_clean_retry(tmp_path: Path) -> None:
     async with a_checked(tmp_path, BY_BASE) as ci:
         a_pull_request(ci)
         await ci.work(has_shell=True, fails=["full"])
@@ -114,7 +119,7 @@ async def test_a_run_with_a_shell_fails_its_check_and_a_clean_retry_passes_it(tm
         assert (await ci.status()).startswith("success #3")
 
 
-async def test_the_retry_of_a_run_in_which_an_older_release_skipped_a_task_is_not_green(tmp_path: Path) -> None:
+async def test_retry_with_a_task_skipped_by_an_old_release_is_not_green(tmp_path: Path) -> None:
     async with a_checked(tmp_path, BY_BASE) as ci:
         git = a_push("topic", ci.watched.tree.git("rev-parse", "HEAD"))
         text = a_file().replace("{image", "{paths: [src], image")
@@ -126,7 +131,7 @@ async def test_the_retry_of_a_run_in_which_an_older_release_skipped_a_task_is_no
         assert await ci.status() == "failure #2 skips a task without proof; push a new commit"
 
 
-async def test_a_new_base_runs_again_and_a_retry_for_the_old_one_proves_nothing(tmp_path: Path) -> None:
+async def test_run_for_the_old_base_does_not_count_after_a_base_change(tmp_path: Path) -> None:
     async with a_checked(tmp_path, BY_BASE.replace("{run: quick", "{paths: [src], run: quick")) as ci:
         commit = a_pull_request(ci, base="lower")
         assert await ci.work() == ["quick"]
@@ -139,7 +144,7 @@ async def test_a_new_base_runs_again_and_a_retry_for_the_old_one_proves_nothing(
         assert [(one["pull_request"]["base"], one["state"]) for one in heads["items"]] == [("main", "failed")]
 
 
-async def test_a_new_base_that_comes_with_a_push_skips_nothing(tmp_path: Path) -> None:
+async def test_base_change_with_a_push_skips_no_tasks(tmp_path: Path) -> None:
     async with a_checked(tmp_path, BY_BASE.replace("{run: quick", "{paths: [src], run: quick")) as ci:
         a_pull_request(ci, base="lower")
         await ci.work()
@@ -156,9 +161,7 @@ async def test_a_new_base_that_comes_with_a_push_skips_nothing(tmp_path: Path) -
         ("{env: {BRANCH: '{{ .git.branch }}'}, run: make}", False),
     ],
 )
-async def test_a_pull_request_has_its_own_run_only_for_other_commands_or_conditions(
-    tmp_path: Path, task: str, has_own: bool
-) -> None:
+async def test_pull_request_gets_its_own_run_only_if_its_steps_differ(tmp_path: Path, task: str, has_own: bool) -> None:
     async with a_checked(tmp_path, f"on: [push, pull_request]\nimage: alpine\nuses:\n  a: {task}\n") as ci:
         a_pull_request(ci)
         await ci.watched.look()
@@ -166,7 +169,7 @@ async def test_a_pull_request_has_its_own_run_only_for_other_commands_or_conditi
         assert events == (["push", "pull_request"] if has_own else ["push"])
 
 
-async def test_until_all_masters_are_upgraded_a_push_has_one_run_and_nothing_is_skipped(
+async def test_push_has_one_unfiltered_run_until_all_masters_are_upgraded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(versions, "NEWEST", 4)
@@ -178,7 +181,7 @@ async def test_until_all_masters_are_upgraded_a_push_has_one_run_and_nothing_is_
         assert (await ci.status()).startswith("failure #2")
 
 
-async def test_the_run_of_a_push_stands_for_its_pull_request_unless_that_has_further_steps(tmp_path: Path) -> None:
+async def test_push_run_does_not_cover_a_pull_request_with_extra_steps(tmp_path: Path) -> None:
     async with a_checked(tmp_path, BY_EVENT.replace("'preview/*'", "true")) as ci:
         a_pull_request(ci)
         assert await ci.work(fails=["test"]) == ["preview", "test"]
@@ -188,7 +191,7 @@ async def test_the_run_of_a_push_stands_for_its_pull_request_unless_that_has_fur
         assert [one["summary"] for one in heads["items"]] == ["not run"]
 
 
-async def test_a_second_project_has_statuses_of_its_own_for_good(tmp_path: Path) -> None:
+async def test_second_project_keeps_its_own_status_names(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched:
         api, url = watched.api, watched.forge.remote.url
         await a_project(api, "data")
@@ -219,7 +222,7 @@ async def test_a_second_project_has_statuses_of_its_own_for_good(tmp_path: Path)
 
 
 @pytest.mark.parametrize("kind", [ForgeKind.GITLAB, ForgeKind.GITEA])
-async def test_a_commit_is_not_green_before_its_last_status(tmp_path: Path, kind: ForgeKind) -> None:
+async def test_commit_is_not_green_until_all_its_statuses_are_posted(tmp_path: Path, kind: ForgeKind) -> None:
     async with a_checked(tmp_path, a_file(), kind=kind) as ci:
         forge, is_down = ci.watched.forge, True
 
@@ -242,7 +245,7 @@ async def test_a_commit_is_not_green_before_its_last_status(tmp_path: Path, kind
             assert (len(pipeline), green) == (2, [] if fails else [2])
 
 
-async def test_at_gitlab_each_ref_gets_the_end_of_its_own_run(tmp_path: Path) -> None:
+async def test_gitlab_gets_a_separate_status_for_each_ref(tmp_path: Path) -> None:
     async with a_checked(tmp_path, BY_EVENT, kind=ForgeKind.GITLAB) as ci:
         a_pull_request(ci)
         await ci.watched.look()
@@ -262,7 +265,7 @@ async def test_a_schedule_posts_no_status(tmp_path: Path) -> None:
         assert (await ci.status(), ci.watched.forge.statuses) == ("", [])
 
 
-async def test_a_branch_of_the_merge_queue_is_not_green_without_the_run_of_its_pull_request(tmp_path: Path) -> None:
+async def test_merge_queue_branch_is_not_green_after_its_run_is_removed(tmp_path: Path) -> None:
     async with a_checked(tmp_path, a_file("{pull_request: main}"), kind=ForgeKind.GITHUB) as ci:
         a_pull_request(ci)
         await ci.work()
@@ -274,7 +277,7 @@ async def test_a_branch_of_the_merge_queue_is_not_green_without_the_run_of_its_p
         assert (await ci.head(branch))["summary"] == "not run"
 
 
-async def test_the_merge_queue_runs_as_its_pull_request_and_behind_a_fork_as_a_fork(tmp_path: Path) -> None:
+async def test_merge_queue_entry_behind_a_fork_is_untrusted(tmp_path: Path) -> None:
     async with a_checked(tmp_path, a_file("{push: [main], pull_request: main}"), kind=ForgeKind.GITHUB) as ci:
         tree = ci.watched.tree
         for number in (1, 2, 3):
@@ -297,7 +300,7 @@ async def test_the_merge_queue_runs_as_its_pull_request_and_behind_a_fork_as_a_f
             (f"refs/heads/{third}", "pull_request", 3, 1, 1),
         ]
         assert (await ci.status(first)).startswith("success")
-        tree.git("branch", "-D", second, third)  # and one comes behind the fork that has left
+        tree.git("branch", "-D", second, third)  # then an entry is queued behind the fork that has left
         tree.git("switch", "--detach", "HEAD^")
         stale = enqueue(1)
         await set_forks(ci, ForkRule.IGNORE)

@@ -1,4 +1,4 @@
-"""The cluster key: made once, never overwritten, replaced in two steps, and never shown by an error."""
+"""The cluster key file: it is created once, never overwritten, replaced in two steps, and never shown in an error."""
 
 from pathlib import Path
 
@@ -11,13 +11,13 @@ from pistage.master.secrets.cluster_key import ClusterKey, make_key_file, read_c
 
 
 @pytest.mark.parametrize("length", [8, 32, 48, 100])
-def test_derived_keys_are_those_of_hkdf(length: int) -> None:
+def test_key_derivation_matches_hkdf(length: int) -> None:
     secret = bytes(range(32))
     other = HKDF(algorithm=hashes.SHA256(), length=length, salt=None, info=b"pistage something")
     assert ClusterKey(secret).derive("something", length) == other.derive(secret)
 
 
-def test_a_key_file_is_for_its_owner_alone_and_never_overwritten(tmp_path: Path) -> None:
+def test_key_file_is_private_and_never_overwritten(tmp_path: Path) -> None:
     file = tmp_path / "key"
     made = make_key_file(file)
     assert file.stat().st_mode & 0o777 == 0o600
@@ -38,7 +38,7 @@ def test_a_replaced_key_stays_on_the_second_line(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "hunter2hunter2\n", "AAAA\n", "{key}\n{key}\n{key}\n", "{key}\nhunter2\n"])
-def test_a_wrong_file_is_refused_without_showing_it(tmp_path: Path, text: str) -> None:
+def test_invalid_key_file_is_rejected_without_showing_its_content(tmp_path: Path, text: str) -> None:
     file = tmp_path / "key"
     make_key_file(file)
     key = file.read_text().strip()
@@ -50,13 +50,13 @@ def test_a_wrong_file_is_refused_without_showing_it(tmp_path: Path, text: str) -
     assert key not in str(refusal.value)
 
 
-def test_a_missing_file_says_how_to_write_one(tmp_path: Path) -> None:
+def test_missing_key_file_error_explains_how_to_create_one(tmp_path: Path) -> None:
     with pytest.raises(PistageError, match="pistage cluster key"):
         read_cluster_keys(tmp_path / "none")
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])
-def test_a_key_that_was_saved_on_windows_is_the_same(tmp_path: Path, encoding: str) -> None:
+def test_key_file_saved_on_windows_yields_the_same_key(tmp_path: Path, encoding: str) -> None:
     file = tmp_path / "key"
     made = make_key_file(file)
     file.write_text(file.read_text(), encoding=encoding, newline="\r\n")

@@ -1,4 +1,6 @@
-"""Credentials of webhooks and receivers are sealed like secrets, and work as before."""
+"""Credentials of webhooks and notification channels on a real master: they are encrypted like secrets, and work as they
+do without encryption.
+"""
 
 import hashlib
 import hmac
@@ -40,11 +42,11 @@ async def set_all(api: Api, url: str = "https://chat.example.org") -> None:
 
 
 def found(directory: Path) -> list[str]:
-    """Which files hold what nobody may see."""
+    """Return each file in `directory` that contains a credential in plain text, with that credential."""
     return [f"{path.name}: {one!r}" for path, content in contents_in(directory) for one in HIDDEN if one in content]
 
 
-async def test_they_are_in_no_file_and_a_delivery_is_still_checked(tmp_path: Path, key: dict[str, Any]) -> None:
+async def test_encrypted_webhook_secret_still_verifies_deliveries(tmp_path: Path, key: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **key) as api:
         await set_all(api)
         assert found(tmp_path / "m") == []
@@ -55,13 +57,14 @@ async def test_they_are_in_no_file_and_a_delivery_is_still_checked(tmp_path: Pat
     async with a_master(tmp_path / "m", **key) as api:
         _, changed = await api.call("PUT", "/api/v1/webhooks/push", json={"definition": HELLO_YAML, "events": ["push"]})
         assert "secret" not in changed
-        assert await deliver(api, SECRET) == 200  # it keeps its secret, and knows the delivery
+        # The webhook still has its secret, and recognizes the repeated delivery.
+        assert await deliver(api, SECRET) == 200
         _, made = await api.call("PUT", "/api/v1/webhooks/new", json={"definition": HELLO_YAML})
         assert made["secret"].encode() not in b"".join(one.read_bytes() for one in (tmp_path / "m").glob("raft.db*"))
     assert found(tmp_path / "m") == []
 
 
-async def test_a_notice_has_the_sealed_url_headers_and_signature(tmp_path: Path, key: dict[str, Any]) -> None:
+async def test_notification_uses_the_decrypted_url_headers_and_secret(tmp_path: Path, key: dict[str, Any]) -> None:
     async with a_receiver() as receiver, a_master(tmp_path / "m", notice_allow=("127.0.0.0/8",), **key) as api:
         await set_all(api, receiver.url)
         _, tried = await api.call("POST", "/api/v1/notices/chat/test")
@@ -71,7 +74,7 @@ async def test_a_notice_has_the_sealed_url_headers_and_signature(tmp_path: Path,
         assert got.is_signed_with(SECRET)
 
 
-async def test_what_was_in_clear_is_sealed_once_there_is_a_key(tmp_path: Path, key: dict[str, Any]) -> None:
+async def test_plain_text_credentials_are_encrypted_once_a_key_is_set(tmp_path: Path, key: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m") as api:
         await set_all(api)
         assert found(tmp_path / "m") != []
@@ -96,9 +99,7 @@ async def sealed(api: Api) -> list[str]:
         return [row["name"] for row in await snapshot.rows("SELECT name FROM secret ORDER BY name")]
 
 
-async def test_without_the_key_a_sealed_webhook_asks_to_be_sent_again_and_can_be_set_anew(
-    tmp_path: Path, key: dict[str, Any]
-) -> None:
+async def test_webhook_returns_503_without_the_key_until_it_is_set_again(tmp_path: Path, key: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **key) as api:
         await set_all(api)
     async with a_master(tmp_path / "m") as api:

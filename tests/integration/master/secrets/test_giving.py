@@ -1,4 +1,6 @@
-"""Agents get the secrets of their attempts, if the rule of each secret allows it."""
+"""Delivering secrets to (fake) agents: an agent gets the secrets of its own attempts, if the access rule of each secret
+allows it.
+"""
 
 from pathlib import Path
 from typing import Any
@@ -27,7 +29,7 @@ def settings(tmp_path: Path) -> dict[str, Any]:
 
 
 async def assigned(api: Api, text: str, **rule: Any) -> dict[str, str] | str:
-    """What an agent gets for a run of `text`, if the secret has this rule."""
+    """Set the secret with `rule` and submit `text`. Return the secrets that the agent gets, or the error code."""
     status, _ = await api.call("PUT", "/api/v1/secrets/token", json={"value": "hunter2"} | rule)
     assert status == 200
     async with an_agent(api, **FEATURES) as (agent, _):
@@ -50,7 +52,7 @@ async def test_only_the_agent_that_has_the_attempt_gets_its_secrets(tmp_path: Pa
             assert await asked(api, assign) == "stale_fence"
 
 
-async def test_a_secret_that_is_not_there_is_named(tmp_path: Path, settings: dict[str, Any]) -> None:
+async def test_missing_secret_returns_not_found(tmp_path: Path, settings: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **settings) as api, an_agent(api, **FEATURES) as (agent, _):
         await api.submit(RELEASE)
         assert await asked(api, await agent.receive(wire.Assign)) == "not_found"
@@ -68,7 +70,7 @@ async def test_a_secret_that_is_not_there_is_named(tmp_path: Path, settings: dic
         (RELEASE, {"agents": ["zone=prod", "gpu=true"]}, False),
     ],
 )
-async def test_the_rule_of_a_secret_decides(
+async def test_secret_is_given_only_if_its_rule_matches(
     tmp_path: Path, settings: dict[str, Any], text: str, rule: dict[str, Any], is_given: bool
 ) -> None:
     async with a_master(tmp_path / "m", **settings) as api:
@@ -76,7 +78,7 @@ async def test_the_rule_of_a_secret_decides(
         assert await assigned(api, text, **rule) == ({"token": "hunter2"} if is_given else "forbidden")
 
 
-async def test_a_task_on_the_wrong_agent_is_told_what_to_ask_for(tmp_path: Path, settings: dict[str, Any]) -> None:
+async def test_denial_on_the_wrong_agent_suggests_an_agent_selector(tmp_path: Path, settings: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **settings) as api, an_agent(api, **FEATURES) as (agent, _):
         await api.call("PUT", "/api/v1/secrets/token", json={"value": "hunter2", "agents": ["gpu=true"]})
         await api.submit(RELEASE)
@@ -86,7 +88,7 @@ async def test_a_task_on_the_wrong_agent_is_told_what_to_ask_for(tmp_path: Path,
             assert "agent: 'gpu=true'" in (await answer.json())["hint"]
 
 
-async def test_a_mounted_directory_takes_the_secrets_of_an_action(tmp_path: Path, settings: dict[str, Any]) -> None:
+async def test_action_with_a_mounted_directory_gets_no_bound_secret(tmp_path: Path, settings: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **settings) as api, an_agent(api, **FEATURES) as (agent, _):
         await api.call("PUT", "/api/v1/actions/Release", data=RELEASE.encode())
         await api.call("PUT", "/api/v1/secrets/token", json={"value": "hunter2", "actions": ["Release"]})
@@ -96,9 +98,7 @@ async def test_a_mounted_directory_takes_the_secrets_of_an_action(tmp_path: Path
         assert await asked(api, await agent.receive(wire.Assign)) == "forbidden"
 
 
-async def test_nobody_can_have_an_action_get_its_secret_as_another_parameter(
-    tmp_path: Path, settings: dict[str, Any]
-) -> None:
+async def test_bound_secret_cannot_be_passed_as_an_action_parameter(tmp_path: Path, settings: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **settings) as api, an_agent(api, **FEATURES) as (agent, _):
         await api.call(
             "PUT", "/api/v1/actions/Release", data=b"name: Release\nimage: i\nrun: say $PISTAGE_PARAM_NOTE\n"
@@ -109,16 +109,14 @@ async def test_nobody_can_have_an_action_get_its_secret_as_another_parameter(
         assert await asked(api, await agent.receive(wire.Assign)) == "forbidden"
 
 
-async def test_an_agent_without_the_feature_gets_no_such_task(tmp_path: Path, settings: dict[str, Any]) -> None:
+async def test_agent_without_secret_support_gets_no_task_with_secrets(tmp_path: Path, settings: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **settings) as api, an_agent(api):
         run = await api.submit(RELEASE)
         _, why = await api.call("GET", f"/api/v1/runs/{run['id']}/why")
         assert "lacks secrets: upgrade it" in str(why)
 
 
-async def test_one_answer_has_the_secrets_of_all_attempts_but_those_that_are_refused(
-    tmp_path: Path, settings: dict[str, Any]
-) -> None:
+async def test_batch_request_omits_attempts_whose_secrets_fail(tmp_path: Path, settings: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **settings) as api, an_agent(api, **FEATURES) as (agent, _):
         await api.call("PUT", "/api/v1/secrets/token", json={"value": "hunter2"})
         texts = (RELEASE, RELEASE, RELEASE.replace("TOKEN: token", "TOKEN: none"))
@@ -132,9 +130,7 @@ async def test_one_answer_has_the_secrets_of_all_attempts_but_those_that_are_ref
         assert given == {one.attempt_id: {"token": "hunter2"} for one in assigns[:2]}
 
 
-async def test_a_secret_that_is_missing_is_told_when_the_definition_is_sent(
-    tmp_path: Path, settings: dict[str, Any]
-) -> None:
+async def test_submission_warns_about_a_missing_secret(tmp_path: Path, settings: dict[str, Any]) -> None:
     skipped = "{image: busybox, run: x, when: .never is defined, secrets: {A: of-a-skipped-step}}"
     text = f"name: R\nuses: {{a: [{{image: busybox, run: x, secrets: {{T: token}}}}, {skipped}]}}\n"
     async with a_master(tmp_path / "m", **settings) as api:
@@ -155,7 +151,7 @@ async def refusal(api: Api, assign: wire.Assign) -> str:
 
 
 @pytest.mark.parametrize("text", [RELEASE, "name: a\nretry: 0\nuses: {main: [{dep: Release}]}\n"])
-async def test_only_the_present_version_of_an_action_has_its_secret(
+async def test_only_the_current_version_of_an_action_gets_its_secret(
     tmp_path: Path, settings: dict[str, Any], text: str
 ) -> None:
     async with a_master(tmp_path / "m", **settings) as api, an_agent(api, **FEATURES) as (agent, _):
@@ -169,7 +165,7 @@ async def test_only_the_present_version_of_an_action_has_its_secret(
         assert await asked(api, assign) == {"token": "hunter2"}
 
 
-async def test_a_refusal_says_what_the_action_shares(tmp_path: Path, settings: dict[str, Any]) -> None:
+async def test_denial_explains_that_the_action_shares_its_container(tmp_path: Path, settings: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **settings) as api, an_agent(api, **FEATURES) as (agent, _):
         await api.call("PUT", "/api/v1/actions/Release", data=RELEASE.encode())
         await api.call("PUT", "/api/v1/secrets/token", json={"value": "hunter2", "actions": ["Release"]})
@@ -178,7 +174,7 @@ async def test_a_refusal_says_what_the_action_shares(tmp_path: Path, settings: d
         assert "Release shares its container with a step" in await refusal(api, await agent.receive(wire.Assign))
 
 
-async def test_no_secret_is_bound_to_a_predefined_action(tmp_path: Path, settings: dict[str, Any]) -> None:
+async def test_secret_cannot_be_bound_to_a_predefined_action(tmp_path: Path, settings: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **settings) as api:
         body = {"value": "hunter2", "actions": ["Set Commit Status"]}
         status, problem = await api.call("PUT", "/api/v1/secrets/token", json=body)
@@ -188,7 +184,7 @@ async def test_no_secret_is_bound_to_a_predefined_action(tmp_path: Path, setting
 
 
 @pytest.mark.parametrize(("granted", "given"), [({}, "forbidden"), ({"gpu": "true"}, {"token": "hunter2"})])
-async def test_what_an_invited_agent_says_of_its_machine_gets_it_no_secret(
+async def test_self_reported_agent_labels_do_not_unlock_secrets(
     tmp_path: Path, settings: dict[str, Any], granted: dict[str, str], given: Any
 ) -> None:
     async with a_master(tmp_path / "m", **settings) as api, invited.shown(api, "a") as own:

@@ -1,4 +1,8 @@
-"""Caches do not carry files from code that nobody has accepted or approved to code that has more rights."""
+"""Protection against cache poisoning: caches do not carry files from unaccepted or unapproved code to code with more
+privileges.
+
+Uses a fake agent.
+"""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -28,7 +32,7 @@ async def agent(api: Api) -> AsyncIterator[FakeAgent]:
         yield agent
 
 
-async def test_an_action_that_is_not_accepted_changes_no_cache_of_other_tasks(api: Api, agent: FakeAgent) -> None:
+async def test_unaccepted_action_uses_a_separate_cache(api: Api, agent: FakeAgent) -> None:
     eve, names = await a_user(api, "eve", default="editor"), {}
     await eve.call("PUT", "/api/v1/actions/Lint", data=f"name: Lint\nuses: {{main: [{STEP}]}}\n".encode())
     with_lint = "name: CI\nimage: busybox\nuses: {main: [{dep: Lint}]}\n"
@@ -39,9 +43,7 @@ async def test_an_action_that_is_not_accepted_changes_no_cache_of_other_tasks(ap
     assert found == [None, None, "own", "of eve"]
 
 
-async def test_an_approved_task_reads_only_caches_of_tasks_that_its_approver_approved(
-    api: Api, agent: FakeAgent
-) -> None:
+async def test_approved_task_shares_caches_only_with_the_same_approver(api: Api, agent: FakeAgent) -> None:
     eve, bob = await a_user(api, "eve", default="editor"), await a_user(api, "bob", default="runner")
     names, found = {}, []
     for approver, name in ((bob, "approved"), (None, "unapproved"), (eve, "self-approved"), (bob, "approved")):
@@ -55,9 +57,7 @@ async def test_an_approved_task_reads_only_caches_of_tasks_that_its_approver_app
     assert sorted(one["is_apart"] for one in listed["items"]) == [False, True, True]
 
 
-async def test_tasks_before_an_approval_share_no_cache_with_another_text_of_their_name(
-    api: Api, agent: FakeAgent
-) -> None:
+async def test_tasks_before_an_approval_share_no_cache_with_other_files(api: Api, agent: FakeAgent) -> None:
     shipping = PLAIN + "  deploy: {needs: main, approve: true, run: x}\n"
     names, found = {}, []
     for text, name in ((shipping, "own"), (PLAIN, "foreign"), (shipping, "own")):

@@ -1,4 +1,8 @@
-"""Bound secrets and identities go only to accepted actions, and an approval fixes the secrets of its task."""
+"""Bound secrets and identity tokens go only to accepted actions, an approval covers only the secret values at that
+time, and inputs cannot inject code.
+
+Uses a fake agent.
+"""
 
 import base64
 import json
@@ -59,7 +63,7 @@ async def set_token(who: Api, value: str = VALUE, **rule: Any) -> None:
 
 
 async def given(api: Api, agent: FakeAgent) -> str:
-    """Do the next task; the one secret that it gets, or the refusal."""
+    """Run the next task, and return its only secret or the error response."""
     assign = await agent.receive(wire.Assign)
     asked = pack_fields(SecretsRequest(attempt_id=assign.attempt_id, fence=assign.fence, incarnation="i1"))
     async with api.session.post(api.url + SECRETS_PATH, data=asked) as answer:
@@ -70,14 +74,14 @@ async def given(api: Api, agent: FakeAgent) -> str:
 
 
 async def given_to_release(api: Api, agent: FakeAgent) -> list[str]:
-    """What Release gets as a run of its own, and by `dep`."""
+    """Return the result of `given` for the action Release, first as its own run and then when called with `dep`."""
     await api.call("POST", "/api/v1/runs", json={"action": "Release"})
     whole = await given(api, agent)
     await api.submit("name: a\nuses: {main: [{dep: Release}]}\n")
     return [whole, await given(api, agent)]
 
 
-async def test_a_version_of_an_editor_gets_the_secret_once_an_admin_accepts_its_text(
+async def test_editors_version_gets_the_secret_once_an_admin_accepts_it(
     api: Api, agent: FakeAgent, eve: UserApi
 ) -> None:
     assert (await register(api, RELEASE))["is_accepted"]
@@ -96,7 +100,7 @@ async def test_a_version_of_an_editor_gets_the_secret_once_an_admin_accepts_its_
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
-async def test_an_editor_cannot_go_back_to_a_text_that_was_accepted(
+async def test_editor_cannot_regain_acceptance_by_reverting_an_action(
     api: Api, agent: FakeAgent, eve: UserApi, is_removed: bool
 ) -> None:
     await register(api, RELEASE)
@@ -110,9 +114,7 @@ async def test_an_editor_cannot_go_back_to_a_text_that_was_accepted(
     assert (await register(eve, RELEASE))["is_accepted"], "and an editor does not take that back"
 
 
-async def test_an_accepted_action_loses_its_secret_with_one_that_it_uses(
-    api: Api, agent: FakeAgent, eve: UserApi
-) -> None:
+async def test_action_loses_its_secret_if_a_dependency_is_unaccepted(api: Api, agent: FakeAgent, eve: UserApi) -> None:
     await register(api, LINT)
     await register(api, "name: Release\nimage: i\nuses: {main: [{dep: Lint}, {run: x, secrets: {T: token}}]}\n")
     await set_token(api, actions=["Release"])
@@ -121,7 +123,7 @@ async def test_an_accepted_action_loses_its_secret_with_one_that_it_uses(
     assert all("pistage action accept Lint" in one for one in await given_to_release(api, agent))
 
 
-async def test_only_an_admin_hides_a_predefined_action(api: Api, eve: UserApi) -> None:
+async def test_only_an_admin_can_override_a_predefined_action(api: Api, eve: UserApi) -> None:
     await a_user(api, "ada", default="admin")
     text = "name: Pack Files\nrun: x\n"
     for who in (eve, await a_token(api, "ada", role="editor")):
@@ -130,7 +132,7 @@ async def test_only_an_admin_hides_a_predefined_action(api: Api, eve: UserApi) -
 
 
 @pytest.mark.parametrize("wanted", ["secrets: {T: token}", "id_tokens: {T: {audience: cloud}}"])
-async def test_a_branch_gives_nothing_of_its_own_to_an_action_that_is_not_accepted(
+async def test_unaccepted_action_gets_no_branch_secrets_or_identity(
     api: Api, agent: FakeAgent, eve: UserApi, wanted: str
 ) -> None:
     await a_repository(api)
@@ -155,7 +157,7 @@ async def test_an_identity_token_names_only_an_accepted_action(api: Api, agent: 
     assert await actions_named() == ["Release", "Release"]
 
 
-def test_older_masters_are_sent_no_version_that_needs_acceptance() -> None:
+def test_acceptance_commands_require_command_version_5() -> None:
     about = {"project": "default", "name": "a", "sha256": ""}
     assert version_of(c.PutAction(**about, owner="", text="")) == 1
     assert version_of(c.PutAction(**about, owner="", text="", needs_acceptance=True)) == 5
@@ -163,7 +165,7 @@ def test_older_masters_are_sent_no_version_that_needs_acceptance() -> None:
 
 
 @pytest.mark.parametrize("how", ["replaced", "removed and set", "set for the first time"])
-async def test_a_task_asks_again_if_its_secret_was_set_while_it_waited(
+async def test_approval_is_requested_again_if_a_secret_changes(
     api: Api, agent: FakeAgent, eve: UserApi, how: str
 ) -> None:
     bob = await a_user(api, "bob", default="runner")
@@ -195,7 +197,7 @@ async def test_an_approval_does_not_cover_a_secret_that_is_set_after_it(api: Api
         assert "eve set the secret 'token'" in await given(api, agent)
 
 
-async def test_no_value_becomes_code_with_the_secret_of_an_action(api: Api, agent: FakeAgent, eve: UserApi) -> None:
+async def test_shell_syntax_in_an_input_blocks_the_actions_secret(api: Api, agent: FakeAgent, eve: UserApi) -> None:
     bob = await a_user(api, "bob", default="runner")
     made = await register(api, RELEASE.replace("run: x", "inputs: {tag: {}}\nrun: echo {{ .tag }}"))
     assert [one["code"] for one in made["warnings"]] == ["unquoted-input"]
@@ -214,7 +216,7 @@ async def test_no_value_becomes_code_with_the_secret_of_an_action(api: Api, agen
     assert "shell syntax" in await given(api, agent)
 
 
-async def test_a_file_of_a_commit_passes_no_code_to_the_secret_of_an_action(api: Api, agent: FakeAgent) -> None:
+async def test_repository_pipeline_cannot_inject_code_into_an_action(api: Api, agent: FakeAgent) -> None:
     await a_repository(api)
     await register(api, RELEASE.replace("run: x", "inputs: {tag: {}}\nrun: echo {{ .tag }}"))
     await set_token(api, actions=["Release"])
@@ -224,7 +226,7 @@ async def test_a_file_of_a_commit_passes_no_code_to_the_secret_of_an_action(api:
         assert expected in await given(api, agent)
 
 
-async def test_a_value_that_is_code_gets_nothing_when_its_text_becomes_the_action(
+async def test_injected_run_gets_no_secret_after_its_file_is_registered(
     api: Api, agent: FakeAgent, eve: UserApi
 ) -> None:
     text = RELEASE.replace("run: x", "inputs: {tag: {}}\nrun: echo {{ .tag }}")
@@ -234,7 +236,7 @@ async def test_a_value_that_is_code_gets_nothing_when_its_text_becomes_the_actio
     assert "shell syntax" in await given(api, agent)
 
 
-async def test_no_value_chooses_the_image_that_gets_the_secret(api: Api, agent: FakeAgent, eve: UserApi) -> None:
+async def test_input_cannot_choose_the_image_that_gets_the_secret(api: Api, agent: FakeAgent, eve: UserApi) -> None:
     bob, body = await a_user(api, "bob", default="runner"), {"action": "Release", "with": {"tool": "other/tool"}}
     lines = [line for line in RELEASE.splitlines() if not line.startswith("image:")]
     await register(api, "\n".join([*lines, "inputs: {tool: {default: shop/tool}}", "image: '{{ .tool }}'"]))

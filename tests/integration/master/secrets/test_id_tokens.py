@@ -1,4 +1,6 @@
-"""Steps get tokens that say who they are, which anybody can check by the public keys."""
+"""OIDC identity tokens from a real master: a step gets a signed token that identifies it and can be verified with the
+published keys.
+"""
 
 import asyncio
 import base64
@@ -35,7 +37,7 @@ def decoded(text: str) -> bytes:
 
 
 def checked(token: str, keys: dict[str, Any]) -> dict[str, Any]:
-    """What a token says, once its signature fits the key that it names."""
+    """Verify the signature of `token` with the matching key in `keys`, and return its claims."""
     head, body, signature = token.split(".")
     told = json.loads(decoded(head))
     (key,) = (one for one in keys["keys"] if one["kid"] == told["kid"])
@@ -58,7 +60,7 @@ async def published(api: Api, path: str = KEYS_PATH) -> dict[str, Any]:
 
 
 async def rsa_keys(api: Api, count: int) -> list[dict[str, Any]]:
-    """The published RSA keys, once there are as many."""
+    """Wait until at least `count` RSA keys are published, and return them."""
     async with asyncio.timeout(120):
         while True:
             if len(keys := [key for key in (await published(api))["keys"] if key["kty"] == "RSA"]) >= count:
@@ -92,20 +94,20 @@ async def test_a_step_gets_a_token_that_names_the_registered_action(
                 await agent.finish(assign)
 
 
-async def test_without_an_issuer_the_refusal_says_what_to_set(tmp_path: Path) -> None:
+async def test_token_request_without_an_issuer_is_rejected(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, **FEATURES) as (agent, _):
         await api.submit(DEPLOY)
         assert await asked(api, await agent.receive(wire.Assign)) == "conflict"
 
 
-def test_both_keys_are_public_while_one_replaces_the_other() -> None:
+def test_both_keys_are_published_during_rotation() -> None:
     new, old = ClusterKey(b"n" * 32), ClusterKey(b"o" * 32)
     before, between = IdTokenSigner([old], ISSUER), IdTokenSigner([new, old], ISSUER)
     assert checked(before.sign("a", {"x": 1}, 5), between.public_keys())["x"] == 1
     assert checked(between.sign("a", {"x": 2}, 5), between.public_keys())["x"] == 2
 
 
-async def test_the_rsa_key_is_sealed_lasts_and_is_replaced_with_the_cluster_key(tmp_path: Path) -> None:
+async def test_encrypted_rsa_key_is_rotated_with_the_cluster_key(tmp_path: Path) -> None:
     file = tmp_path / "key"
     start = partial(a_master, tmp_path / "m", cluster_key_file=file, issuer=ISSUER)
     first = make_key_file(file)
@@ -124,7 +126,7 @@ async def test_the_rsa_key_is_sealed_lasts_and_is_replaced_with_the_cluster_key(
         assert await rsa_keys(api, 1) == [new]
 
 
-def test_a_step_waits_for_the_rsa_key_and_gets_no_token_of_another_kind() -> None:
+def test_rs256_signing_is_unavailable_until_the_rsa_key_exists() -> None:
     with pytest.raises(PistageError) as caught:
         IdTokenSigner([ClusterKey(b"k" * 32)], ISSUER, algorithm="RS256").sign("a", {}, 5)
     assert caught.value.code is Code.UNAVAILABLE
@@ -139,6 +141,6 @@ def test_a_step_waits_for_the_rsa_key_and_gets_no_token_of_another_kind() -> Non
         ("{1A: {audience: a}}", "bad-variable"),
     ],
 )
-def test_what_is_no_identity_token_is_refused_by_lint(written: str, code: str) -> None:
+def test_lint_rejects_invalid_id_tokens(written: str, code: str) -> None:
     found = lint(f"name: a\nimage: b\nrun: c\nid_tokens: {written}\n", actions=None)
     assert code in [finding.code for finding in found.findings], found.findings

@@ -1,4 +1,7 @@
-"""Secrets and identity tokens go by the facts of a run, whatever its file says."""
+"""Secrets and identity tokens of repository runs depend on the run's Git context, whatever its pipeline file claims.
+
+Uses a fake agent.
+"""
 
 import base64
 import json
@@ -49,7 +52,7 @@ async def put(api: Api, **body: Any) -> int:
 
 
 async def given(api: Api, agent: FakeAgent) -> str:
-    """Do the next task; the one secret that it gets, or the refusal."""
+    """Run the next task, and return its only secret or the error response."""
     assign = await agent.receive(wire.Assign)
     asked = pack_fields(SecretsRequest(attempt_id=assign.attempt_id, fence=assign.fence, incarnation="i1"))
     async with api.session.post(api.url + SECRETS_PATH, data=asked) as answer:
@@ -88,7 +91,7 @@ async def test_only_runs_of_the_branch_get_its_secret(api: Api, agent: FakeAgent
     assert {row["details"]["ref"] for row in audit["items"]} >= {"refs/heads/main", "refs/tags/v1"}
 
 
-async def test_a_retry_gets_it_but_no_run_that_is_submitted_or_comes_after(api: Api, agent: FakeAgent) -> None:
+async def test_repository_secret_goes_to_retries_but_not_to_other_runs(api: Api, agent: FakeAgent) -> None:
     await put(api, value=VALUE, repositories=[NAME])
     run_id = await a_run_of(api, a_push(), DEPLOY)
     assert await given(api, agent) == VALUE
@@ -101,14 +104,14 @@ async def test_a_retry_gets_it_but_no_run_that_is_submitted_or_comes_after(api: 
     assert "this run has no repository" in await given(api, agent)
 
 
-async def test_without_branches_every_trusted_run_of_the_repository_gets_it(api: Api, agent: FakeAgent) -> None:
+async def test_secret_without_branch_rule_goes_to_every_trusted_run(api: Api, agent: FakeAgent) -> None:
     for number, rule in enumerate(({}, {"repositories": [NAME]}), 1):
         await put(api, value=VALUE, **rule)
         assert await given_to(api, agent, a_pull_request(number)) == VALUE
         assert "untrusted" in await given_to(api, agent, a_pull_request(10 + number, is_fork=True))
 
 
-async def test_a_repository_that_is_added_again_is_another_one(api: Api, agent: FakeAgent) -> None:
+async def test_recreated_repository_needs_a_new_secret_binding(api: Api, agent: FakeAgent) -> None:
     await put(api, value=VALUE, repositories=[NAME], branches=["main"])
     old = await a_run_of(api, a_push(), DEPLOY)
     await given(api, agent)
@@ -122,7 +125,7 @@ async def test_a_repository_that_is_added_again_is_another_one(api: Api, agent: 
     assert "the repository of this run was removed" in await given(api, agent)
 
 
-async def test_only_an_admin_changes_the_rule_and_it_must_make_sense(api: Api) -> None:
+async def test_binding_must_be_valid_and_changed_by_an_admin(api: Api) -> None:
     for rule in ({"branches": ["main"]}, {"repositories": ["none"]}, {"repositories": [NAME], "tags": ["!v1"]}):
         assert await put(api, value=VALUE, **rule) == 422
     await put(api, value=VALUE, repositories=[NAME], branches=["main"])
@@ -136,7 +139,7 @@ async def test_only_an_admin_changes_the_rule_and_it_must_make_sense(api: Api) -
     assert (shown["repositories"], shown["branches"], shown["tags"]) == ([NAME], ["main"], [])
 
 
-def test_the_rule_is_kept_from_masters_that_would_ignore_it() -> None:
+def test_repository_binding_requires_command_version_4() -> None:
     sealed = SealedSecret(project="default", name="key", version=1, data_key="k", sealed="s")
     assert version_of(c.PutSecret(owner="o", secret=sealed, rule=SecretRule(repositories=(NAME,)))) == 4
 
@@ -145,7 +148,7 @@ def claims_in(token: str) -> dict[str, Any]:
     return dict(json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "==")))
 
 
-async def test_no_other_run_has_the_subject_of_a_branch(api: Api, agent: FakeAgent) -> None:
+async def test_only_branch_runs_get_the_token_subject_of_a_branch(api: Api, agent: FakeAgent) -> None:
     main = claims_in(await given_to(api, agent, a_push(), TOKEN))
     assert main["sub"] == f"project:default:repository:{NAME}:ref:refs/heads/main"
     facts = [main[name] for name in ("repository", "ref", "branch", "tag", "event", "commit", "pull_request")]
@@ -159,7 +162,7 @@ async def test_no_other_run_has_the_subject_of_a_branch(api: Api, agent: FakeAge
     assert "no identity tokens" in await given_to(api, agent, a_pull_request(8, is_fork=True), TOKEN)
 
 
-async def test_a_working_tree_skips_the_steps_that_need_it(api: Api) -> None:
+async def test_local_run_skips_tasks_that_need_a_repository_secret(api: Api) -> None:
     whole = make_plan(DEPLOY, actions=predefined_action)
     await put(api, value=VALUE)
     planned = await without_missing_secrets(api.master.context.replica, whole, "default")

@@ -1,4 +1,6 @@
-"""Secret values that runs are given: in no file and in no answer, and there for as long as they are needed."""
+"""Secret inputs and inline registry passwords on a real master: they never appear in plain text in a file or response,
+and are retained only while needed.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +48,7 @@ def files_with(directory: Path) -> list[Path]:
 
 
 async def given(api: Api) -> list[tuple[str, str]]:
-    """The names of given values, and these values."""
+    """Return the stored secret inputs as sorted (name, value) pairs."""
     store = api.master.context.secrets
     async with store._replica.reader.snapshot() as snapshot:
         names = [row["name"] for row in await snapshot.rows("SELECT name FROM secret WHERE name GLOB 'given:*'")]
@@ -54,7 +56,7 @@ async def given(api: Api) -> list[tuple[str, str]]:
     return sorted((name, secret.value.decode()) for name, secret in found.items())
 
 
-async def test_the_value_of_a_secret_input_is_in_no_file_and_no_answer(tmp_path: Path, key: dict[str, Any]) -> None:
+async def test_secret_input_appears_in_no_file_or_response(tmp_path: Path, key: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **key) as api:
         body = {"definition": DEPLOY, "with": {"token": VALUE}}
         status, run = await api.call("POST", "/api/v1/runs", json=body)
@@ -74,9 +76,7 @@ async def test_the_value_of_a_secret_input_is_in_no_file_and_no_answer(tmp_path:
         assert [value for _, value in await given(api)] in ([VALUE, "x"], ["x", VALUE])
 
 
-async def test_a_repeated_submission_is_known_by_a_digest_that_reveals_no_value(
-    tmp_path: Path, key: dict[str, Any]
-) -> None:
+async def test_idempotency_digest_does_not_reveal_secret_inputs(tmp_path: Path, key: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **key) as api:
         bodies = [json.dumps({"definition": DEPLOY, "with": {"token": "1234"}}), json.dumps({"definition": pipeline()})]
         for body in (one.encode() for one in bodies):
@@ -88,7 +88,7 @@ async def test_a_repeated_submission_is_known_by_a_digest_that_reveals_no_value(
         assert not {sha256(body.encode()).hexdigest() for body in bodies} & set(stored)
 
 
-async def test_the_password_of_a_registry_is_taken_out_of_definitions(tmp_path: Path, key: dict[str, Any]) -> None:
+async def test_registry_password_is_extracted_from_pipeline_files(tmp_path: Path, key: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **key) as api:
         run = await api.submit(pipeline())
         ((name, value),) = await given(api)
@@ -99,13 +99,12 @@ async def test_the_password_of_a_registry_is_taken_out_of_definitions(tmp_path: 
         schedule = {"definition": pipeline(), "schedule": {"cron": "0 3 1 1 *"}}
         assert (await api.call("PUT", "/api/v1/schedules/yearly", json=schedule))[0] == 200
         assert (await api.call("PUT", "/api/v1/webhooks/push", json={"definition": pipeline()}))[0] == 201
-        assert (await api.call("PUT", "/api/v1/actions/P", data=pipeline()))[1]["version"] == 1  # the same text
+        # The same pipeline file creates no new version.
+        assert (await api.call("PUT", "/api/v1/actions/P", data=pipeline()))[1]["version"] == 1
         assert files_with(tmp_path / "m") == []
 
 
-async def test_an_agent_gets_the_password_for_an_attempt_and_no_other_value_in_its_place(
-    tmp_path: Path, key: dict[str, Any]
-) -> None:
+async def test_password_field_cannot_reference_another_secret_input(tmp_path: Path, key: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **key) as api, an_agent(api, features=tuple(Feature)) as (agent, _):
         await api.call("POST", "/api/v1/runs", json={"definition": DEPLOY, "with": {"token": "of somebody else"}})
         ((name, _value),) = await given(api)
@@ -116,7 +115,7 @@ async def test_an_agent_gets_the_password_for_an_attempt_and_no_other_value_in_i
         assert list((await asked(api, await agent.receive(Assign))).values()) == [name]
 
 
-async def test_what_nothing_names_is_forgotten(tmp_path: Path, key: dict[str, Any]) -> None:
+async def test_unreferenced_secret_inputs_are_deleted(tmp_path: Path, key: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **key) as api:
         values = api.master.context.given_values
         kept = await api.submit(pipeline())
@@ -131,7 +130,7 @@ async def test_what_nothing_names_is_forgotten(tmp_path: Path, key: dict[str, An
         assert await given(api) == []
 
 
-async def test_they_move_to_a_new_key_with_the_others(tmp_path: Path, key: dict[str, Any]) -> None:
+async def test_secret_inputs_survive_a_cluster_key_rotation(tmp_path: Path, key: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **key) as api:
         await api.submit(pipeline())
     replace_key(key["cluster_key_file"])
@@ -140,7 +139,7 @@ async def test_they_move_to_a_new_key_with_the_others(tmp_path: Path, key: dict[
         assert [value for _, value in await given(api)] == [VALUE]
 
 
-async def test_without_a_cluster_key_a_secret_input_is_refused_and_a_password_stays(tmp_path: Path) -> None:
+async def test_secret_input_is_rejected_without_a_cluster_key(tmp_path: Path) -> None:
     async with a_master(tmp_path / "m") as api:
         status, problem = await api.call("POST", "/api/v1/runs", json={"definition": DEPLOY, "with": {"token": VALUE}})
         assert (status, "pistage cluster key" in problem["hint"]) == (409, True)
@@ -149,7 +148,7 @@ async def test_without_a_cluster_key_a_secret_input_is_refused_and_a_password_st
         assert source["definition"] == pipeline()
 
 
-async def test_a_schedule_must_name_a_stored_secret(tmp_path: Path, key: dict[str, Any]) -> None:
+async def test_schedule_must_use_a_stored_secret_for_a_secret_input(tmp_path: Path, key: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **key) as api:
         schedule = {"definition": DEPLOY, "schedule": {"cron": "0 3 1 1 *", "with": {"token": VALUE}}}
         status, problem = await api.call("PUT", "/api/v1/schedules/yearly", json=schedule)
@@ -164,7 +163,7 @@ async def test_a_schedule_must_name_a_stored_secret(tmp_path: Path, key: dict[st
         assert files_with(tmp_path / "m") == []
 
 
-async def test_a_webhook_keeps_no_secret_and_its_payload_names_none(tmp_path: Path, key: dict[str, Any]) -> None:
+async def test_webhook_takes_secret_inputs_only_as_literal_payload_values(tmp_path: Path, key: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **key) as api:
         webhook: dict[str, Any] = {"definition": DEPLOY, "with": {"token": VALUE}}
         status, problem = await api.call("PUT", "/api/v1/webhooks/push", json=webhook)
@@ -180,7 +179,7 @@ async def test_a_webhook_keeps_no_secret_and_its_payload_names_none(tmp_path: Pa
         assert files_with(tmp_path / "m") == []
 
 
-async def test_the_state_keeps_what_is_in_clear_until_the_log_is_cut(
+async def test_migration_leaves_the_state_unchanged_if_the_log_trim_fails(
     tmp_path: Path, key: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with a_master(tmp_path / "m") as api:
@@ -204,7 +203,7 @@ async def test_the_state_keeps_what_is_in_clear_until_the_log_is_cut(
         assert await given(api) == []
 
 
-async def test_what_was_stored_in_clear_is_sealed_and_gone_from_the_log(tmp_path: Path, key: dict[str, Any]) -> None:
+async def test_plain_text_passwords_are_encrypted_and_erased_from_the_log(tmp_path: Path, key: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m") as api:
         run = await api.submit(pipeline())
         await api.call("POST", f"/api/v1/runs/{run['id']}/cancel?now=1")
@@ -225,11 +224,11 @@ async def test_what_was_stored_in_clear_is_sealed_and_gone_from_the_log(tmp_path
         _, again = await api.call("POST", f"/api/v1/runs/{run['id']}/retry")
         assert again["name"] == "P"
         assert files_with(tmp_path / "m") == []
-    async with a_master(tmp_path / "m", **key) as api:  # its log begins where it was cut
+    async with a_master(tmp_path / "m", **key) as api:  # restarts from the trimmed Raft log
         assert (await api.call("GET", f"/api/v1/runs/{run['id']}"))[0] == 200
 
 
-async def test_a_master_that_leads_again_looks_for_what_another_has_stored(
+async def test_reelected_leader_migrates_passwords_stored_in_the_meantime(
     tmp_path: Path, key: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def unchanged(text: str, project: str, owner: str) -> str:
@@ -245,7 +244,7 @@ async def test_a_master_that_leads_again_looks_for_what_another_has_stored(
         assert [value for _, value in await given(api)] == [VALUE]
 
 
-async def test_what_a_lost_key_sealed_is_set_again_or_opens_when_it_turns_up(tmp_path: Path) -> None:
+async def test_data_under_a_lost_key_can_be_replaced_or_recovered_later(tmp_path: Path) -> None:
     old, new = tmp_path / "old", tmp_path / "new"
     settings = {"cluster_key_file": new, "lost_cluster_keys": make_key_file(old).fingerprint}
     make_key_file(new)

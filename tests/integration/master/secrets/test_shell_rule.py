@@ -1,4 +1,6 @@
-"""A shell never meets a secret that its person could not use, and its run says for good that there was one."""
+"""Debug shells and secrets, with a fake agent: a shell never exposes a secret that its user could not otherwise use,
+and its run is permanently marked as debugged.
+"""
 
 import json
 from collections.abc import AsyncIterator
@@ -50,7 +52,7 @@ async def begun(agent: FakeAgent) -> wire.Assign:
 
 
 async def shell(api: Api, assign: wire.Assign, **more: Any) -> str:
-    """Ask for a shell; "" or the refusal."""
+    """Request a shell. Return "" on success, or else the status and the error message."""
     status, said = await api.call(
         "POST", f"/api/v1/runs/{assign.run_id}/shells", json={"task": assign.task.name} | more
     )
@@ -64,7 +66,7 @@ async def retry(api: Api, run_id: str, **body: Any) -> dict[str, Any]:
     return run
 
 
-async def test_no_shell_reaches_a_secret_that_a_run_of_ones_own_would_not_get(api: Api, agent: FakeAgent) -> None:
+async def test_shell_is_refused_in_a_task_with_a_bound_secret_or_identity(api: Api, agent: FakeAgent) -> None:
     for task, refusal in [
         (BOUND, "it has the secret 'bound', which is bound to a repository"),
         (IDENTITY, "it has an identity token of its repository"),
@@ -83,7 +85,7 @@ async def test_no_shell_reaches_a_secret_that_a_run_of_ones_own_would_not_get(ap
     assert "an identity token of a registered action" in await shell(api, await begun(agent))
 
 
-async def test_a_new_secret_of_the_same_name_opens_no_shell_to_the_old_value(api: Api, agent: FakeAgent) -> None:
+async def test_recreating_a_secret_does_not_expose_its_old_value(api: Api, agent: FakeAgent) -> None:
     ada = await a_user(api, "ada", default="editor")
     await a_run_of(api, a_push(), a_file(one=BOUND))
     assert await asked(api, assign := await begun(agent)) == {"bound": "bound value"}
@@ -93,7 +95,7 @@ async def test_a_new_secret_of_the_same_name_opens_no_shell_to_the_old_value(api
     assert "the secret 'bound' as it was before a change" in await shell(ada, assign)
 
 
-async def test_a_shell_reaches_the_tasks_that_share_a_volume_with_its_own(api: Api, agent: FakeAgent) -> None:
+async def test_shell_is_refused_if_a_task_sharing_a_volume_has_a_secret(api: Api, agent: FakeAgent) -> None:
     shared = {"volumes": ["data:/data"]}
     text = a_file(first=BOUND | shared, apart=PLAIN | {"needs": ["first"]}, near=PLAIN | shared | {"needs": ["apart"]})
     await a_run_of(api, a_push(), text)
@@ -104,7 +106,7 @@ async def test_a_shell_reaches_the_tasks_that_share_a_volume_with_its_own(api: A
     assert "first shares a volume or a network with it, and has the secret" in await shell(api, await begun(agent))
 
 
-async def test_a_secret_input_is_for_the_shells_of_who_gave_it(api: Api, agent: FakeAgent) -> None:
+async def test_shell_with_a_secret_input_is_only_for_its_submitter(api: Api, agent: FakeAgent) -> None:
     ada, bob = [await a_user(api, name, default="editor") for name in ("ada", "bob")]
     uses = {"steps": [{"run": "x", "env": {"PIN": "{{ .pin }}"}}]}
     text = a_file(more={"inputs": {"pin": {"type": "string", "secret": True}}}, one=uses)
@@ -115,9 +117,7 @@ async def test_a_secret_input_is_for_the_shells_of_who_gave_it(api: Api, agent: 
     assert set((await asked(api, assign)).values()) == {"0123456789"}
 
 
-async def test_after_a_shell_a_run_gets_no_bound_secret_nor_does_what_keeps_its_tasks(
-    api: Api, agent: FakeAgent
-) -> None:
+async def test_debugged_run_and_its_partial_retries_get_no_bound_secrets(api: Api, agent: FakeAgent) -> None:
     ada = await a_user(api, "ada", default="editor")
     later = {"needs": ["build"]}
     run_id = await a_run_of(api, a_push(), a_file(build=PLAIN, a=BOUND | later, b=IDENTITY | later, c=OPEN | later))
@@ -147,7 +147,7 @@ async def test_after_a_shell_a_run_gets_no_bound_secret_nor_does_what_keeps_its_
     assert await fail_the_rest() == ["given"] * 3
 
 
-async def test_the_word_of_an_agent_marks_a_run_whose_masters_went_back(api: Api, agent: FakeAgent) -> None:
+async def test_shell_reported_by_the_agent_marks_the_run_as_debugged(api: Api, agent: FakeAgent) -> None:
     run_id = await a_run_of(api, a_push(), a_file(build=PLAIN, deploy=BOUND | {"needs": ["build"]}))
     build = await begun(agent)
     await agent.report(*[c.ShellOpened(**key_of(build), step="1", by="ada")] * 2)
@@ -156,7 +156,7 @@ async def test_the_word_of_an_agent_marks_a_run_whose_masters_went_back(api: Api
     assert (await api.run(run_id))["debugged"]["by"] == ["ada"]
 
 
-async def test_checkpoints_and_runs_after_it_have_the_mark(api: Api, agent: FakeAgent) -> None:
+async def test_debugged_mark_propagates_to_checkpoints_and_downstream_runs(api: Api, agent: FakeAgent) -> None:
     await api.submit(a_file("Later", {"after": ["CI"]}, one=PLAIN))
     run = await api.submit(a_file(one=PLAIN | {"artifacts": {"state": {"paths": ["state"], "resume": True}}}))
     assign = await begun(agent)
@@ -168,7 +168,7 @@ async def test_checkpoints_and_runs_after_it_have_the_mark(api: Api, agent: Fake
     assert [(await retry(api, one))["debugged"] for one in (run["id"], later.run_id)] == [mark] * 2
 
 
-async def test_who_had_a_shell_is_no_second_person_for_an_approval(api: Api, agent: FakeAgent) -> None:
+async def test_user_who_opened_a_shell_cannot_approve_the_run(api: Api, agent: FakeAgent) -> None:
     ada, bob = [await a_user(api, name, default="editor") for name in ("ada", "bob")]
     gated = PLAIN | {"approve": True}
     run = await api.submit(a_file(build=PLAIN, early=gated, late=gated | {"needs": ["build"]}))
@@ -184,14 +184,14 @@ async def test_who_had_a_shell_is_no_second_person_for_an_approval(api: Api, age
     ]
 
 
-async def test_of_several_steps_the_held_one_is_meant(api: Api, agent: FakeAgent) -> None:
+async def test_shell_defaults_to_the_held_step(api: Api, agent: FakeAgent) -> None:
     assign = await a_held_run(api, agent, a_file(one={"steps": [{"run": "x", "async": True}, {"run": "y"}]}))
     await agent.report(c.StepStarted(**key_of(assign), step="2"))
     status, said = await api.call("POST", f"/api/v1/runs/{assign.run_id}/shells", json={"task": "one"})
     assert (status, said["step"]) == (201, "1")
 
 
-async def test_a_refusal_says_what_is_missing(api: Api) -> None:
+async def test_rejected_shell_request_states_the_reason(api: Api) -> None:
     async with an_agent(api) as (older, _):
         await api.submit(a_file(one=PLAIN))
         assign = await begun(older)

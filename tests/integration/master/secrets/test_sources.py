@@ -1,4 +1,7 @@
-"""Secrets that stay in files, in variables of the master, or in a Vault, and are read when a step needs them."""
+"""External secret sources: files, the master's environment variables and a fake Vault.
+
+The value is read when a step needs it.
+"""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -52,7 +55,7 @@ async def refusal(sources: SecretSources, place: str) -> PistageError:
     return caught.value
 
 
-async def test_a_step_gets_what_is_in_vault_at_that_moment(
+async def test_step_gets_the_current_value_from_vault(
     tmp_path: Path, settings: dict[str, Any], vault: StandInVault
 ) -> None:
     async with a_master(tmp_path / "m", **settings) as api, an_agent(api, **FEATURES) as (agent, _):
@@ -77,7 +80,7 @@ async def test_a_step_gets_what_is_in_vault_at_that_moment(
         assert file.is_dir() or VALUE.encode() not in file.read_bytes(), file
 
 
-async def test_a_place_that_has_no_secret_is_refused_when_it_is_named(tmp_path: Path, settings: dict[str, Any]) -> None:
+async def test_unreadable_source_is_rejected_when_the_secret_is_set(tmp_path: Path, settings: dict[str, Any]) -> None:
     async with a_master(tmp_path / "m", **settings) as api:
         for body, status in [
             ({"source": "vault:team/none#password"}, 404),
@@ -89,15 +92,15 @@ async def test_a_place_that_has_no_secret_is_refused_when_it_is_named(tmp_path: 
         assert (await api.call("GET", "/api/v1/secrets/token"))[0] == 404
 
 
-async def test_one_request_for_all_fields_of_a_secret_that_an_attempt_needs(
-    sources: SecretSources, vault: StandInVault
-) -> None:
+async def test_fields_of_one_vault_secret_are_read_in_one_request(sources: SecretSources, vault: StandInVault) -> None:
     places = {"one": "vault:team/app#password", "two": "vault:team/app#password", "port": "vault:team/app#port"}
     assert await sources.read_all(places) == {"one": VALUE, "two": VALUE, "port": "5432"}
     assert vault.requests == 1
 
 
-async def test_files_and_variables(tmp_path: Path, sources: SecretSources, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_secrets_are_read_from_files_and_environment_variables(
+    tmp_path: Path, sources: SecretSources, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "kept" / "db").write_bytes(b"\xef\xbb\xbfhunter2\r\n")
     (tmp_path / "kept" / "key").write_text("two\nlines\n")
     monkeypatch.setenv("DB_PASSWORD", "hunter3")
@@ -123,7 +126,7 @@ async def test_files_and_variables(tmp_path: Path, sources: SecretSources, monke
         ("password", Code.INVALID, "not a valid source of a secret"),
     ],
 )
-async def test_a_place_without_a_secret_says_what_is_wrong(
+async def test_invalid_source_error_states_the_cause(
     sources: SecretSources, place: str, code: Code, words: str
 ) -> None:
     problem = await refusal(sources, place)

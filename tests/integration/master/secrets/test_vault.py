@@ -1,4 +1,7 @@
-"""What masters read from Vault, and what they say where it gives nothing."""
+"""Reading secrets from HashiCorp Vault, and the errors when that fails.
+
+Runs against a fake Vault and, if one is installed, a real one.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +57,7 @@ async def vault(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
 
 @pytest.fixture
 def settings(tmp_path: Path, vault: AnyVault) -> dict[str, Any]:
-    """Of a master that may read what the tests ask for."""
+    """Return the settings of a master whose Vault token can read the paths that the tests use."""
     places = ("team/app", "team/gone", "team/a b/ü", "group/kv/app", "old/app")
     (tmp_path / "token").write_text(vault.token(*places) + "\n")
     return {"vault": vault.url, "vault_token_file": tmp_path / "token", "vault_ca": vault.authority}
@@ -71,7 +74,7 @@ async def refusal(sources: SecretSources, place: str) -> PistageError:
     return caught.value
 
 
-async def test_the_fields_of_a_secret_are_read_as_text(vault: AnyVault, sources: SecretSources) -> None:
+async def test_secret_fields_are_read_as_strings(vault: AnyVault, sources: SecretSources) -> None:
     vault.put("team/app", {"password": "hunter2", "port": 5432, "tls": True, "hosts": ["a", "ü"], "none": None})
     names = {"password": "hunter2", "port": "5432", "tls": "true", "hosts": '["a","ü"]'}
     assert await sources.read_all({name: f"vault:team/app#{name}" for name in names}) == names
@@ -81,9 +84,7 @@ async def test_the_fields_of_a_secret_are_read_as_text(vault: AnyVault, sources:
     assert await sources.read("vault:team/app") == "one"
 
 
-async def test_a_place_may_have_an_engine_of_several_parts_and_any_name(
-    vault: AnyVault, sources: SecretSources
-) -> None:
+async def test_path_may_have_a_nested_mount_or_special_characters(vault: AnyVault, sources: SecretSources) -> None:
     vault.put("group/kv/app", {"password": "hunter2"})
     vault.put("team/a b/ü", {"password": "hunter3"})
     for _ in range(2):
@@ -91,7 +92,9 @@ async def test_a_place_may_have_an_engine_of_several_parts_and_any_name(
     assert await sources.read("vault:team/a b/ü#password") == "hunter3"
 
 
-async def test_what_was_deleted_or_never_there_is_told_apart(vault: AnyVault, sources: SecretSources) -> None:
+async def test_missing_deleted_and_destroyed_secrets_have_distinct_errors(
+    vault: AnyVault, sources: SecretSources
+) -> None:
     assert "there is nothing in Vault at team/gone" in (await refusal(sources, "vault:team/gone#a")).message
     vault.put("team/gone", {"a": "b"})
     vault.delete("team/gone")
@@ -101,7 +104,7 @@ async def test_what_was_deleted_or_never_there_is_told_apart(vault: AnyVault, so
     assert "was destroyed" in (await refusal(sources, "vault:team/gone#a")).message
 
 
-async def test_a_policy_or_an_engine_that_gives_nothing_is_named(vault: AnyVault, sources: SecretSources) -> None:
+async def test_denied_path_or_kv1_engine_is_reported(vault: AnyVault, sources: SecretSources) -> None:
     for place in ("team/other", "nowhere/app"):
         refused = await refusal(sources, f"vault:{place}#a")
         assert refused.code is Code.FORBIDDEN
@@ -111,7 +114,7 @@ async def test_a_policy_or_an_engine_that_gives_nothing_is_named(vault: AnyVault
     assert (old.code, old.message) == (Code.INVALID, "the engine old/ of Vault has the type KV, version 1")
 
 
-async def test_a_token_that_has_ended_is_said_until_the_file_has_another(
+async def test_revoked_token_fails_until_the_token_file_is_updated(
     tmp_path: Path, vault: AnyVault, sources: SecretSources
 ) -> None:
     vault.put("team/app", {"password": "hunter2"})
@@ -125,7 +128,7 @@ async def test_a_token_that_has_ended_is_said_until_the_file_has_another(
     assert await sources.read("vault:team/app") == "hunter2"
 
 
-async def test_a_sealed_vault_may_answer_later(vault: AnyVault, sources: SecretSources) -> None:
+async def test_locked_vault_is_reported_as_unavailable(vault: AnyVault, sources: SecretSources) -> None:
     vault.put("team/app", {"password": "hunter2"})
     vault.seal()
     try:
@@ -135,14 +138,14 @@ async def test_a_sealed_vault_may_answer_later(vault: AnyVault, sources: SecretS
     assert (sealed.code, sealed.message) == (Code.UNAVAILABLE, "Vault cannot serve team/app now: Vault is sealed")
 
 
-@pytest.mark.parametrize("vault", ["stand-in"], indirect=True)  # the program needs a lot of data for it
-async def test_an_engine_that_is_upgraded_may_answer_later(vault: StandInVault, sources: SecretSources) -> None:
+@pytest.mark.parametrize("vault", ["stand-in"], indirect=True)  # a real Vault needs a lot of data to stay in this state
+async def test_engine_being_upgraded_is_reported_as_unavailable(vault: StandInVault, sources: SecretSources) -> None:
     vault.put("team/app", {"password": "hunter2"})
     vault.is_upgrading = True
     assert (await refusal(sources, "vault:team/app")).code is Code.UNAVAILABLE
 
 
-async def test_a_certificate_of_an_unknown_authority_is_said(settings: dict[str, Any]) -> None:
+async def test_certificate_from_an_unknown_ca_is_reported(settings: dict[str, Any]) -> None:
     distrusting = SecretSources(MasterConfig(**settings | {"vault_ca": None}))
     refused = await refusal(distrusting, "vault:team/app")
     assert refused.code is Code.UNAVAILABLE
@@ -150,7 +153,7 @@ async def test_a_certificate_of_an_unknown_authority_is_said(settings: dict[str,
     assert "vault_ca" in (refused.hint or "")
 
 
-async def test_a_master_renews_its_token_within_the_period_and_one_that_replaces_it_at_once(
+async def test_master_keeps_renewing_a_replaced_token(
     vault: AnyVault, settings: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.master.secrets.vault._LOOK_EVERY_S", 0.02)
@@ -163,9 +166,7 @@ async def test_a_master_renews_its_token_within_the_period_and_one_that_replaces
         await until(lambda: vault.renewed_at(token) != first)
 
 
-async def test_renewing_waits_a_third_of_the_period_and_says_what_prevents_it(
-    vault: AnyVault, settings: dict[str, Any]
-) -> None:
+async def test_renewal_returns_a_third_of_the_period_or_the_error(vault: AnyVault, settings: dict[str, Any]) -> None:
     reader, token = VaultReader(MasterConfig(**settings)), vault.token("team/app", period_s=900)
     settings["vault_token_file"].write_text(token)
     assert await reader._renew() == (300, "")
@@ -174,13 +175,13 @@ async def test_renewing_waits_a_third_of_the_period_and_says_what_prevents_it(
 
 
 @pytest.mark.parametrize("vault", ["stand-in"], indirect=True)
-async def test_a_standby_leads_to_the_active_node(vault: StandInVault, settings: dict[str, Any]) -> None:
+async def test_standby_redirect_to_the_active_node_is_followed(vault: StandInVault, settings: dict[str, Any]) -> None:
     vault.put("team/app", {"password": "hunter2"})
     sources = SecretSources(MasterConfig(**settings | {"vault": f"{vault.url}standby"}))
     assert await sources.read("vault:team/app") == "hunter2"
 
 
-async def test_vault_is_asked_through_the_proxy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_vault_requests_use_the_http_proxy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     vault = StandInVault()
     vault.put("team/app", {"password": "hunter2"})
     (tmp_path / "token").write_text(vault.token("team/app"))

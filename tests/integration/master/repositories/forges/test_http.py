@@ -1,4 +1,6 @@
-"""Requests to a forge: pages, rate limits, bounds, and answers that are not what they should be."""
+"""HTTP requests to a Git provider (a fake GitHub or GitLab): pagination, rate limits, size and time limits, and
+malformed responses.
+"""
 
 import asyncio
 import random
@@ -76,9 +78,9 @@ async def error_of(work: Any) -> PistageError:
     return caught.value
 
 
-async def test_all_pages_are_read_and_unchanged_ones_cost_nothing(github: FakeGitHub, session: Any) -> None:
+async def test_all_pages_are_read_with_conditional_requests(github: FakeGitHub, session: Any) -> None:
     repository = repository_at(github, session)
-    for count in (100, 101, 250):  # the first page stays the same when a second one comes
+    for count in (100, 101, 250):  # the first page is unchanged when a second page appears
         open_pulls(github, count)
         assert [one.about.number for one in await repository.fetch_pull_requests()] == list(range(1, count + 1))
     github.requests.clear()
@@ -86,7 +88,7 @@ async def test_all_pages_are_read_and_unchanged_ones_cost_nothing(github: FakeGi
     assert {status for *_, status in github.requests} == {304}
 
 
-async def test_a_list_that_shifts_between_two_pages_is_not_believed(github: FakeGitHub, session: Any) -> None:
+async def test_list_that_shifts_between_pages_is_rejected(github: FakeGitHub, session: Any) -> None:
     pulls = open_pulls(github, 150)
 
     async def close_the_first(request: web.Request) -> None:
@@ -132,9 +134,7 @@ async def test_no_request_is_sent_while_a_rate_limit_lasts(
     assert (await api.fetch(ForgeItem, "/user", TOKEN)).id == 1
 
 
-async def test_the_last_request_of_a_rate_limit_is_answered_and_the_next_is_not_sent(
-    github: FakeGitHub, session: Any
-) -> None:
+async def test_no_request_is_sent_after_the_rate_limit_reaches_zero(github: FakeGitHub, session: Any) -> None:
     api = ForgeHttp(session, f"{github.url}/api/v3", monotonic_s=lambda: 1.0)
     always(github, text='{"id": 1}', headers={"X-RateLimit-Remaining": "0", "X-RateLimit-Reset": str(NOON_S)} | NOON)
     await api.fetch(ForgeItem, "/user", TOKEN)
@@ -146,7 +146,7 @@ async def test_the_last_request_of_a_rate_limit_is_answered_and_the_next_is_not_
     ("status", "code"),
     [(401, "conflict"), (403, "conflict"), (404, "not_found"), (409, "unavailable"), (502, "unavailable")],
 )
-async def test_a_refusal_says_whether_to_try_again_and_never_has_the_token(
+async def test_error_response_maps_to_a_code_and_masks_the_token(
     github: FakeGitHub, session: Any, status: int, code: str
 ) -> None:
     always(github, status=status, text=refusal(status, f"{TOKEN} is\nunknown").text)
@@ -162,13 +162,15 @@ async def test_a_redirect_is_not_followed(github: FakeGitHub, session: Any, tmp_
         assert ("redirects are not followed" in str(error), other.requests) == (True, [])
 
 
-async def test_an_answer_has_a_limit(github: FakeGitHub, session: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_oversized_response_is_rejected(
+    github: FakeGitHub, session: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(http, "_ANSWER_BYTES_MAX", 1000)
     always(github, text=" " * 1001)
     assert (await error_of(repository_at(github, session).fetch_access())).code is Code.TOO_LARGE
 
 
-async def test_any_answer_is_a_result_or_an_error_of_ours(github: FakeGitHub, session: Any) -> None:
+async def test_malformed_responses_raise_only_pistage_errors(github: FakeGitHub, session: Any) -> None:
     rng = random.Random(5)
     pieces = ["[", "]", "{", "}", '"id"', '"message"', ":", ",", "1", "null", '"\\ud800"', "<html>", "[" * 5000]
     values = ["", "0", "-1", "9" * 30, "x", "Thu, 01 Jan 99999999999 12:00:00 GMT", 'rel="next"']
@@ -184,7 +186,7 @@ async def test_any_answer_is_a_result_or_an_error_of_ours(github: FakeGitHub, se
     assert codes == {Code.UNAVAILABLE, Code.CONFLICT}
 
 
-async def test_a_forge_that_hangs_holds_up_no_other_and_has_a_deadline(
+async def test_hung_provider_times_out_without_blocking_others(
     github: FakeGitHub, session: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     held, released = [], asyncio.Event()
@@ -206,7 +208,7 @@ async def test_a_forge_that_hangs_holds_up_no_other_and_has_a_deadline(
         released.set()
 
 
-async def test_a_forge_with_its_own_authority_is_trusted_by_that_alone(session: Any, tmp_path: Path) -> None:
+async def test_provider_with_a_private_ca_needs_that_ca_certificate(session: Any, tmp_path: Path) -> None:
     authority = certified(tmp_path)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(tmp_path / "certificate")
@@ -217,13 +219,13 @@ async def test_a_forge_with_its_own_authority_is_trusted_by_that_alone(session: 
         assert (await trusting.fetch(ForgeItem, "/user", TOKEN)).id == 1
 
 
-def test_each_github_has_its_api_in_its_place() -> None:
+def test_api_url_is_derived_for_each_github_edition() -> None:
     pages = ("https://github.com", "https://shop.ghe.com", "https://git.example.org")
     expected = ["https://api.github.com", "https://api.shop.ghe.com", "https://git.example.org/api/v3"]
     assert [api_url_of(one) for one in pages] == expected
 
 
-async def test_git_gets_a_token_of_the_app_that_only_reads_that_repository(
+async def test_github_app_git_token_is_read_only_for_one_repository(
     github: FakeGitHub, session: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     forge = Forge(kind=ForgeKind.GITHUB, url=github.url, app_id=APP_ID)
@@ -237,7 +239,7 @@ async def test_git_gets_a_token_of_the_app_that_only_reads_that_repository(
     assert (await repository.fetch_git_login())[1] != token
 
 
-async def test_the_rate_limit_of_one_installation_of_the_app_pauses_no_other(github: FakeGitHub, session: Any) -> None:
+async def test_rate_limit_applies_per_github_app_installation(github: FakeGitHub, session: Any) -> None:
     async def interfere(request: web.Request) -> web.Response | None:
         is_spent = request.path.startswith("/api/v3/repos/shop/") and request.path.endswith("/pulls")
         return refusal(403, "API rate limit exceeded", **{"Retry-After": "3000"}) if is_spent else None
@@ -252,7 +254,7 @@ async def test_the_rate_limit_of_one_installation_of_the_app_pauses_no_other(git
     assert (await api.repository(PATH).fetch_git_login())[1] in github.issued
 
 
-async def test_gitlab_has_groups_in_groups_and_a_ref_for_each_status(session: Any, tmp_path: Path) -> None:
+async def test_gitlab_status_in_a_subgroup_includes_its_ref(session: Any, tmp_path: Path) -> None:
     async with a_forge(FakeGitLab, tmp_path) as gitlab:
         await gitlab.add_repository(path := "shop/web/prices")
         repository, commit = repository_at(gitlab, session, path), await gitlab.push(path, {"a": "1"})
@@ -267,7 +269,7 @@ async def test_gitlab_has_groups_in_groups_and_a_ref_for_each_status(session: An
         assert await repository.fetch_pull_requests() == []
 
 
-async def test_the_limit_of_gitlab_on_test_deliveries_pauses_nothing_else(session: Any, tmp_path: Path) -> None:
+async def test_gitlab_test_delivery_limit_does_not_pause_other_requests(session: Any, tmp_path: Path) -> None:
     async with a_forge(FakeGitLab, tmp_path) as gitlab:
         await gitlab.add_repository(PATH)
         repository = repository_at(gitlab, session)

@@ -1,4 +1,6 @@
-"""A provider, a master that trusts it, and a browser."""
+"""Fixtures for the single sign-on tests: a fake OIDC provider, a master that trusts it, and an HTTP client that acts as
+a browser.
+"""
 
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -15,7 +17,7 @@ from tests.support.master.sso.logins import a_master_for
 
 @pytest.fixture
 async def provider(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FakeProvider]:
-    """Each login reads its configuration anew, without a pause."""
+    """Start a fake OIDC provider. The master reads its configuration again at each login, without a delay."""
     monkeypatch.setattr(requests, "_ALIVE_S", 0.0)
     monkeypatch.setattr(requests, "_ANSWER_S", 240.0)  # the machine may be busy
     monkeypatch.setattr(documents, "_PAUSE_S", 0.0)

@@ -1,4 +1,7 @@
-"""The way of a browser to the provider and back, and the address of the cluster."""
+"""The OIDC login flow for single sign-on, from the browser to a fake provider and back.
+
+Also covers `public_url` and the SSO settings.
+"""
 
 import textwrap
 from pathlib import Path
@@ -24,7 +27,7 @@ from tests.support.paths import ROOT
 PUBLIC = "https://ci.example.org/ci"  # nothing is sent there
 
 
-async def test_only_the_browser_that_began_a_login_finishes_it_and_once(
+async def test_login_completes_only_once_in_the_browser_that_started_it(
     api: Api, provider: FakeProvider, browser: Api
 ) -> None:
     callback = URL(await callback_of(browser))
@@ -37,14 +40,14 @@ async def test_only_the_browser_that_began_a_login_finishes_it_and_once(
             assert (status, "not started in this browser" in refusal["detail"]) == (401, True)
         assert not provider.asked["/token"]
         status, refusal = await browser.call("GET", str(callback.update_query(code=own.query["code"])))
-        assert (status, "invalid_grant" in refusal["detail"]) == (401, True)  # by PKCE
+        assert (status, "invalid_grant" in refusal["detail"]) == (401, True)  # rejected by PKCE
     assert (await browser.call("GET", str(callback.update_query(iss="https://elsewhere.example.org"))))[0] == 401
     unknown = {"session_state": "1", "scope": "openid", "authuser": "0"}  # to be ignored (RFC 6749, section 4.1.2)
     assert (await browser.call("GET", str(callback.update_query(iss=provider.issuer, **unknown))))[1]["owner"] == "ada"
     assert (await browser.call("GET", str(callback)))[0] == 401
 
 
-def test_a_flow_is_good_for_a_quarter_of_an_hour_at_masters_with_its_key() -> None:
+def test_flow_is_valid_for_15_minutes_under_the_same_key() -> None:
     secret = flows.secret_for("")
     flow = flows.SsoFlows("key", lambda: 0).begin(secret, "/runs")
     assert flows.SsoFlows("key", lambda: 899_999).resume(secret, flow.state) == flow
@@ -54,7 +57,7 @@ def test_a_flow_is_good_for_a_quarter_of_an_hour_at_masters_with_its_key() -> No
         flows.SsoFlows("another", lambda: 0).resume(secret, flow.state)
 
 
-async def test_each_tab_comes_back_to_its_own_page(api: Api, browser: Api) -> None:
+async def test_each_tab_returns_to_its_own_page(api: Api, browser: Api) -> None:
     first, second = await callback_of(browser, "/runs/7%3Ftask=a%2526b%23l3"), await callback_of(browser, "")
     assert await redirect_of(browser, api.url + first) == f"{api.url}/runs/7?task=a%26b#l3"
     assert await redirect_of(browser, api.url + second) == f"{api.url}/"
@@ -64,12 +67,12 @@ async def test_each_tab_comes_back_to_its_own_page(api: Api, browser: Api) -> No
     "page",
     ["runs", "//a.test", "https://a.test", "/\\a.test", "@a.test", "/../a", "/a/%2E./b", "/\ta", "/" + "ä" * 200],
 )
-async def test_next_is_a_path_of_this_cluster(browser: Api, page: str) -> None:
+async def test_next_parameter_must_be_a_local_path(browser: Api, page: str) -> None:
     status, refusal = await browser.call("GET", "/api/v1/sso/login", params={"next": page}, allow_redirects=False)
     assert (status, refusal["detail"][:5]) == (400, "next:")
 
 
-async def test_a_person_gets_a_refusal_as_a_page_in_which_text_stays_text(browser: Api) -> None:
+async def test_login_error_page_escapes_the_providers_message(browser: Api) -> None:
     callback = URL(await callback_of(browser)).update_query(error="access_denied", error_description="<b>no</b>")
     status, page = await browser.call("GET", str(callback), headers={"Accept": "text/html"})
     assert status == 401
@@ -77,7 +80,7 @@ async def test_a_person_gets_a_refusal_as_a_page_in_which_text_stays_text(browse
     assert 'href="../../../login"' in page
 
 
-async def test_the_logins_of_strangers_are_no_entries_of_the_log(
+async def test_rejected_or_unfinished_logins_write_no_login_commands(
     api: Api, provider: FakeProvider, browser: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replica, proposed = api.master.context.replica, []
@@ -91,7 +94,7 @@ async def test_the_logins_of_strangers_are_no_entries_of_the_log(
     assert [kind for kind in proposed if kind in {SyncSsoUser, LogIn}] == [SyncSsoUser, LogIn]
 
 
-async def test_a_login_begins_at_one_master_and_ends_at_another(provider: FakeProvider, tmp_path: Path) -> None:
+async def test_login_can_start_and_finish_on_different_masters(provider: FakeProvider, tmp_path: Path) -> None:
     settings = {"public_url": "http://127.0.0.1", "sso": provider.settings(groups=GROUPS)}
     async with three_masters(tmp_path, **settings) as masters:
         leader = await masters.leader()
@@ -104,9 +107,7 @@ async def test_a_login_begins_at_one_master_and_ends_at_another(provider: FakePr
                 assert (await Api(browser.session, url).call("GET", SESSION))[1]["owner"] == "ada"
 
 
-async def test_behind_a_proxy_with_a_path_everything_is_at_the_public_url(
-    provider: FakeProvider, tmp_path: Path
-) -> None:
+async def test_login_urls_use_a_public_url_with_a_path_prefix(provider: FakeProvider, tmp_path: Path) -> None:
     async with a_master(tmp_path / "m", public_url=PUBLIC + "/", sso=provider.settings(groups=GROUPS)) as api:
         moved = URL(await redirect_of(api, f"{api.url}/api/v1/sso/login?next=/runs"))
         assert moved == URL(f"{PUBLIC}/api/v1/sso/login").with_query(next="/runs", moved=1)
@@ -134,7 +135,7 @@ async def test_behind_a_proxy_with_a_path_everything_is_at_the_public_url(
             assert (await client.invite_user("bob"))["url"].startswith(f"{PUBLIC}/login#")
 
 
-async def test_a_trial_restore_sends_nobody_to_the_real_cluster(
+async def test_trial_restore_does_not_redirect_to_the_real_cluster(
     provider: FakeProvider, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def is_trial(replica: object) -> bool:
@@ -147,7 +148,7 @@ async def test_a_trial_restore_sends_nobody_to_the_real_cluster(
         assert (await api.call("POST", f"{SESSION}/links"))[1]["url"].startswith(api.url)
 
 
-async def test_without_settings_there_is_no_single_sign_on(tmp_path: Path) -> None:
+async def test_sso_login_returns_404_if_not_configured(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         status, refusal = await log_in(api)
     assert (status, refusal["detail"]) == (404, "single sign-on is not configured on this master")
@@ -170,14 +171,14 @@ GOOD = "issuer: 'https://git.example.org', client_id: a, client_secret_file: b"
         ({"sso": f"{{{GOOD}, groups: {{shop: editor}}}}"}, "sso.groups.shop (flag)"),
     ],
 )
-def test_a_wrong_setting_is_named(flags: dict[str, str], words: str) -> None:
+def test_invalid_setting_is_reported_by_name(flags: dict[str, str], words: str) -> None:
     with pytest.raises(PistageError) as refusal:
         load(MasterConfig, flags=flags, environ={})
     assert refusal.value.message.startswith(words)
     assert "hunter2" not in str(refusal.value)
 
 
-def test_the_settings_of_the_manual_are_taken(tmp_path: Path) -> None:
+def test_example_settings_from_the_manual_are_valid(tmp_path: Path) -> None:
     shown = (ROOT / "docs/operations/sso.md").read_text(encoding="utf-8").partition("```yaml\n")[2].partition("```")[0]
     (tmp_path / "master.yaml").write_text(textwrap.dedent(shown) + "  scopes: openid email\n")
     sso = load(MasterConfig, environ={}, file=tmp_path / "master.yaml").settings.sso
@@ -185,7 +186,7 @@ def test_the_settings_of_the_manual_are_taken(tmp_path: Path) -> None:
     assert (sso.operators, sso.scopes) == (("shop:owners",), ("openid", "email"))
 
 
-async def test_settings_that_cannot_work_stop_the_start(provider: FakeProvider, tmp_path: Path) -> None:
+async def test_master_does_not_start_with_unusable_sso_settings(provider: FakeProvider, tmp_path: Path) -> None:
     for changed, words in [
         ({"public_url": ""}, "sso needs public_url"),
         ({"token": None}, "sso needs a token"),

@@ -1,4 +1,6 @@
-"""What a provider may say and do, and what logs in nobody."""
+"""The master's OIDC client against a fake provider: validation of ID tokens, key rotation, discovery, userinfo and
+provider failures.
+"""
 
 import asyncio
 import ssl
@@ -43,7 +45,7 @@ def answering(make: Callable[[], web.Response]) -> Any:
         ({"aud": [CLIENT_ID, "another"]}, "issued to another client"),
         ({"azp": "another"}, "issued to another client"),
         ({"iss": "https://elsewhere.example.org"}, "another issuer"),
-        ({"iss": "http://127.0.0.1"}, "another issuer"),  # a part of the right one
+        ({"iss": "http://127.0.0.1"}, "another issuer"),  # a prefix of the correct issuer
         ({"nonce": "another"}, "its nonce"),
         ({"nonce": None}, "its nonce"),
         ({"exp": 1_000_000}, "it has expired"),
@@ -54,7 +56,7 @@ def answering(make: Callable[[], web.Response]) -> Any:
         *(({"sub": value}, "ubject") for value in ("", 7, "a" * 256, "a\nb", "\ud800")),
     ],
 )
-async def test_a_token_with_a_wrong_claim_logs_in_nobody(
+async def test_id_token_with_an_invalid_claim_is_rejected(
     api: Api, provider: FakeProvider, browser: Api, claims: dict[str, Any], words: str
 ) -> None:
     provider.claims = claims
@@ -62,7 +64,7 @@ async def test_a_token_with_a_wrong_claim_logs_in_nobody(
     assert not api.master.context.directory.accounts
 
 
-async def test_a_token_without_the_providers_signature_logs_in_nobody(provider: FakeProvider, browser: Api) -> None:
+async def test_id_token_without_the_providers_signature_is_rejected(provider: FakeProvider, browser: Api) -> None:
     stranger = ec.generate_private_key(ec.SECP256R1())
     own_key = jwt.algorithms.ECAlgorithm.to_jwk(stranger.public_key(), as_dict=True)
     secret = CLIENT_SECRET * 2
@@ -79,17 +81,17 @@ async def test_a_token_without_the_providers_signature_logs_in_nobody(provider: 
         await assert_refused(browser, 401, words)
 
 
-async def test_a_short_key_and_a_key_for_encryption_sign_nothing(provider: FakeProvider, browser: Api) -> None:
+async def test_short_key_or_encryption_key_is_not_accepted_for_signing(provider: FakeProvider, browser: Api) -> None:
     provider.keys[0]["use"] = "enc"
     await assert_refused(browser, 401, "none of the provider's keys")
     short = rsa.generate_private_key(65537, 1024)
     provider.keys = [jwt.algorithms.RSAAlgorithm.to_jwk(short.public_key(), as_dict=True)]
     provider.sign = lambda claims: jwt.encode(claims, short, "RS256")
-    with pytest.warns(UserWarning, match="1024"):  # of the provider
+    with pytest.warns(UserWarning, match="1024"):  # raised when the fake provider signs
         await assert_refused(browser, 401, "2048")
 
 
-async def test_what_the_standard_leaves_open_is_accepted(provider: FakeProvider, browser: Api) -> None:
+async def test_variations_allowed_by_the_standard_are_accepted(provider: FakeProvider, browser: Api) -> None:
     provider.keys.insert(0, {"kty": "unknown"})
     provider.metadata = {"token_endpoint_auth_methods_supported": ["client_secret_post"]}
     provider.claims = {"aud": [CLIENT_ID, "another"], "azp": CLIENT_ID, "iat": int(time.time()) + 30, "groups": "shop"}
@@ -103,12 +105,12 @@ async def test_what_the_standard_leaves_open_is_accepted(provider: FakeProvider,
         assert (status, session.get("owner")) == (200, "ada"), session
 
 
-async def test_keys_are_kept_until_the_provider_rotates_them(provider: FakeProvider, browser: Api) -> None:
+async def test_keys_are_cached_until_the_provider_rotates_them(provider: FakeProvider, browser: Api) -> None:
     for _ in range(2):
         assert (await log_in(browser))[0] == 200
     assert provider.asked["/keys"] == 1
     old = provider.key
-    for kid in ("second", "second"):  # some providers keep the name
+    for kid in ("second", "second"):  # some providers reuse the key ID
         provider.rotate(kid)
         assert (await log_in(browser))[0] == 200
     assert provider.asked["/keys"] == 3
@@ -116,7 +118,7 @@ async def test_keys_are_kept_until_the_provider_rotates_them(provider: FakeProvi
     assert (await log_in(browser))[0] == 401
 
 
-async def test_a_withdrawn_key_is_forgotten(
+async def test_withdrawn_key_is_rejected_after_the_cache_expires(
     provider: FakeProvider, browser: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert (await log_in(browser))[0] == 200
@@ -125,7 +127,7 @@ async def test_a_withdrawn_key_is_forgotten(
     assert (await log_in(browser))[0] == 401
 
 
-async def test_callers_share_a_request_and_its_failure_and_the_next_one_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_callers_share_one_failed_fetch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(documents, "_PAUSE_S", 3600.0)
     fetched = []
 
@@ -142,21 +144,19 @@ async def test_callers_share_a_request_and_its_failure_and_the_next_one_waits(mo
     assert len(fetched) == 1
 
 
-async def test_userinfo_has_what_the_token_lacks_and_is_about_the_same_user(
-    provider: FakeProvider, browser: Api
-) -> None:
+async def test_userinfo_supplies_missing_claims_for_the_same_subject(provider: FakeProvider, browser: Api) -> None:
     provider.claims = {"groups": None, "preferred_username": None, "sub": "another"}
     await assert_refused(browser, 401, "userinfo is not about")
     del provider.claims["sub"]
     assert (await log_in(browser))[1]["owner"] == "ada"
     provider.answers["/userinfo"] = answering(lambda: web.Response(status=500))
     assert (await log_in(browser))[0] == 503
-    assert (await browser.call("GET", "/api/v1/runs"))[0] == 200  # no answer is not "no groups"
+    assert (await browser.call("GET", "/api/v1/runs"))[0] == 200  # a failed request must not count as "no groups"
     provider.claims = {}
     assert (await log_in(browser))[0] == 200
 
 
-async def test_who_has_no_groups_to_lose_logs_in_although_userinfo_refuses(
+async def test_user_without_group_roles_logs_in_despite_userinfo_errors(
     api: Api, provider: FakeProvider, browser: Api
 ) -> None:
     provider.claims = {"groups": None}
@@ -174,7 +174,7 @@ async def test_userinfo_can_be_turned_off(provider: FakeProvider, tmp_path: Path
 
 
 @pytest.mark.parametrize("listed", [None, ["client_secret_basic", "client_secret_post"]])
-async def test_the_method_for_which_the_client_is_registered_is_found_and_remembered(
+async def test_client_authentication_method_is_detected_and_cached(
     provider: FakeProvider, browser: Api, listed: list[str] | None
 ) -> None:
     provider.wants_post, provider.metadata = True, {"token_endpoint_auth_methods_supported": listed}
@@ -184,7 +184,7 @@ async def test_the_method_for_which_the_client_is_registered_is_found_and_rememb
     assert (await log_in(browser))[0] == 200
 
 
-async def test_a_code_that_was_refused_is_not_sent_again(provider: FakeProvider, browser: Api) -> None:
+async def test_rejected_authorization_code_is_not_resent(provider: FakeProvider, browser: Api) -> None:
     provider.answers["/token"] = answering(lambda: web.json_response({"error": "invalid_grant"}, status=400))
     await assert_refused(browser, 401, "invalid_grant")
     assert provider.asked["/token"] == 1
@@ -203,12 +203,14 @@ async def test_a_code_that_was_refused_is_not_sent_again(provider: FakeProvider,
         ("/keys", lambda: web.json_response({"keys": [{}] * 101}), "at most 100"),
     ],
 )
-async def test_a_wrong_answer_is_named(provider: FakeProvider, browser: Api, path: str, make: Any, words: str) -> None:
+async def test_invalid_provider_response_is_explained(
+    provider: FakeProvider, browser: Api, path: str, make: Any, words: str
+) -> None:
     provider.answers = {path: answering(make)}
     await assert_refused(browser, 503, words)
 
 
-async def test_discovery_must_name_the_issuer_and_protected_endpoints(provider: FakeProvider, browser: Api) -> None:
+async def test_discovery_must_match_the_issuer_and_use_https_endpoints(provider: FakeProvider, browser: Api) -> None:
     provider.metadata = {"issuer": provider.issuer + "/"}
     await assert_refused(browser, 503, f"calls itself '{provider.issuer}/'")
     for endpoint in ("authorization_endpoint", "token_endpoint", "jwks_uri", "userinfo_endpoint"):
@@ -216,15 +218,13 @@ async def test_discovery_must_name_the_issuer_and_protected_endpoints(provider: 
         await assert_refused(browser, 503, "not an https:// URL")
 
 
-async def test_a_provider_that_hangs_is_given_up(
-    provider: FakeProvider, browser: Api, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_hung_provider_times_out(provider: FakeProvider, browser: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(requests, "_ANSWER_S", 0.05)
     provider.answers[DISCOVERY] = lambda request: asyncio.Future()
     await assert_refused(browser, 503, "no answer within")
 
 
-async def test_a_provider_that_is_down_stops_nothing_but_new_logins(provider: FakeProvider, tmp_path: Path) -> None:
+async def test_provider_outage_affects_only_new_logins(provider: FakeProvider, tmp_path: Path) -> None:
     await provider.stop()
     async with a_master_for(provider, tmp_path) as api, a_browser(api.url) as ada, a_browser(api.url) as late:
         await assert_refused(ada, 503, "does not answer: its host could not be connected to")
@@ -237,7 +237,7 @@ async def test_a_provider_that_is_down_stops_nothing_but_new_logins(provider: Fa
         assert (await ada.call("GET", "/api/v1/runs"))[0] == 200
 
 
-async def test_a_wrong_client_secret_is_named_and_never_shown(provider: FakeProvider, tmp_path: Path) -> None:
+async def test_wrong_client_secret_is_reported_without_its_value(provider: FakeProvider, tmp_path: Path) -> None:
     provider.secret_file.write_text("an-outdated-secret")
     async with a_master_for(provider, tmp_path) as api, a_browser(api.url) as browser:
         status, refusal = await log_in(browser)
@@ -245,7 +245,7 @@ async def test_a_wrong_client_secret_is_named_and_never_shown(provider: FakeProv
     assert "outdated" not in str(refusal)
 
 
-async def test_a_provider_with_tls_is_trusted_by_its_authority_and_names_no_plain_endpoint(tmp_path: Path) -> None:
+async def test_tls_provider_needs_a_trusted_ca_and_https_endpoints(tmp_path: Path) -> None:
     authority, served = trustme.CA(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     authority.issue_cert("127.0.0.1").configure_cert(served)
     authority.cert_pem.write_to_path(str(tmp_path / "ca.pem"))

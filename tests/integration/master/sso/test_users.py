@@ -1,4 +1,4 @@
-"""Who a user of the provider is in the cluster, and what their groups give."""
+"""Single sign-on with a fake OIDC provider: how provider accounts map to users, and how groups grant roles."""
 
 from pathlib import Path
 from typing import Any
@@ -17,12 +17,14 @@ from tests.support.master.sso.logins import a_master_for, log_in, roles_in
 
 
 async def log_in_as(provider: FakeProvider, browser: Api, **claims: Any) -> dict[str, Any]:
-    """The session, or the refusal."""
+    """Update the provider's user with `claims` and log in. Return the session or the error response."""
     provider.user |= claims
     return dict((await log_in(browser))[1])
 
 
-async def test_each_login_sets_what_groups_give_also_for_tokens(api: Api, provider: FakeProvider, browser: Api) -> None:
+async def test_each_login_updates_group_roles_for_sessions_and_tokens(
+    api: Api, provider: FakeProvider, browser: Api
+) -> None:
     session = await log_in_as(provider, browser, groups=["shop:developers", "shop", "other"])
     assert (session["owner"], session["kind"], session["is_operator"]) == ("ada", "sso", False)
     assert roles_in(session) == {"default": "editor", "lab": "runner"}
@@ -38,7 +40,7 @@ async def test_each_login_sets_what_groups_give_also_for_tokens(api: Api, provid
     assert roles_in((await browser.call("GET", SESSION))[1]) == {}
 
 
-async def test_what_was_given_by_hand_stays(api: Api, provider: FakeProvider, browser: Api) -> None:
+async def test_manually_granted_roles_survive_group_changes(api: Api, provider: FakeProvider, browser: Api) -> None:
     await log_in_as(provider, browser)
     await propose(api, c.PutMember(project="default", user="ada", role=Role.RUNNER, owner="cluster"))
     assert roles_in(await log_in_as(provider, browser, groups=["shop:developers"]))["default"] == "editor"
@@ -47,9 +49,7 @@ async def test_what_was_given_by_hand_stays(api: Api, provider: FakeProvider, br
     assert (await log_in_as(provider, browser))["is_operator"]
 
 
-async def test_a_stranger_gets_no_account_and_is_told_whom_to_ask(
-    api: Api, provider: FakeProvider, browser: Api
-) -> None:
+async def test_user_without_matching_groups_gets_no_account(api: Api, provider: FakeProvider, browser: Api) -> None:
     refusal = await log_in_as(provider, browser, sub="a|1; b", groups=["Shop", "shop:", 7, ["shop"]])
     assert (refusal["status"], "(your groups: Shop, shop:)" in refusal["detail"]) == (403, True)
     assert "ask a cluster administrator" in refusal["hint"]
@@ -58,7 +58,7 @@ async def test_a_stranger_gets_no_account_and_is_told_whom_to_ask(
     assert (directory.accounts, directory.sessions) == ({}, {})
 
 
-async def test_an_operator_adds_somebody_without_groups_by_their_subject(
+async def test_administrator_can_add_an_sso_user_by_subject(
     api: Api, provider: FakeProvider, browser: Api, tmp_path: Path
 ) -> None:
     environ = {"PISTAGE_SERVER": api.url, "PISTAGE_TOKEN": TOKEN, "HOME": str(tmp_path)}
@@ -79,7 +79,7 @@ async def test_an_operator_adds_somebody_without_groups_by_their_subject(
     assert list(api.master.context.directory.accounts) == ["grace"]
 
 
-async def test_who_leaves_the_group_of_operators_loses_their_invitations(
+async def test_leaving_the_administrator_group_invalidates_join_tokens(
     api: Api, provider: FakeProvider, browser: Api
 ) -> None:
     await log_in_as(provider, browser, groups=["shop:owners"])
@@ -88,9 +88,7 @@ async def test_who_leaves_the_group_of_operators_loses_their_invitations(
     assert (await api.call("GET", "/api/v1/agents/invitations"))[1]["items"] == []
 
 
-async def test_a_login_is_one_row_of_the_audit_with_what_groups_gave(
-    api: Api, provider: FakeProvider, browser: Api
-) -> None:
+async def test_login_is_one_audit_row_with_the_group_roles(api: Api, provider: FakeProvider, browser: Api) -> None:
     await log_in_as(provider, browser)
     await log_in_as(provider, browser, groups=[])
     rows = (await api.call("GET", "/api/v1/audit?user=ada"))[1]["items"]
@@ -99,7 +97,7 @@ async def test_a_login_is_one_row_of_the_audit_with_what_groups_gave(
     assert rows[1]["details"]["after.default by group.role"] == "viewer"
 
 
-async def test_a_name_that_is_or_was_taken_is_refused_with_the_way_out(
+async def test_current_or_former_user_name_is_rejected_with_a_link_hint(
     api: Api, provider: FakeProvider, browser: Api
 ) -> None:
     await a_user(api, "ada", is_operator=True)
@@ -115,7 +113,7 @@ async def test_a_name_that_is_or_was_taken_is_refused_with_the_way_out(
     assert (await log_in_as(provider, browser))["owner"] == "ada"
 
 
-async def test_a_name_tells_who_it_is_or_the_login_is_refused(api: Api, provider: FakeProvider, browser: Api) -> None:
+async def test_user_name_is_normalized_or_rejected_if_ambiguous(api: Api, provider: FakeProvider, browser: Api) -> None:
     for name in ("cluster", "李", "李2", "\u0430da", None, "b" * 99, "lead@exämple.org", "lead\uff20example.org", "--"):
         refusal = await log_in_as(provider, browser, preferred_username=name)
         assert (refusal.get("status"), "user add NAME --sso 1" in refusal["hint"]) == (403, True), name
@@ -123,9 +121,7 @@ async def test_a_name_tells_who_it_is_or_the_login_is_refused(api: Api, provider
         assert (await log_in_as(provider, browser, sub=given, preferred_username=name))["owner"] == given
 
 
-async def test_a_verified_address_stands_in_for_a_name_and_the_login_is_kept(
-    api: Api, provider: FakeProvider, browser: Api
-) -> None:
+async def test_verified_email_is_used_if_the_user_name_is_taken(api: Api, provider: FakeProvider, browser: Api) -> None:
     await a_user(api, "ada")
     assert (await log_in_as(provider, browser, email="al@example.org"))["status"] == 403
     assert (await log_in_as(provider, browser, email_verified=True))["owner"] == "al@example.org"
@@ -133,30 +129,32 @@ async def test_a_verified_address_stands_in_for_a_name_and_the_login_is_kept(
     assert [one["accounts"] for one in (await api.call("GET", "/api/v1/users"))[1]["items"]] == [[], [account]]
 
 
-async def test_an_unverified_address_is_no_name(provider: FakeProvider, tmp_path: Path) -> None:
+async def test_unverified_email_is_not_accepted_as_a_user_name(provider: FakeProvider, tmp_path: Path) -> None:
     async with a_master_for(provider, tmp_path, name_claim="email") as api, a_browser(api.url) as browser:
         for verdict in (False, "false", None):
             refusal = await log_in_as(provider, browser, email="lead@example.org", email_verified=verdict)
             assert (refusal["status"], "has not verified" in refusal["detail"]) == (403, True)
-        provider.claims = {"email": "lead@example.org", "email_verified": None}  # userinfo vouches for another
+        provider.claims = {"email": "lead@example.org", "email_verified": None}  # userinfo verifies a different address
         assert (await log_in_as(provider, browser, email="own@example.org", email_verified=True))["status"] == 403
         session = await log_in_as(provider, browser, email="lead@example.org", email_verified="true")
         assert session["owner"] == "lead@example.org"
 
 
-async def test_an_unverified_address_is_no_name_in_another_claim(provider: FakeProvider, browser: Api) -> None:
+async def test_unverified_email_is_rejected_in_another_name_claim(provider: FakeProvider, browser: Api) -> None:
     claims = {"preferred_username": "lead@example.org", "email": "Lead@example.org", "email_verified": False}
     assert "has not verified" in (await log_in_as(provider, browser, **claims))["detail"]
 
 
-async def test_a_user_is_known_by_issuer_and_subject(api: Api, provider: FakeProvider, browser: Api) -> None:
+async def test_user_is_identified_by_issuer_and_subject(api: Api, provider: FakeProvider, browser: Api) -> None:
     former = c.AddUser(name="bob", user_kind=UserKind.SSO, subject="https://former.example.org 1", owner="cluster")
     await propose(api, former)
     assert (await log_in_as(provider, browser, sub="1"))["owner"] == "ada"
     assert (await log_in_as(provider, browser, preferred_username="bob"))["owner"] == "ada"
 
 
-async def test_all_groups_are_kept_or_the_login_is_refused(api: Api, provider: FakeProvider, browser: Api) -> None:
+async def test_login_is_rejected_if_its_groups_cannot_all_be_stored(
+    api: Api, provider: FakeProvider, browser: Api
+) -> None:
     groups = [*(f"a{number}" for number in range(2000)), "\ud800", "a" * 201, "shop"]
     assert roles_in(await log_in_as(provider, browser, groups=groups)) == {"default": "viewer"}
     assert len(api.master.context.directory.accounts["ada"].groups) == 2001
@@ -164,7 +162,7 @@ async def test_all_groups_are_kept_or_the_login_is_refused(api: Api, provider: F
     assert (refusal["status"], "501 groups" in refusal["detail"]) == (403, True)
 
 
-async def test_groups_that_the_provider_withholds_are_not_taken_for_none(provider: FakeProvider, browser: Api) -> None:
+async def test_withheld_groups_are_not_treated_as_empty(provider: FakeProvider, browser: Api) -> None:
     await log_in_as(provider, browser)
     assert "not a list of strings" in (await log_in_as(provider, browser, groups={"shop": 1}))["detail"]
     del provider.user["groups"]
@@ -173,7 +171,7 @@ async def test_groups_that_the_provider_withholds_are_not_taken_for_none(provide
     assert "too many" in (await log_in_as(provider, browser, sub="2"))["detail"]
 
 
-async def test_in_a_strict_project_a_token_and_a_role_end_with_the_groups(
+async def test_group_roles_and_tokens_expire_in_a_strict_project(
     api: Api, provider: FakeProvider, browser: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await log_in_as(provider, browser, groups=["shop:developers"])

@@ -1,4 +1,8 @@
-"""A byte that changes on the disk is found at the next start, or changes nothing that anybody could notice."""
+"""Corruption of the Raft log and the state database: a changed byte on disk is either detected at the next start or has
+no effect.
+
+A full disk is not mistaken for corruption.
+"""
 
 import errno
 import os
@@ -23,7 +27,7 @@ from pistage.wire.entries import pack_command
 from tests.support.core.plans import a_plan
 from tests.support.master.fakes import a_log
 
-FLIPS = 25  # of each file, at random places, besides its first and last bytes
+FLIPS = 25  # random positions per file, in addition to its first and last bytes
 
 
 def places(path: Path, seed: int) -> list[int]:
@@ -45,7 +49,7 @@ def submitted(index: int) -> raft.Entry:
 
 
 def crashed(directory: Path, name: str) -> Path:
-    """What a process that is killed now leaves behind."""
+    """Copy `directory` as a process killed at this moment would leave it, and return the copy."""
     return Path(shutil.copytree(directory, directory.with_name(name)))
 
 
@@ -54,7 +58,10 @@ def persist(log: RaftLog, entries: list[raft.Entry]) -> None:
 
 
 def a_crashed_log(tmp_path: Path) -> Path:
-    """Some of it is in the file, some in its write-ahead log, and pages of the file are superseded there."""
+    """Return the directory of a crashed Raft log.
+
+    Some entries are in the database file and some in its write-ahead log, which also supersedes pages of the file.
+    """
     log = a_log(tmp_path / "live")
     for first in range(1, 40, 3):
         persist(log, [submitted(n) for n in range(first, first + 3)])
@@ -69,7 +76,7 @@ def a_crashed_log(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("name", ["raft.db", "raft.db-wal", "raft.db-sums"])
-def test_no_byte_of_the_log_changes_unnoticed(tmp_path: Path, name: str) -> None:
+def test_flipped_byte_in_the_raft_log_is_detected_or_harmless(tmp_path: Path, name: str) -> None:
     (tmp_path / "live").mkdir()
     left = a_crashed_log(tmp_path)
     whole = RaftLog(crashed(left, "whole") / "raft.db")
@@ -97,7 +104,7 @@ def test_no_byte_of_the_log_changes_unnoticed(tmp_path: Path, name: str) -> None
 
 @pytest.mark.parametrize("cut", [0.0, 0.5, 0.99])
 @pytest.mark.parametrize("name", ["raft.db", "raft.db-wal", "raft.db-sums"])
-def test_a_log_that_was_cut_off_is_refused_or_misses_nothing(tmp_path: Path, name: str, cut: float) -> None:
+def test_truncated_raft_log_is_rejected_unless_nothing_is_lost(tmp_path: Path, name: str, cut: float) -> None:
     (tmp_path / "live").mkdir()
     left = a_crashed_log(tmp_path)
     whole = RaftLog(crashed(left, "whole") / "raft.db")
@@ -110,7 +117,7 @@ def test_a_log_that_was_cut_off_is_refused_or_misses_nothing(tmp_path: Path, nam
     except PistageError as error:
         assert "raft.db" in error.message and "pistage cluster join" in (error.hint or "")
         return
-    # The last pages of the database may stand in the write-ahead log as well, which is newer.
+    # The write-ahead log may hold newer copies of the last pages of the database.
     assert (name, cut, log.entries) == ("raft.db", 0.99, entries)
     log.close()
 
@@ -123,7 +130,11 @@ def dump(path: Path) -> list[str]:
 
 
 def a_crashed_state(tmp_path: Path, *, while_checkpointed: bool) -> tuple[Path, int]:
-    """Applied to 60, checkpointed at 40; or in the middle of a later checkpoint, that a reader held up at 50."""
+    """Return the directory of a crashed state, and its durable index.
+
+    It is applied up to entry 60 and checkpointed at 40. With `while_checkpointed`, a reader has blocked a later
+    checkpoint at 50.
+    """
     (tmp_path / "live").mkdir()
     state = StateDatabase(tmp_path / "live" / "state.db")
     state.apply([submitted(n) for n in range(1, 41)])
@@ -143,7 +154,10 @@ def a_crashed_state(tmp_path: Path, *, while_checkpointed: bool) -> tuple[Path, 
 
 
 def brought_up(path: Path, least: int) -> list[str]:
-    """What the state holds once the log, which has the entries after `least`, was applied to it."""
+    """Apply the remaining entries to the state, and return its content and digest.
+
+    The Raft log has the entries after `least`.
+    """
     state = StateDatabase(path)
     assert least <= state.position.index <= 60
     for n in range(state.position.index + 1, 61):
@@ -154,7 +168,7 @@ def brought_up(path: Path, least: int) -> list[str]:
 
 @pytest.mark.parametrize("while_checkpointed", [False, True])
 @pytest.mark.parametrize("name", ["state.db", "state.db-wal", "state.db-sums"])
-def test_no_byte_of_the_state_changes_unnoticed(tmp_path: Path, name: str, while_checkpointed: bool) -> None:
+def test_flipped_byte_in_the_state_is_detected_or_harmless(tmp_path: Path, name: str, while_checkpointed: bool) -> None:
     left, durable = a_crashed_state(tmp_path, while_checkpointed=while_checkpointed)
     whole = brought_up(crashed(left, "whole") / "state.db", durable)
     found = 0
@@ -167,7 +181,7 @@ def test_no_byte_of_the_state_changes_unnoticed(tmp_path: Path, name: str, while
         except PistageError as error:
             assert "state.db" in error.message and "pistage cluster join" in (error.hint or ""), at
             found += 1
-    # The write-ahead log of the state may lose its end: that is what a power loss does, and raft.db mends it.
+    # The state's write-ahead log may lose its end, as in a power failure. Replaying raft.db repairs that.
     assert found or (name, while_checkpointed) == ("state.db-wal", False)
 
 
@@ -189,7 +203,7 @@ def test_a_checkpoint_does_not_wait_for_a_reader(tmp_path: Path) -> None:
 
 
 def killed_in(step: str, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
-    """Makes the next checkpoint end where `step` begins, as a kill would."""
+    """Return a function that makes the next checkpoint abort at the start of `step`, as if killed."""
 
     def die(*_: object) -> None:
         raise KeyboardInterrupt
@@ -214,10 +228,8 @@ def test_a_snapshot_killed_during_its_first_checkpoint_is_not_damaged(
     again.close()
 
 
-def test_a_checkpoint_that_could_not_write_its_check_sums_is_not_reported_as_damage(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A full disk, while the log goes on, then a kill."""
+def test_failed_checksum_write_is_not_reported_as_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The disk is full during a checkpoint, the log receives more writes, and then the process is killed."""
     (tmp_path / "live").mkdir()
     log = a_log(tmp_path / "live")
     persist(log, [submitted(1)])
@@ -257,7 +269,7 @@ def test_a_checkpoint_that_could_not_write_its_check_sums_is_not_reported_as_dam
         (sqlite3.SQLITE_IOERR_SHMSIZE, "cannot be opened"),
     ],
 )
-def test_errors_of_the_disk_or_of_permissions_are_not_reported_as_damage(
+def test_disk_or_permission_errors_are_not_reported_as_damage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, said: str
 ) -> None:
     def refuse(*given: object, **named: object) -> sqlite3.Connection:
@@ -279,7 +291,7 @@ def test_errors_of_the_disk_or_of_permissions_are_not_reported_as_damage(
 def test_an_exhausted_quota_counts_as_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reason: int | None, is_full_then: bool
 ) -> None:
-    """SQLite says of both, and of a disk that is broken, that a write has failed."""
+    """SQLite can report the same write error for an exhausted quota, a full disk and a broken disk."""
 
     def reserve(file: int, start: int, length: int) -> None:
         if reason is not None:
@@ -309,10 +321,10 @@ def test_a_state_in_use_is_locked_against_other_processes(tmp_path: Path) -> Non
     state.close()
 
 
-def test_new_sums_are_durable_before_the_log_is_emptied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A loss of power must not leave the sums of before beside an empty log."""
+def test_checksums_are_durable_before_the_wal_is_truncated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A power failure must not leave the old checksums together with an empty write-ahead log."""
     state = StateDatabase(tmp_path / "state.db")
-    state.apply([submitted(1)])  # makes a checkpoint, as the first does
+    state.apply([submitted(1)])  # the first apply always checkpoints
     state.apply([submitted(2)])
     synced: list[tuple[bool, int]] = []
 
@@ -327,7 +339,9 @@ def test_new_sums_are_durable_before_the_log_is_emptied(tmp_path: Path, monkeypa
     state.close()
 
 
-def test_a_full_disk_under_the_mark_does_not_fail_the_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_while_writing_the_mark_does_not_fail_the_append(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def full(*_: object) -> int:
         raise OSError(errno.ENOSPC, "full")
 

@@ -1,4 +1,6 @@
-"""The directory of a master: secrets are in it, so it is for its user alone."""
+"""The master's data directory: it is private to its user because it holds secrets, may have any name, and is checked
+before a restore.
+"""
 
 from pathlib import Path
 
@@ -13,7 +15,7 @@ from tests.support.master.backup.clusters import restore, save_snapshot
 from tests.support.master.fakes import HELLO_YAML, a_master
 
 
-def test_a_directory_that_is_made_is_for_its_user_alone_and_one_that_is_there_stays_as_it_is(tmp_path: Path) -> None:
+def test_only_a_new_data_directory_gets_mode_0700(tmp_path: Path) -> None:
     with locked(tmp_path / "new"):
         assert (tmp_path / "new").stat().st_mode & 0o777 == 0o700
     (tmp_path / "old").mkdir(mode=0o750)
@@ -37,7 +39,7 @@ async def test_a_data_directory_may_have_any_name(tmp_path: Path) -> None:
     assert len(list(tmp_path.iterdir())) == 4
 
 
-async def test_a_restore_needs_no_replace_beside_caches_but_beside_deliveries_that_wait(tmp_path: Path) -> None:
+async def test_restore_ignores_caches_but_not_pending_deliveries(tmp_path: Path) -> None:
     async with a_master(tmp_path / "former") as api:
         snapshot = await save_snapshot(api, tmp_path / "snapshot")
     for name in ("cached/mirrors", "used/inbox"):

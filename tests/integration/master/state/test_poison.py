@@ -1,4 +1,6 @@
-"""A row that cannot be read is one run's trouble: the master starts, and the others go on."""
+"""Unreadable rows in the state database affect only their own run, agent or trigger: the master starts, and everything
+else continues.
+"""
 
 import sqlite3
 from pathlib import Path
@@ -13,7 +15,11 @@ from tests.support.master.triggers.outcomes import run_one, shown, until_fired
 
 
 def poison(data_dir: Path, statement: str) -> None:
-    """Change the state as a bug of ours would: a changed file is refused, a changed row has its checksum."""
+    """Run `statement` on the state, as a bug in Pistage would.
+
+    The checksums are removed, because they would reject an outside change to the file but not a row that the master
+    wrote.
+    """
     path = data_dir / "state" / "1" / "state.db"
     db = sqlite3.connect(path, isolation_level=None)
     db.execute(statement)
@@ -21,7 +27,7 @@ def poison(data_dir: Path, statement: str) -> None:
     path.with_name("state.db-sums").unlink(missing_ok=True)
 
 
-async def test_a_poisoned_row_stops_neither_a_restart_nor_the_other_runs(tmp_path: Path) -> None:
+async def test_unreadable_run_does_not_block_startup_or_other_runs(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         poisoned = await api.submit()
     run_id = poisoned["id"]
@@ -42,7 +48,7 @@ async def test_a_poisoned_row_stops_neither_a_restart_nor_the_other_runs(tmp_pat
         assert "cannot be read" in listed["items"][0]["reason"]
 
 
-async def test_a_task_with_unreadable_resources_is_not_scheduled_and_stops_no_other(tmp_path: Path) -> None:
+async def test_task_with_unreadable_resources_does_not_block_others(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         poisoned = await api.submit()
     poison(tmp_path, f"UPDATE task SET demand = 'nothing' WHERE run_id = '{poisoned['id']}'")
@@ -84,9 +90,7 @@ async def test_an_agent_with_an_unreadable_row_does_not_affect_others(tmp_path: 
         assert (await agent.receive(wire.Assign)).run_id == run["id"]
 
 
-async def test_a_broken_schedule_stops_neither_the_leader_nor_other_schedules(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_broken_schedule_does_not_block_other_schedules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = "name: {0}\nschedule: '* * * * * *'\nimage: busybox\nrun: echo\n"
     async with a_master(tmp_path) as api:
         for name in ("unreadable", "bug", "healthy"):
@@ -106,9 +110,7 @@ async def test_a_broken_schedule_stops_neither_the_leader_nor_other_schedules(
         assert last["reason"] == "its plan cannot be made: AssertionError"
 
 
-async def test_a_broken_after_rule_stops_neither_the_leader_nor_other_rules(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_broken_after_rule_does_not_block_other_rules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text = "name: {0}\nafter: Build\nimage: busybox\nrun: echo\nretry: 0\n"
     async with a_master(tmp_path) as api:
         for name in ("unreadable", "bug", "late", "healthy"):

@@ -1,4 +1,4 @@
-"""Signals: who asked is woken, once; who has gone leaves nothing."""
+"""Change signals: current waiters are woken once, and abandoned signals use no memory."""
 
 import asyncio
 
@@ -13,7 +13,7 @@ async def test_a_signal_wakes_current_waiters_but_not_later_ones() -> None:
     assert not signals.changed("a").is_set()
 
 
-async def test_an_abandoned_signal_is_forgotten() -> None:
+async def test_abandoned_signal_is_discarded() -> None:
     signals = Signals()
     for run in range(1_000):
         signals.changed(str(run))

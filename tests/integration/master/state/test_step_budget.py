@@ -1,4 +1,4 @@
-"""Short SQL runs on the event loop, and long SQL on a thread, with the same results."""
+"""The SQLite step budget: short queries run on the event loop and long ones move to a thread, with the same results."""
 
 import asyncio
 import sqlite3
@@ -36,7 +36,7 @@ def a_run(run_id: str, tasks: int = 1, key: str | None = None) -> c.SubmitRun:
     )
 
 
-async def test_only_a_long_query_moves_to_a_thread_and_it_keeps_its_view(replica: Replica) -> None:
+async def test_long_query_moves_to_a_thread_with_the_same_snapshot(replica: Replica) -> None:
     async with replica.reader.snapshot() as snapshot:
         assert await snapshot.value(RUNS) == 0
         await replica.propose(a_run("r1"))
@@ -48,14 +48,15 @@ async def test_only_a_long_query_moves_to_a_thread_and_it_keeps_its_view(replica
         assert await snapshot.value(RUNS) == 1
 
 
-async def test_a_cancelled_query_ends_and_blocks_no_checkpoint(replica: Replica) -> None:
+async def test_cancelled_query_does_not_block_checkpoints(replica: Replica) -> None:
     async def read(has_begun: asyncio.Event) -> None:
         async with replica.reader.snapshot() as snapshot:
             await snapshot.value(RUNS)
             has_begun.set()
             await snapshot.row(COUNT_TO, (ENDLESS,))
 
-    for turns in range(6):  # more than there are connections; before, while and after the thread takes the query
+    # More rounds than connections; cancels before, while and after the thread picks up the query.
+    for turns in range(6):
         async with asyncio.timeout(60), asyncio.TaskGroup() as tasks:
             reading = tasks.create_task(read(has_begun := asyncio.Event()))
             await has_begun.wait()
@@ -81,7 +82,9 @@ async def test_a_loop_of_short_queries_lets_others_run(replica: Replica) -> None
     assert has_run.is_set()
 
 
-async def test_a_crowd_of_readers_is_spread_over_turns(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_many_readers_are_spread_over_event_loop_iterations(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("pistage.master.state.read_connection._TURN_S", 0.0)
     done: list[int] = []
 
@@ -97,15 +100,13 @@ async def test_a_crowd_of_readers_is_spread_over_turns(replica: Replica, monkeyp
     assert done == [0] * 20
 
 
-async def test_a_wrong_query_is_an_error_and_no_long_one(replica: Replica) -> None:
+async def test_invalid_query_raises_its_sql_error(replica: Replica) -> None:
     with pytest.raises(sqlite3.OperationalError, match="no such table"):
         async with replica.reader.snapshot() as snapshot:
             await snapshot.rows("SELECT * FROM nowhere")
 
 
-def test_a_batch_gives_the_same_state_however_much_of_it_is_prepared(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_partly_prepared_batch_yields_the_same_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     commands = [a_run("r1", key="k"), a_run("r2", key="k"), a_run("r3", 8), a_run("r4")]  # the second is refused
     entries = [
         raft.Entry(index=n, term=1, kind=raft.EntryKind.NORMAL, payload=pack_command(one))
@@ -125,7 +126,7 @@ def test_a_batch_gives_the_same_state_however_much_of_it_is_prepared(
     assert prepared == {(False, False), (True, False), (True, True)}
 
 
-def test_what_is_prepared_and_not_committed_is_gone_after_the_end(tmp_path: Path) -> None:
+def test_prepared_but_uncommitted_entries_are_discarded_on_close(tmp_path: Path) -> None:
     entry = raft.Entry(index=1, term=1, kind=raft.EntryKind.NORMAL, payload=pack_command(a_run("r1")))
     with closing(StateDatabase(tmp_path / "state.db")) as state:
         state.prepare([entry], slice_s=1.0)

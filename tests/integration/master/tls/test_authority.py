@@ -1,4 +1,4 @@
-"""The authority of a cluster, and connections by the certificates that it signs."""
+"""The cluster's certificate authority (CA), and real TLS connections that use the certificates it signs."""
 
 import asyncio
 import errno
@@ -24,7 +24,7 @@ KEY = ClusterKey(b"k" * 32)
 
 
 async def answer(server: ssl.SSLContext, client: ssl.SSLContext, name: str = "any.example") -> bytes:
-    """What a client reads from a server that greets it; SSLError if they do not trust each other."""
+    """Connect `client` to a TLS server and return its greeting. Raise `SSLError` if the handshake fails."""
 
     async def greet(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"hello")
@@ -39,13 +39,13 @@ async def answer(server: ssl.SSLContext, client: ssl.SSLContext, name: str = "an
             writer.close()
 
 
-def test_every_master_makes_the_same_authority() -> None:
+def test_same_cluster_key_yields_the_same_ca_certificate() -> None:
     first, second = ClusterAuthority(KEY).certificate, ClusterAuthority(ClusterKey(b"k" * 32)).certificate
     assert first == second != ClusterAuthority(ClusterKey(b"x" * 32)).certificate
-    assert len(first) < 500  # one line of a configuration
+    assert len(first) < 500  # short enough for one line of a configuration file
 
 
-def test_openssl_finds_nothing_wrong_with_a_certificate(tmp_path: Path) -> None:
+def test_certificate_passes_strict_openssl_verification(tmp_path: Path) -> None:
     authority = ClusterAuthority(KEY)
     (tmp_path / "ca.pem").write_text(ssl.DER_cert_to_PEM_cert(authority.certificate))
     (tmp_path / "one.pem").write_bytes(authority.sign_master(["10.0.0.1", "master.example", "::1"], datetime.now(UTC)))
@@ -74,13 +74,11 @@ async def test_an_expired_certificate_is_not_trusted(tmp_path: Path, monkeypatch
     ours.renew(datetime(2021, 1, 1, tzinfo=UTC))
     with pytest.raises(ssl.SSLCertVerificationError, match="expired"):
         await answer(ours.server, ours.to_masters)
-    ours.renew(datetime.now(UTC))  # the same server context has the new one
+    ours.renew(datetime.now(UTC))  # the existing server context picks up the new certificate
     assert await answer(ours.server, ours.to_masters) == b"hello"
 
 
-async def test_a_certificate_that_cannot_be_renewed_now_is_renewed_later(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_failed_certificate_renewal_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     make_key_file(tmp_path / "key")
     ours = certificates(tmp_path / "key")
     monkeypatch.setattr("pistage.master.tls.certificates._LOOK_S", 0.0)
@@ -99,7 +97,7 @@ async def test_a_certificate_that_cannot_be_renewed_now_is_renewed_later(
         await has_renewed.wait()
 
 
-async def test_masters_trust_each_other_at_every_step_of_a_new_cluster_key(tmp_path: Path) -> None:
+async def test_masters_trust_each_other_throughout_a_key_rotation(tmp_path: Path) -> None:
     key = tmp_path / "key"
     make_key_file(key)
     before = certificates(key)
@@ -107,7 +105,8 @@ async def test_masters_trust_each_other_at_every_step_of_a_new_cluster_key(tmp_p
     between = certificates(key)
     key.write_text(key.read_text().splitlines()[0])
     after = certificates(key)
-    for one, other in ((before, between), (between, between), (between, after)):  # who meet during restarts
+    # The pairs that occur during a rolling restart.
+    for one, other in ((before, between), (between, between), (between, after)):
         assert await answer(one.server, other.to_masters) == b"hello"
         assert await answer(other.server, one.to_masters) == b"hello"
     with pytest.raises(ssl.SSLCertVerificationError):
@@ -116,7 +115,7 @@ async def test_masters_trust_each_other_at_every_step_of_a_new_cluster_key(tmp_p
         await answer(before.server, after.to_masters)
 
 
-async def test_browsers_get_the_certificate_that_is_meant_for_them(tmp_path: Path) -> None:
+async def test_browsers_get_the_configured_public_certificate(tmp_path: Path) -> None:
     make_key_file(tmp_path / "key")
     public = ClusterAuthority(ClusterKey(b"p" * 32))
     pem = public.sign_master(["ci.example.org"], datetime.now(UTC)).decode()
@@ -129,7 +128,7 @@ async def test_browsers_get_the_certificate_that_is_meant_for_them(tmp_path: Pat
     assert await answer(ours.server, ours.to_masters) == b"hello"
 
 
-async def test_browsers_keep_the_last_certificate_while_a_new_one_has_no_key_yet(tmp_path: Path) -> None:
+async def test_old_certificate_is_served_until_the_new_one_has_its_key(tmp_path: Path) -> None:
     def replace(key: bytes, *files: str) -> None:
         public = ClusterAuthority(ClusterKey(key * 32)).sign_master(["ci.example.org"], datetime.now(UTC)).decode()
         end = public.index("-----BEGIN CERTIFICATE")
@@ -148,12 +147,12 @@ async def test_browsers_keep_the_last_certificate_while_a_new_one_has_no_key_yet
 
 
 @pytest.mark.parametrize("text", ["nothing", "/no/such/file", "TUlJ", "-----BEGIN CERTIFICATE-----\nAAAA\n"])
-def test_what_is_no_certificate_is_refused_with_what_to_do(text: str) -> None:
+def test_invalid_tls_ca_is_rejected_with_a_hint(text: str) -> None:
     with pytest.raises(PistageError, match="tls_ca is not a certificate") as refused:
         cluster_tls_context(text)
     assert "pistage cluster authority" in (refused.value.hint or "")
 
 
-async def test_a_python_without_files_in_memory_serves_tls_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tls_works_without_memfd_create(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(os, "memfd_create", raising=False)
     await test_masters_of_one_cluster_trust_each_other_by_any_name(tmp_path)

@@ -1,4 +1,4 @@
-"""A master with TLS keeps to its cluster key, also where no secret needs it."""
+"""A master with TLS records its cluster key and rejects an unrelated one, even if no secret depends on the key."""
 
 from pathlib import Path
 
@@ -12,7 +12,7 @@ from pistage.master.service import Master
 from pistage.master.tls.certificates import RecordedKeyFingerprints
 
 
-async def test_a_key_may_be_replaced_in_turn_but_not_swapped(tmp_path: Path) -> None:
+async def test_cluster_key_can_be_rotated_but_not_swapped(tmp_path: Path) -> None:
     async def start_with(file: Path) -> None:
         async with Master(
             MasterConfig(data_dir=tmp_path / "m", listen="127.0.0.1:0", tls="on", cluster_key_file=file), token=None
@@ -31,7 +31,7 @@ async def test_a_key_may_be_replaced_in_turn_but_not_swapped(tmp_path: Path) -> 
         await start_with(other)
 
 
-def test_a_master_with_tls_can_join_anew_and_with_the_key_that_the_group_has_then(tmp_path: Path) -> None:
+def test_rejoining_master_accepts_the_current_cluster_key(tmp_path: Path) -> None:
     def last_keys(key: str) -> RecordedKeyFingerprints:
         return RecordedKeyFingerprints(
             MasterConfig(data_dir=tmp_path / "m"), [make_key_file(tmp_path / key).fingerprint]

@@ -1,4 +1,6 @@
-"""No client can choose the address that it is known by."""
+"""Determining the client's IP address: a client cannot spoof it, and only trusted proxies and masters can forward
+it.
+"""
 
 from typing import Any
 from unittest.mock import Mock
@@ -30,16 +32,18 @@ async def received(peer: str, headers: dict[str, str], *, token: str = "token") 
         ("10.0.0.7", "fe80::1%any text", "10.0.0.7"),
     ],
 )
-async def test_only_a_trusted_proxy_names_its_client(peer: str, forwarded_for: str, expected: str) -> None:
+async def test_x_forwarded_for_is_accepted_only_from_a_trusted_proxy(
+    peer: str, forwarded_for: str, expected: str
+) -> None:
     assert address_of(await received(peer, {"X-Forwarded-For": forwarded_for})) == expected
 
 
-async def test_only_a_master_of_the_cluster_names_its_client() -> None:
+async def test_forwarded_client_address_is_accepted_only_from_a_master() -> None:
     named = client_address_header(await received("192.0.2.9", {}))
     assert address_of(await received("192.0.2.1", named)) == "192.0.2.9"
     assert address_of(await received("192.0.2.1", named, token="another")) == "192.0.2.1"
 
 
-def test_a_proxy_that_is_no_address_is_refused() -> None:
+def test_trusted_proxy_must_be_an_ip_address() -> None:
     with pytest.raises(PistageError, match=r"trusted_proxies: 'proxy\.example'"):
         trust_proxies("token", ["proxy.example"])

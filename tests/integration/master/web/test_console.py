@@ -1,4 +1,4 @@
-"""The files of the console, as a master serves them."""
+"""How a real master serves the static files of the web console: routes, path prefixes, caching and size."""
 
 import gzip
 import os
@@ -22,12 +22,12 @@ def files_of(compressed_page: bytes) -> set[str]:
 
 @pytest.fixture
 async def stranger(tmp_path: Path) -> AsyncIterator[aiohttp.ClientSession]:
-    """Somebody without the token."""
+    """Yield an HTTP client without a token for a new master."""
     async with a_master(tmp_path) as api, aiohttp.ClientSession(api.url, auto_decompress=False) as session:
         yield session
 
 
-async def test_every_address_of_a_page_answers_with_the_page_to_anybody(stranger: aiohttp.ClientSession) -> None:
+async def test_every_page_url_serves_the_console_without_a_login(stranger: aiohttp.ClientSession) -> None:
     pages = set()
     for path in PAGES:
         async with stranger.get(re.sub(r"{\w+}", "a b", path), headers={"Accept-Encoding": "identity"}) as response:
@@ -50,7 +50,7 @@ async def test_every_address_of_a_page_answers_with_the_page_to_anybody(stranger
         ("/runs", "/../a", "."),
     ],
 )
-async def test_a_page_names_its_files_so_that_they_are_found_below_a_path(
+async def test_asset_urls_work_under_a_path_prefix(
     stranger: aiohttp.ClientSession, path: str, prefix: str, top: str
 ) -> None:
     async with stranger.get(path, headers={"X-Forwarded-Prefix": prefix, "Accept-Encoding": "identity"}) as response:
@@ -58,7 +58,7 @@ async def test_a_page_names_its_files_so_that_they_are_found_below_a_path(
         assert response.headers.get("Link", f"<{top}/").startswith(f"<{top}/")
 
 
-async def test_a_mistyped_address_shows_the_page_to_people_and_an_error_to_programs(
+async def test_unknown_path_returns_html_to_browsers_and_json_to_others(
     stranger: aiohttp.ClientSession,
 ) -> None:
     person = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
@@ -74,18 +74,18 @@ async def test_a_mistyped_address_shows_the_page_to_people_and_an_error_to_progr
         assert response.status == 401
 
 
-async def test_files_are_sent_unchanged_compressed_and_once(stranger: aiohttp.ClientSession) -> None:
+async def test_assets_are_served_compressed_and_cacheable(stranger: aiohttp.ClientSession) -> None:
     async with stranger.get("/", headers={"Accept-Encoding": "identity"}) as response:
         (versioned,) = set(re.findall(r'src="\.(.+/reloads\.js)"', await response.text()))
     script = (CONSOLE / "reloads.js").read_bytes()
-    other = re.sub(r"\w{16}", "0" * 16, versioned)  # of a page that was opened before an upgrade
+    other = re.sub(r"\w{16}", "0" * 16, versioned)  # the URL in a page that was opened before an upgrade
     for path, caching in ((versioned, "immutable"), (other, "no-cache"), ("/console/reloads.js", "no-cache")):
         async with stranger.get(path) as response:
             assert (response.content_type, gzip.decompress(await response.read())) == ("text/javascript", script)
             assert caching in response.headers["Cache-Control"]
     async with stranger.get("/console/reloads.js", headers={"If-None-Match": response.headers["ETag"]}) as response:
         assert (response.status, await response.read()) == (304, b"")
-    foreign = other.replace("reloads.js", "pages/run.js")  # an open page gets no further page of another version
+    foreign = other.replace("reloads.js", "pages/run.js")  # an open page must not load page modules of another version
     for path in (
         foreign,
         other.replace("reloads", "others"),
@@ -97,7 +97,7 @@ async def test_files_are_sent_unchanged_compressed_and_once(stranger: aiohttp.Cl
             assert response.status in {401, 404}
 
 
-async def test_the_page_names_all_that_the_list_of_runs_needs_and_that_is_small(
+async def test_run_list_page_preloads_its_assets_within_the_size_budget(
     stranger: aiohttp.ClientSession,
 ) -> None:
     async with stranger.get("/runs") as response:
@@ -116,12 +116,12 @@ async def test_the_page_names_all_that_the_list_of_runs_needs_and_that_is_small(
 
 
 def imported_by(module: Path) -> set[Path]:
-    """The module, and all that it imports at once."""
+    """Return `module` and all modules that it imports statically, including indirect imports."""
     paths = re.findall(r"^import [^']+'(.+?)'", module.read_text(encoding="utf-8"), re.MULTILINE)
     return {module}.union(*(imported_by(Path(os.path.normpath(module.parent / path))) for path in paths))
 
 
-def test_nothing_is_loaded_from_elsewhere() -> None:
+def test_console_files_use_no_external_urls_or_unsafe_apis() -> None:
     files = [file for file in CONSOLE.rglob("*") if file.is_file()]
     for file in files:
         text = file.read_text(encoding="utf-8")

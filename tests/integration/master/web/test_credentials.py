@@ -1,4 +1,7 @@
-"""With TLS, masters know each other by the cluster key: the token is not enough to pass for one."""
+"""With TLS, masters authenticate each other with the cluster key.
+
+The cluster token alone is not enough to impersonate a master.
+"""
 
 from pathlib import Path
 
@@ -13,7 +16,7 @@ from pistage.master.web.credentials import KEY_PROOFS, credential_of, headers_of
 from tests.support.master.fakes import TOKEN, a_master
 
 
-async def test_the_routes_of_masters_need_a_cluster_key_once_all_of_them_show_it(
+async def test_raft_routes_require_the_cluster_key_after_the_upgrade(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     keys = make_key_file(tmp_path / "key"), replace_key(tmp_path / "key"), make_key_file(tmp_path / "foreign")
@@ -29,8 +32,8 @@ async def test_the_routes_of_masters_need_a_cluster_key_once_all_of_them_show_it
             assert await refusal(headers_of_master(TOKEN, proofs)) == ""
         for proofs in ([], [foreign]):
             assert "the same cluster_key_file" in await refusal(headers_of_master(TOKEN, proofs))
-        assert "only masters use /raft/" in await refusal({KEY_PROOFS: new})  # with the token itself
+        assert "only masters use /raft/" in await refusal({KEY_PROOFS: new})  # with the cluster token itself
         async with api.master.context.peers.http.get(api.url + HELLO_PATH) as answer:  # type: ignore[attr-defined]
             assert answer.status == 200
-        monkeypatch.setattr(Replica, "command_version", 2)  # as long as one of them is of an earlier release
+        monkeypatch.setattr(Replica, "command_version", 2)  # while one master still runs an earlier release
         assert await refusal(headers_of_master(TOKEN, [])) == ""

@@ -1,4 +1,4 @@
-"""Which requests of browsers a master refuses, by the page that they come from and the name that they ask."""
+"""CSRF and DNS rebinding protection: which browser requests a master rejects, based on their origin and host name."""
 
 import pytest
 from aiohttp.test_utils import make_mocked_request
@@ -30,13 +30,13 @@ def is_refused(method: str, headers: dict[str, str], *, is_by_cookie: bool) -> b
 
 @pytest.mark.parametrize(
     ("method", "headers", "by_cookie", "without_token"),
-    [  # whether the request is refused: with a session's cookie, and where nobody needs a token
+    [  # the last two values: rejected with a session cookie, and rejected on a master without a token
         ("POST", OWN, False, False),
         ("POST", site("same-origin"), False, False),
         ("POST", site("same-origin") | OTHER_HOST, False, False),  # a proxy has changed the host
         ("POST", {"Origin": "http://PISTAGE.example:8470"}, False, False),
         ("POST", {"Origin": "https://ci.example", "X-Forwarded-Host": "ci.example"}, False, False),
-        ("POST", {}, True, False),  # a program
+        ("POST", {}, True, False),  # not a browser
         ("POST", site("none"), True, False),
         ("POST", OTHER_PORT, True, True),
         ("POST", OTHER_HOST, True, True),
@@ -47,9 +47,9 @@ def is_refused(method: str, headers: dict[str, str], *, is_by_cookie: bool) -> b
         ("PUT", OTHER_PORT, True, True),
         ("DELETE", OTHER_PORT, True, True),
         ("GET", {}, False, False),
-        ("GET", OTHER_HOST, False, False),  # changes nothing, and the browser keeps the answer from that page
+        ("GET", OTHER_HOST, False, False),  # read-only, and the browser hides the response from that page
         ("GET", site("cross-site"), False, False),  # a link to a run
-        ("GET", EVENTS, False, False),  # of a page of this master, without TLS
+        ("GET", EVENTS, False, False),  # from a page of this master, without TLS
         ("GET", EVENTS | site("same-origin"), False, False),
         ("GET", EVENTS | site("same-site"), True, True),
         ("GET", EVENTS | OTHER_PORT, True, True),
@@ -58,7 +58,7 @@ def is_refused(method: str, headers: dict[str, str], *, is_by_cookie: bool) -> b
         ("GET", SOCKET | OTHER_PORT, True, True),
     ],
 )
-def test_only_pages_of_this_master_may_change_something(
+def test_cross_origin_writes_and_streams_are_rejected(
     method: str, headers: dict[str, str], by_cookie: bool, without_token: bool
 ) -> None:
     assert is_refused(method, headers, is_by_cookie=True) is by_cookie
@@ -85,7 +85,7 @@ def test_only_pages_of_this_master_may_change_something(
         ("not ci.example", False),
     ],
 )
-def test_without_a_token_browsers_are_answered_at_known_names_only(host: str, is_known: bool) -> None:
+def test_browser_request_for_an_unknown_host_is_rejected(host: str, is_known: bool) -> None:
     for headers in ({"Accept-Language": "en"}, {"User-Agent": "Mozilla/5.0"}, {"Origin": "http://a"}, site("none")):
         request = make_mocked_request("GET", "/api/v1/runs", headers={"Host": host} | headers)
         if is_known:
@@ -93,4 +93,4 @@ def test_without_a_token_browsers_are_answered_at_known_names_only(host: str, is
         else:
             with pytest.raises(PistageError, match="rejects browser requests for the host"):
                 csrf.reject_unknown_host(request, {"ci.example"})
-    csrf.reject_unknown_host(make_mocked_request("GET", "/api/v1/runs", headers={"Host": host}), set())  # a program
+    csrf.reject_unknown_host(make_mocked_request("GET", "/api/v1/runs", headers={"Host": host}), set())  # not a browser

@@ -1,4 +1,6 @@
-"""Clients that are slow, half-open or in great number take nothing from the others."""
+"""Denial-of-service resistance of a real master: slow, half-open or numerous connections do not affect other
+clients.
+"""
 
 import asyncio
 import contextlib
@@ -23,7 +25,7 @@ async def dial(api: Api, head: bytes) -> Stream:
 
 
 async def is_closed(stream: Stream) -> bool:
-    """Whether the master ends the connection within a few seconds."""
+    """Wait until the master closes the connection, and return True. Raise `TimeoutError` after 60 seconds."""
     reader, writer = stream
     async with asyncio.timeout(60):
         await reader.read()
@@ -32,7 +34,7 @@ async def is_closed(stream: Stream) -> bool:
 
 
 @pytest.mark.parametrize("head", [b"", b"GET /livez HTTP/1.1\r\nHost: x\r\nX-Slow: "])
-async def test_a_connection_without_a_whole_request_is_closed(
+async def test_connection_with_incomplete_headers_is_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, head: bytes
 ) -> None:
     monkeypatch.setattr(limits, "REQUEST_HEADER_TIMEOUT_S", 0.3)
@@ -49,13 +51,14 @@ async def test_a_body_that_arrives_too_slowly_is_cut_off(tmp_path: Path, monkeyp
         assert await is_closed(await dial(api, head.encode()))
 
 
-async def test_a_body_without_end_is_cut_off_at_its_limit(tmp_path: Path) -> None:
+async def test_endless_body_is_cut_off_at_the_size_limit(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         head = f"POST /api/v1/runs HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {TOKEN}\r\n"
         reader, writer = await dial(api, head.encode() + b"Transfer-Encoding: chunked\r\n\r\n")
         chunk = b"100000\r\n" + b"x" * 0x100000 + b"\r\n"
         async with asyncio.timeout(60):
-            with contextlib.suppress(ConnectionError):  # cut off while it was still sending, as it should be
+            # expected: the master disconnects the client while it is still sending.
+            with contextlib.suppress(ConnectionError):
                 for _ in range(64):
                     writer.write(chunk)
                     await writer.drain()
@@ -70,7 +73,7 @@ async def test_clients_that_hang_up_do_not_exhaust_the_state_readers(tmp_path: P
         head = f"GET /api/v1/runs HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {TOKEN}\r\n\r\n".encode()
         for number in range(300):
             _, writer = await dial(api, head)
-            await asyncio.sleep(number % 5 / 1000)  # at each point of a read, a little later each time
+            await asyncio.sleep(number % 5 / 1000)  # varies the delay to hit each phase of a read
             writer.transport.abort()
         answers = await asyncio.gather(*(api.call("GET", "/api/v1/runs") for _ in range(20)))
         assert {status for status, _ in answers} == {200}

@@ -1,4 +1,6 @@
-"""What clients, browsers and load balancers expect of HTTP."""
+"""HTTP protocol behavior that clients, browsers and load balancers expect of a real master: HEAD, 405, server-sent
+events and keep-alive.
+"""
 
 import asyncio
 import gc
@@ -20,7 +22,7 @@ from tests.support.master.fakes import TOKEN, Api, FakeAgent, a_master, an_agent
 EVENTS = {"Accept": "text/event-stream"}
 
 
-async def test_every_get_route_answers_head(tmp_path: Path) -> None:
+async def test_get_routes_support_head(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         run = await api.submit()
         assign = await agent.receive(wire.Assign)
@@ -41,10 +43,10 @@ async def test_every_get_route_answers_head(tmp_path: Path) -> None:
                 assert (head.status, await head.read()) == (200, b""), path
         async with api.session.head(f"{api.url}/api/v1/runs/nothing") as head:
             assert head.status == 404
-        assert (await api.call("GET", "/livez"))[0] == 200  # on a connection on which nothing is left
+        assert (await api.call("GET", "/livez"))[0] == 200  # no body was left on the reused connection
 
 
-async def test_an_unknown_method_is_answered_with_the_allowed_ones(tmp_path: Path) -> None:
+async def test_unsupported_method_returns_405_with_an_allow_header(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         for path, methods in (("/api/v1/runs", "GET,HEAD,POST"), ("/api/v1/runs/x/cancel", "POST")):
             async with api.session.put(api.url + path) as answer:
@@ -52,7 +54,7 @@ async def test_an_unknown_method_is_answered_with_the_allowed_ones(tmp_path: Pat
 
 
 async def heard(api: Api, path: str, last: str | None) -> tuple[int, str, str | None]:
-    """As an EventSource hears it: the status, the kinds of events, and the last id that it knows then."""
+    """Read an event stream like an `EventSource`. Return the status, the event types and the last known event ID."""
     headers = EVENTS | ({} if last is None else {"Last-Event-ID": last})
     async with api.session.get(api.url + path, headers=headers) as answer:
         text = await answer.text()
@@ -71,7 +73,7 @@ async def a_run(api: Api, agent: FakeAgent, printed: bytes) -> str:
 
 
 @pytest.mark.parametrize("printed", [b"hello", b""])
-async def test_an_event_source_that_has_had_the_last_event_gets_204(tmp_path: Path, printed: bytes) -> None:
+async def test_event_source_resuming_after_the_last_event_gets_204(tmp_path: Path, printed: bytes) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         run_id = await a_run(api, agent, printed)
         for path in (f"/api/v1/runs/{run_id}/events", f"/api/v1/runs/{run_id}/logs"):
@@ -83,10 +85,10 @@ async def test_an_event_source_that_has_had_the_last_event_gets_204(tmp_path: Pa
         assert (status, kinds) == (200, "run_finished end")
 
 
-async def test_only_proxies_may_idle_between_requests_and_nobody_within_a_header(
+async def test_only_proxy_connections_may_idle_between_requests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A load balancer keeps connections for minutes, and sends a request just when we would close one."""
+    """A load balancer keeps connections open for minutes, and may send a request just as the master would close one."""
     whole = f"GET /api/v1/runs HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {TOKEN}\r\n\r\n".encode()
     body = b"POST /api/v1/lint HTTP/1.1\r\nHost: x\r\nContent-Length: 6\r\n\r\nname: "
     async with a_master(tmp_path) as api, asyncio.timeout(60):
@@ -106,7 +108,7 @@ async def test_only_proxies_may_idle_between_requests_and_nobody_within_a_header
             if late == body + whole[:20]:
                 await reader.readuntil(b"\r\n\r\n")
                 writer.write(b"X")
-            await reader.read()  # to its end
+            await reader.read()  # until the master closes the connection
             writer.close()
         for reader, writer in resting:
             writer.write(whole.replace(b"Host: x", b"Connection: close\r\nHost: x"))
@@ -115,10 +117,10 @@ async def test_only_proxies_may_idle_between_requests_and_nobody_within_a_header
 
 
 def test_idle_connections_outlive_the_idle_timeout_of_load_balancers() -> None:
-    assert limits.REQUEST_PAUSE_S > 3_600  # Envoy's; that of others is 60 to 600 s
+    assert limits.REQUEST_PAUSE_S > 3_600  # Envoy's timeout; other load balancers use 60 to 600 s
 
 
-async def test_a_port_in_use_is_told_once_with_the_option_that_sets_it() -> None:
+async def test_port_in_use_error_suggests_the_listen_option() -> None:
     async with listening([], [], "127.0.0.1", 0) as port:
         with pytest.raises(PistageError) as caught:
             async with listening([], [], "127.0.0.1", port):
@@ -127,7 +129,7 @@ async def test_a_port_in_use_is_told_once_with_the_option_that_sets_it() -> None
     assert caught.value.hint == "set --listen to a free port"
 
 
-async def test_a_stream_that_ends_at_once_leaves_no_wait_for_the_end_of_its_login(
+async def test_stream_that_ends_immediately_leaks_no_logout_watcher(
     recwarn: pytest.WarningsRecorder,
 ) -> None:
     ended = object()

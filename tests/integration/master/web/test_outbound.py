@@ -1,4 +1,6 @@
-"""Requests to places that somebody else named: no way to an address that is refused, and no answer that hurts."""
+"""Outbound requests to user-supplied URLs, against local servers and a fake resolver: SSRF protection, and handling of
+hostile responses.
+"""
 
 import asyncio
 import gzip
@@ -29,7 +31,7 @@ NAME = "hooks.example"
 
 
 class Names:
-    """A name server that answers with these in turn, the last one for ever."""
+    """A fake DNS resolver that returns `answers` in order, and then repeats the last one."""
 
     def __init__(self, *answers: Sequence[str]) -> None:
         self.answers = list(answers)
@@ -56,12 +58,12 @@ async def outward(
 
 
 def named(receiver: FakeReceiver, name: str = NAME) -> str:
-    """Its URL under a name."""
+    """Return the URL of `receiver` with the host name `name`."""
     return f"http://{name}:{receiver.url.rpartition(':')[2]}/x"
 
 
-async def test_a_host_is_resolved_once_and_the_connection_goes_to_the_checked_address() -> None:
-    names = Names(["127.0.0.1"], ["169.254.169.254"])  # who looks twice gets the other one
+async def test_connection_uses_the_checked_address_without_resolving_again() -> None:
+    names = Names(["127.0.0.1"], ["169.254.169.254"])  # a second lookup would return the forbidden address
     async with a_receiver() as receiver, outward(lookup=names.look_up) as post:
         assert (await post(named(receiver))).verdict is NoticeState.DELIVERED
         assert names.asked == [NAME]
@@ -112,7 +114,7 @@ async def test_a_host_with_one_forbidden_address_is_refused(addresses: list[str]
         "255.255.255.255",
     ],
 )
-async def test_a_forbidden_address_in_the_url_is_refused_without_a_look_up(host: str) -> None:
+async def test_forbidden_ip_literal_is_rejected_without_a_dns_lookup(host: str) -> None:
     names = Names(["127.0.0.1"])
     async with outward(AddressRules(), names.look_up) as post:
         tried = await post(f"http://{host}:1/")
@@ -148,18 +150,18 @@ async def test_proxies_of_the_environment_are_not_used(monkeypatch: pytest.Monke
         assert (len(proxy.got), len(receiver.got)) == (0, 1)
 
 
-async def test_a_connection_serves_one_request_and_cookies_are_not_kept() -> None:
+async def test_connections_and_cookies_are_not_reused() -> None:
     lookup = Names(["127.0.0.1"]).look_up
     async with a_receiver(headers={"Set-Cookie": "a=b"}) as receiver, outward(lookup=lookup) as post:
         for _ in range(2):
-            await post(named(receiver))  # of a host without a name no cookie would be kept anyway
+            await post(named(receiver))  # cookies from a bare IP address would be ignored anyway
         assert len(receiver.got) == 2
         assert all("Cookie" not in got.headers and got.headers["Connection"] == "close" for got in receiver.got)
 
 
 @asynccontextmanager
 async def a_server(answer: bytes) -> AsyncIterator[tuple[str, list[bytes]]]:
-    """Speaks no HTTP of its own: takes what comes first, says this and hangs up."""
+    """Run a raw TCP server that reads once, sends `answer` and disconnects. Yield its address and the received data."""
     came: list[bytes] = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -187,7 +189,7 @@ async def a_server(answer: bytes) -> AsyncIterator[tuple[str, list[bytes]]]:
         b"HTTP/1.1 200 OK\r\n" + b"A: b\r\n" * 50_000,
     ],
 )
-async def test_an_answer_that_is_not_http_is_retried_and_not_quoted(answer: bytes) -> None:
+async def test_non_http_response_is_retried_without_being_quoted(answer: bytes) -> None:
     async with a_server(answer) as (place, _), outward() as post:
         tried = await post(f"http://{place}/")
         assert (tried.verdict, tried.status) == (NoticeState.WAITING, None)
@@ -209,7 +211,7 @@ async def test_network_failures_are_retried() -> None:
         return []
 
     async with a_server(b"") as (place, _):
-        pass  # nobody listens there any more
+        pass  # the port is closed afterwards
     async with outward() as post:
         assert (await post(f"http://{place}/")).reason == "the connection to its host failed"
     for lookup in (unknown, nothing):
@@ -263,7 +265,7 @@ async def test_retry_after_may_be_a_date() -> None:
         assert tried.retry_after_ms is not None and 500_000 < tried.retry_after_ms <= 600_000
 
 
-async def test_a_compressed_answer_is_not_decompressed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_compressed_response_is_not_decompressed(monkeypatch: pytest.MonkeyPatch) -> None:
     bomb = gzip.compress(bytes(50 << 20))
 
     async def answer(request: web.Request) -> web.StreamResponse:
@@ -282,8 +284,8 @@ async def test_a_compressed_answer_is_not_decompressed(monkeypatch: pytest.Monke
         assert bomb[2:1000] in b"".join(pieces) and sum(map(len, pieces)) <= limits.NOTICE_ANSWER_BYTES_MAX + 2
 
 
-#: Posts to each URL with a lookup that always gives this machine, and says what came of it. A process of its own,
-#: because which authorities count is read once, from what SSL_CERT_FILE names.
+#: A script that posts to each URL, resolving every name to loopback, and prints the results. It needs its own process
+#: because the trusted CAs are read only once, from SSL_CERT_FILE.
 POSTS = """
 import asyncio, sys
 from pistage.core.ssrf import AddressRules

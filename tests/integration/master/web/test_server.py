@@ -1,4 +1,6 @@
-"""The port of a master, from the first connection to the last."""
+"""The master's listening port: races between new connections or requests and the closing of the port or of an idle
+connection.
+"""
 
 import asyncio
 import socket
@@ -25,8 +27,8 @@ def certificates(tmp_path: Path) -> MasterCertificates:
 
 
 @pytest.mark.parametrize("turns", range(5))
-async def test_a_connection_that_comes_while_the_port_closes_is_closed(turns: int) -> None:
-    """However far the event loop is with it: a client would wait for an answer otherwise."""
+async def test_connection_made_during_shutdown_is_closed(turns: int) -> None:
+    """This must hold at every stage of accepting the connection; otherwise the client would wait for a response."""
     async with listening([], (), "127.0.0.1", 0) as port:
         client = socket.create_connection(("127.0.0.1", port))
         for _ in range(turns):
@@ -34,12 +36,12 @@ async def test_a_connection_that_comes_while_the_port_closes_is_closed(turns: in
     client.setblocking(False)
     with client:
         async with asyncio.timeout(60):
-            with suppress(ConnectionResetError):  # before anybody took it
+            with suppress(ConnectionResetError):  # the connection was never accepted
                 assert await asyncio.get_running_loop().sock_recv(client, 1) == b""
 
 
 @pytest.mark.parametrize("turns", [0, 1, 2, 3, 5, 20])
-async def test_a_client_that_never_ends_its_handshake_does_not_keep_a_master_from_stopping(
+async def test_unfinished_tls_handshake_does_not_block_shutdown(
     turns: int, certificates: MasterCertificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.master.web.mixed_server._HANDSHAKE_S", 3600.0)
@@ -55,7 +57,7 @@ async def test_a_client_that_never_ends_its_handshake_does_not_keep_a_master_fro
             assert await asyncio.get_running_loop().sock_recv(client, 1) == b""
 
 
-async def test_a_request_that_comes_just_as_its_idle_connection_is_closed_is_not_begun(
+async def test_request_racing_the_idle_timeout_is_not_started(
     certificates: MasterCertificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def echo(request: web.Request) -> web.Response:

@@ -128,7 +128,7 @@ async def test_revoked_token_fails_until_the_token_file_is_updated(
     assert await sources.read("vault:team/app") == "hunter2"
 
 
-async def test_locked_vault_is_reported_as_unavailable(vault: AnyVault, sources: SecretSources) -> None:
+async def test_sealed_vault_is_reported_as_unavailable(vault: AnyVault, sources: SecretSources) -> None:
     vault.put("team/app", {"password": "hunter2"})
     vault.seal()
     try:

@@ -1,4 +1,4 @@
-"""A step fails for want of a file; `debug` creates it; `resume` goes on from there."""
+"""End-to-end tests of debugging: a step fails on a missing file, `pistage debug` creates it, and `resume` continues."""
 
 import os
 import subprocess
@@ -57,7 +57,7 @@ async def mend_and_resume(call: Call, running: subprocess.Popen[bytes], log: Pat
 
 
 @pytest.mark.engine
-async def test_through_three_masters_with_tls_whose_leader_is_killed(tmp_path: Path, engine: Engine) -> None:
+async def test_debug_and_resume_survive_a_leader_kill_in_a_tls_cluster(tmp_path: Path, engine: Engine) -> None:
     masters = SecureMasters(tmp_path)
     masters.environ |= {"PISTAGE_SERVER": ",".join(masters.secure_urls), "PISTAGE_TLS_CA": masters.authority}
     masters.environ["DOCKER_HOST"] = f"unix://{engine.socket}"
@@ -99,7 +99,7 @@ async def test_through_three_masters_with_tls_whose_leader_is_killed(tmp_path: P
 
 
 @pytest.mark.parametrize("runtime", ["sandbox", pytest.param("host", marks=BY_NIGHT)])
-async def test_from_a_second_terminal_without_a_server(tmp_path: Path, runtime: str) -> None:
+async def test_local_run_is_debugged_from_a_second_terminal(tmp_path: Path, runtime: str) -> None:
     environ = {"HOME": str(tmp_path), "PATH": os.environ["PATH"]}
 
     async def call(*words: str) -> tuple[int, bytes, bytes]:
@@ -109,7 +109,7 @@ async def test_from_a_second_terminal_without_a_server(tmp_path: Path, runtime: 
         await mend_and_resume(call, running, tmp_path / "run.log")
 
 
-async def test_a_shell_in_a_run_whose_process_was_killed_says_how_to_go_on(tmp_path: Path) -> None:
+async def test_debug_explains_how_to_resume_a_killed_local_run(tmp_path: Path) -> None:
     environ = {"HOME": str(tmp_path), "PATH": os.environ["PATH"]}
     async with run_and_hold(environ, tmp_path, "--runtime", "host") as running:
         await said(running, tmp_path / "run.log", f"pistage resume '{TASK}'")
@@ -119,7 +119,7 @@ async def test_a_shell_in_a_run_whose_process_was_killed_says_how_to_go_on(tmp_p
 
 @pytest.mark.engine
 @BY_NIGHT
-async def test_in_a_container_without_a_daemon(tmp_path: Path) -> None:
+async def test_debug_and_resume_work_on_the_oci_runtime(tmp_path: Path) -> None:
     settings = oci_settings()
     archives = ",".join(map(str, settings["image_archives"]))
     flags = ("--no-oci-outbound", "--images-dir", str(settings["images_dir"]), "--image-archives", archives)
@@ -130,7 +130,7 @@ async def test_in_a_container_without_a_daemon(tmp_path: Path) -> None:
 
 @pytest.mark.kubernetes
 @BY_NIGHT
-async def test_in_a_pod(restricted: Namespace, tmp_path: Path) -> None:
+async def test_debug_and_resume_work_in_a_pod(restricted: Namespace, tmp_path: Path) -> None:
     async with (
         a_cluster(tmp_path, "kubernetes", tuple(flags_in(restricted))) as (owned, _),
         run_and_hold(owned.environ, tmp_path) as running,

@@ -1,4 +1,4 @@
-"""Damaged disks: the master says what is damaged and what to run, the others go on, and it comes back whole."""
+"""End-to-end tests of a master with a damaged disk: it names the damage and the repair command, and then rejoins."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.e2e.masters import Asking, Masters, asking
 
 
 def flip(path: Path) -> None:
-    """Change one byte, anywhere."""
+    """Flip one bit at a random position in the file."""
     at = random.Random(str(path)).randrange(path.stat().st_size)
     with path.open("r+b") as file:
         file.seek(at)
@@ -37,7 +37,7 @@ def log_of_state(data: Path) -> Path:
     return state_of(data).with_name("state.db-wal")
 
 
-#: What is done to the directory of a master that was stopped, or killed, and what it names then.
+#: Ways to damage the data directory of a stopped or killed master, each with the error that it then reports.
 DAMAGES: dict[str, tuple[Callable[[Path], None], str]] = {
     "a byte of raft.db": (lambda data: flip(data / "raft.db"), "raft.db is damaged"),
     "a byte of state.db": (lambda data: flip(state_of(data)), "state.db is damaged"),
@@ -53,7 +53,10 @@ ONE_OF_EACH_KIND = ("a byte of raft.db", "half of state.db", "everything", "raft
 
 
 class Lasting:
-    """Three masters that serve all tests here, each of which leaves them whole; others after a test that failed."""
+    """Three masters shared by all tests in this module.
+
+    Each test leaves them healthy; they are replaced after a failure.
+    """
 
     def __init__(self, factory: pytest.TempPathFactory) -> None:
         self._factory = factory
@@ -88,7 +91,7 @@ def group(request: pytest.FixtureRequest, lasting: Lasting) -> Iterator[Masters]
 
 
 async def kill_with_a_log(masters: Masters, ask: Asking, log: Callable[[Path], Path], of: str | None = None) -> str:
-    """Kill that master, or whichever leads, while its write-ahead log `log` holds something. Its name."""
+    """Kill the master `of`, or the leader, while its write-ahead log `log` is not empty. Return its name."""
     for _ in range(20):
         await ask.settled(3)
         await ask.submit(20)
@@ -96,12 +99,12 @@ async def kill_with_a_log(masters: Masters, ask: Asking, log: Callable[[Path], P
         masters.kill(name)
         if log(masters.data(name)).stat().st_size > 0:
             return name
-        masters.serve(name)  # all of it had just been moved into the database, and the log emptied
+        masters.serve(name)  # a checkpoint had just emptied the log
     raise AssertionError("it was empty each time")
 
 
 async def comes_back(masters: Masters, ask: Asking, name: str) -> dict[str, Any]:
-    """One command, and the master votes again; the leader's view."""
+    """Rejoin the master with one command, wait until it votes, and return the leader's view of the cluster."""
     code, said = await masters.offline("join", name)
     assert code == 0, said
     assert "now start it" in said
@@ -114,12 +117,12 @@ def ids(view: dict[str, Any]) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("damage", DAMAGES if nightly.IS_NIGHTLY else ONE_OF_EACH_KIND)
-async def test_a_damaged_master_says_so_and_comes_back_by_one_command(group: Masters, damage: str) -> None:
+async def test_damaged_master_reports_the_damage_and_rejoins_with_one_command(group: Masters, damage: str) -> None:
     spoil, named = DAMAGES[damage]
     async with asking(group) as ask:
         before = ids(await ask.settled(3))
         await ask.submit(20)
-        name = group.founders[list(DAMAGES).index(damage) % 3]  # each in turn, whether it leads or not
+        name = group.founders[list(DAMAGES).index(damage) % 3]  # rotate through the masters, leader or not
         others = [one for one in group.founders if one != name]
         if "wal" in damage:
             await kill_with_a_log(group, ask, lambda data: data / "raft.db-wal", name)
@@ -136,8 +139,8 @@ async def test_a_damaged_master_says_so_and_comes_back_by_one_command(group: Mas
         await ask.all_is_there()
 
 
-async def test_the_end_of_the_write_ahead_log_of_the_state_may_be_lost(group: Masters) -> None:
-    """As a loss of power does it: the state is an older one then, and raft.db brings it up again."""
+async def test_master_recovers_from_a_damaged_state_wal(group: Masters) -> None:
+    """This simulates a power loss: the state is then out of date, and the master replays raft.db to catch up."""
     async with asking(group) as ask:
         for spoil in (flip, halve, Path.unlink):
             name = await kill_with_a_log(group, ask, log_of_state)

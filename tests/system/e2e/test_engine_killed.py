@@ -1,4 +1,4 @@
-"""The engine is killed under running steps and started again: each ends with the truth, or is lost and tried again."""
+"""End-to-end test of a Docker restart under running steps: each reports its real result, or is lost and retried."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.engine, pytest.mark.root]
 async def own_engine(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> AsyncIterator[OwnEngine]:
-    require_engine()  # where there is no engine at all, none can be started
+    require_engine()  # if Docker is not available, no private engine can be started
     if os.geteuid() != 0 and os.environ.get("CI") != "true":
         pytest.skip("only root can start an engine")
     engine = OwnEngine(tmp_path_factory.mktemp("e"), *request.param)
@@ -39,12 +39,12 @@ async def own_engine(
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """A run that counts until it is let go, and ends with this code. The second time it is short."""
+    """A run that counts until it is released and then exits with `code`. Later attempts exit immediately."""
 
     title: str
     code: int = 0
     is_shared: bool = False
-    stays: bool = False  # until the engine is back
+    stays: bool = False  # runs until the engine is back
 
     def definition(self) -> dict[str, Any]:
         script = f"trap 'exit 143' TERM; [ $PISTAGE_ATTEMPT = 1 ] || exit {self.code}; {COUNTING}; exit {self.code}"
@@ -70,7 +70,7 @@ LATE = {"name": "submitted meanwhile", "image": "busybox", "run": "true", "retry
 
 
 @pytest.mark.nightly("tests/system/e2e/test_failures.py")
-async def test_steps_under_an_engine_that_is_killed_end_with_the_truth_or_are_tried_again(
+async def test_steps_under_a_killed_engine_get_their_real_result_or_a_retry(
     tmp_path: Path, own_engine: OwnEngine
 ) -> None:
     async with a_fleet(tmp_path) as (fleet, api):
@@ -101,7 +101,7 @@ async def test_steps_under_an_engine_that_is_killed_end_with_the_truth_or_are_tr
                 output = await output_of(api, run["id"])
                 assert not lost and output == counted(output)
                 _, text = await api.call("GET", f"/api/v1/runs/{run['id']}/logs?stream=stdout")
-                # In a shared container everything is written to files, which miss nothing.
+                # A shared container spools all output to files, so its logs have no gap.
                 assert text.count("[the agent or its engine was unavailable") == (0 if work.is_shared else 1)
         (run,) = await all_ended(api, [late])
         assert (run["state"], len(attempts_of(run))) == ("succeeded", 1), "it waits for the engine"
@@ -119,13 +119,13 @@ async def have_printed(api: Api, run_ids: Iterable[str], size: int) -> bool:
 
 
 def let_go(run_ids: Iterable[str]) -> None:
-    """As `tests.support.e2e.counting` does it, where no engine can be asked to."""
+    """Release the runs as `tests.support.e2e.counting` does, but without using the engine."""
     for process in counting(run_ids).values():
         (process / "root" / "go").touch()
 
 
 def counting(run_ids: Iterable[str]) -> dict[str, Path]:
-    """Those of the runs that have a process on this machine that counts, and its directory in /proc."""
+    """Return the /proc directory of the counting process of each run that has one on this machine."""
     found = {}
     for directory in Path("/proc").iterdir():
         if directory.name.isdigit():

@@ -1,4 +1,4 @@
-"""The events of the cluster while masters are killed: a page goes on, and hears of every run."""
+"""End-to-end tests that the cluster's event stream reports every run while the leader is killed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def is_run(heard: Heard) -> bool:
     return heard.kind == "run"
 
 
-async def test_events_go_on_through_an_election(tmp_path: Path) -> None:
+async def test_event_stream_continues_through_an_election(tmp_path: Path) -> None:
     async with a_group(tmp_path) as (masters, ask):
         leader = await ask.leader()
         follower = next(name for name in masters.running if name != leader)
@@ -29,7 +29,7 @@ async def test_events_go_on_through_an_election(tmp_path: Path) -> None:
             assert "reset" not in {heard.kind for heard in listener.heard}
 
 
-async def test_a_page_of_a_killed_leader_goes_on_at_another_master(tmp_path: Path) -> None:
+async def test_event_stream_of_a_killed_leader_resumes_at_another_master(tmp_path: Path) -> None:
     async with a_group(tmp_path) as (masters, ask):
         leader = await ask.leader()
         async with listening(Api(ask.session, masters.urls[leader])) as listener:

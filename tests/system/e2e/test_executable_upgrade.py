@@ -1,4 +1,6 @@
-"""A cluster at work is upgraded from the last release to the single executable, and then killed machine by machine."""
+"""End-to-end test of a rolling upgrade from the last release to the single-file executable, followed by rolling
+kills.
+"""
 
 import asyncio
 import os
@@ -29,7 +31,7 @@ def install_release(directory: Path) -> Path:
 
 
 class Cluster(SecureMasters):
-    """Three masters with TLS and two agents, and the runs that they have acknowledged."""
+    """Three masters with TLS and two agents, with the runs that the cluster has acknowledged."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -44,7 +46,7 @@ class Cluster(SecureMasters):
             self.serve_with(name, "on")
 
     async def is_whole(self) -> bool:
-        """Whether all answer, in the versions that were started."""
+        """Return whether all masters and agents respond with the versions that were started, and the masters agree."""
         try:
             async with self.client() as client:
                 agents = [one for one in (await client.fetch_agents())["items"] if one["is_connected"]]
@@ -75,7 +77,7 @@ class Cluster(SecureMasters):
 
 
 @pytest.mark.nightly("tests/system/test_executable.py")
-async def test_a_cluster_is_upgraded_in_turn_to_the_executable_and_survives_kills(tmp_path: Path) -> None:
+async def test_cluster_survives_a_rolling_upgrade_to_the_executable(tmp_path: Path) -> None:
     executable, cluster = require_executable(), Cluster(tmp_path)
     names = [*cluster.founders, *AGENTS]
     with directory_for_programs() as programs:
@@ -90,7 +92,7 @@ async def test_a_cluster_is_upgraded_in_turn_to_the_executable_and_survives_kill
                 for name in names:
                     await cluster.run_one()
                     await asyncio.to_thread(end, name)
-                    if name not in AGENTS:  # an agent that was killed gets work until its lease ends
+                    if name not in AGENTS:  # a killed agent is still assigned tasks until its lease expires
                         await cluster.run_one()
                     cluster.start(name, executable, __version__)
                     await until(cluster.is_whole)

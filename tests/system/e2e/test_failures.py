@@ -1,4 +1,6 @@
-"""What can go wrong does: each ends with a clear reason on the run, and nothing is left behind."""
+"""End-to-end tests of failures (pulls, memory, timeouts, full disks, a killed engine): clear reasons and no
+leftovers.
+"""
 
 import asyncio
 import hashlib
@@ -40,9 +42,7 @@ async def fail(api: Api, definition: str, timeout_s: float = 400) -> dict[str, A
     return done | {"last": attempt}
 
 
-async def test_an_image_that_cannot_be_had_is_named_in_the_reason_and_pulled_again_as_the_policy_says(
-    tmp_path: Path, engine: Engine
-) -> None:
+async def test_failed_pull_names_the_image_and_follows_the_retry_policy(tmp_path: Path, engine: Engine) -> None:
     images = ("no-such-image:1", "127.0.0.1:1/team/image:1", "nowhere.invalid/image:1")
     retry = {"limit": 1, "on": ["pull"], "backoff": {"initial": 0.1}}
     async with a_cluster(tmp_path) as (_, api):
@@ -56,7 +56,7 @@ async def test_an_image_that_cannot_be_had_is_named_in_the_reason_and_pulled_aga
 
 
 @pytest.mark.nightly("tests/system/agent/runtimes/common/test_containers.py")
-async def test_memory_that_runs_out_is_told_from_a_failure(tmp_path: Path, engine: Engine) -> None:
+async def test_out_of_memory_is_distinguished_from_a_failure(tmp_path: Path, engine: Engine) -> None:
     hungry = "x=x; while :; do x=$x$x; done"
     async with a_cluster(tmp_path) as (_, api):
         done = await fail(api, a_definition(hungry, resources={"memory": "32Mi"}))
@@ -65,14 +65,14 @@ async def test_memory_that_runs_out_is_told_from_a_failure(tmp_path: Path, engin
 
 
 @pytest.mark.nightly("tests/system/agent/runtimes/common/test_contract.py")
-async def test_a_step_that_takes_too_long_is_stopped_and_gone(tmp_path: Path, engine: Engine) -> None:
+async def test_timed_out_step_is_stopped_and_removed(tmp_path: Path, engine: Engine) -> None:
     async with a_cluster(tmp_path, agent_flags=("--stop-grace", "1s")) as (_, api):
         done = await fail(api, a_definition("trap '' TERM; while :; do sleep 1; done", timeout="1s"))
         assert (done["last"]["failure"], "exceeded its timeout" in done["reason"]) == ("timeout", True)
         await nothing_left(engine)
 
 
-async def test_a_line_larger_than_the_memory_of_a_master_arrives_whole(tmp_path: Path, engine: Engine) -> None:
+async def test_huge_log_line_is_stored_with_bounded_memory(tmp_path: Path, engine: Engine) -> None:
     size = nightly.seeds(220, 1_000) * 1_000_000
     async with a_cluster(tmp_path) as (owned, api):
         made = await api.submit(a_definition(f"head -c {size} /dev/zero | tr '\\0' x"))
@@ -90,9 +90,7 @@ async def test_a_line_larger_than_the_memory_of_a_master_arrives_whole(tmp_path:
 
 
 @pytest.mark.root
-async def test_output_that_fills_the_masters_disk_ends_the_step_with_that_reason(
-    tmp_path: Path, engine: Engine
-) -> None:
+async def test_logs_that_fill_the_master_disk_fail_the_step(tmp_path: Path, engine: Engine) -> None:
     with a_small_disk(tmp_path / "master", "64m"):
         flags = {"master_flags": ("--disk-free-min", "16Mi"), "agent_flags": ("--output-wait", "2s")}
         async with a_cluster(tmp_path, **flags) as (_, api):  # type: ignore[arg-type]
@@ -104,7 +102,7 @@ async def test_output_that_fills_the_masters_disk_ends_the_step_with_that_reason
 
 
 @pytest.mark.root
-async def test_a_step_goes_on_when_the_full_disk_has_space_again(tmp_path: Path, engine: Engine) -> None:
+async def test_step_continues_when_the_full_disk_has_space_again(tmp_path: Path, engine: Engine) -> None:
     with a_small_disk(tmp_path / "master", "64m"):
         filler = tmp_path / "master" / "filler"
         async with a_cluster(tmp_path, master_flags=("--disk-free-min", "16Mi")) as (owned, api):
@@ -124,7 +122,7 @@ async def test_a_step_goes_on_when_the_full_disk_has_space_again(tmp_path: Path,
 
 @pytest.fixture
 def own_engine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """An engine that a test may kill."""
+    """Yield the directory of a private Docker engine that a test may kill."""
     if os.geteuid() != 0:
         pytest.skip("starting an engine needs root")
     directory = Path(tempfile.mkdtemp(prefix="pistage-e-"))  # short: a socket's path has at most 108 characters
@@ -143,9 +141,7 @@ def run_script(verb: str, directory: Path, *words: str) -> None:
 
 
 @pytest.mark.root
-async def test_an_engine_killed_under_a_step_ends_it_with_a_reason_or_its_true_outcome(
-    tmp_path: Path, own_engine: Path
-) -> None:
+async def test_step_under_a_killed_engine_ends_with_a_clear_reason(tmp_path: Path, own_engine: Path) -> None:
     async with a_cluster(tmp_path) as (_, api):
         made = await api.submit(a_definition("echo begun; sleep 600"))
         await printed(api, made["id"], 1)

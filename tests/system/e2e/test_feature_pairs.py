@@ -1,6 +1,7 @@
-"""Features in pairs: one pipeline gets any two of them, and its runs do what the manual says of each.
+"""End-to-end test of every pair of pipeline features: combined, each must still behave as the manual describes.
 
-`first` leaves a value, `make` does the work, and `use` comes after it. By night there are three features at a time.
+`first` sets an output, `make` does the work, and `use` runs after it. The nightly run combines three features at a
+time.
 """
 
 import asyncio
@@ -41,7 +42,7 @@ echo "work $PISTAGE_PARAM_LEG $cache <${KEY:-}>"
 
 
 class Pipeline:
-    """The definitions for some features, and what their runs must do."""
+    """The pipeline files for a combination of features, and the expected behavior of their runs."""
 
     def __init__(self, *features: str) -> None:
         self.name, self.has = " ".join(features), features.__contains__
@@ -85,7 +86,7 @@ class Pipeline:
         return json.dumps({"name": self.name, "image": "alpine", "retry": 0, "uses": uses})
 
     def refusal(self) -> str:
-        """Why the work does not get its secret; "" if it does, or needs none."""
+        """Return why the work is denied its secret, or "" if it gets the secret or needs none."""
         if self.has("secrets") and self.has("untrusted"):
             return "not for runs that are marked untrusted"
         return "gets a workspace" if all(map(self.has, ("secrets", "dep", "artifacts"))) else ""
@@ -148,7 +149,7 @@ async def api(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[A
         yield api
 
 
-async def test_features_do_together_what_each_does_alone(api: Api) -> None:
+async def test_combined_features_behave_as_they_do_alone(api: Api) -> None:
     pipelines = [Pipeline(*features) for features in combinations(FEATURES, nightly.seeds(2, 3))]
     room = asyncio.Semaphore(6)
 

@@ -1,4 +1,6 @@
-"""Files go from agent to agent while a leader, agents and a master with a copy are killed: all arrive, or none."""
+"""End-to-end test that an artifact arrives completely or not at all while masters and agents are killed
+mid-transfer.
+"""
 
 import asyncio
 import hashlib
@@ -34,17 +36,17 @@ uses:
 
 
 def held(fleet: Fleet, master: str) -> int:
-    """How many blocks a master has."""
+    """Return the number of blocks that a master stores."""
     return sum(1 for _ in (fleet.data(master) / "files").glob("??/*"))
 
 
 def arriving(fleet: Fleet, agent: str) -> bool:
-    """Whether a part of the file is in a workspace of this agent."""
+    """Return whether part of the file has reached a workspace of this agent."""
     return any(path.stat().st_size for path in files_in(fleet.data(agent) / "workspaces", "in/*"))
 
 
 async def read(api: Api, run_id: str) -> str | None:
-    """The digest of the artifact as a reader gets it; None if there is none to read."""
+    """Download the artifact and return its digest, or None if it is unavailable."""
     url = f"{api.url}/api/v1/runs/{run_id}/artifacts/build/data/data"
     digest, size = hashlib.sha256(), 0
     try:
@@ -55,13 +57,13 @@ async def read(api: Api, run_id: str) -> str | None:
                 digest.update(piece)
                 size += len(piece)
     except (aiohttp.ClientError, ConnectionError, TimeoutError):
-        return None  # the reader was told that there is more
+        return None  # the client can detect that the download is incomplete
     assert size == SIZE
     return digest.hexdigest()
 
 
 @pytest.mark.nightly("tests/system/agent/test_crash.py")
-async def test_files_arrive_whole_though_those_who_carry_them_are_killed(tmp_path: Path) -> None:
+async def test_artifact_arrives_intact_although_masters_and_agents_are_killed(tmp_path: Path) -> None:
     async with (
         a_fleet(tmp_path, masters=3, master_flags=("--lease", "6s", "--heartbeat", "500ms")) as (fleet, _),
         asking(fleet) as ask,

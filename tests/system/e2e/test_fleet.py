@@ -1,5 +1,7 @@
-"""Three masters, five agents, two of them on one engine, and hundreds of tasks of many kinds: each is where it belongs,
-and never are there too many at once, as the agents' own journals tell it."""
+"""End-to-end test of scheduling hundreds of mixed tasks on three masters and five agents, two of which share an engine.
+
+The agents' own journals must show that each task ran on a matching agent and that no agent exceeded its capacity.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ Amounts = dict[str, int]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Offer:
-    """An agent: what it is started with, which `capacity` says again."""
+    """An agent's startup settings. `capacity` gives the same amounts as the API reports them."""
 
     runtime: str = "host"
     labels: str = ""
@@ -63,7 +65,7 @@ OFFERS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Kind:
-    """So many runs alike; `fits` are the agents that their labels, and what there is of anything, allow."""
+    """A batch of identical runs. `fits` lists the agents whose labels and capacity match."""
 
     count: int
     fits: str
@@ -105,7 +107,7 @@ TASKS = sum(kind.count * kind.groups for kind in KINDS)
 
 
 @pytest.mark.nightly("tests/system/scheduler_simulator/test_seeds.py")
-async def test_tasks_run_where_they_belong_and_no_agent_ever_has_too_many(tmp_path: Path, engine: Any) -> None:
+async def test_tasks_run_on_matching_agents_within_their_capacity(tmp_path: Path, engine: Any) -> None:
     async with a_fleet(tmp_path, masters=3, socket=engine.socket) as (fleet, api):
         for name, offer in OFFERS.items():
             fleet.start_agent(*offer.flags(name), name=name, runtime=offer.runtime)
@@ -137,7 +139,9 @@ async def test_tasks_run_where_they_belong_and_no_agent_ever_has_too_many(tmp_pa
 
 
 async def nothing_too_much(api: Api, journals: dict[str, dict[str, JournalEntry]]) -> None:
-    """At no instant is more in work at an agent than it offered. Some offers were used up, or this proves nothing."""
+    """Assert that no agent ever exceeded its capacity, and that some reached it, without which the test proves
+    nothing.
+    """
     _, listed = await api.call("GET", "/api/v1/agents")
     offered = {item["name"]: item["capacity"] for item in listed["items"]}
     fullest: Amounts = dict.fromkeys(("cpus_milli", "memory_bytes", "gpus", "slots"), 0)
@@ -152,11 +156,12 @@ async def nothing_too_much(api: Api, journals: dict[str, dict[str, JournalEntry]
 
 
 def peak_of(entries: dict[str, JournalEntry]) -> Amounts:
-    """The most that was in work at one time, of each: from when it was accepted until it had finished."""
+    """Return the peak use of each resource, counting an attempt from its acceptance until it finished."""
     moments = sorted(moment for entry in entries.values() for moment in moments_of(entry))
     now = {"cpus_milli": 0, "memory_bytes": 0, "gpus": 0, "slots": 0}
     peak = dict(now)
-    for _, sign, cpus, memory, gpus in moments:  # of one millisecond, ends first: they let others begin
+    # Within a millisecond, finishes sort first, because they free capacity for starts.
+    for _, sign, cpus, memory, gpus in moments:
         for key, amount in zip(now, (cpus, memory, gpus, 1), strict=True):
             now[key] += sign * amount
             peak[key] = max(peak[key], now[key])
@@ -180,7 +185,10 @@ def starts_of(entry: JournalEntry) -> list[StepStarted]:
 
 
 async def keep_journals(api: Api) -> list[str]:
-    """A run at each agent that goes on until it is cancelled: a journal is emptied only when nothing in it lives."""
+    """Start a run on each agent that lasts until it is cancelled.
+
+    A journal is emptied only when it has no live attempt.
+    """
     kept = {"name": "Keeper", "image": "busybox", "run": "sleep 600", "retry": 0, "resources": needs(0.1)}
     run_ids = [(await api.submit(json.dumps(kept | {"agent": f"me={name}"})))["id"] for name in OFFERS]
 
@@ -192,7 +200,7 @@ async def keep_journals(api: Api) -> list[str]:
 
 
 def read_journal(directory: Path, copy: Path) -> dict[str, JournalEntry]:
-    """Every attempt that the journal of an agent tells of, those that are over and acknowledged too."""
+    """Return every attempt in an agent's journal, including finished and acknowledged ones."""
     journal, entries = Journal(copy), dict[str, JournalEntry]()
     (file,) = directory.glob("*.journal")
     (copy / file.name).with_suffix(".copy").write_bytes(file.read_bytes())
@@ -211,7 +219,10 @@ def read_journal(directory: Path, copy: Path) -> dict[str, JournalEntry]:
 
 
 async def submit_all(fleet: Fleet, api: Api) -> dict[str, Kind]:
-    """Half of each kind in one request, the others one by one, at each master in turn; the kind of each run."""
+    """Submit half of each kind as a batch and the rest individually, rotating through the masters.
+
+    Return each run's kind.
+    """
     masters = [Api(api.session, fleet.urls[name]) for name in fleet.founders]
     kind_of: dict[str, Kind] = {}
 

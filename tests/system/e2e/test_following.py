@@ -1,4 +1,6 @@
-"""The verbs that follow a run, on three masters."""
+"""End-to-end test of following logs with `pistage run` and `pistage logs -f` while the leader of three masters is
+killed.
+"""
 
 from pathlib import Path
 
@@ -14,7 +16,7 @@ run: seq 1 100; until [ -e {gate} ]; do sleep 0.1; done; seq 101 200
 """
 
 
-async def test_output_comes_whole_and_once_though_the_leader_is_killed(tmp_path: Path) -> None:
+async def test_followed_logs_arrive_exactly_once_across_a_leader_kill(tmp_path: Path) -> None:
     masters = Fleet(tmp_path, masters=3)
     definition, gate, of_run, of_logs = (tmp_path / name for name in ("count.yaml", "gate", "run.log", "logs.log"))
     definition.write_text(COUNT.format(gate=gate))

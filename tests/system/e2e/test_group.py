@@ -1,6 +1,6 @@
-"""Three masters, one truth: leaders killed, stopped, cut off and replaced in turn under a stream of submissions.
+"""End-to-end tests of three masters whose leaders are killed, paused, partitioned and restarted during submissions.
 
-`scripts/chaos` does the same for longer, with more faults, and with other seeds.
+`scripts/chaos` runs the same scenarios for longer, with more faults and other seeds.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ SCRIPT = Script(seed=1, rate=nightly.seeds(5, 10), wants_all=True)
 
 
 async def session(directory: Path, trouble: Beside, space: Namespaces | None = None) -> Report:
-    """What came of it; a violation fails the test with the whole report."""
+    """Run a chaos session and return its report. A violation fails the test and prints the whole report."""
     timeline = Timeline()
     async with a_group(directory, SHAPE, space) as group:
         report = await play(group, SCRIPT, timeline=timeline, network=space, beside=trouble)
@@ -36,18 +36,18 @@ async def session(directory: Path, trouble: Beside, space: Namespaces | None = N
     return report
 
 
-async def test_leaders_that_are_killed_and_stopped_lose_nothing_and_double_nothing(tmp_path: Path) -> None:
+async def test_killed_and_paused_leaders_cause_no_lost_or_duplicate_runs(tmp_path: Path) -> None:
     async def trouble(scene: Scene) -> None:
         for fault in (*[faults.kill_leader] * 3, faults.stop_leader_shortly, faults.kill_all):
             await fault(scene)
-            await until(scene.group.is_whole, 240.0)  # or the next fault hits a group that has not yet recovered
-            await asyncio.sleep(2 * LOOK_EVERY_S)  # for the watch to see its leader
+            await until(scene.group.is_whole, 240.0)  # otherwise the next fault hits a cluster that has not recovered
+            await asyncio.sleep(2 * LOOK_EVERY_S)  # lets the watcher observe the new leader
 
     report = await session(tmp_path, trouble)
     assert len(report.watch.leaders) >= 3, "faults that changed no leader prove nothing"
 
 
-async def test_masters_that_are_restarted_in_turn_fail_no_submission(tmp_path: Path) -> None:
+async def test_rolling_restart_of_masters_fails_no_submission(tmp_path: Path) -> None:
     report = await session(tmp_path, faults.upgrade)
     assert len(report.watch.leaders) >= 2
     assert report.load.waits()[-1] < 30.0
@@ -62,7 +62,7 @@ def space() -> Iterator[Namespaces]:
 
 
 @pytest.mark.root
-async def test_a_leader_that_is_cut_off_loses_nothing_and_doubles_nothing(tmp_path: Path, space: Namespaces) -> None:
+async def test_partitioned_leader_causes_no_lost_or_duplicate_runs(tmp_path: Path, space: Namespaces) -> None:
     async def trouble(scene: Scene) -> None:
         for fault in (faults.partition, faults.partition_one_way, faults.partition_bridge):
             async with asyncio.timeout(60):

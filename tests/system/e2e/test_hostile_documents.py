@@ -1,4 +1,6 @@
-"""What users write and what their jobs print is only ever text: never a path, never a command to us."""
+"""End-to-end tests against path traversal and injection: names in pipeline files and log output are never
+interpreted.
+"""
 
 import json
 import os
@@ -19,7 +21,7 @@ HOSTILE = [
     "C:\\windows",
     "x" * 200,
 ]
-#: Everything that masters and agents may call a file or a directory of theirs.
+#: Every name that masters and agents may give their own files and directories.
 OURS = re.compile(
     r"raft\.(db(-wal|-shm|-sums)?|mark)|state\.db(-wal|-shm|-sums)?|state|logs|term|lock|clock|index|agent|id|journal"
     r"|\d+\.journal|lease(\.new)?"
@@ -33,7 +35,7 @@ def a_document(name: str) -> str:
     return json.dumps({"name": name, "uses": {name: [step]}, "with": {"p": name}, "retry": 0})
 
 
-async def test_no_text_of_a_user_becomes_a_path(tmp_path: Path) -> None:
+async def test_user_supplied_names_never_become_paths(tmp_path: Path) -> None:
     outside = set(os.listdir("/tmp"))  # noqa: PTH208 - names are what is compared
     async with a_cluster(tmp_path, "sandbox", agent_flags=("--ignore-images",)) as (_, api):
         accepted = 0
@@ -65,7 +67,7 @@ PRINTED = [
 ]
 
 
-async def test_what_a_job_prints_is_kept_as_it_is_and_does_nothing(tmp_path: Path) -> None:
+async def test_log_output_is_stored_verbatim_and_never_interpreted(tmp_path: Path) -> None:
     text = "\n".join(PRINTED) + "\n"
     script = "cat <<'END_OF_PRINTED'\n" + text + "END_OF_PRINTED\nexit 3\n"
     document = {"name": "Printer", "uses": {"main": [{"run": script, "image": "i"}, {"run": "echo never"}]}, "retry": 0}

@@ -1,4 +1,4 @@
-"""Files survive their task: they go to other agents, outlast a killed one, and later runs begin with them."""
+"""End-to-end tests of artifacts, checkpoints and caches across agents, agent failures and runs."""
 
 import asyncio
 import subprocess
@@ -74,7 +74,7 @@ async def fleet(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
 
 
 @pytest.mark.by_day("docker")
-async def test_a_task_hands_files_to_one_on_another_agent(fleet: tuple[Fleet, Api, str]) -> None:
+async def test_artifact_reaches_a_task_on_another_agent(fleet: tuple[Fleet, Api, str]) -> None:
     agents, api, runtime = fleet
     for side in ("left", "right"):
         agents.start_agent("--labels", f"side={side}", name=side, runtime=runtime)
@@ -93,7 +93,7 @@ async def test_a_task_hands_files_to_one_on_another_agent(fleet: tuple[Fleet, Ap
 
 
 @pytest.mark.nightly("tests/system/e2e/test_whole_pipelines.py")
-async def test_the_next_attempt_goes_on_from_the_checkpoint_of_a_killed_agent(fleet: tuple[Fleet, Api, str]) -> None:
+async def test_next_attempt_resumes_from_the_checkpoint_of_a_killed_agent(fleet: tuple[Fleet, Api, str]) -> None:
     agents, api, runtime = fleet
     agents.start_agent(name="first", runtime=runtime)
     await connected(api, "first")
@@ -114,7 +114,7 @@ async def test_the_next_attempt_goes_on_from_the_checkpoint_of_a_killed_agent(fl
     assert b"goes on after 7" in await output_of(api, run_id)
 
 
-async def test_a_run_begins_with_what_the_last_one_installed_before_it_failed(fleet: tuple[Fleet, Api, str]) -> None:
+async def test_cache_from_a_failed_run_is_restored_in_the_next_run(fleet: tuple[Fleet, Api, str]) -> None:
     agents, api, runtime = fleet
     agents.start_agent(name="agent", runtime=runtime)
     await connected(api, "agent")

@@ -1,4 +1,6 @@
-"""A master and an agent on the real cluster: the seed documents, `why`, `doctor`, and nodes that die or are cut off."""
+"""End-to-end tests on a real Kubernetes cluster: the seed examples, `why`, `doctor`, and failed or partitioned
+nodes.
+"""
 
 import asyncio
 import json
@@ -30,7 +32,7 @@ CLONING = (
     "build-and-lint",
 )
 _BEAT = 'echo "$PISTAGE_ATTEMPT" >>"/beats/$PISTAGE_TASK"; sleep 0.1'
-#: The first attempt goes on for ever.
+#: A heartbeat script whose first attempt never finishes.
 BEATS = f'while [ "$PISTAGE_ATTEMPT" = 1 ]; do {_BEAT}; done; for n in $(seq 20); do {_BEAT}; done; echo done'
 
 
@@ -40,8 +42,8 @@ async def register(api: Api, name: str, text: bytes | None = None) -> None:
     assert status in {200, 201}, put
 
 
-async def test_the_examples_of_the_seed_documents_run_as_written(baseline: Namespace, tmp_path: Path) -> None:
-    """With root, which the `ping` of one of them needs."""
+async def test_seed_examples_run_unchanged_on_kubernetes(baseline: Namespace, tmp_path: Path) -> None:
+    """Root is allowed, because one example runs `ping`."""
     async with a_cluster(tmp_path, "kubernetes", tuple(flags_in(baseline, kubernetes_security="baseline"))) as (_, api):
         for name in ("clone-repo-fixed", "clone-pistages", "clone-repo-or-pistages", "sleep"):
             await register(api, name)
@@ -60,7 +62,7 @@ async def test_the_examples_of_the_seed_documents_run_as_written(baseline: Names
             assert len({step["container"] for step in task["attempts"][0]["steps"]}) == 1
 
 
-async def test_why_says_what_a_pod_waits_for_and_what_no_pod_can_have(restricted: Namespace, tmp_path: Path) -> None:
+async def test_why_explains_pending_and_impossible_pods(restricted: Namespace, tmp_path: Path) -> None:
     definition = """
 name: Waits
 image: busybox
@@ -91,7 +93,7 @@ uses:
         assert (await all_ended(api, [run_id]))[0]["state"] == "cancelled"
 
 
-async def test_tasks_above_a_quota_move_to_another_agent_together_and_leave_nothing(
+async def test_colocated_tasks_over_a_quota_move_to_another_agent_together(
     kubernetes: Cluster, restricted: Namespace, tmp_path: Path
 ) -> None:
     tasks = {"write": {"run": "touch /data/a"}, "read": {"needs": "write", "run": "ls /data/a"}}
@@ -114,12 +116,10 @@ async def test_tasks_above_a_quota_move_to_another_agent_together_and_leave_noth
         await small.until("pods,persistentvolumeclaims", lambda found: not found)
 
 
-async def test_a_task_whose_node_is_killed_or_cut_off_runs_again_and_never_twice_at_once(
-    kubernetes: Cluster, tmp_path: Path
-) -> None:
-    """An exec says `Success` when its node dies, and hangs when it is cut off; there a pod runs on though deleted.
+async def test_task_on_a_failed_node_is_retried_without_overlap(kubernetes: Cluster, tmp_path: Path) -> None:
+    """An exec reports `Success` when its node dies and hangs in a partition, where even a deleted pod keeps running.
 
-    Each execution appends its number to a file of this machine, which a node that is cut off still has.
+    Each attempt appends its number to a file on this machine, which a partitioned node can still write to.
     """
     beats = tmp_path / "beats"
     beats.mkdir()
@@ -161,7 +161,7 @@ async def test_a_task_whose_node_is_killed_or_cut_off_runs_again_and_never_twice
 
 @pytest.mark.nightly("tests/system/agent/runtimes/kubernetes/test_promises.py")
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
-async def test_the_pod_of_an_agent_that_is_gone_has_ended_its_step_before_another_agent_gets_the_task(
+async def test_pod_of_a_lost_agent_stops_before_the_task_is_reassigned(
     kubernetes: Cluster, tmp_path: Path, fault: signal.Signals
 ) -> None:
     beats = tmp_path / "beats"
@@ -188,9 +188,7 @@ async def test_the_pod_of_an_agent_that_is_gone_has_ended_its_step_before_anothe
     assert seen == ["1"] * seen.count("1") + ["2"] * 20
 
 
-async def test_doctor_checks_rights_and_admission_and_a_run_needs_no_server(
-    kubernetes: Cluster, tmp_path: Path
-) -> None:
+async def test_doctor_and_a_local_run_work_against_kubernetes(kubernetes: Cluster, tmp_path: Path) -> None:
     async with kubernetes.namespace(tmp_path) as namespace:
         clean = {name: value for name, value in os.environ.items() if not name.startswith("PISTAGE_")}
         environ = clean | {"KUBECONFIG": str(namespace.kubeconfig), "PISTAGE_DATA_DIR": str(tmp_path / "home")}

@@ -1,4 +1,4 @@
-"""Matrices of a list that is known late, while the masters that make their legs are killed: none twice, none lost."""
+"""End-to-end test that matrix jobs from a runtime expression are created exactly once while leaders are killed."""
 
 import asyncio
 import json
@@ -14,7 +14,9 @@ RUNS, LEGS, KILLS = 12, 10, 3
 
 
 def definition(number: int, record: Path) -> str:
-    """The lists of the runs are known one after the other, so that some are when a leader dies."""
+    """Return a pipeline whose list appears after a delay that grows with `number`, so that some appear as a leader
+    dies.
+    """
     load = {
         "needs": ["list"],
         "matrix": {"table": "{{ .needs.list.outputs.tables }}"},
@@ -26,7 +28,7 @@ def definition(number: int, record: Path) -> str:
     return json.dumps({"name": "Load", "image": "none", "retry": 0, "uses": {"list": listed, "load": load}})
 
 
-async def test_leaders_killed_while_legs_are_made_lose_none_and_make_none_twice(tmp_path: Path) -> None:
+async def test_matrix_jobs_are_created_exactly_once_across_leader_kills(tmp_path: Path) -> None:
     record = tmp_path / "record"
     async with a_fleet(tmp_path, masters=3) as (fleet, api), asking(fleet) as ask:
         fleet.start_agent("--slots", str(RUNS + 4))

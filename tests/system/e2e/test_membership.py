@@ -1,4 +1,6 @@
-"""Who is a master changes while work goes on: another leads, one leaves and comes back, more come in."""
+"""End-to-end tests of membership changes under load: transferring leadership, and removing, rejoining and adding
+masters.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,7 @@ from tests.support.e2e.masters import a_group
 from tests.support.e2e.processes import until
 
 
-async def test_leadership_goes_where_it_is_sent_and_no_request_fails(tmp_path: Path) -> None:
+async def test_leadership_transfer_fails_no_request(tmp_path: Path) -> None:
     async with a_group(tmp_path) as (masters, ask), ask.steady_load():
         first = await ask.leader()
         second = next(name for name in masters.founders if name != first)
@@ -22,14 +24,14 @@ async def test_leadership_goes_where_it_is_sent_and_no_request_fails(tmp_path: P
         assert await ask.leader() != second
 
 
-async def test_a_master_that_is_taken_out_comes_back_as_a_new_one(tmp_path: Path) -> None:
+async def test_removed_master_rejoins_with_a_new_id(tmp_path: Path) -> None:
     async with a_group(tmp_path) as (masters, ask):
         leader = await ask.leader()
         others = [name for name in masters.founders if name != leader]
         before = await ask.cluster(leader)
         assert before is not None
-        async with ask.steady_load(*others):  # also while the leader itself is the one that goes
-            for _ in range(2):  # the first answer may be lost: asked again, it is the same
+        async with ask.steady_load(*others):  # even though the leader itself is being removed
+            for _ in range(2):  # the first response may be lost, so a repeat must succeed too
                 code, _, said = await masters.cli("cluster", "remove", before["node"])
                 assert code == 0, said
             masters.stop(leader)
@@ -41,14 +43,14 @@ async def test_a_master_that_is_taken_out_comes_back_as_a_new_one(tmp_path: Path
         await ask.all_is_there()
 
 
-async def test_what_cannot_be_is_refused_and_says_why(tmp_path: Path) -> None:
+async def test_unsafe_membership_changes_are_rejected_with_a_reason(tmp_path: Path) -> None:
     async with a_group(tmp_path) as (masters, ask):
         leader = await ask.leader()
         silent, other = (name for name in masters.founders if name != leader)
         assert "another master has" in (await masters.offline("join", other))[1]
         assert "another master has" in (await masters.offline("recover", other, "--force-new"))[1]
         masters.stop(silent)
-        for victim in (leader, other):  # one of the two that are left: the one that would remain decides nothing
+        for victim in (leader, other):  # removing either live master would leave no quorum
             code, _, said = await masters.cli("cluster", "remove", masters.urls[victim])
             assert (code, b"too few of the other masters" in said) == (2, True), said
         code, told = await masters.offline("join", silent)
@@ -72,7 +74,7 @@ async def test_what_cannot_be_is_refused_and_says_why(tmp_path: Path) -> None:
         assert (masters.directory / "what.is.left").stat().st_size > 0
 
 
-async def test_a_fourth_and_a_fifth_come_in_and_old_settings_do_not_matter(tmp_path: Path) -> None:
+async def test_cluster_grows_to_five_masters_despite_stale_settings(tmp_path: Path) -> None:
     async with a_group(tmp_path) as (masters, ask):
         async with ask.steady_load(*masters.founders):
             for count in (4, 5):
@@ -82,7 +84,7 @@ async def test_a_fourth_and_a_fifth_come_in_and_old_settings_do_not_matter(tmp_p
                 masters.serve(name)
                 await ask.voting(count)
         await ask.all_is_there(5)
-        # What they agreed on wins over what any of them is told when it starts again.
+        # The replicated membership overrides the settings that a master is restarted with.
         name = masters.founders[0]
         masters.stop(name)
         masters.serve(name, "--bootstrap-expect", "3", peers="http://127.0.0.1:9,http://127.0.0.1:10")
@@ -97,7 +99,7 @@ async def test_a_fourth_and_a_fifth_come_in_and_old_settings_do_not_matter(tmp_p
         assert out.count(b"no: ") == 2
 
 
-async def test_a_wrong_url_takes_no_living_master_s_place(tmp_path: Path) -> None:
+async def test_joining_with_the_url_of_a_live_master_does_not_replace_it(tmp_path: Path) -> None:
     async with a_group(tmp_path) as (masters, ask):
         name = masters.add()
         code, said = await masters.offline("join", name, "--advertise", masters.urls["m1"])

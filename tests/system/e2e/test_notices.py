@@ -1,4 +1,4 @@
-"""Three masters whose leader is killed again and again while runs end: each end is told, under one id."""
+"""End-to-end test that every finished run sends its notification, with one delivery ID, while leaders are killed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SECRET = "a secret of tests"
 
 
 async def send(ask: Asking, method: str, path: str, **given: Any) -> dict[str, Any]:
-    """To whatever master answers, until one takes it."""
+    """Send the request to random masters until one accepts it, and return the response."""
 
     async def asked() -> dict[str, Any] | None:
         url = ask.masters.urls[random.choice(list(ask.masters.running))]
@@ -33,23 +33,23 @@ async def send(ask: Asking, method: str, path: str, **given: Any) -> dict[str, A
 
 
 async def end_a_run(ask: Asking, number: int) -> str:
-    """One that waits for an agent, of which there is none, until it is cancelled."""
+    """Submit a run, which stays queued because there is no agent, cancel it and return its ID."""
     run = await send(ask, "POST", "/api/v1/runs", data=HELLO_YAML, headers={"Idempotency-Key": f"k{number}"})
     await send(ask, "POST", f"/api/v1/runs/{run['id']}/cancel")
     return str(run["id"])
 
 
 @pytest.mark.nightly("tests/system/master/triggers/test_notices_over_time.py")
-async def test_a_leader_that_is_killed_between_the_end_and_the_notice_loses_none(tmp_path: Path) -> None:
+async def test_leader_kills_lose_no_notifications(tmp_path: Path) -> None:
     rng = random.Random(5)
     taken: dict[str, set[bytes]] = defaultdict(set)
     answers: dict[int, int] = defaultdict(int)
     seen: set[str] = set()
 
     async def answer(request: web.Request) -> web.StreamResponse:
-        await asyncio.sleep(rng.uniform(0.0, 0.3))  # a receiver at work, so that leaders fall with notices on their way
+        await asyncio.sleep(rng.uniform(0.0, 0.3))  # a slow endpoint, so that leaders die with deliveries in flight
         delivery = request.headers["X-Pistage-Delivery"]
-        is_first = delivery not in seen  # later tries are waited for long
+        is_first = delivery not in seen  # fail only first tries, because later ones have long backoffs
         seen.add(delivery)
         status = 500 if is_first and rng.random() < 0.3 else 204
         answers[status] += 1
@@ -78,7 +78,7 @@ async def test_a_leader_that_is_killed_between_the_end_and_the_notice_loses_none
                     (one,) = listed["items"]
                     assert one["state"] != "given_up", one
                     waiting -= {run_id} if one["state"] == "delivered" else set()
-                await asyncio.sleep(0.2)  # nobody is told of that; other processes decide
+                await asyncio.sleep(0.2)  # poll, because other processes decide and no event reports it
         assert len(ended) == ROUNDS * RUNS == len(taken)
         assert taken.keys() == {f"{run_id}-1" for run_id in ended}
         assert all(len(bodies) == 1 for bodies in taken.values())

@@ -1,4 +1,4 @@
-"""The health port and the JSON logs of real processes."""
+"""End-to-end tests of the health endpoints, metrics and JSON logs of real master and agent processes."""
 
 import json
 import signal
@@ -26,7 +26,7 @@ async def until_answers(address: str, path: str, status: int, line: str) -> None
     await until(does_answer)
 
 
-async def test_the_health_port_and_the_logs_follow_an_agent_from_start_to_stop(tmp_path: Path) -> None:
+async def test_health_port_and_logs_track_an_agent_from_start_to_stop(tmp_path: Path) -> None:
     address, over = f"127.0.0.1:{free_port()}", tmp_path / "over"
     async with processes(tmp_path) as (owned, api):
         owned.environ |= {"PISTAGE_LOG_FORMAT": "json", "PISTAGE_DRAIN_TIMEOUT": "5m"}
@@ -52,7 +52,7 @@ async def test_the_health_port_and_the_logs_follow_an_agent_from_start_to_stop(t
     check_metrics(metrics)
 
 
-async def test_an_agent_that_waits_to_join_is_alive(tmp_path: Path) -> None:
+async def test_agent_waiting_to_join_is_live_but_not_ready(tmp_path: Path) -> None:
     address = f"127.0.0.1:{free_port()}"
     async with processes(tmp_path) as (owned, _):
         join = Invitation(masters=(owned.url,), secret="unused").line()
@@ -71,7 +71,7 @@ async def test_an_agent_that_waits_to_join_is_alive(tmp_path: Path) -> None:
         ("[", ("--log-format=json",), "agent.yaml"),
     ],
 )
-async def test_an_error_at_the_start_is_a_record(
+async def test_startup_error_is_logged_as_json(
     tmp_path: Path, settings: str, flags: tuple[str, ...], said: str
 ) -> None:
     (tmp_path / "agent.yaml").write_text(settings)

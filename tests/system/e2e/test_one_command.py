@@ -1,4 +1,4 @@
-"""`pistage run FILE` on an engine, from nothing to nothing: no server, no configuration, no leftovers."""
+"""End-to-end test of `pistage run FILE` on Docker, with no server, no configuration and no leftovers."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""Many steps that print at the same time: each log holds what its own step printed, and no foreign line."""
+"""End-to-end tests that the logs of many concurrent steps are never mixed."""
 
 from __future__ import annotations
 
@@ -22,7 +22,9 @@ DOCKER = {"a1": ("--runtime", "docker")}
 
 
 def definition(groups: int, steps: int, barrier: str, waits_for: int) -> dict[str, Any]:
-    """So many tasks of so many parallel steps, which print once all that meet at the barrier have begun."""
+    """Return a pipeline of `groups` tasks with `steps` parallel steps each, which print once `waits_for` of them have
+    started.
+    """
     script = f"""
 mkdir -p {barrier}; : >{barrier}/%s; until [ $(ls {barrier} | wc -l) -ge {waits_for} ]; do sleep 0.2; done
 i=0; while [ $i -lt {LINES} ]; do i=$((i+1)); echo "%s $i"; done"""
@@ -49,7 +51,7 @@ async def print_apart(directory: Path, groups: int, steps: int, *, is_host: bool
     async with a_group(directory, shape) as group:
         assert group.http is not None
         api = Api(group.http, group.urls["m1"])
-        # On the host all of them meet, in containers those of one.
+        # On the host all steps share one barrier. In containers, only the steps of one container do.
         meeting = (str(directory / "barrier"), groups * steps) if is_host else ("/tmp/barrier", steps)
         began = time.monotonic()
         status, run = await api.call("POST", "/api/v1/runs", json=definition(groups, steps, *meeting))
@@ -77,12 +79,12 @@ async def read(api: Api, run_id: str, task: str, step: str) -> Sum:
         return sum_of([await response.read()])
 
 
-async def test_steps_on_the_host_have_no_foreign_line_in_their_logs(tmp_path: Path) -> None:
+async def test_logs_of_concurrent_host_steps_are_not_mixed(tmp_path: Path) -> None:
     await print_apart(tmp_path, nightly.seeds(15, 50), 4, is_host=True)
 
 
 @pytest.mark.engine
 @pytest.mark.nightly("tests/system/agent/runtimes/common/test_contract.py")
-async def test_steps_in_containers_have_no_foreign_line_in_their_logs(tmp_path: Path) -> None:
+async def test_logs_of_concurrent_container_steps_are_not_mixed(tmp_path: Path) -> None:
     require_engine()
     await print_apart(tmp_path, 10, 20, is_host=False)

@@ -1,4 +1,6 @@
-"""The check that the tests of output stand on: what is missing where no gap is, or is there twice, is seen."""
+"""Tests of `wrong_order`, the check with which the log tests detect duplicated bytes and bytes missing outside a
+gap.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +24,11 @@ PRINTED = b"abcdefgh"
         (b"", [Gap(0, 8, "lost")]),
     ],
 )
-def test_what_is_missing_at_a_gap_is_in_order(kept: bytes, gaps: list[Gap]) -> None:
+def test_bytes_missing_at_a_gap_are_accepted(kept: bytes, gaps: list[Gap]) -> None:
     assert wrong_order(kept, gaps, PRINTED) == ""
 
 
-def test_a_gap_that_does_not_say_how_much_is_missing_is_no_excuse_for_everything() -> None:
+def test_gap_of_unknown_length_excuses_only_a_bounded_loss() -> None:
     assert wrong_order(b"abgh", [Gap(2, 0, "engine")], PRINTED, unknown_max=4) == ""
     assert wrong_order(b"abgh", [Gap(2, 0, "engine")], PRINTED, unknown_max=3) != ""
     assert wrong_order(b"abcd", [Gap(4, 0, "engine")], PRINTED, unknown_max=4) == ""
@@ -49,5 +51,5 @@ def test_a_gap_that_does_not_say_how_much_is_missing_is_no_excuse_for_everything
         (b"abc", [Gap(3, 4, "limit")]),
     ],
 )
-def test_what_is_lost_elsewhere_or_doubled_is_not_in_order(kept: bytes, gaps: list[Gap]) -> None:
+def test_bytes_duplicated_or_missing_outside_a_gap_are_detected(kept: bytes, gaps: list[Gap]) -> None:
     assert wrong_order(kept, gaps, PRINTED) != ""

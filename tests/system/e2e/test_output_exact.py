@@ -1,4 +1,4 @@
-"""What steps print is read back to the byte, whatever they print, however they end, and in whatever they run."""
+"""End-to-end tests that logs are read back byte for byte, for any content, any way of ending and every runtime."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ PROGRAMS = [
     printing.nothing(),
     printing.last_words(),
 ]
-#: A gigabyte by night, and where all output is tested.
+#: One gigabyte in the nightly run and in the full log test.
 LARGE = 1_000 * MB if IS_FULL else nightly.seeds(40, 1_000) * MB
 LARGE_ONES = [
     pytest.param(kind, where, marks=marks_of(where))
@@ -60,7 +60,7 @@ LARGE_ONES = [
 
 
 async def print_all(directory: Path, where: str, programs: Sequence[Program], timeout_s: float) -> None:
-    """All at once; each is read back."""
+    """Run all programs concurrently, and assert that each log is exact."""
     async with a_place(directory, where) as (group, api):
         run_ids = [await submit(api, definition_of(program, where)) for program in programs]
         for run_id, program in zip(run_ids, programs, strict=True):
@@ -70,18 +70,18 @@ async def print_all(directory: Path, where: str, programs: Sequence[Program], ti
 
 
 @pytest.mark.parametrize(("kind", "where"), LARGE_ONES)
-async def test_a_very_large_stream_is_read_back_to_the_byte(tmp_path: Path, kind: str, where: str) -> None:
+async def test_very_large_log_is_read_back_exactly(tmp_path: Path, kind: str, where: str) -> None:
     program: Program = getattr(printing, kind)(LARGE)
     await print_all(tmp_path, where, [program], 600)
     shutil.rmtree(tmp_path)
 
 
 @pytest.mark.parametrize("where", WHERE)
-async def test_what_steps_print_is_read_back_to_the_byte(tmp_path: Path, where: str) -> None:
+async def test_logs_of_any_content_are_read_back_exactly(tmp_path: Path, where: str) -> None:
     await print_all(tmp_path, where, PROGRAMS, 400)
 
 
-async def test_what_the_command_line_writes_to_a_pipe_is_what_was_printed(tmp_path: Path) -> None:
+async def test_logs_command_writes_exact_bytes_to_a_pipe(tmp_path: Path) -> None:
     async with a_place(tmp_path, "host") as (group, api):
         programs = [printing.noise(4 * MB), printing.one_line(4 * MB), printing.both(10_000), printing.nothing()]
         run_ids = [await submit(api, program.own()) for program in programs]
@@ -92,7 +92,7 @@ async def test_what_the_command_line_writes_to_a_pipe_is_what_was_printed(tmp_pa
 
 
 async def piped(group: Group, *arguments: str) -> Sum:
-    """What a verb writes to its standard output."""
+    """Run a CLI command and return the length and checksum of its stdout."""
     process = await asyncio.create_subprocess_exec(
         *PISTAGE,
         *arguments,
@@ -109,7 +109,7 @@ async def piped(group: Group, *arguments: str) -> Sum:
 
 
 @pytest.mark.parametrize("where", WHERE)
-async def test_of_more_than_is_kept_the_head_and_the_tail_are_there(tmp_path: Path, where: str) -> None:
+async def test_log_over_the_limit_retains_its_head_and_tail(tmp_path: Path, where: str) -> None:
     head = 2 * limits.MIB
     async with a_place(tmp_path, where, "--step-log-max", str(head)) as (group, api):
         programs = [printing.text(5 * MB), printing.noise(5 * MB)]
@@ -128,12 +128,13 @@ async def test_of_more_than_is_kept_the_head_and_the_tail_are_there(tmp_path: Pa
 
 
 @pytest.mark.parametrize("where", WHERE)
-async def test_what_a_step_that_is_killed_has_printed_is_there_to_the_last_byte(tmp_path: Path, where: str) -> None:
+async def test_log_of_a_killed_step_is_complete(tmp_path: Path, where: str) -> None:
     async with a_place(tmp_path, where) as (group, api):
         program = printing.until_killed()
         cancelled = await submit(api, definition_of(program, where))
-        late = await submit(api, definition_of(program, where, timeout="10s"))  # and it prints all within one
-        # Before anybody can have read what it has printed, or most of it.
+        # The step prints everything within a second.
+        late = await submit(api, definition_of(program, where, timeout="10s"))
+        # Cancel before the agent can have read all or most of the output.
         (await until(lambda: witness_of(cancelled))).close()
         await api.call("POST", f"/api/v1/runs/{cancelled}/cancel")
         await until_killed_while_printing(group, api, where)
@@ -144,7 +145,9 @@ async def test_what_a_step_that_is_killed_has_printed_is_there_to_the_last_byte(
 
 
 async def until_killed_while_printing(group: Group, api: Api, where: str) -> None:
-    """To the last line that it noted after it had printed it."""
+    """Cancel a step while it prints, and assert that the log reaches the last line that the step recorded as
+    printed.
+    """
     run_id = await submit(api, definition_of(Program(title="Endless", script=printing.ENDLESS), where))
     with await until(lambda: witness_of(run_id, bytes_min=10_000)) as witness:
         await api.call("POST", f"/api/v1/runs/{run_id}/cancel")

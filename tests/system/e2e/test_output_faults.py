@@ -1,6 +1,6 @@
-"""Output while something is harmed: nothing lost, nothing doubled, alike on every master.
+"""End-to-end tests of logs under faults: nothing is lost or duplicated, and all masters store the same bytes.
 
-`scripts/chaos output` does the same for longer, with the engine as well, and prints what it sees.
+`scripts/chaos output` runs the same scenarios for longer, adds engine faults and prints its observations.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tests.support.engine import require_engine
 
 pytestmark = [pytest.mark.engine, pytest.mark.root]
 
-#: Seconds; the leader's lease, and the time after which the step would give up, are much longer.
+#: The duration of each fault in seconds. The leader's lease and the time after which a step gives up are much longer.
 SHORTLY = {
     output.AGENT_KILLED: 1.5,
     output.LEADER_KILLED: 1.5,
@@ -40,7 +40,7 @@ BY_DAY = (output.AGENT_KILLED, output.LEADER_KILLED, output.LEADER_FULL, output.
 
 @pytest.fixture
 async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
-    """Three masters, the last with a small disk, an agent of the engine and one of the host; all can be cut off."""
+    """Yield three masters, the last with a small disk, and a `docker` and a `host` agent. All can be partitioned."""
     require_engine()
     if not network.is_possible() and os.environ.get("CI") != "true":
         pytest.skip("network namespaces need root, `ip` and `iptables`")
@@ -53,12 +53,15 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
 
 
 def is_tried(harm: Harm, work: Work) -> bool:
-    """By day only one flood: that of an agent that is killed."""
+    """Return whether to test this combination.
+
+    Except in the nightly run, a log flood is tested only with a killed agent.
+    """
     is_flood = work.program.title == printing.FLOOD
     return nightly.IS_NIGHTLY or not is_flood or (harm, work.agent) == (output.AGENT_KILLED, output.DOCKER)
 
 
-async def test_output_is_whole_whatever_is_killed_cut_off_or_full(scene: Scene) -> None:
+async def test_logs_are_complete_despite_kills_partitions_and_full_disks(scene: Scene) -> None:
     for harm in SHORTLY if nightly.IS_NIGHTLY else BY_DAY:
         seconds = SHORTLY[harm]
         await output.trial(scene, harm, seconds, [work for work in output.works(seconds) if is_tried(harm, work)])
@@ -66,7 +69,7 @@ async def test_output_is_whole_whatever_is_killed_cut_off_or_full(scene: Scene) 
 
 
 @pytest.mark.nightly("tests/system/agent/runtimes/test_engine_gone.py")
-async def test_an_engine_that_goes_away_costs_no_more_than_is_said(tmp_path: Path) -> None:
+async def test_engine_outage_loses_only_the_reported_gaps(tmp_path: Path) -> None:
     require_engine()
     async with a_live_engine() as engine, a_group(tmp_path, engine.shape()) as group:
         scene = Scene(group, random.Random(1), Timeline())
@@ -76,7 +79,7 @@ async def test_an_engine_that_goes_away_costs_no_more_than_is_said(tmp_path: Pat
 
 
 @pytest.mark.parametrize("replicas", [*nightly.only(1), 2])
-async def test_what_is_lost_with_every_master_that_had_it_is_shown_as_a_gap(tmp_path: Path, replicas: int) -> None:
+async def test_logs_lost_with_all_their_replicas_are_shown_as_a_gap(tmp_path: Path, replicas: int) -> None:
     async with a_group(tmp_path, wiping.shape(replicas)) as group:
         scene = Scene(group, random.Random(1), Timeline())
         await wiping.while_printing(scene, replicas)

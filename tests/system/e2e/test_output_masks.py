@@ -1,7 +1,7 @@
-"""Secrets in what steps print: never stored by a master, never shown, wherever the stream is cut and however spelled.
+"""End-to-end tests that secrets in logs are never stored or shown, in any encoding and wherever the stream is split.
 
-The secrets are passwords of registries. The document of the run holds them, so the state of the masters, their log and
-the agent's journal, where the assignment is, do too, and are not looked into; everything else is.
+The secrets are registry passwords in the pipeline file. The masters' state, the Raft log and the agent's journal (which
+holds the assignment) therefore contain them and are not searched; everything else is.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from tests.support.master.fakes import Api
 
 PASSWORD = "S3cret/+pass word&'quoted'~ü"
 KEY = "-----BEGIN KEY-----\nMIIEvQIBADANBgkq\nhkiG9w0B/+AQEF==\n-----END KEY-----"
-#: What is printed, and must be a mask.
+#: Encodings of the secrets that the steps print, all of which must be masked.
 SPELLINGS = {
     "plain": PASSWORD,
     "several lines": KEY,
@@ -40,7 +40,7 @@ SPELLINGS = {
     "in a URL": quote(PASSWORD, safe=""),
     "JSON": json.dumps(KEY)[1:-1],
 }
-_PAUSE_S = 0.03  # longer than a piece of output waits for company
+_PAUSE_S = 0.03  # longer than the agent waits to batch log chunks
 _HELPERS = """
 told() { printf %s "$1" | tr A-Za-z N-ZA-Mn-za-m; }
 split() { printf %s "$1" | head -c $2; sleep $3; printf %s "$1" | tail -c +$(($2+1)); }
@@ -48,12 +48,12 @@ split() { printf %s "$1" | head -c $2; sleep $3; printf %s "$1" | tail -c +$(($2
 
 
 def hidden(text: str) -> str:
-    """In a script, so that only what it prints holds the secret."""
+    """Return shell code that decodes to `text`, so that the secret is in the script's output but not in its source."""
     return f'"$(told {shlex.quote(codecs.encode(text, "rot13"))})"'
 
 
 def at_every_border(name: str, text: str) -> Program:
-    """A spelling, cut in two at every place; and once on the other stream."""
+    """Return a program that prints `text` split in two at every position, and once whole on stderr."""
     size = len(text.encode())
     script = f"""{_HELPERS}k=0; while [ $k -le {size} ]; do
 split {hidden(text)} $k {_PAUSE_S}; echo " cut at $k"; k=$((k+1)); done
@@ -67,7 +67,9 @@ printf 'whole %s' {hidden(text)} >&2"""
 
 
 def over_a_kill() -> Program:
-    """The first half of the secret, a while in which the agent is killed and started, the second half."""
+    """Return a program that prints half of the secret, pauses while the agent is restarted, and prints the other
+    half.
+    """
     half = len(PASSWORD) // 2
     script = f"""{_HELPERS}printf 'it is %s' {hidden(PASSWORD[:half])}; echo >{WITNESS}; sleep 4
 printf '%s.\\n' {hidden(PASSWORD[half:])}"""
@@ -75,17 +77,17 @@ printf '%s.\\n' {hidden(PASSWORD[half:])}"""
 
 
 def definition(program: Program, where: str) -> dict[str, Any]:
-    """A step for each secret; the second one prints."""
+    """Return a pipeline with one step for each secret. The second step runs the program."""
     both = {"image": "busybox", "entryPoint": ["/bin/sh", "-ec"]}
     first = both | {"name": "first", "command": ["true"], "authConfig": {"username": "u", "password": PASSWORD}}
     second = both | {"name": "second", "command": [program.script], "authConfig": {"username": "u", "password": KEY}}
     if where == "shared":
-        second["retry"] = 1  # a command that may be tried again is in a container that stays
+        second["retry"] = 1  # a step that can be retried runs in a shared container
     return {"name": program.title, "retry": 0, "pipelineTasks": [{"name": "only", "steps": [first, second]}]}
 
 
 @pytest.mark.parametrize("where", WHERE if IS_FULL else [WHERE[1], *nightly.only(WHERE[3])])
-async def test_a_secret_is_masked_at_every_border_and_in_every_spelling(tmp_path: Path, where: str) -> None:
+async def test_secret_is_masked_at_every_split_and_in_every_encoding(tmp_path: Path, where: str) -> None:
     async with a_place(tmp_path, where) as (group, api):
         programs = [at_every_border(name, text) for name, text in SPELLINGS.items()]
         run_ids = [await submit(api, definition(program, where)) for program in programs]
@@ -106,7 +108,7 @@ async def test_a_secret_is_masked_at_every_border_and_in_every_spelling(tmp_path
 
 @pytest.mark.engine
 @pytest.mark.parametrize("where", ["own", "shared"])
-async def test_a_secret_is_masked_although_its_halves_are_read_by_two_agents(tmp_path: Path, where: str) -> None:
+async def test_secret_split_across_an_agent_restart_is_masked(tmp_path: Path, where: str) -> None:
     async with a_place(tmp_path, where) as (group, api):
         program = over_a_kill()
         run_id = await submit(api, definition(program, where))
@@ -119,16 +121,16 @@ async def test_a_secret_is_masked_although_its_halves_are_read_by_two_agents(tmp
         assert await shown(api, run_id) + await asyncio.to_thread(stored, group) == []
 
 
-# --- where they are looked for ---------------------------------------------------------------------------------------
+# --- searching for leaked secrets ---
 
 
 def secrets_in(text: bytes) -> list[str]:
-    """The names of the spellings, or of lines of them, that are in the text."""
+    """Return the names of the encodings of which any line occurs in `text`."""
     return [name for name, spelling in SPELLINGS.items() for line in spelling.splitlines() if line.encode() in text]
 
 
 async def shown(api: Api, run_id: str) -> list[str]:
-    """Where the API shows a secret."""
+    """Return the API responses that reveal a secret."""
     found = []
     forms = ("application/octet-stream", "text/plain", "application/x-ndjson", "text/event-stream")
     asked = [(path, {}) for path in ("", "/plan", "/events", "/why")]
@@ -146,9 +148,9 @@ def sealed_in(group: Group) -> Iterator[Path]:
 
 
 def stored(group: Group) -> list[str]:
-    """Which files of the master, and of the agent, hold a secret."""
+    """Return the files of the master and the agent that contain a secret."""
     while True:
-        with suppress(FileNotFoundError):  # a file was compressed meanwhile: what it held is in another one
+        with suppress(FileNotFoundError):  # a file was compacted into another during the search
             return _secrets_stored(group)
 
 

@@ -1,4 +1,6 @@
-"""Readers that are slow, dead or gone: whoever prints does not wait for them, and they cost a master little memory."""
+"""End-to-end test that slow, stalled or disconnected log readers do not block a step or use much of a master's
+memory.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +24,13 @@ from tests.support.master.fakes import Api
 HALF_OPEN = 500
 GONE = 20
 EACH_BYTES = 64 * 1024
-STANDING = HALF_OPEN // 3  # that have asked, and read nothing
-PIECE_BYTES = 384 * 1024  # what such a one holds: a piece of output, 256 KiB, as it is and a part of it as text
+STANDING = HALF_OPEN // 3  # readers that sent a request and read nothing
+PIECE_BYTES = 384 * 1024  # memory for each of them: a 256 KiB log chunk as bytes, and part of it as text
 
 
 @contextlib.contextmanager
 def connections() -> Iterator[list[socket.socket]]:
-    """Closed with the block, those that are added too."""
+    """Yield a list of sockets, all of which are closed on exit."""
     opened: list[socket.socket] = []
     try:
         yield opened
@@ -38,7 +40,7 @@ def connections() -> Iterator[list[socket.socket]]:
 
 
 def connected(url: str) -> socket.socket:
-    """With as little room for what it does not read as there can be."""
+    """Return a connection with the smallest possible receive buffer."""
     connection = socket.socket()
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
     connection.settimeout(120)
@@ -47,7 +49,7 @@ def connected(url: str) -> socket.socket:
 
 
 def asking(run_id: str, accept: str) -> bytes:
-    """A request for all that the run prints, while it prints."""
+    """Return an HTTP request that follows the run's logs."""
     return (
         f"GET /api/v1/runs/{run_id}/logs?follow=1 HTTP/1.1\r\nHost: m\r\nAccept: {accept}\r\n"
         f"Authorization: Bearer {TOKEN}\r\n\r\n"
@@ -58,7 +60,7 @@ ACCEPTS = ("application/octet-stream", "text/plain", "application/x-ndjson", "te
 
 
 def half_open(url: str, run_id: str) -> Iterator[socket.socket]:
-    """One that says nothing, one that stops within its request, one that reads no answer; each kind in turn."""
+    """Yield connections that, in rotation, send nothing, stop mid-request, or never read the response."""
     for number in range(HALF_OPEN):
         connection = connected(url)
         if number % 3 == 1:
@@ -69,7 +71,7 @@ def half_open(url: str, run_id: str) -> Iterator[socket.socket]:
 
 
 async def slow_reader(url: str, run_id: str) -> None:
-    """A byte a second, until cancelled."""
+    """Read one byte per second until cancelled."""
     connection = connected(url)
     connection.setblocking(False)
     loop = asyncio.get_running_loop()
@@ -77,11 +79,11 @@ async def slow_reader(url: str, run_id: str) -> None:
         await loop.sock_sendall(connection, asking(run_id, ACCEPTS[0]))
         while True:
             assert await loop.sock_recv(connection, 1), "the master has hung up on a reader that reads"
-            await asyncio.sleep(1)  # there is nothing to wait for: that is how slow it is
+            await asyncio.sleep(1)  # sets the reading rate
 
 
 async def gone_readers(url: str, run_id: str) -> None:
-    """Each reads the beginning, and is gone without a word."""
+    """Open connections that each read the start of the log and then reset."""
     loop = asyncio.get_running_loop()
     for number in range(GONE):
         connection = connected(url)
@@ -94,7 +96,7 @@ async def gone_readers(url: str, run_id: str) -> None:
 
 @contextlib.asynccontextmanager
 async def bad_readers(url: str, run_id: str) -> AsyncIterator[None]:
-    """All of them, for as long as the block runs."""
+    """Run all kinds of misbehaving readers for the duration of the block."""
     with connections() as opened:
         async with asyncio.TaskGroup() as tasks:
             slow = tasks.create_task(slow_reader(url, run_id))
@@ -113,7 +115,7 @@ async def no_readers(url: str, run_id: str) -> AsyncIterator[None]:
 
 
 def peak_bytes(pid: int) -> int:
-    """The most memory that it has held since `forget_peak`."""
+    """Return the process's peak memory use since `forget_peak`."""
     (line,) = [one for one in Path(f"/proc/{pid}/status").read_text().splitlines() if one.startswith("VmHWM:")]
     return int(line.split()[1]) * 1024
 
@@ -123,7 +125,7 @@ def forget_peak(pid: int) -> None:
 
 
 async def printed_beside(group: Group, api: Api, program: Program, readers: Any) -> tuple[float, int]:
-    """Seconds that the run took, and the most memory that the master held meanwhile."""
+    """Run the program with these readers, and return the run's duration in seconds and the master's peak memory use."""
     forget_peak(group.pid("m1"))
     began = time.monotonic()
     status, run = await api.call("POST", "/api/v1/runs", json=program.own())
@@ -142,11 +144,11 @@ async def printed_beside(group: Group, api: Api, program: Program, readers: Any)
     return took_s, held
 
 
-async def test_who_reads_slowly_or_not_at_all_holds_nothing_up_and_costs_little_memory(tmp_path: Path) -> None:
+async def test_slow_or_stalled_readers_use_little_master_memory(tmp_path: Path) -> None:
     async with a_group(tmp_path, Shape(masters=1, agents=1)) as group:
         assert group.http is not None
         api, program = Api(group.http, group.urls["m1"]), printing.flood(50)
-        await printed_beside(group, api, printing.flood(10), no_readers)  # the first one finds a master that is cold
+        await printed_beside(group, api, printing.flood(10), no_readers)  # warms up the master
         alone_s, alone = await printed_beside(group, api, program, no_readers)
         beside_s, beside = await printed_beside(group, api, program, bad_readers)
         print(f"alone {alone_s:.1f} s, {alone >> 10:,} KiB; beside all these {beside_s:.1f} s, {beside >> 10:,} KiB")

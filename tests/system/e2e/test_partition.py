@@ -1,6 +1,6 @@
-"""Agents that are cut off, and a leader that is killed while it has tasks started: nothing runs twice, or counts twice.
+"""End-to-end tests of partitioned agents and of a leader killed while it starts tasks: no task runs or counts twice.
 
-`scripts/chaos agents-cut` and `scripts/chaos starts` do the same for longer and print what they measure.
+`scripts/chaos agents-cut` and `scripts/chaos starts` run the same scenarios for longer and print their measurements.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from tests.support.chaos.network import namespaces
 from tests.support.chaos.watch import Timeline, Watch
 
 SEED = 1
-#: Agents that are alive keep this lease on a slow machine as well.
+#: Live agents can renew this lease even on a slow machine.
 SHAPE = replace(cutting.SHAPE, master_flags=("--lease", "6s", "--heartbeat", "500ms"))
 
 
 @pytest.fixture
 async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
-    """Three masters and two agents that can all be cut off."""
+    """Yield three masters and two agents, all of which can be partitioned."""
     if not network.is_possible() and os.environ.get("CI") != "true":
         pytest.skip("network namespaces need root, `ip` and `iptables`")
     with namespaces(["m1", "m2", "m3", "a1", "a2"]) as space:
@@ -40,7 +40,7 @@ def client_of(scene: Scene) -> Client:
 
 
 @pytest.mark.root
-async def test_an_agent_that_is_cut_off_stops_its_work_before_another_starts_it(scene: Scene) -> None:
+async def test_partitioned_agent_stops_its_task_before_another_starts_it(scene: Scene) -> None:
     both_ways, _, hears_nothing, *_ = cutting.CUTS
     async with client_of(scene) as client:
         for harm in (both_ways, hears_nothing, cutting.KILLED):
@@ -51,7 +51,7 @@ async def test_an_agent_that_is_cut_off_stops_its_work_before_another_starts_it(
 
 @pytest.mark.root
 @pytest.mark.nightly("tests/system/scheduler_simulator/test_seeds.py")
-async def test_work_that_continues_may_run_twice_and_counts_once(scene: Scene) -> None:
+async def test_task_that_continues_in_a_partition_may_run_twice_but_counts_once(scene: Scene) -> None:
     async with client_of(scene) as client:
         for order in cutting.CONTINUED:
             trial = await cutting.continue_trial(scene, client, scene.group.directory / order, cutting.CUTS[0], order)
@@ -60,7 +60,7 @@ async def test_work_that_continues_may_run_twice_and_counts_once(scene: Scene) -
 
 
 @pytest.mark.nightly("tests/system/e2e/test_legs.py")
-async def test_a_leader_that_is_killed_while_it_has_tasks_started_loses_none_and_doubles_none(tmp_path: Path) -> None:
+async def test_leader_killed_while_starting_tasks_runs_each_exactly_once(tmp_path: Path) -> None:
     async with a_group(tmp_path, starts.SHAPE) as group:
         scene = Scene(group, random.Random(SEED), Timeline())
         watch = Watch(group, scene.timeline)

@@ -1,4 +1,6 @@
-"""Where tasks go, and when: what no agent can take is said at once, what one that joins can take starts at once."""
+"""End-to-end tests of task placement: tasks that no agent can run, agents that join later, draining and agent
+shutdown.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,7 @@ def task(script: str, **keys: Any) -> str:
 
 
 def until_made(file: Path) -> str:
-    """A script that ends once there is this file."""
+    """Return a script that exits once the file exists."""
     return f"until [ -e '{file}' ]; do sleep 0.05; done"
 
 
@@ -36,7 +38,7 @@ async def two_agents(directory: Path, *flags: str) -> AsyncIterator[tuple[Fleet,
         yield fleet, api
 
 
-async def test_what_no_agent_is_large_enough_for_is_said_at_once_and_ends_a_waiting_command(tmp_path: Path) -> None:
+async def test_task_too_large_for_any_agent_is_reported_immediately(tmp_path: Path) -> None:
     async with two_agents(tmp_path) as (fleet, api):
         (tmp_path / "large.yaml").write_text(task("true", resources={"memory": "8Gi"}))
         code, _, told = await fleet.cli("run", "--wait", "large.yaml")
@@ -53,7 +55,7 @@ async def unplaceable(api: Api, run_id: str) -> dict[str, Any] | None:
     return found if not found["is_placeable"] else None
 
 
-async def test_a_task_for_a_gpu_starts_once_there_is_an_agent_that_has_one(tmp_path: Path) -> None:
+async def test_gpu_task_starts_once_an_agent_with_a_gpu_joins(tmp_path: Path) -> None:
     async with two_agents(tmp_path) as (fleet, api):
         run = await api.submit(task("echo $CUDA_VISIBLE_DEVICES", resources={"gpus": 1}))
         waiting = await until(lambda: unplaceable(api, run["id"]))
@@ -100,7 +102,7 @@ async def test_a_drain_with_a_deadline_moves_work_elsewhere(tmp_path: Path) -> N
         assert blocked["state"] == "succeeded"
 
 
-async def test_an_agent_that_is_asked_to_stop_ends_its_work_and_takes_no_more(tmp_path: Path) -> None:
+async def test_stopping_agent_finishes_its_tasks_and_takes_no_more(tmp_path: Path) -> None:
     async with two_agents(tmp_path, "--drain-timeout", "5m") as (fleet, api):
         run = await api.submit(task(until_made(tmp_path / "go"), agent="me=a1"))
         await until(lambda: has_started(api, run["id"]))
@@ -115,7 +117,7 @@ async def test_an_agent_that_is_asked_to_stop_ends_its_work_and_takes_no_more(tm
         assert await until(lambda: leaving.poll() is not None) and leaving.returncode == 0
 
 
-async def test_what_an_agent_cannot_end_before_it_stops_is_tried_elsewhere_at_once(tmp_path: Path) -> None:
+async def test_task_unfinished_at_the_drain_timeout_is_retried_elsewhere(tmp_path: Path) -> None:
     async with two_agents(tmp_path, "--drain-timeout", "1s", "--stop-grace", "1s") as (fleet, api):
         run = await api.submit(task("[ $PISTAGE_ATTEMPT != 1 ] || sleep 600"))
         name = await until(lambda: has_started(api, run["id"]))
@@ -129,7 +131,7 @@ async def test_what_an_agent_cannot_end_before_it_stops_is_tried_elsewhere_at_on
 
 
 async def has_started(api: Api, run_id: str) -> str | None:
-    """The name of the agent that runs a step of it."""
+    """Return the name of the agent that is running a step of the run, or None."""
     attempts = attempts_of(await api.run(run_id))
     running = [attempt for attempt in attempts if any(step["state"] == "running" for step in attempt["steps"])]
     return running[0]["agent_name"] if running else None

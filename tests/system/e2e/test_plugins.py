@@ -1,7 +1,7 @@
-"""Images made as plugins of Drone and Woodpecker run by `settings` alone.
+"""End-to-end test that Drone and Woodpecker plugin images run when configured only through `settings`.
 
-The three here are small scripts, written from what known plugins document of their variables: one calls webhooks, one
-uploads files to a bucket, one tells a chat.
+The three plugins are small scripts modeled on the documented variables of well-known plugins: one calls webhooks, one
+uploads files to a bucket, and one posts to a chat.
 """
 
 import io
@@ -68,7 +68,7 @@ exec httpd -f -p 80 -h /www"""
 
 
 def context_of(script: str) -> bytes:
-    """What an engine builds the image of a plugin from."""
+    """Return the Docker build context of a plugin image."""
     files = {
         "plugin": f"#!/bin/sh -e\n{script}".encode(),
         "Dockerfile": b'FROM alpine\nCOPY plugin /bin/plugin\nENTRYPOINT ["/bin/plugin"]\nCMD ["as it is"]\n',
@@ -97,7 +97,7 @@ async def plugins(engine: Engine) -> AsyncIterator[None]:
 
 
 @pytest.mark.usefixtures("plugins")
-def test_plugins_of_other_tools_run_by_their_settings_alone(here: Here) -> None:
+def test_drone_and_woodpecker_plugins_run_from_their_settings(here: Here) -> None:
     assert here.run(DELIVER.replace("RECEIVER", json.dumps(RECEIVER))) == 1
     assert here.printed("Deliver#1").splitlines() == [
         "dist/app to releases/v1/app",

@@ -1,4 +1,4 @@
-"""Masters and agents that are killed while they work: nothing is lost, nothing runs twice, nothing is left behind."""
+"""End-to-end tests of masters and agents killed during a step: nothing is lost, runs twice or is left behind."""
 
 import hashlib
 import json
@@ -37,7 +37,7 @@ async def test_a_master_killed_while_a_step_prints_loses_nothing(tmp_path: Path,
         for lines in (5, 15):
             await printed(api, run["id"], lines)
             owned.kill("master")
-            owned.start_master()  # the step goes on printing meanwhile
+            owned.start_master()  # the step continues to print meanwhile
             await until(lambda: has_agent(api))
         await let_go(docker, run["id"])
         done = await ended(api, run["id"])
@@ -60,7 +60,7 @@ async def test_an_agent_killed_while_a_step_prints_adopts_it(tmp_path: Path, eng
         await nothing_left(engine)
 
 
-async def test_both_killed_at_once_lose_nothing(tmp_path: Path, engine: Any) -> None:
+async def test_killing_master_and_agent_together_loses_nothing(tmp_path: Path, engine: Any) -> None:
     async with a_cluster(tmp_path) as (owned, api), the_engine(engine.socket) as docker:
         run = await api.submit(OWN_PROCESS)
         await printed(api, run["id"], 5)
@@ -76,7 +76,7 @@ async def test_both_killed_at_once_lose_nothing(tmp_path: Path, engine: Any) -> 
 
 
 @pytest.mark.nightly("tests/system/agent/test_crash.py")
-async def test_a_step_that_ended_while_its_agent_was_away_is_not_run_again(tmp_path: Path, engine: Any) -> None:
+async def test_step_that_exited_while_its_agent_was_down_is_not_rerun(tmp_path: Path, engine: Any) -> None:
     async with a_cluster(tmp_path) as (owned, api), the_engine(engine.socket) as docker:
         run = await api.submit(json.dumps(BASE | {"run": f"{COUNTING}; exit 7"}))
         await printed(api, run["id"], 1)
@@ -91,7 +91,7 @@ async def test_a_step_that_ended_while_its_agent_was_away_is_not_run_again(tmp_p
         await nothing_left(engine)
 
 
-async def test_a_cancel_while_the_agent_is_away_is_carried_out_when_it_returns(tmp_path: Path, engine: Any) -> None:
+async def test_cancel_while_the_agent_is_down_takes_effect_on_restart(tmp_path: Path, engine: Any) -> None:
     async with a_cluster(tmp_path, agent_flags=("--stop-grace", "1s")) as (owned, api):
         run = await api.submit(OWN_PROCESS)
         await printed(api, run["id"], 2)
@@ -104,7 +104,7 @@ async def test_a_cancel_while_the_agent_is_away_is_carried_out_when_it_returns(t
 
 
 @pytest.mark.nightly("tests/system/agent/test_crash.py")
-async def test_an_ordered_stop_of_the_agent_leaves_its_containers_to_the_next_one(tmp_path: Path, engine: Any) -> None:
+async def test_containers_survive_a_graceful_agent_restart(tmp_path: Path, engine: Any) -> None:
     async with a_cluster(tmp_path) as (owned, api), the_engine(engine.socket) as docker:
         run = await api.submit(OWN_PROCESS)
         await printed(api, run["id"], 5)

@@ -1,4 +1,4 @@
-"""Pulling from a private registry: with credentials it works, without it says so, and nobody ever sees them."""
+"""End-to-end tests of pulls from a private registry: credentials work and never leak, and failures are explained."""
 
 import base64
 import json
@@ -23,7 +23,7 @@ AUTH = {"username": USER, "password": PASSWORD}
 
 @dataclass(frozen=True, slots=True)
 class Registry:
-    """A registry on loopback that asks for a password."""
+    """A password-protected registry on the loopback interface."""
 
     address: str
     image: str
@@ -61,7 +61,7 @@ def a_pipeline(registry: Registry, auth: dict[str, str]) -> str:
 
 
 @pytest.mark.parametrize("is_sealed", [True, False])
-async def test_credentials_pull_and_are_seen_nowhere(
+async def test_credentials_pull_the_image_without_leaking(
     tmp_path: Path, engine: Engine, registry: Registry, is_sealed: bool
 ) -> None:
     make_key_file(tmp_path / "cluster-key")
@@ -80,13 +80,13 @@ async def test_credentials_pull_and_are_seen_nowhere(
 
 
 def refuse_in_files(directory: Path) -> None:
-    """Neither the agent nor the master has written the password down."""
+    """Assert that no file of the agent or the master contains the password."""
     for name in ("agent", "master"):
         for file, content in contents_in(directory / name):
             assert PASSWORD.encode() not in content, file
 
 
-async def test_without_the_right_credentials_the_run_says_why(
+async def test_missing_or_wrong_credentials_are_reported_in_the_run(
     tmp_path: Path, engine: Engine, registry: Registry
 ) -> None:
     async with a_cluster(tmp_path) as (owned, api):
@@ -99,7 +99,7 @@ async def test_without_the_right_credentials_the_run_says_why(
             assert "wrong-password" not in json.dumps(done) + owned.log_of("agent") + owned.log_of("master")
 
 
-async def test_a_kept_login_pulls_for_every_step_and_is_in_no_file(
+async def test_stored_login_pulls_the_image_without_appearing_in_files(
     tmp_path: Path, engine: Engine, registry: Registry
 ) -> None:
     make_key_file(tmp_path / "cluster-key")

@@ -1,4 +1,4 @@
-"""A team's day with a real Gitea, three masters and an agent, by the commands of docs/guides/repositories.md."""
+"""End-to-end tests of CI with a real Gitea, masters and an agent, using the commands in docs/guides/repositories.md."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Team:
         self.tree.git("push", "-q", f"{self.gitea.url.replace('//', login)}/{owner}/prices.git", *what)
 
     async def status(self, commit: str, *states: str, context: str = "Pistage/ci", words: str = "") -> dict[str, Any]:
-        """The newest status of a commit, once it is in one of these states and has these words."""
+        """Wait until the commit's latest status has one of `states` and contains `words`, and return that status."""
 
         async def newest() -> dict[str, Any] | None:
             combined = await self.gitea.call("GET", f"/repos/shop/prices/commits/{commit}/status")
@@ -85,7 +85,7 @@ class Team:
 
 
 @pytest.mark.nightly("tests/system/ci_simulator/test_seeds.py")
-async def test_each_event_has_its_run_and_its_status_once_while_leaders_are_killed(tmp_path: Path) -> None:
+async def test_each_git_event_gets_one_run_and_status_despite_leader_kills(tmp_path: Path) -> None:
     deployed, key_file = tmp_path / "deployed", tmp_path / "cluster.key"
     make_key_file(key_file)
     shape = Shape(agents=1, master_flags=("--cluster-key-file", str(key_file)))
@@ -123,8 +123,8 @@ async def test_each_event_has_its_run_and_its_status_once_while_leaders_are_kill
         assert "it was deleted" in await team.pistage("repo", "show", "shop/prices")
 
 
-async def test_a_required_check_lets_no_broken_commit_be_merged(tmp_path: Path) -> None:
-    """Neither by a new message, nor by a second branch, nor by a shell. The commit that fixes it is merged."""
+async def test_required_check_blocks_merging_a_broken_commit(tmp_path: Path) -> None:
+    """A new commit message, a second branch and a debug shell all fail to bypass the check. The real fix is merged."""
     make_key_file(key_file := tmp_path / "cluster.key")
     shape = Shape(masters=1, agents=1, master_flags=("--cluster-key-file", str(key_file)))
     async with a_gitea(tmp_path / "gitea") as gitea, a_group(tmp_path, shape) as group:
@@ -137,7 +137,7 @@ async def test_a_required_check_lets_no_broken_commit_be_merged(tmp_path: Path) 
         await gitea.call("POST", "/repos/shop/prices/branch_protections", rule)
 
         async def try_to_merge() -> str:
-            """Gitea's refusal, or "" if it has merged."""
+            """Try to merge, and return Gitea's error, or "" on success."""
             try:
                 await gitea.call("POST", "/repos/shop/prices/pulls/1/merge", {"Do": "merge"})
             except AssertionError as refusal:
@@ -146,7 +146,7 @@ async def test_a_required_check_lets_no_broken_commit_be_merged(tmp_path: Path) 
 
         async def is_merged() -> bool:
             await until(lambda: gitea.call("GET", "/repos/shop/prices/pulls/1"), _PATIENCE_S, is_there=is_ready)
-            # Gitea looks for conflicts again after a push, and decides nothing meanwhile.
+            # Gitea checks for conflicts again after a push, and postpones merge requests meanwhile.
             refusal = await until(try_to_merge, _PATIENCE_S, is_there=lambda text: "try again later" not in text)
             assert not refusal or "status checks" in refusal
             return not refusal
@@ -206,7 +206,9 @@ async def a_push(team: Team, text: str) -> str:
 
 
 async def a_pull_request(team: Team, text: str) -> tuple[str, str]:
-    """Its first run would never end. Its second asks for the key."""
+    """Open a pull request whose first run never finishes and whose second requests the deploy key. Return both
+    commits.
+    """
     team.tree.git("switch", "-c", "topic")
     opened = team.tree.commit({FILE: text.replace("test: {", "test: {agent: {never: 'yes'}, ")})
     team.push("topic")
@@ -221,7 +223,7 @@ async def a_pull_request(team: Team, text: str) -> tuple[str, str]:
 
 
 async def a_fork(team: Team, text: str) -> str:
-    """From a branch that is called main, too."""
+    """Open a pull request from a fork's branch that is also called main, and return its commit."""
     await team.gitea.call("POST", "/repos/shop/prices/forks?sudo=bob", {})
     team.tree.git("switch", "--detach", "main")
     commit = team.tree.commit({FILE: text.replace(".git.branch == 'main'", "always")}, "Of a fork")

@@ -1,4 +1,4 @@
-"""Requirements of scripts from an index on the network: one for pip and one for npm, both of ours and running."""
+"""End-to-end tests of installing script requirements from fake pip and npm indexes over the network."""
 
 import hashlib
 import json
@@ -23,7 +23,7 @@ NODE = 'console.log(require("greeting").greet(process.argv[2]))\n'
 
 
 class Index:
-    """What a registry of each kind answers, of the packages in a directory; and what it was asked for."""
+    """A fake pip and npm index that serves the packages in a directory and records requests."""
 
     def __init__(self, directory: Path) -> None:
         self.directory, self.asked, self.url = directory, list[str](), ""
@@ -70,7 +70,7 @@ async def an_index(directory: Path, host: str) -> AsyncIterator[Index]:
 
 
 async def gateway() -> str:
-    """The address under which containers reach this machine."""
+    """Return the address at which containers reach this machine."""
     engine = Engine("")
     await engine.connect()
     try:
@@ -78,7 +78,8 @@ async def gateway() -> str:
     finally:
         await engine.close()
     [config] = network["IPAM"]["Config"]
-    return str(config.get("Gateway") or ip_network(config["Subnet"])[1])  # an engine that was never restarted has none
+    # An engine that was never restarted reports no gateway.
+    return str(config.get("Gateway") or ip_network(config["Subnet"])[1])
 
 
 @pytest.fixture(params=[*nightly.only("host"), pytest.param("docker", marks=pytest.mark.engine)])
@@ -103,7 +104,7 @@ async def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterat
         ("hello.js", NODE, "greeting@1.0.0", "/npm/greeting"),
     ],
 )
-async def test_a_requirement_comes_from_the_index_of_the_language(
+async def test_requirement_is_installed_once_from_the_configured_index(
     cluster: tuple[Processes, Index], file: str, text: str, first: str, asked: str
 ) -> None:
     owned, index = cluster
@@ -117,7 +118,7 @@ async def test_a_requirement_comes_from_the_index_of_the_language(
         assert (code, out, index.asked) == (0, f"hello me from {version}\n".encode(), []), err
 
 
-async def test_what_the_index_does_not_have_is_said(cluster: tuple[Processes, Index]) -> None:
+async def test_requirement_missing_from_the_index_is_reported(cluster: tuple[Processes, Index]) -> None:
     owned, index = cluster
     (owned.directory / "hello.py").write_text(PYTHON, encoding="utf-8")
     code, out, err = await owned.cli("script", "--require", "nowhere-to-be-found", "hello.py", "you")

@@ -1,4 +1,4 @@
-"""`pistage script` as a user meets it, in a sandbox and in a container: what comes out, and with which exit code."""
+"""End-to-end tests of the output and exit codes of `pistage script`, on the `sandbox` and `docker` runtimes."""
 
 import asyncio
 import json
@@ -21,7 +21,7 @@ Cluster = tuple[Processes, Api]
 
 @pytest.fixture(scope="module", params=["sandbox", pytest.param("docker", marks=pytest.mark.engine)])
 def serving(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Processes]:
-    """A master and an agent that serve all tests here: a start takes longer than a script."""
+    """Start a master and an agent once for the module, because starting them takes longer than a script."""
     if request.param == "docker":
         require_engine("python:3.12-slim", "node:22-slim", "alpine:3")
     owned = Processes(tmp_path_factory.mktemp("scripts"))
@@ -45,7 +45,10 @@ async def cluster(serving: Processes) -> AsyncIterator[Cluster]:
 
 
 async def script(cluster: Cluster, name: str, text: str, *words: str, stdin: bytes | None = None) -> tuple[Any, ...]:
-    """Exit code, stdout, stderr. Options of the verb stand before "--" in the words, arguments behind it."""
+    """Run `pistage script` and return its exit code, stdout and stderr.
+
+    In `words`, "--" separates options from script arguments.
+    """
     (cluster[0].directory / name).write_text(text, encoding="utf-8", newline="")
     at = words.index("--") if "--" in words else len(words)
     return await cluster[0].cli("script", *words[:at], name, *words[at + 1 :], stdin=stdin)
@@ -71,7 +74,7 @@ process.exit(7)
 """
 
 
-async def test_a_python_script_has_arguments_input_a_requirement_and_its_own_exit_code(cluster: Cluster) -> None:
+async def test_python_script_gets_arguments_stdin_and_requirements(cluster: Cluster) -> None:
     asked = ("--require", "greeting", "-e", "COLOUR=red {{ .x }}", "--", "one", "--two", "three four")
     code, out, err = await script(cluster, "hello.py", PYTHON, *asked, stdin=b"\0\xff\n")
     assert out.decode() == (
@@ -80,7 +83,7 @@ async def test_a_python_script_has_arguments_input_a_requirement_and_its_own_exi
     assert (code, err) == (7, b"variable red {{ .x }}\n")
 
 
-async def test_a_node_script_has_arguments_input_a_requirement_and_its_own_exit_code(cluster: Cluster) -> None:
+async def test_node_script_gets_arguments_stdin_and_requirements(cluster: Cluster) -> None:
     if shutil.which("node") is None:
         pytest.skip("no node here")
     asked = ("--require", "greeting@1.0.0", "-e", "COLOUR=red", "--", "one", "--two", "three four")
@@ -99,7 +102,7 @@ async def test_a_crash_shows_its_traceback_on_stderr(cluster: Cluster) -> None:
     assert any(line.endswith("line 2, in f") for line in lines)
 
 
-async def test_a_module_of_node_is_told_by_its_ending_and_its_crash_is_seen(cluster: Cluster) -> None:
+async def test_node_module_is_detected_by_its_extension(cluster: Cluster) -> None:
     if shutil.which("node") is None:
         pytest.skip("no node here")
     text = 'import fs from "node:fs"\nconsole.log(typeof fs.readFileSync)\nthrow new Error("no more")\n'
@@ -109,13 +112,13 @@ async def test_a_module_of_node_is_told_by_its_ending_and_its_crash_is_seen(clus
     assert b"script.mjs:3" in err
 
 
-async def test_a_shell_script_is_told_by_its_first_line(cluster: Cluster) -> None:
+async def test_shell_script_is_detected_by_its_shebang(cluster: Cluster) -> None:
     text = '#!/bin/sh\necho "$# $1"; cat; exit 3\n'
     code, out, err = await script(cluster, "hello", text, "--", "a b", stdin=b"x")
     assert (code, out, err) == (3, b"1 a b\nx", b"")
 
 
-async def test_nothing_of_a_script_is_a_template_or_seen_by_a_shell(cluster: Cluster) -> None:
+async def test_script_and_arguments_are_not_templated_or_shell_expanded(cluster: Cluster) -> None:
     text = (
         "import json, sys\n# {{ .x }} {% if %} ' \" $(id) `id` \\ \r\nprint(json.dumps([sys.argv[1:], '{{ .y }}']))\n"
     )
@@ -123,34 +126,34 @@ async def test_nothing_of_a_script_is_a_template_or_seen_by_a_shell(cluster: Clu
     assert (code, json.loads(out)) == (0, [HOSTILE, "{{ .y }}"]), err
 
 
-async def test_a_script_of_a_megabyte_with_as_much_to_read(cluster: Cluster) -> None:
+async def test_one_megabyte_script_reads_one_megabyte_of_stdin(cluster: Cluster) -> None:
     tail = "import sys; print(len(TEXT), len(sys.stdin.read()))\n"
     text = "TEXT = '''" + "0123456789abcde\n" * 65_000 + "'''\n" + tail
     code, out, err = await script(cluster, "large.py", text, stdin=b"y" * (1 << 20))
     assert (code, out) == (0, b"1040000 1048576\n"), err
 
 
-async def test_what_a_script_prints_arrives_byte_for_byte(cluster: Cluster) -> None:
+async def test_script_output_arrives_byte_for_byte(cluster: Cluster) -> None:
     text = "import os\nfor n in 1, 2: os.write(n, bytes(range(256)) * 40 + b'no newline')\n"
     code, out, err = await script(cluster, "bytes.py", text)
     assert (code, out, err) == (0, bytes(range(256)) * 40 + b"no newline", bytes(range(256)) * 40 + b"no newline")
 
 
 @pytest.mark.by_day("sandbox")
-async def test_a_script_on_standard_input_reads_nothing(cluster: Cluster) -> None:
+async def test_script_read_from_stdin_gets_an_empty_stdin(cluster: Cluster) -> None:
     text = b"#!/usr/bin/env python3\nimport sys; print(sys.argv[1:], sys.stdin.read() == '')\n"
     code, out, err = await cluster[0].cli("script", "-", "x", stdin=text)
     assert (code, out) == (0, b"['x'] True\n"), err
 
 
-async def test_a_requirement_that_is_not_there_is_said_in_the_installers_words(cluster: Cluster) -> None:
+async def test_missing_requirement_shows_the_installer_error(cluster: Cluster) -> None:
     code, out, err = await script(cluster, "needs.py", "print(1)", "-r", "nowhere-to-be-found")
     assert (code, out) == (1, b"")
     assert b"requirements could not be installed" in err
     assert b"nowhere-to-be-found" in err
 
 
-async def test_requirements_are_installed_once_for_all_who_ask_at_the_same_time(cluster: Cluster) -> None:
+async def test_concurrent_scripts_install_requirements_once(cluster: Cluster) -> None:
     text = "import greeting; print(greeting.__file__, greeting.greet('x'))"
     packages = cluster[0].directory / "agent" / "packages"
     before = set(packages.glob("*.ready"))
@@ -161,7 +164,7 @@ async def test_requirements_are_installed_once_for_all_who_ask_at_the_same_time(
 
 
 @pytest.mark.by_day("sandbox")
-async def test_a_script_is_a_run_like_any_other(cluster: Cluster) -> None:
+async def test_script_run_can_be_retried_and_inspected(cluster: Cluster) -> None:
     owned, api = cluster
     code, out, _ = await script(cluster, "again.py", "import sys; print(sys.argv[1:])", "--", "{{ .a }}", "b")
     assert (code, out) == (0, b"['{{ .a }}', 'b']\n")
@@ -176,7 +179,7 @@ async def test_a_script_is_a_run_like_any_other(cluster: Cluster) -> None:
 
 
 @pytest.mark.by_day("sandbox")
-async def test_a_script_that_is_shown_as_a_definition_runs_as_one(cluster: Cluster) -> None:
+async def test_script_printed_as_a_pipeline_file_runs_unchanged(cluster: Cluster) -> None:
     owned, _ = cluster
     text = "import os, sys; print(sys.argv[1:], os.environ['A'])"
     code, shown, err = await script(cluster, "doc.py", text, "--document", "-e", "A={{ .b }}", "--", "{{ .c }}")
@@ -188,7 +191,7 @@ async def test_a_script_that_is_shown_as_a_definition_runs_as_one(cluster: Clust
 
 @pytest.mark.engine
 @pytest.mark.parametrize("serving", ["docker"], indirect=True)
-async def test_a_script_is_a_step_among_others(cluster: Cluster) -> None:
+async def test_script_steps_mix_with_shell_steps(cluster: Cluster) -> None:
     _, api = cluster
     steps = [
         {"script": "open('left', 'w').write('here')", "language": "python", "requirements": ["greeting"]},
@@ -206,14 +209,14 @@ async def test_a_script_is_a_step_among_others(cluster: Cluster) -> None:
 
 
 @pytest.mark.by_day("sandbox")
-async def test_a_script_that_takes_too_long_ends_with_124(cluster: Cluster) -> None:
+async def test_timed_out_script_exits_124(cluster: Cluster) -> None:
     code, out, err = await script(cluster, "slow.sh", "echo begun; exec sleep 600", "--timeout", "6s")
     assert (code, out) == (124, b"begun\n")
     assert b"exceeded its timeout of 6 s" in err
 
 
 @pytest.mark.by_day("sandbox")
-async def test_a_cancelled_script_ends_with_3(cluster: Cluster) -> None:
+async def test_cancelled_script_exits_3(cluster: Cluster) -> None:
     owned, api = cluster
 
     async def begun() -> bool:
@@ -229,7 +232,7 @@ async def test_a_cancelled_script_ends_with_3(cluster: Cluster) -> None:
 
 
 @pytest.mark.by_day("sandbox")
-async def test_what_is_no_script_is_refused_before_it_is_sent(cluster: Cluster) -> None:
+async def test_invalid_script_is_rejected_before_submission(cluster: Cluster) -> None:
     owned, api = cluster
     (owned.directory / "nul.py").write_bytes(b"print(1)\0")
     (owned.directory / "latin.py").write_bytes(b"print('\xe9')")

@@ -1,4 +1,6 @@
-"""Secrets are where a step uses them, and nowhere else: in no file of masters and agents, no answer, log or backup."""
+"""End-to-end tests that secrets reach their steps but no file, API response, log or backup, and of cluster key
+handling.
+"""
 
 from __future__ import annotations
 
@@ -20,14 +22,17 @@ from tests.support.e2e.processes import Processes, a_cluster, ended, output_of, 
 from tests.support.live_files import files_in
 from tests.support.master.fakes import HELLO_YAML, Api
 
-#: Routes that never end, or that need a question.
+#: Routes that stream forever or need query parameters.
 UNASKED = {"/api/v1/events", "/api/v1/logs", "/api/v1/crontab", "/api/v1/pipelines"}
-#: A step that tells, without holding a secret itself, whether it got what it should: rot13 is no encoding of a mask.
+#: A command that proves which value a step received without containing the secret. ROT13 is not among the masked
+#: encodings.
 TELL = "printf %s {value} | tr A-Za-z N-ZA-Mn-za-m"
 
 
 def definition() -> dict[str, Any]:
-    """Secrets as variables and as files, of a group and of a step, told and printed in the ways of careless scripts."""
+    """Return a pipeline that uses secrets as variables and files, on tasks and steps, and prints them as careless
+    scripts do.
+    """
     printing = 'echo "$PASSWORD $TOKEN"; echo "$PASSWORD" | base64; cat "$KEY"; base64 <"$KEY"; cat "$KEY" >&2; set -x'
     steps = [
         {"run": TELL.format(value='"$PASSWORD"')},
@@ -60,14 +65,16 @@ def definition() -> dict[str, Any]:
 
 
 def pipeline() -> dict[str, Any]:
-    """A definition with the password of a registry in it."""
+    """Return a pipeline that contains a registry password."""
     auth = {"username": "robot", "password": OTHERS["registry"], "serveraddress": "registry.example.org"}
     step = {"name": "step", "image": "busybox", "command": ["true"], "authConfig": auth}
     return {"name": "Pull", "pipelineTasks": [{"name": "only", "steps": [step]}]}
 
 
 async def set_others(api: Api) -> None:
-    """Set a webhook, a receiver, a login and a source, register an action with a password, and schedule it."""
+    """Create a webhook, a notification channel, a registry login, a secret source, and an action and a schedule with a
+    password.
+    """
     receiver = {
         "url": f"https://chat.example.org/{OTHERS['receiver']}",
         "secret": OTHERS["webhook"],
@@ -92,7 +99,7 @@ async def set_all(owned: Processes) -> None:
         assert code == 0, said
 
 
-async def test_a_backup_opens_with_its_key_alone_which_is_tried_first(tmp_path: Path) -> None:
+async def test_restore_verifies_the_cluster_key_of_the_backup_first(tmp_path: Path) -> None:
     key, other = tmp_path / "cluster-key", tmp_path / "other-key"
     needed = make_key_file(key).fingerprint
     make_key_file(other)
@@ -122,13 +129,13 @@ async def submitted(api: Api) -> dict[str, Any]:
 
 
 async def answers(api: Api, *run_ids: str) -> list[str]:
-    """Which answers of the API hold a secret: those of every route that can be read, for all that was set."""
+    """Request every readable API route for every object created, and return the responses that reveal a secret."""
     names = {"runs": run_ids, "secrets": [*VALUES, "elsewhere"], "webhooks": ["push"], "actions": ["Pull"]}
     names |= {"schedules": ["yearly"], "statistics": ["Use"], "environments": ["production"]}
     _, described = await api.call("GET", "/openapi.json")
     paths = {"/metrics"}
     for route in (route for route, methods in described["paths"].items() if "get" in methods):
-        if route.startswith("/api/v1/") and route not in UNASKED and "/sso/" not in route:  # this cluster has none
+        if route.startswith("/api/v1/") and route not in UNASKED and "/sso/" not in route:  # this cluster has no SSO
             kinds = names.get(route.split("/")[3], [])
             paths |= {route, *(route.replace("{id}", name).replace("{name}", name) for name in kinds)}
     paths = {path for path in paths if "{" not in path and not path.endswith("/changes")}
@@ -143,7 +150,7 @@ async def answers(api: Api, *run_ids: str) -> list[str]:
 
 
 @pytest.mark.parametrize("runtime", ["host", pytest.param("docker", marks=pytest.mark.engine), ON_OCI])
-async def test_after_a_run_its_secrets_are_found_nowhere(
+async def test_secrets_are_found_nowhere_after_a_run(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, runtime: str, request: pytest.FixtureRequest
 ) -> None:
     if runtime == "docker":
@@ -172,7 +179,7 @@ async def test_after_a_run_its_secrets_are_found_nowhere(
         code, _, said = await owned.cli("cluster", "snapshot", "state.backup")
         assert code == 0, said
         assert await answers(api, run["id"], pulls["id"]) == []
-        await no_containers_left(tmp_path / "agent")  # those of oci have what their steps printed
+        await no_containers_left(tmp_path / "agent")  # the directories of oci containers hold their steps' raw output
         assert stored(tmp_path) == []
         await until(lambda: files_in(tmp_path, "*.sealed"))
         owned.kill("agent")
@@ -181,7 +188,7 @@ async def test_after_a_run_its_secrets_are_found_nowhere(
 
 
 async def delivered(masters: Masters, name: str, number: int) -> int:
-    """The status with which a master answers a signed delivery."""
+    """Send a signed webhook delivery to a master and return the response status."""
     body = json.dumps({"number": number}).encode()
     signature = hmac.new(VALUES["token"].encode(), body, hashlib.sha256).hexdigest()
     headers = {"X-Hub-Signature-256": f"sha256={signature}", "X-GitHub-Delivery": f"{name}-{number}"}
@@ -190,14 +197,17 @@ async def delivered(masters: Masters, name: str, number: int) -> int:
         return answer.status
 
 
-async def test_each_of_three_masters_checks_a_delivery_with_a_sealed_secret(tmp_path: Path) -> None:
+async def test_every_master_verifies_webhooks_with_an_encrypted_secret(tmp_path: Path) -> None:
     key = tmp_path / "cluster-key"
     make_key_file(key)
     async with a_group(tmp_path, PISTAGE_CLUSTER_KEY_FILE=str(key)) as (masters, ask):
         leader = await ask.leader()
 
         async def is_sealed() -> bool:
-            """Whether the leader knows by now that all have the key: then nothing of the secret is written down."""
+            """Set the webhook, and return whether the leader knows that all masters have the key.
+
+            From then on, the secret is stored only encrypted.
+            """
             url = f"{masters.urls[leader]}/api/v1/webhooks/push"
             webhook = {"definition": HELLO_YAML, "secret": VALUES["token"]}
             async with ask.session.put(url, json=webhook) as answer:
@@ -212,7 +222,7 @@ async def test_each_of_three_masters_checks_a_delivery_with_a_sealed_secret(tmp_
         assert [await delivered(masters, name, 2) for name in masters.founders if name != leader] == [201, 201]
 
 
-async def test_three_masters_get_a_new_cluster_key_in_turn_while_runs_are_submitted(tmp_path: Path) -> None:
+async def test_cluster_key_is_rotated_on_three_masters_under_load(tmp_path: Path) -> None:
     key = tmp_path / "cluster-key"
     make_key_file(key)
     async with a_group(tmp_path, PISTAGE_CLUSTER_KEY_FILE=str(key)) as (masters, ask):
@@ -227,7 +237,7 @@ async def test_three_masters_get_a_new_cluster_key_in_turn_while_runs_are_submit
 
 
 async def restarted_in_turn(masters: Masters, ask: Asking) -> None:
-    """Each master is stopped and started, with the keys that the file has now."""
+    """Restart each master in turn with the current contents of the key file."""
     for name in masters.founders:
         masters.stop(name)
         masters.serve(name)
@@ -235,16 +245,17 @@ async def restarted_in_turn(masters: Masters, ask: Asking) -> None:
 
 
 async def is_rotated(masters: Masters) -> bool:
-    """Whether all secrets are sealed anew: refused until each master is known to have the new key."""
+    """Try to re-encrypt all secrets, and return whether it succeeded.
+
+    It is rejected until every master is known to have the new key.
+    """
     code, _, said = await masters.cli("secret", "rotate-key")
     assert code == 0 or "not every master" in said.decode(), said
     return code == 0
 
 
 @pytest.mark.engine
-async def test_what_a_step_prints_is_masked_although_its_agent_was_killed_meanwhile(
-    tmp_path: Path, engine: object
-) -> None:
+async def test_logs_stay_masked_across_an_agent_restart(tmp_path: Path, engine: object) -> None:
     key = tmp_path / "cluster-key"
     make_key_file(key)
     run = 'echo "before $TOKEN"; until [ -e /dev/shm/go ]; do sleep 0.1; done; echo "after $TOKEN"; cat "$KEY"'

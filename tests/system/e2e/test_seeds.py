@@ -1,4 +1,6 @@
-"""Every block of the two seed documents, registered and run in real containers, told from the engine's own records."""
+"""End-to-end tests of every example in the two seed documents (the original specification), checked against Docker's
+records.
+"""
 
 import asyncio
 import json
@@ -24,7 +26,7 @@ Seeded = tuple[Processes, Api, Watch]
 
 @pytest.fixture(scope="module")
 def serving(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Processes]:
-    """A master and an agent for all tests here."""
+    """Start a master and an agent once for the module."""
     require_engine()
     owned = Processes(tmp_path_factory.mktemp("seeds"))
     try:
@@ -37,7 +39,7 @@ def serving(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Processes]:
 
 @pytest.fixture
 async def seeded(serving: Processes, engine: Engine) -> AsyncIterator[Seeded]:
-    """The cluster with the seed's actions, whatever an earlier test has registered under their names."""
+    """Yield the cluster with the seed actions registered again, replacing any versions from earlier tests."""
     async with an_api(serving) as api, watching(Engine(engine.socket, serving.directory)) as watch:
         await until(lambda: has_agent(api))
         for name in ("clone-repo-fixed", "clone-pistages", "clone-repo-or-pistages"):
@@ -54,7 +56,7 @@ async def run(api: Api, name: str) -> dict[str, Any]:
     return done
 
 
-async def test_a_block_runs_as_written_in_one_container(seeded: Seeded) -> None:
+async def test_seed_example_runs_unchanged_in_one_container(seeded: Seeded) -> None:
     images = {
         "clone-repo-fixed.yaml": "alpine/git",
         "clone-pistages.yaml": "alpine/git",
@@ -74,7 +76,7 @@ async def test_a_block_runs_as_written_in_one_container(seeded: Seeded) -> None:
         assert watch.execs_of(container) == []
 
 
-async def test_a_parameter_given_beside_dep_is_what_is_cloned(seeded: Seeded) -> None:
+async def test_parameter_passed_with_dep_selects_the_cloned_repository(seeded: Seeded) -> None:
     _, api, watch = seeded
     text = (SEEDS / "clone-repo.yaml").read_bytes()
     assert (await api.call("PUT", "/api/v1/actions/Clone Repo", data=text))[0] == 201
@@ -84,7 +86,7 @@ async def test_a_parameter_given_beside_dep_is_what_is_cloned(seeded: Seeded) ->
     assert "git clone git@github.com:anrs/aa.git" in json.dumps(container["Config"])
 
 
-async def test_an_action_that_wants_a_parameter_is_refused_alone_and_runs_with_it(seeded: Seeded) -> None:
+async def test_action_with_a_required_parameter_runs_only_if_it_is_given(seeded: Seeded) -> None:
     _, api, watch = seeded
     text = (SEEDS / "clone-repo.yaml").read_text()
     status, refused = await api.call("POST", "/api/v1/runs", data=text)
@@ -95,10 +97,10 @@ async def test_an_action_that_wants_a_parameter_is_refused_alone_and_runs_with_i
     await until(lambda: len(watch.containers_of(done["id"])) == 1)
 
 
-async def test_build_and_lint_makes_two_containers_at_once_with_two_commands_in_each(seeded: Seeded) -> None:
+async def test_build_and_lint_runs_two_containers_in_parallel(seeded: Seeded) -> None:
     _, api, watch = seeded
     done = await run(api, "build-and-lint.yaml")
-    await watch.until_clean()  # the events of all commands are here by then
+    await watch.until_clean()  # by then the events of all commands have arrived
     await until(lambda: len(watch.containers_of(done["id"])) == 2)
     containers = watch.containers_of(done["id"])
     assert [container["Config"]["Image"] for container in containers] == ["alpine/git"] * 2
@@ -150,7 +152,7 @@ async def test_a_volume_is_shared_by_the_tasks_that_name_it_and_removed_after_th
     assert done["state"] == "failed"
     async with api.session.get(f"{api.url}/api/v1/runs/{done['id']}/logs?task=after&attempt=1") as response:
         text = await response.text()
-    assert "kept\n" in text and "Read-only" in text  # which of two streams comes first is chance
+    assert "kept\n" in text and "Read-only" in text  # the order of the two streams is random
     (volume,) = await until(lambda: watch.volumes_of(done["id"]))
     assert (volume["Driver"], volume["Name"] != "pipeline_default") == ("local", True)
     await watch.until_clean()
@@ -178,7 +180,7 @@ async def test_ping_starts_while_sleep_still_runs_in_the_same_container(seeded: 
         "name: Sleep\nimage: alpine\nasync: true\nwith: {duration: 16}\n"
         "run: sleep {{ .duration }}; until [ -e over ]; do sleep 0.1; done\n"
     )
-    # A third step lets Sleep end, so the end of the second is recorded first however fast either process exits.
+    # A third step releases Sleep, so the second step's finish is recorded first, however fast either process exits.
     ping = (
         "name: Ping\nuses:\n"
         "  one: [{dep: Sleep, with: {duration: 0.1}}, {run: echo ping one}, {run: touch over}]\n"

@@ -1,4 +1,6 @@
-"""The examples of the seed documents, run as they are written by an agent without an engine."""
+"""End-to-end test that the examples in the seed documents (the original specification) run unchanged on the `oci`
+runtime.
+"""
 
 import asyncio
 import json
@@ -24,7 +26,7 @@ PRINTED = {
 }
 
 
-async def test_each_example_succeeds_and_prints_what_it_should(tmp_path: Path) -> None:
+async def test_each_seed_example_succeeds_with_the_expected_output(tmp_path: Path) -> None:
     flags = (*oci_flags("alpine/git", "bitnami/git"), "--slots", "16")
     async with a_cluster(tmp_path, "oci", flags) as (_, api), leaving_nothing(tmp_path / "agent"):
 

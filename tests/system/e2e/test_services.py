@@ -1,4 +1,6 @@
-"""Services from a pipeline file to `pistage logs`: secrets, files of the checkout, a matrix, and a real PostgreSQL."""
+"""End-to-end tests of services, from pipeline file to `pistage logs`: secrets, checkout files, a matrix and
+PostgreSQL.
+"""
 
 import json
 import re
@@ -58,7 +60,7 @@ def runtime(request: pytest.FixtureRequest, here: Here, monkeypatch: pytest.Monk
 
 
 def run_tree(here: Here, runtime: str, files: dict[str, str]) -> tuple[int, str, str]:
-    """The exit code and the output of the run of a working tree with these files, and the id of the run."""
+    """Run a working tree with these files, and return the exit code, the output and the run's ID."""
     for name, text in files.items():
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         Path(name).write_text(text, encoding="utf-8")
@@ -68,7 +70,7 @@ def run_tree(here: Here, runtime: str, files: dict[str, str]) -> tuple[int, str,
     return code, out, (listed["items"] if isinstance(listed, dict) else listed)[0]["id"]
 
 
-def test_a_service_has_its_secrets_and_files_and_a_masked_log_of_its_own(here: Here, runtime: str) -> None:
+def test_service_gets_secrets_files_and_its_own_masked_log(here: Here, runtime: str) -> None:
     code, out, run = run_tree(here, runtime, {".pistage/ci.yaml": STAND_IN, "seed/index.html": "seeded\n"})
     assert (code, out.count("seeded")) == (0, 4), out
     assert " has " not in out + here.printed(run), "the logs of a run are those of its steps"
@@ -86,7 +88,7 @@ def test_a_service_whose_files_are_missing_fails_its_task(here: Here, runtime: s
 
 
 def _real(text: str) -> str:
-    """With the real image. A file of a repository needs `on`."""
+    """Substitute the local PostgreSQL image, and add the `on` key that a repository's pipeline file needs."""
     text = text.replace("postgres:16-alpine", "pistage-real-postgres:1")
     return text if "\non:" in text else f"{text}\non: push\n"
 
@@ -96,7 +98,8 @@ def test_the_examples_work_with_postgresql_and_seed_data(here: Here, runtime: st
     guide = (ROOT / "docs/guides/services.md").read_text(encoding="utf-8")
     examples = re.findall(r"```yaml\n(.*?)```", guide, re.DOTALL)[:2]
     examples.append((ROOT / "conf/examples/services.yaml").read_text(encoding="utf-8"))
-    # The temporary server that loads it has no TCP port, and lives long enough to pass a check that asks its socket.
+    # The temporary server that loads the seed data has no TCP port. The sleep lets it pass a health check that uses its
+    # Unix socket.
     seed = "create table price as select 4711 as cents; select pg_sleep(3);"
     for example, expected in zip(examples, ("PostgreSQL 1", "4711", "PostgreSQL 1"), strict=True):
         files = {".pistage/ci.yaml": _real(example).replace("db-password", "password"), "db/seed/prices.sql": seed}
@@ -108,7 +111,7 @@ def test_the_examples_work_with_postgresql_and_seed_data(here: Here, runtime: st
 
 @pytest.mark.nightly("tests/system/e2e/test_services.py")
 @pytest.mark.parametrize("runtime", ["docker"], indirect=True)
-def test_files_in_the_place_of_the_volume_of_postgresql_are_refused_with_advice(here: Here, runtime: str) -> None:
+def test_mounting_files_over_the_postgresql_volume_is_rejected(here: Here, runtime: str) -> None:
     service = "{image: 'postgres:16-alpine', volumes: ['./seed:/var/lib/postgresql/data']}"
     text = _real(f"name: CI\nimage: busybox\nservices: {{db: {service}}}\nrun: ls")
     code, out, _ = run_tree(here, runtime, {".pistage/ci.yaml": text, "seed/a": ""})

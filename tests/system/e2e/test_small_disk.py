@@ -1,4 +1,4 @@
-"""An agent with default settings works through images and repositories that are far larger than its disk."""
+"""End-to-end tests of an agent on a small disk, with images and repositories that together far exceed it."""
 
 import json
 import random
@@ -24,12 +24,12 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.engine, pytest.mark.root]
 
 IMAGE_MIB, REPOSITORY_MIB = 10, 3
-#: By night the images and repositories have five times the size of the disk.
+#: In the nightly run, the images and repositories total five times the size of the disk.
 DISK_MIB, IMAGES, REPOSITORIES, TASKS, AT_ONCE = (100, 41, 30, 200, 2) if nightly.IS_NIGHTLY else (48, 5, 3, 6, 1)
 
 
 async def build(api: Api, tree: WorkingTree, repository_id: str, image: str) -> list[dict[str, str]]:
-    """The attempts of the task of a new commit."""
+    """Push a new commit, wait for its run, and return the attempts of its task."""
     work = {"image": image, "retry": 0, "run": "test -s /ballast; busybox cp big copy; busybox cmp big copy"}
     commit = tree.commit({".pistage/ci.yaml": json.dumps({"on": {"push": True}, "uses": {"t": work}})})
     await api.master.context.watcher.look_now(repository_id)
@@ -39,7 +39,7 @@ async def build(api: Api, tree: WorkingTree, repository_id: str, image: str) -> 
 
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("runtime", ["oci", *nightly.only("docker")])
-async def test_no_task_fails_for_space(runtime: str, tmp_path_factory: pytest.TempPathFactory) -> None:
+async def test_no_task_fails_for_lack_of_disk_space(runtime: str, tmp_path_factory: pytest.TempPathFactory) -> None:
     home, tasks = tmp_path_factory.mktemp("d"), []
     async with AsyncExitStack() as stack:
         disk = stack.enter_context(a_small_disk(home / "disk", f"{DISK_MIB}m"))
@@ -79,7 +79,7 @@ async def test_no_task_fails_for_space(runtime: str, tmp_path_factory: pytest.Te
     print(f"{len(tasks)} tasks; lost attempts:", [one["reason"] for attempts in tasks for one in attempts[:-1]])
 
 
-async def test_a_run_whose_volume_fills_the_disk_ends_and_frees_it(tmp_path_factory: pytest.TempPathFactory) -> None:
+async def test_run_whose_volume_fills_the_disk_finishes_and_frees_it(tmp_path_factory: pytest.TempPathFactory) -> None:
     home = tmp_path_factory.mktemp("d")
     tasks = {
         "fill": {"run": f"busybox head -c {24 * MIB} /dev/zero >/data/big"},
@@ -124,7 +124,7 @@ async def test_an_agent_starts_on_a_disk_that_its_caches_have_filled(
 
 
 @pytest.mark.parametrize("is_first_start", [True, False])
-async def test_an_agent_that_cannot_start_on_a_full_disk_names_it(tmp_path: Path, is_first_start: bool) -> None:
+async def test_startup_error_on_a_full_disk_names_the_directory(tmp_path: Path, is_first_start: bool) -> None:
     owned = Processes(tmp_path)
     with a_small_disk(tmp_path / "disk", "8m") as disk:
         if not is_first_start:

@@ -1,4 +1,4 @@
-"""Everything can be read with ?stale=1 while there is no leader, output too, and the answer says that it may be old."""
+"""End-to-end test of stale reads: with `?stale=1`, a master without a leader serves state and logs, marked as stale."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.support.e2e.masters import a_group
 from tests.support.master.fakes import HELLO_YAML, Api, an_agent
 
 
-async def test_a_master_that_is_left_alone_answers_from_what_it_has(tmp_path: Path) -> None:
+async def test_isolated_master_serves_stale_reads(tmp_path: Path) -> None:
     async with a_group(tmp_path, PISTAGE_LOG_REPLICAS="3") as (masters, ask):
         leader = await ask.leader()
         left = next(name for name in masters.running if name != leader)

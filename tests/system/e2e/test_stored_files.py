@@ -1,4 +1,4 @@
-"""Files that tasks left survive masters that are killed, wiped and damaged, during uploads and downloads."""
+"""End-to-end test that artifacts survive masters that are killed, wiped or damaged during uploads and downloads."""
 
 import asyncio
 import os
@@ -26,7 +26,7 @@ def held(masters: Masters, name: str) -> set[str]:
 
 
 async def places(masters: Masters, ask: Asking, blocks: set[str]) -> dict[str, set[str]]:
-    """Which of the blocks each master is to keep."""
+    """Return the blocks that each master should store."""
     ids: dict[str, str] = {}
     for name in masters.running:
         cluster = await ask.cluster(name)

@@ -1,4 +1,4 @@
-"""A cluster that speaks TLS, and one that changes to it at work."""
+"""End-to-end tests of TLS clusters: setup, migration to TLS under load, join tokens and a lost cluster key."""
 
 from __future__ import annotations
 
@@ -44,12 +44,12 @@ def masters(tmp_path: Path) -> Iterator[SecureMasters]:
 
 
 async def voters(client: Client) -> list[str]:
-    """The URLs of the voting masters, once there is a leader."""
+    """Return the URLs of the voting masters, or an empty list while there is no leader."""
     seen = await client.fetch_cluster()
     return sorted(master["url"] for master in seen["masters"] if master.get("is_voter")) if seen["leader"] else []
 
 
-async def test_a_cluster_speaks_tls_without_anybody_making_certificates(masters: SecureMasters) -> None:
+async def test_cluster_uses_tls_without_manual_certificates(masters: SecureMasters) -> None:
     for name in masters.founders:
         masters.serve_with(name, "on")
     masters.start_secure_agent("agent")
@@ -90,7 +90,7 @@ async def test_a_running_cluster_changes_to_tls_without_a_failed_request(masters
             loading.cancel()
 
     async def restarted(tls: str) -> None:
-        """Each master in turn, once the one before it votes again."""
+        """Restart each master in turn, waiting until the previous one votes again."""
         for name in masters.founders:
             assert masters.stop(name) == 0
             masters.serve_with(name, tls)
@@ -114,7 +114,7 @@ async def test_a_running_cluster_changes_to_tls_without_a_failed_request(masters
             assert (await until(lambda: _ended(client, run_id)))["state"] == "succeeded"  # noqa: B023 - awaited here
 
 
-async def test_an_agent_joins_by_one_line_and_is_revoked(masters: SecureMasters, tmp_path: Path) -> None:
+async def test_agent_joins_with_a_join_token_and_can_be_revoked(masters: SecureMasters, tmp_path: Path) -> None:
     masters.urls, masters.secure_urls = {"m1": masters.urls["m1"]}, masters.secure_urls[:1]
     masters.serve_with("m1", "on")
     masters.environ |= {"PISTAGE_SERVER": masters.secure_urls[0], "PISTAGE_TLS_CA": masters.authority}
@@ -122,13 +122,13 @@ async def test_an_agent_joins_by_one_line_and_is_revoked(masters: SecureMasters,
         await until(lambda: voters(client))
         code, line, said = await masters.cli("agent", "token", "--name", "granted", "--label", "zone=dev")
         assert (code, len(line.split())) == (0, 1), said
-        token = masters.environ.pop("PISTAGE_TOKEN")  # what follows needs nothing but that line
+        token = masters.environ.pop("PISTAGE_TOKEN")  # the agent needs only the join token
         clean = {key: value for key, value in masters.environ.items() if not key.startswith("PISTAGE_")}
         known, masters.environ = masters.environ, clean
         host = ("--runtime", "host", "--allow-host-runtime")
         masters._start("one", "serve", "--role", "agent", "--join", line.decode(), "--labels", "zone=prod", *host)
         assert await until(lambda: _agents(client)) == {"up"}
-        for count in ("1", "2"):  # the second finds the cache of the first
+        for count in ("1", "2"):  # the second run restores the first run's cache
             run = await client.submit_run({"definition": WITH_FILES, "with": {"count": count}})
             assert (await until(lambda run=run: _ended(client, run["id"])))["state"] == "succeeded"
         assert "does not grant the labels zone=prod" in masters.log_of("one")
@@ -152,7 +152,7 @@ async def test_an_agent_joins_by_one_line_and_is_revoked(masters: SecureMasters,
         assert "a new join token from `pistage agent token`" in masters.log_of("one")
 
 
-async def test_a_cluster_goes_on_with_a_new_key_after_its_own_is_lost(masters: SecureMasters) -> None:
+async def test_cluster_continues_with_a_new_key_after_losing_its_key(masters: SecureMasters) -> None:
     masters.urls, masters.secure_urls = {"m1": masters.urls["m1"]}, masters.secure_urls[:1]
     needs_secret = 'name: Use\nretry: 0\nsecrets: {TOKEN: token}\nrun: test "$TOKEN" = the-second\n'
 

@@ -1,4 +1,4 @@
-"""Values, matrices and shared workspaces in containers: complete pipelines, each with its failure and its repair."""
+"""End-to-end tests of outputs, matrices and shared workspaces in realistic pipelines, with failures and retries."""
 
 import hashlib
 import json
@@ -11,7 +11,7 @@ from tests.support.e2e.local_runs import Here
 
 pytestmark = [pytest.mark.engine]
 
-#: A test matrix with a report: one leg may fail, another does in the first run.
+#: A test matrix with a report. One matrix job is allowed to fail, and another fails in the first run.
 TEST = """
 name: Test
 image: alpine
@@ -42,7 +42,7 @@ uses:
     steps: [{run: 'echo "$LEGS"'}]
 """
 
-#: A load over a list that is known only at run time.
+#: A data load over a list that is known only at run time.
 LOAD = """
 name: Load
 image: alpine
@@ -63,7 +63,7 @@ uses:
     steps: [{run: 'echo "$COUNT tables"'}]
 """
 
-#: A release: cloned by one image, built by another, and published under the name that a third one printed.
+#: A release that one image clones, another builds, and that is published under the name that a third outputs.
 RELEASE = """
 name: Release
 image: alpine
@@ -89,7 +89,7 @@ uses:
     steps: [{run: 'echo "set $REF"'}]
 """
 
-#: A repository of many packages, of which those are built that a commit has changed.
+#: A monorepo that builds only the packages that a commit changed.
 MONOREPO = """
 name: Monorepo
 image: alpine
@@ -114,7 +114,7 @@ uses:
       - run: grep -v broken "packages/$PISTAGE_MATRIX_PACKAGE/x"
 """
 
-#: A training whose model is published only if it is good.
+#: A training run whose model is published only if it is accurate enough.
 TRAIN = """
 name: Train
 image: alpine
@@ -130,7 +130,7 @@ uses:
     steps: [{run: echo published}]
 """
 
-#: A plugin whose settings have a value of the matrix and two kinds of secrets inside.
+#: A plugin whose settings contain a matrix value and two kinds of secrets.
 INSIDE = """
 name: Inside
 retry: 0
@@ -148,7 +148,7 @@ uses:
 """
 
 
-def test_one_leg_is_repeated_alone_and_the_report_has_all(here: Here) -> None:
+def test_retry_reruns_only_failed_matrix_jobs_but_reports_all(here: Here) -> None:
     assert here.run(TEST) == 1
     tasks = here.shown("Test#1")
     states = {name: task["state"] for name, task in tasks.items()}
@@ -172,7 +172,7 @@ def test_one_leg_is_repeated_alone_and_the_report_has_all(here: Here) -> None:
     ]
 
 
-def test_a_release_goes_on_where_it_failed(here: Here) -> None:
+def test_retried_release_resumes_at_the_failed_task(here: Here) -> None:
     here.begin_repository()
     here.commit({"a": "1"})
     assert here.run(RELEASE, "--with", "tag=v2", "--mount", "src:/src") == 1
@@ -204,7 +204,7 @@ def test_the_packages_that_a_commit_changed_are_built(here: Here) -> None:
     ("accuracy", "states"),
     [("0.95", ("succeeded", "succeeded")), ("0.9", ("succeeded", "skipped")), ("good", ("failed", "skipped"))],
 )
-def test_a_model_is_published_if_it_is_good(here: Here, accuracy: str, states: tuple[str, str]) -> None:
+def test_model_is_published_only_if_it_is_accurate_enough(here: Here, accuracy: str, states: tuple[str, str]) -> None:
     assert here.run(TRAIN, "--with", f"accuracy={accuracy}") == int("failed" in states)
     assert tuple(here.states("Train#1").values()) == states
 
@@ -218,7 +218,7 @@ def test_a_model_is_published_if_it_is_good(here: Here, accuracy: str, states: t
         *nightly.only([f"table_{number}" for number in range(25)]),
     ],
 )
-def test_a_task_runs_for_each_line_that_another_printed(here: Here, legs: list[str]) -> None:
+def test_matrix_has_a_job_for_each_line_of_an_output(here: Here, legs: list[str]) -> None:
     lines = "".join(f"{leg}\n" for leg in legs)
     printed = f'printf %s {shlex.quote(lines)} >"$PISTAGE_OUTPUTS/tables"'
     assert here.run(LOAD.replace("PRINT", json.dumps(printed))) == 0
@@ -229,7 +229,7 @@ def test_a_task_runs_for_each_line_that_another_printed(here: Here, legs: list[s
     assert tasks["load"]["state"] == ("succeeded" if legs else "skipped")
 
 
-def test_a_plugin_gets_secrets_inside_its_settings_and_nobody_sees_them(here: Here) -> None:
+def test_secrets_nested_in_plugin_settings_are_passed_but_masked(here: Here) -> None:
     (here.home / "password").write_text('stored "quoted" one', encoding="utf-8")
     assert here.call("secret", "set", "registry", "--file", "password")[0] == 0
     assert here.run(INSIDE, "--with", "token=given-at-the-start") == 0

@@ -1,6 +1,6 @@
-"""Complete pipelines as their users write them, by the command line: values, files, caches, secrets and retries.
+"""End-to-end tests of realistic pipelines through the CLI: outputs, artifacts, caches, secrets and retries.
 
-Their steps run in images with the names that they ask for, and with programs of tests/support/e2e/pipelines in them.
+The steps run in stand-in images with the requested names, which contain the programs in tests/support/e2e/pipelines.
 """
 
 import json
@@ -39,12 +39,12 @@ IN_IMAGES = pytest.mark.parametrize(
 
 
 class User:
-    """Somebody with a cluster, its secrets, and a repository that steps find at /src."""
+    """A user with a cluster, its secrets, and a repository that steps find at /src."""
 
     def __init__(self, fleet: Fleet, api: Api) -> None:
         self.fleet, self.api = fleet, api
         self.repository = fleet.directory / "src"
-        self.mounts = True  # else the template of the pods does
+        self.mounts = True  # False if the pod template mounts the repository instead
 
     async def call(self, *words: str) -> str:
         code, out, err = await self.fleet.cli(*words)
@@ -52,21 +52,23 @@ class User:
         return out.decode()
 
     async def begin(self, file: str, **parameters: str) -> str:
-        """The id of a new run."""
+        """Start a run and return its ID."""
         given = [word for name, value in parameters.items() for word in ("--with", f"{name}={value}")]
         if "repo" in parameters and self.mounts:
             given += ["--mount", f"{self.repository}:/src"]
         return (await self.call("run", str(PIPELINES / file), "--now", "--detach", *given)).strip()
 
     async def run(self, file: str, **parameters: str) -> dict[str, Any]:
-        """A run that has ended."""
+        """Start a run, wait until it finishes, and return it."""
         return (await all_ended(self.api, [await self.begin(file, **parameters)]))[0]
 
     async def printed(self, run: Mapping[str, Any], task: str, stream: str = "stdout") -> list[str]:
         return (await output_of(self.api, run["id"], task=task, stream=stream)).decode().splitlines()
 
     async def until_stored(self, run_id: str, artifact: str) -> None:
-        """Return once `artifact ls` names it. The API is polled, since a command costs ten times as much."""
+        """Wait until `artifact ls` lists the artifact. The API is polled, because a CLI call costs ten times as
+        much.
+        """
 
         async def has_any() -> bool:
             status, found = await self.api.call("GET", f"/api/v1/runs/{run_id}/artifacts")
@@ -76,13 +78,13 @@ class User:
         assert artifact in await self.call("artifact", "ls", run_id)
 
     async def artifact(self, run: Mapping[str, Any], name: str) -> dict[str, str]:
-        """Its files."""
+        """Download an artifact and return the contents of its files by path."""
         out = self.fleet.directory / "out" / run["id"]
         await self.call("artifact", "get", run["id"], name, "-o", str(out))
         return {str(path.relative_to(out)): path.read_text() for path in out.rglob("*") if path.is_file()}
 
     def commit(self, files: Mapping[str, str], branch: str = "main") -> str:
-        """Write these files into a branch that goes on from `main`, which is looked at afterwards; the commit's id."""
+        """Commit the files to a branch created from `main`, check out `main` again, and return the commit ID."""
         self.repository.mkdir(exist_ok=True)
         self._git("init", "-qb", "main")
         self._git("checkout", "-qB", branch)
@@ -106,7 +108,10 @@ def states(run: Mapping[str, Any]) -> dict[str, str]:
 
 
 async def start_on_kubernetes(user: User, namespace: Namespace) -> None:
-    """The pipelines keep caches in /root, and the nodes see the files of this machine."""
+    """Start a Kubernetes agent that allows root, because the pipelines cache in /root.
+
+    The nodes can mount this machine's files.
+    """
     user.repository.mkdir()
     user.mounts = False
     template = template_file(user.fleet.directory, with_directory(user.repository, "/src"))
@@ -117,7 +122,7 @@ async def start_on_kubernetes(user: User, namespace: Namespace) -> None:
 
 @pytest.fixture
 async def user(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[User]:
-    """With two agents that have containers, where a test needs those, else with none yet."""
+    """Yield a user whose cluster has container agents if the test needs them, and otherwise no agents yet."""
     has_containers = getattr(request, "param", "") == "docker"
     socket = require_engine("pistage-pipelines:1").removeprefix("unix://") if has_containers else ""
     key = tmp_path / "cluster-key"
@@ -141,7 +146,7 @@ async def user(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
 
 @IN_IMAGES
 @pytest.mark.by_day("docker")
-async def test_tests_install_once_though_they_fail_and_their_report_covers_all_legs(user: User) -> None:
+async def test_failed_test_matrix_still_caches_and_reports_every_job(user: User) -> None:
     given = {"repo": "file:///src", "python": "3.12"}
     user.commit({"tests/cart": "works", "tests/till": "broken", "requirements-dev.txt": "pytest"})
     failed = await user.run("test-matrix.yaml", **given)
@@ -155,7 +160,7 @@ async def test_tests_install_once_though_they_fail_and_their_report_covers_all_l
 
 
 @IN_IMAGES
-async def test_a_release_hands_on_what_it_built_and_its_secrets_are_found_nowhere(user: User) -> None:
+async def test_release_deploys_its_build_without_leaking_secrets(user: User) -> None:
     user.commit({"main.go": "package main", "go.sum": "example.org/left v1"})
     run = await user.run("release.yaml", repo="file:///src", tag="v1.2.3")
     assert set(states(run).values()) == {"succeeded"}
@@ -171,7 +176,7 @@ async def test_a_release_hands_on_what_it_built_and_its_secrets_are_found_nowher
 
 @IN_IMAGES
 @pytest.mark.by_day("docker")
-async def test_a_nightly_load_copies_each_table_that_its_database_names(user: User) -> None:
+async def test_nightly_load_copies_each_table_listed_by_the_database(user: User) -> None:
     run = await user.run("nightly-load.yaml")
     assert set(states(run).values()) == {"succeeded"}
     password = SECRETS["warehouse-password"][::-1]
@@ -187,7 +192,7 @@ async def test_a_nightly_load_copies_each_table_that_its_database_names(user: Us
 
 @IN_IMAGES
 @pytest.mark.by_day("docker")
-async def test_a_monorepo_builds_what_a_commit_changed_on_what_it_built_before(user: User) -> None:
+async def test_monorepo_builds_changed_packages_with_the_previous_cache(user: User) -> None:
     user.commit({"packages/a/source": "one", "packages/b/source": "one", "package-lock.json": "{}"})
     for text, said in (("two", ["fetched left-pad"]), ("three", ["cached left-pad", "packages/a was two"])):
         commit = user.commit({"packages/a/source": text}, branch="feature")
@@ -197,8 +202,10 @@ async def test_a_monorepo_builds_what_a_commit_changed_on_what_it_built_before(u
         assert await user.artifact(run, "package:a/dist") == {"a/dist/app.js": f"{text}\n"}
 
 
-async def test_a_training_goes_on_from_its_checkpoint_on_another_agent_and_in_a_retry(user: User) -> None:
-    """On plain processes, for the engine of tests has no GPU; and it stores a checkpoint every 10 s, not 10 minutes."""
+async def test_training_resumes_from_its_checkpoint_after_loss_or_retry(user: User) -> None:
+    """It uses the `host` runtime, because the test engine has no GPU, and checkpoints every 10 s instead of 10
+    minutes.
+    """
     text = (PIPELINES / "train.yaml").read_text().replace("every: 10m", "every: 10s")
     (user.fleet.directory / "train.yaml").write_text(text)
     user.fleet.environ["PATH"] = f"{PIPELINES / 'programs'}:{user.fleet.environ['PATH']}"
@@ -226,10 +233,8 @@ async def test_a_training_goes_on_from_its_checkpoint_on_another_agent_and_in_a_
 
 @pytest.mark.kubernetes
 @pytest.mark.nightly("tests/system/e2e/test_whole_pipelines.py")
-async def test_a_training_on_kubernetes_goes_on_from_its_checkpoint_when_its_pod_is_deleted(
-    user: User, kubernetes: Cluster
-) -> None:
-    """With a GPU that the node only claims to have, and the size and the image that the test cluster has."""
+async def test_training_resumes_from_its_checkpoint_after_pod_deletion(user: User, kubernetes: Cluster) -> None:
+    """It uses a fake GPU that the node only advertises, and a size and an image that the test cluster has."""
     text = (PIPELINES / "train.yaml").read_text().replace("every: 10m", "every: 10s")
     text = re.sub(r"image: .*", "image: python:3.12-slim", text.replace("cpus: 8, memory: 32Gi", "memory: 256Mi"))
     (user.fleet.directory / "train.yaml").write_text(text)

@@ -1,4 +1,4 @@
-"""`pistage run` on a machine without an engine, as root and as an ordinary user, beside the same run on Docker."""
+"""End-to-end test that `pistage run` without Docker, as root and rootless, gives the same results as with Docker."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ uses:
           until wget -qO- shop/stock 2>/dev/null; do sleep 0.1; done
           touch /data/served
 """
-#: Only on the test's own machine, where nothing else can answer.
+#: A task that probes addresses. It runs only on the test's isolated machine, where no other host can respond.
 REACHING = f"""
   reach:
     steps:
@@ -103,7 +103,9 @@ def on_docker(tmp_path_factory: pytest.TempPathFactory) -> Outcome:
 
 @pytest.fixture(scope="module")
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[str]]:
-    """It has a registry with the engine's busybox, and a server at all of its addresses."""
+    """Yield the command prefix of an isolated machine with a registry that serves busybox and a web server on every
+    address.
+    """
     directory = tmp_path_factory.mktemp("machine")
     saved = subprocess.run(
         ["docker", "-H", require_engine(), "save", "busybox"], capture_output=True, check=True
@@ -120,7 +122,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[str]]:
 
 
 @pytest.mark.parametrize(("is_root", "is_outbound"), [(True, False), (False, True)], ids=["root", "user"])
-def test_a_pipeline_gives_what_it_gives_on_docker_and_reaches_outside_only_if_the_settings_allow_it(
+def test_oci_matches_docker_and_obeys_the_outbound_setting(
     tmp_path: Path, on_docker: Outcome, machine: list[str], is_root: bool, is_outbound: bool
 ) -> None:
     home = tmp_path / "home"

@@ -1,4 +1,6 @@
-"""A master whose Python drops docstrings and assertions serves the same API."""
+"""End-to-end test that a master serves the same API under `PYTHONOPTIMIZE=2`, which strips docstrings and
+assertions.
+"""
 
 import asyncio
 import sys

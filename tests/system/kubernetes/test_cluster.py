@@ -1,4 +1,4 @@
-"""The test cluster refuses what a careful operator's does: else the other tests would show less than they say."""
+"""Tests that the Kubernetes test cluster is as restrictive as a hardened one, which the other tests rely on."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from tests.support.kubernetes.cluster import Namespace
 pytestmark = pytest.mark.kubernetes
 
 
-async def test_a_namespace_admits_only_restricted_pods_and_gives_the_agent_little(namespace: Namespace) -> None:
+async def test_namespace_enforces_restricted_pods_and_minimal_agent_rights(namespace: Namespace) -> None:
     as_agent = f"--kubeconfig={namespace.kubeconfig}"
     assert await namespace.kubectl(as_agent, "get", "pods", "--output=name") == ""
     with pytest.raises(AssertionError, match="violates PodSecurity"):

@@ -1,4 +1,4 @@
-"""The Helm chart: what it renders, and a release on the cluster from its install to a restore."""
+"""Tests of the Helm chart: its rendered objects, and a release on a real cluster from installation to restore."""
 
 import asyncio
 import base64
@@ -49,7 +49,7 @@ async def rendered(cluster: Cluster, chart: Path = CHART, **values: Any) -> dict
     return {f"{one['kind']}/{one['metadata']['name']}": one for one in yaml.safe_load_all(text) if one}
 
 
-async def test_the_chart_gives_the_agent_its_rights_away_from_the_cluster_key(kubernetes: Cluster) -> None:
+async def test_agent_gets_its_rights_without_access_to_the_cluster_key(kubernetes: Cluster) -> None:
     made = await rendered(kubernetes)
     role = made["Role/pistage-agent"]
     assert [(*rule["apiGroups"], *rule["resources"], tuple(rule["verbs"])) for rule in role["rules"]] == list(RIGHTS)
@@ -62,9 +62,7 @@ async def test_the_chart_gives_the_agent_its_rights_away_from_the_cluster_key(ku
     assert about["version"] == about["appVersion"] == __version__
 
 
-async def test_the_example_of_the_manual_makes_settings_that_the_program_takes(
-    kubernetes: Cluster, tmp_path: Path
-) -> None:
+async def test_example_values_in_the_manual_render_valid_settings(kubernetes: Cluster, tmp_path: Path) -> None:
     example = (ROOT / "docs/operations/helm.md").read_text().partition("```yaml\n")[2].partition("```")[0]
     made = await rendered(kubernetes, **yaml.safe_load(example))
     for role in ("master", "agent"):
@@ -77,7 +75,7 @@ async def test_the_example_of_the_manual_makes_settings_that_the_program_takes(
     assert "PodDisruptionBudget/pistage-master" in made and "Ingress/pistage" in made
 
 
-async def test_a_single_master_can_be_drained_and_takes_a_secret_of_the_operators_own(kubernetes: Cluster) -> None:
+async def test_single_master_with_an_existing_secret_renders_minimal_objects(kubernetes: Cluster) -> None:
     made = await rendered(kubernetes, master={"replicas": 1}, agent={"replicas": 0}, existingSecret="own")
     assert sorted(made) == [
         "ConfigMap/pistage-master",
@@ -94,7 +92,7 @@ def pods_in(made: dict[str, Any]) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("values", [{"existingSecret": "own"}, EXTRAS])
-async def test_reused_values_of_the_released_chart_lack_only_the_probes_that_its_image_cannot_answer(
+async def test_reused_values_of_an_old_chart_omit_only_the_health_probes(
     kubernetes: Cluster, tmp_path: Path, values: dict[str, Any]
 ) -> None:
     reused = shutil.copytree(CHART, tmp_path / "chart")
@@ -113,7 +111,7 @@ async def test_values_of_the_last_release_render_the_same_objects(
     assert await rendered(kubernetes, reused, **values) == await rendered(kubernetes, **values)
 
 
-async def test_every_pod_can_leave_its_ids_to_the_namespace(kubernetes: Cluster) -> None:
+async def test_every_pod_can_use_ids_assigned_by_the_namespace(kubernetes: Cluster) -> None:
     for given, expected in (("auto", None), (1_000_770_000, 1_000_770_000)):
         made = await rendered(kubernetes, ids={"user": given, "group": 0, "fsGroup": given}, **EXTRAS)
         contexts = [pod["securityContext"] for pod in pods_in(made).values()]
@@ -121,7 +119,7 @@ async def test_every_pod_can_leave_its_ids_to_the_namespace(kubernetes: Cluster)
         assert found == [(expected, 0, expected)] * 4
 
 
-async def test_maintenance_stops_everything_and_stands_in_for_one_master(kubernetes: Cluster) -> None:
+async def test_maintenance_mode_replaces_all_pods_with_a_maintenance_pod(kubernetes: Cluster) -> None:
     made = await rendered(kubernetes, **EXTRAS | {"maintenance": {"enabled": True, "master": 2}})
     assert [made[f"StatefulSet/pistage-{role}"]["spec"]["replicas"] for role in ("master", "agent")] == [0, 0]
     assert made["CronJob/pistage-backup"]["spec"]["suspend"]
@@ -163,17 +161,18 @@ async def test_monitors_scrape_each_pod_once_and_send_the_token_only_to_verified
         ({"serviceMonitor": {"enabled": True}}, "authority --pem"),
     ],
 )
-async def test_values_that_cannot_work_are_refused(kubernetes: Cluster, values: dict[str, Any], said: str) -> None:
+async def test_invalid_values_are_rejected(kubernetes: Cluster, values: dict[str, Any], said: str) -> None:
     with pytest.raises(AssertionError, match=said):
         await rendered(kubernetes, **values)
 
 
 class Release:
-    """The chart in a namespace that enforces restricted Pod Security."""
+    """A Helm release of the chart in a namespace that enforces restricted Pod Security."""
 
     def __init__(self, namespace: Namespace, image: str) -> None:
         self.namespace = namespace
-        # Nothing is to be lost because this machine is slow, and other tests' pods need room on the node.
+        # Long timeouts tolerate a slow machine, and omitting requests leaves capacity on the node for other tests'
+        # pods.
         master = {"settings": {"lease": "5m", "election_timeout": "3s"}, "resources": {"requests": None}}
         agent = {"settings": {"kubernetes_lease": "5m", "pull": "missing"}, "resources": {"requests": None}}
         self.values = {"image": image, "master": master, "agent": agent, "ingress": {"host": "ci.example.org"}}
@@ -183,7 +182,7 @@ class Release:
         await self.namespace.cluster.helm(verb, *where, "--wait", f"--timeout={WAIT_S}s", *words, values=self.values)
 
     async def follow(self, heading: str, block: int) -> str:
-        """Run a block of commands of the manual, in this namespace."""
+        """Run a block of commands from the manual in this namespace."""
         section = (ROOT / "docs/operations/helm.md").read_text().partition(f"\n## {heading}\n")[2]
         script = textwrap.dedent(re.findall(r"```sh\n(.*?)```", section, re.DOTALL)[block])
         script = script.replace("-n pistage", f"-n {self.namespace.name}").replace("conf/deploy/helm", str(CHART))
@@ -201,7 +200,9 @@ class Release:
 
     @asynccontextmanager
     async def client(self, files: Path) -> AsyncIterator[Client]:
-        """Through the Service for clients, with what the Secret had at first."""
+        """Yield a client that connects through the client Service, with the credentials that the Secret has on
+        entry.
+        """
         cluster, port, secret = self.namespace.cluster, free_port(), await self.secret()
         address = await self.namespace.kubectl("get", "service", "pistage", "--output=jsonpath={.spec.clusterIP}")
         await cluster.script("forward", str(port), f"{address}:8470")
@@ -218,7 +219,7 @@ async def release(kubernetes: Cluster, namespace: Namespace) -> AsyncIterator[Re
     try:
         yield Release(namespace, push_own_image(f"{kubernetes.address}:5000"))
     finally:
-        with suppress(AssertionError):  # pytest shows it if the test fails
+        with suppress(AssertionError):  # pytest shows this output if the test fails
             print(await namespace.kubectl("get", "pods,events"))
             print(await namespace.kubectl("logs", "--selector=app.kubernetes.io/name", "--prefix", "--tail=30"))
         await kubernetes.kubectl("delete", "namespace", f"{namespace.name}-tasks", "--wait=false", "--ignore-not-found")
@@ -230,7 +231,7 @@ async def submit(client: Client, name: str, script: str, **more: Any) -> str:
 
 
 async def output_of(client: Client, run: str) -> bytes:
-    """Of a run that must succeed."""
+    """Return the stdout of a run, and assert that the run succeeded."""
     printed = b"".join([piece async for piece in client.follow_bytes(run, Selection(stream="stdout"))])
 
     async def ended() -> Any:
@@ -260,7 +261,7 @@ async def test_a_release_elects_a_leader_and_runs_a_task_with_a_secret(release: 
 
 
 @pytest.mark.nightly("tests/system/e2e/test_group.py")
-async def test_a_release_loses_nothing_by_an_upgrade_or_with_a_disk(release: Release, tmp_path: Path) -> None:
+async def test_release_loses_nothing_in_an_upgrade_or_a_disk_loss(release: Release, tmp_path: Path) -> None:
     namespace = release.namespace
     tasks = Namespace(namespace.cluster, f"{namespace.name}-tasks", namespace.kubeconfig)
     await release.helm("install")
@@ -274,7 +275,8 @@ async def test_a_release_loses_nothing_by_an_upgrade_or_with_a_disk(release: Rel
         inside = ("exec", pod["metadata"]["name"], "--", "sh", "-c")
         await tasks.kubectl(*inside, "until [ -e /workspace/began ]; do sleep 0.2; done")
 
-        # One stream waits behind the long run, so that it can be fast. The runs of the other are made one by one.
+        # One loop's runs queue behind the long run, so it can submit quickly. The other loop's runs execute one at a
+        # time.
         waiting, ran = [], []
 
         async def submit_often() -> None:
@@ -323,7 +325,7 @@ async def test_a_release_loses_nothing_by_an_upgrade_or_with_a_disk(release: Rel
 
 
 @pytest.mark.nightly("tests/integration/master/backup/test_restore.py")
-async def test_the_manual_brings_back_a_release_that_lost_all_its_claims(release: Release, tmp_path: Path) -> None:
+async def test_manual_restores_a_release_that_lost_all_its_volumes(release: Release, tmp_path: Path) -> None:
     namespace, own = release.namespace, "--selector=app.kubernetes.io/component in (master,agent)"
     ids = "--set=ids.user=1000770000,ids.group=auto,ids.fsGroup=1000770000"
     zone = "Etc/GMT+12" if (datetime.now(UTC).hour + 4) % 24 < 12 else "Etc/UTC"  # no scheduled backup interferes

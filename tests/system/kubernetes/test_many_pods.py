@@ -1,4 +1,7 @@
-"""What pods cost their agent, by a simulated API server. `scripts/bench kubernetes` does it with 2,000."""
+"""Measures an agent's memory and requests per pod with a simulated API server.
+
+`scripts/bench kubernetes` uses 2,000 pods.
+"""
 
 import json
 from pathlib import Path
@@ -7,11 +10,11 @@ from tests.support.e2e.processes import a_cluster, until
 from tests.support.kubernetes.simulation import a_simulated_cluster, resident_bytes
 
 FEW, MANY = 30, 180
-TLS_BUFFER_BYTES = 256 * 1024  # that asyncio has for each connection
+TLS_BUFFER_BYTES = 256 * 1024  # asyncio's buffer for each connection
 TASK = json.dumps({"name": "held", "image": "busybox", "run": "work", "retry": 0})
 
 
-async def test_a_pod_costs_three_requests_and_little_memory_beside_its_connection(tmp_path: Path) -> None:
+async def test_each_pod_costs_three_requests_and_little_memory(tmp_path: Path) -> None:
     flags = ("--kubeconfig", str(tmp_path / "kubeconfig"), "--slots", str(MANY), "--kubernetes-lease", "5m")
     flags += ("--pull", "missing")
     async with (
@@ -35,5 +38,5 @@ async def test_a_pod_costs_three_requests_and_little_memory_beside_its_connectio
         await until(have_succeeded)
         asked = cluster.requests.copy()
     assert (many - few) / (MANY - FEW) < TLS_BUFFER_BYTES + 200_000, (few, many)
-    # Create, exec and delete. The rest is the watch, the agent's Job, and what a slow machine makes it ask again.
+    # Create, exec and delete. The remainder is the watch, the agent's Job and retries on a slow machine.
     assert 3 * MANY <= asked.total() < 3.75 * MANY, asked

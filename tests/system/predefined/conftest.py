@@ -1,4 +1,6 @@
-"""A machine for each test, and a web server that answers as the test says."""
+"""Fixtures for the tests of predefined actions: a machine for each test, and a web server with configurable
+responses.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ def machine(tmp_path: Path) -> Machine:
 
 @pytest.fixture(params=["debian", "busybox"])
 def either_machine(request: pytest.FixtureRequest, machine: Machine) -> Machine:
-    """With the programs of a user's machine, and with those of the images."""
+    """Return a machine with either Debian's tools, as on a user's machine, or BusyBox's, as in the images."""
     if request.param == "busybox":
         for name in ("sh", "tar", "unzip", "sed", "grep", "awk", "stat", "mktemp", "basename", "find", "sha256sum"):
             (machine.bin / name).symlink_to(shutil.which("busybox") or "busybox is missing")

@@ -1,4 +1,4 @@
-"""Actions that clone, pack, unpack and check files: any name will do, and no file at all is a failure."""
+"""Tests of the predefined actions that clone, pack, unpack and validate files, including odd names and empty inputs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from tests.support.predefined.site import Site
 
 @pytest.fixture
 def repo(machine: Machine) -> str:
-    """A repository with the branches `main`, `+main` and `0`, whose last commits have their names."""
+    """Create a repository with the branches `main`, `+main` and `0`, each with its name as the last commit message.
+
+    Return its URL.
+    """
     machine.shell("""
         git init -q -b main ../shop; cd ../shop
         for name in main +main 0; do
@@ -26,12 +29,12 @@ def repo(machine: Machine) -> str:
     return f"file://{machine.work.parent}/shop"
 
 
-def test_no_run_starts_without_what_to_work_on() -> None:
+def test_each_action_requires_its_main_parameter() -> None:
     for action in ("Clone Repository", "Fetch File", "Send Webhook", "Unpack Archive", "Wait for URL"):
         assert len(lint(predefined_actions()[action], actions=None).parameters_needed) == 1
 
 
-def test_a_clone_has_any_path_and_any_ref(machine: Machine, repo: str) -> None:
+def test_clone_accepts_any_path_and_ref(machine: Machine, repo: str) -> None:
     for name in ODD_NAMES:
         assert machine.output("Clone Repository", repo=repo, path=name, ref="+main").endswith(" +main\n")
     assert machine.output("Clone Repository", repo=repo, path="--", ref=0).endswith(" 0\n")
@@ -39,7 +42,7 @@ def test_a_clone_has_any_path_and_any_ref(machine: Machine, repo: str) -> None:
     assert machine.names() == sorted([*ODD_NAMES, "--", "shop"])
 
 
-def test_all_branches_come_with_a_ref_too_and_after_a_failed_try(machine: Machine, repo: str) -> None:
+def test_full_clone_of_a_ref_has_all_branches_after_a_failed_try(machine: Machine, repo: str) -> None:
     assert machine.run("Clone Repository", repo=repo, ref="misspelt", path=".").has_failed_with("misspelt")
     machine.output("Clone Repository", repo=repo, ref="main", path=".", depth=0)
     assert machine.shell("git log --format=%s origin/0").split() == ["0", "+main", "main"]
@@ -47,7 +50,7 @@ def test_all_branches_come_with_a_ref_too_and_after_a_failed_try(machine: Machin
     assert machine.names() == [".git"]
 
 
-def test_a_login_neither_asks_nor_changes_the_users_own_helpers(machine: Machine, site: Site) -> None:
+def test_clone_login_bypasses_the_user_credential_helpers(machine: Machine, site: Site) -> None:
     site.answer = (401, "")
     machine.shell(f"""
         git config --global credential.helper '!touch "$HOME/asked"; :'
@@ -59,7 +62,7 @@ def test_a_login_neither_asks_nor_changes_the_users_own_helpers(machine: Machine
     assert ended.has_failed_with("Authentication failed")
 
 
-def test_archives_and_their_files_have_any_name(either_machine: Machine) -> None:
+def test_archives_and_their_files_may_have_any_name(either_machine: Machine) -> None:
     either_machine.write("--version", "a file")
     for name in ODD_NAMES:
         either_machine.output("Pack Files", files="--v*", archive=name)
@@ -67,14 +70,14 @@ def test_archives_and_their_files_have_any_name(either_machine: Machine) -> None
         assert either_machine.output("Unpack Archive", archive=f"{name}.tgz", path=name) == "--version\n"
 
 
-def test_the_name_of_a_zip_file_is_no_pattern(either_machine: Machine) -> None:
+def test_zip_file_name_is_not_treated_as_a_pattern(either_machine: Machine) -> None:
     for name, inside in (("-[1].zip", "right"), ("-1.zip", "wrong")):
         with zipfile.ZipFile(either_machine.work / name, "w") as archive:
             archive.writestr(inside, "")
     assert either_machine.output("Unpack Archive", archive="-[1].zip", path="out") == "right\n"
 
 
-def test_an_archive_may_lie_among_its_files_and_keeps_off_the_mode_of_a_directory(either_machine: Machine) -> None:
+def test_archive_excludes_itself_and_preserves_the_target_mode(either_machine: Machine) -> None:
     either_machine.write("a")
     either_machine.shell("chmod 700 .; mkdir -m 777 ../out")
     either_machine.output("Pack Files", archive="all.tar.gz")
@@ -82,7 +85,7 @@ def test_an_archive_may_lie_among_its_files_and_keeps_off_the_mode_of_a_director
     assert stat.S_IMODE((either_machine.work.parent / "out").stat().st_mode) == 0o777
 
 
-def test_an_archive_without_a_file_is_a_failure(either_machine: Machine) -> None:
+def test_packing_or_unpacking_no_files_fails(either_machine: Machine) -> None:
     either_machine.shell("mkdir -p dist/empty; tar -cf empty.tar dist")
     with zipfile.ZipFile(either_machine.work / "empty.zip", "w") as archive:
         archive.mkdir("dist")
@@ -94,13 +97,13 @@ def test_an_archive_without_a_file_is_a_failure(either_machine: Machine) -> None
 
 
 @pytest.mark.parametrize("action", ["Validate CSV", "Validate JSON"])
-def test_a_directory_is_no_valid_file(action: str, machine: Machine) -> None:
+def test_directory_fails_validation(action: str, machine: Machine) -> None:
     machine.write("data/below/broken", '"')
     ended = machine.run(action, files=["data", "data/*"])
     assert (ended.code, ended.err) == (1, "data: no such file\ndata/*: no such file\nerrors: 2\n")
 
 
-def test_a_file_without_content_is_not_valid(machine: Machine) -> None:
+def test_empty_file_fails_validation(machine: Machine) -> None:
     machine.write("none")
     machine.write("blank", "\n")
     assert machine.run("Validate JSON", files=["none"], lines=True).has_failed_with("none:1:1")
@@ -113,7 +116,7 @@ def test_only_a_line_feed_ends_a_line_of_json(machine: Machine) -> None:
     assert machine.output("Validate JSON", files=["a"], lines=True, schema="schema").endswith("all fit the schema\n")
 
 
-def test_a_schema_that_would_not_be_checked_is_refused(machine: Machine) -> None:
+def test_schema_with_unsupported_keywords_is_rejected(machine: Machine) -> None:
     machine.write("a", '{"b": 1}')
     machine.write("schema", '{"unevaluatedProperties": false}')
     assert machine.run("Validate JSON", files=["a"], schema="schema").has_failed_with("came after draft 7")

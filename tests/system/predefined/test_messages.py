@@ -1,4 +1,4 @@
-"""Actions that ask a web server, or send a message: they succeed only if it has arrived, as it was written."""
+"""Tests of the predefined actions for HTTP, chat and mail, against local servers: success means unaltered delivery."""
 
 from __future__ import annotations
 
@@ -33,24 +33,24 @@ def inputs_for(action: str, machine: Machine, site: Site) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("action", [*CHATS, "Send Webhook", "Set Commit Status"])
-def test_a_redirected_message_is_not_sent(action: str, machine: Machine, site: Site) -> None:
+def test_message_does_not_follow_a_redirect(action: str, machine: Machine, site: Site) -> None:
     site.answer = (302, "")
     assert machine.run(action, **inputs_for(action, machine, site)).has_failed_with("302")
     assert len(site.requests) == 1
 
 
 @pytest.mark.parametrize("action", [*CHATS, "Set Commit Status"])
-def test_a_web_page_is_no_receipt(action: str, machine: Machine, site: Site) -> None:
+def test_html_response_does_not_count_as_delivery(action: str, machine: Machine, site: Site) -> None:
     site.answer = (200, "\n<!doctype html>Please log in")
     assert machine.run(action, **inputs_for(action, machine, site)).has_failed_with("answered")
 
 
-def test_a_refusal_with_the_status_200_is_a_refusal(machine: Machine, site: Site) -> None:
+def test_slack_error_with_status_200_fails(machine: Machine, site: Site) -> None:
     site.answer = (200, '{"ok":false,"error":"not_authed"}')
     assert machine.run("Post to Slack", **inputs_for("Post to Slack", machine, site)).has_failed_with("not_authed")
 
 
-def test_a_check_at_gitlab_may_be_pending_already(machine: Machine, site: Site) -> None:
+def test_already_pending_gitlab_status_is_not_an_error(machine: Machine, site: Site) -> None:
     given = inputs_for("Set Commit Status", machine, site)
     site.answer = (400, '{"message": "Cannot transition status via :enqueue from :pending"}')
     assert machine.output("Set Commit Status", **given) == "pistage: pending\n"
@@ -59,24 +59,24 @@ def test_a_check_at_gitlab_may_be_pending_already(machine: Machine, site: Site) 
 
 
 @pytest.mark.parametrize("action", ["Fetch File", "Send Webhook", "Wait for URL"])
-def test_a_url_is_asked_for_as_it_is(action: str, machine: Machine, site: Site) -> None:
+def test_url_is_requested_verbatim(action: str, machine: Machine, site: Site) -> None:
     machine.output(action, url=site.url + QUERY)
     assert [path for _, path, _ in site.requests] == [QUERY]
     assert machine.run(action, url="@urls").has_failed_with("begins with @")
 
 
-def test_a_webhook_gets_the_body_and_no_header_more(machine: Machine, site: Site) -> None:
+def test_webhook_sends_the_exact_body_without_header_injection(machine: Machine, site: Site) -> None:
     assert machine.output("Send Webhook", url=site.url, body="@a\n$b é\n") == "ok"
     assert machine.run("Send Webhook", url=site.url, content_type="a\nB: c").has_failed_with("line break")
     assert site.requests == [("POST", "/", "@a\n$b é\n")]
 
 
-def test_a_redirect_to_an_error_is_no_answer(machine: Machine, site: Site) -> None:
+def test_wait_for_url_fails_on_a_redirect_to_an_error(machine: Machine, site: Site) -> None:
     site.answer, site.page = (301, ""), (503, "")
     assert machine.run("Wait for URL", url=site.url, attempts=1).has_failed_with("no answer")
 
 
-def test_a_fetched_file_has_any_name(either_machine: Machine, site: Site) -> None:
+def test_fetched_file_may_have_any_name(either_machine: Machine, site: Site) -> None:
     digest = hashlib.sha256(b"ok").hexdigest().upper()
     for name in ODD_NAMES:
         either_machine.output("Fetch File", url=site.url, path=name, sha256=digest)
@@ -84,7 +84,7 @@ def test_a_fetched_file_has_any_name(either_machine: Machine, site: Site) -> Non
     assert either_machine.names() == sorted([*ODD_NAMES, "-b"])
 
 
-def test_a_download_that_breaks_off_is_repeated_and_a_missing_file_is_not(machine: Machine, site: Site) -> None:
+def test_interrupted_download_is_retried_but_a_404_is_not(machine: Machine, site: Site) -> None:
     site.cuts = 1
     machine.output("Fetch File", url=site.url, path="file", sha256=hashlib.sha256(b"ok").hexdigest())
     site.answer = (404, "")
@@ -92,7 +92,7 @@ def test_a_download_that_breaks_off_is_repeated_and_a_missing_file_is_not(machin
     assert len(site.requests) == 3
 
 
-def test_a_file_that_is_wrong_or_not_sent_replaces_nothing(machine: Machine, site: Site) -> None:
+def test_failed_download_does_not_replace_the_existing_file(machine: Machine, site: Site) -> None:
     old = machine.write("file", "old")
     assert machine.run("Fetch File", url=site.url, path="file", sha256="0" * 64).has_failed_with("has the SHA-256")
     site.answer = (204, "")
@@ -120,7 +120,7 @@ def mailbox() -> Iterator[Mailbox]:
     server.stop()
 
 
-def test_a_mail_is_complete_and_its_files_have_true_types(machine: Machine, mailbox: Mailbox) -> None:
+def test_mail_has_standard_headers_and_correct_attachment_types(machine: Machine, mailbox: Mailbox) -> None:
     kinds = {"a.csv": "text/csv", "a.csv.gz": "application/gzip", "a.eml": "application/octet-stream"}
     machine.output("Send Mail", **mailbox.given, files=[machine.write(name, "x").name for name in kinds])
     (mail,) = mailbox.mails
@@ -129,13 +129,13 @@ def test_a_mail_is_complete_and_its_files_have_true_types(machine: Machine, mail
 
 
 @pytest.mark.parametrize("subject", ["=?utf-8?q?a?= " * 9 + "é", "two  blanks " * 9 + "é"])
-def test_a_mail_has_the_text_that_was_given(subject: str, machine: Machine, mailbox: Mailbox) -> None:
+def test_mail_subject_and_text_arrive_unchanged(subject: str, machine: Machine, mailbox: Mailbox) -> None:
     machine.output("Send Mail", **mailbox.given | {"subject": subject, "text": "From here\n.\non"})
     (mail,) = mailbox.mails
     assert (mail["Subject"], mail.get_content().splitlines()) == (subject, ["From here", ".", "on"])
 
 
-def test_no_receiver_is_dropped(machine: Machine, mailbox: Mailbox) -> None:
+def test_malformed_recipient_fails_instead_of_being_dropped(machine: Machine, mailbox: Mailbox) -> None:
     given = mailbox.given | {"to": ["b@example.org c@example.org"]}
     assert machine.run("Send Mail", **given).has_failed_with("no valid address")
     assert mailbox.mails == []

@@ -1,4 +1,4 @@
-"""Actions that run a script or statements: there must be some, and packages are there for the one step."""
+"""Tests of the predefined actions that run scripts or SQL: empty input fails, and packages last for one step only."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from tests.support.predefined.site import Site
 
 
 @pytest.mark.parametrize("action", ["Run Python Script", "Run Node Script"])
-def test_without_a_script_there_is_nothing_to_run(action: str, machine: Machine) -> None:
+def test_missing_or_empty_script_fails(action: str, machine: Machine) -> None:
     for given in ({}, {"script": " \n"}, {"file": machine.write("empty").name}):
         assert machine.run(action, **given).has_failed_with("nothing to run")
 
 
 @pytest.mark.parametrize("action", ["Run SQL on MySQL", "Run SQL on PostgreSQL"])
-def test_without_a_statement_there_is_nothing_to_run(action: str, either_machine: Machine) -> None:
+def test_missing_or_empty_sql_fails(action: str, either_machine: Machine) -> None:
     either_machine.write("empty.sql")
     for given in ({}, {"sql": " ;\n-- later\n"}, {"file": "empty.sql"}):
         ended = either_machine.run(action, host="127.0.0.1", user="a", database="b", **given)
@@ -25,19 +25,19 @@ def test_without_a_statement_there_is_nothing_to_run(action: str, either_machine
 
 
 @pytest.mark.parametrize("none", [False, []])
-def test_false_and_an_empty_list_name_no_package(none: object, machine: Machine) -> None:
+def test_false_or_an_empty_list_installs_no_packages(none: object, machine: Machine) -> None:
     machine.stand_in("xargs", "exit 1")
     assert machine.output("Run Python Script", script="print(7)", requirements=none) == "7\n"
     assert machine.output("Run Node Script", script="console.log(7)", packages=none) == "7\n"
 
 
-def test_the_name_of_a_script_is_no_option(machine: Machine) -> None:
+def test_script_name_is_not_parsed_as_an_option(machine: Machine) -> None:
     machine.write("--version", "import sys; print(sys.argv[1:]); sys.exit(7)")
     ended = machine.run("Run Python Script", file="--version", arguments="'a b' c")
     assert (ended.code, ended.out) == (7, "['a b', 'c']\n")
 
 
-def test_requirements_are_as_pip_takes_them_and_go_with_the_step(machine: Machine) -> None:
+def test_requirements_use_pip_syntax_and_last_for_one_step(machine: Machine) -> None:
     with zipfile.ZipFile(machine.work / "bird-1-py3-none-any.whl", "w") as wheel:
         wheel.writestr("bird.py", "from nest import song")
         wheel.writestr("bird.pth", "tree")  # as for `-e .`
@@ -52,7 +52,7 @@ def test_requirements_are_as_pip_takes_them_and_go_with_the_step(machine: Machin
     assert machine.names() == ["bird-1-py3-none-any.whl"]
 
 
-def test_a_node_script_finds_its_packages_and_the_projects_and_leaves_neither_changed(machine: Machine) -> None:
+def test_node_script_sees_its_packages_without_changing_the_project(machine: Machine) -> None:
     machine.write("package/package.json", '{"name": "bird", "version": "2.0.0"}')
     machine.write("package/index.js", "module.exports = 'new bird'")
     machine.shell("tar -czf 'bird>2.tgz' package; rm -r package")

@@ -1,4 +1,4 @@
-"""Actions that deploy. Ansible is the real one; the large tools have stand-ins that behave as they do."""
+"""Tests of the predefined deployment actions, with the real Ansible and with stubs for Terraform, dbt and Helm."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_a_playbook_that_does_nothing_fails(ansible: Machine, given: dict[str, o
     assert ansible.run("Run Ansible", **given).has_failed_with(said)
 
 
-def test_no_inventory_replaces_the_known_hosts_and_roles_go_with_the_step(ansible: Machine) -> None:
+def test_inventory_cannot_override_the_known_hosts(ansible: Machine) -> None:
     ansible.shell("""
         mkdir -p new/meta ~/.ansible/roles/old/tasks; echo 'galaxy_info: {}' >new/meta/main.yml
         tar -czf new.tgz new; rm -r new
@@ -45,7 +45,7 @@ def test_no_inventory_replaces_the_known_hosts_and_roles_go_with_the_step(ansibl
     ansible.write("site.yml", "[{hosts: web, gather_facts: false, roles: [old, new]}]")
     ansible.output("Run Ansible", inventory="hosts.ini")
     first, second = (word for word in ansible.shell("cat words").splitlines() if "KnownHosts" in word)
-    assert (first.endswith('/known_hosts"'), second) == (True, "UserKnownHostsFile=other")  # ssh takes the first
+    assert (first.endswith('/known_hosts"'), second) == (True, "UserKnownHostsFile=other")  # ssh uses the first value
 
 
 @pytest.fixture
@@ -65,13 +65,13 @@ def terraform(machine: Machine) -> Machine:
     return machine
 
 
-def test_terraform_forgets_the_workspace_of_an_earlier_step(terraform: Machine) -> None:
+def test_terraform_does_not_inherit_the_workspace_of_an_earlier_step(terraform: Machine) -> None:
     assert terraform.output("Run Terraform", path="-", command="apply", workspace="-a").endswith("-- -a\napply in -a\n")
     assert terraform.output("Run Terraform", path="-", command="apply") == "apply in default\n"
     assert terraform.shell("ls -A ./-") == "main.tf\n"
 
 
-def test_terraform_has_its_modules_where_it_always_has_them_and_keeps_the_users_choice(terraform: Machine) -> None:
+def test_terraform_uses_and_restores_the_default_data_directory(terraform: Machine) -> None:
     chosen = terraform.write("-/.terraform/environment", "mine")
     assert terraform.output("Run Terraform", path="-") == "modules in .terraform, workspace default\n"
     assert (chosen.read_text(), terraform.shell("ls -A ./-")) == ("mine", ".terraform\nmain.tf\n")
@@ -87,14 +87,14 @@ def test_terraform_fails_without_configuration_state_or_backend(terraform: Machi
     assert (ended.has_failed_with("nothing to destroy"), "-or-create" in ended.out) == (True, False)
 
 
-def test_dbt_fails_with_nothing_to_do_and_keeps_its_own_code(either_machine: Machine) -> None:
+def test_dbt_fails_with_nothing_to_build_or_with_its_own_exit_code(either_machine: Machine) -> None:
     either_machine.stand_in("dbt", "echo 'Nothing to do. Try checking your model configs'")
     assert either_machine.run("Run dbt", select="misspelt").has_failed_with("dbt had nothing to build")
     either_machine.stand_in("dbt", "exit 2")
     assert either_machine.run("Run dbt").code == 2
 
 
-def test_helm_reads_any_file_and_keeps_off_the_home_and_local_charts(machine: Machine) -> None:
+def test_helm_reads_any_values_file_and_ignores_local_charts(machine: Machine) -> None:
     machine.env["KUBECONFIG"] = machine.write("config", "the cluster\n").name
     machine.write('a,"b', "from: file\n")
     machine.write("shop/Chart.yaml")
@@ -116,14 +116,14 @@ def test_helm_finds_the_index_of_a_repository_that_the_user_has_added(machine: M
     assert machine.output("Run Helm", release="a", chart="https://charts.invalid/shop.tgz") == "charts\n"
 
 
-def test_helm_is_not_told_to_pass_over_a_missing_release(machine: Machine) -> None:
+def test_helm_uninstall_does_not_ignore_a_missing_release(machine: Machine) -> None:
     machine.env["KUBECONFIG"] = "clusters: []"
     machine.stand_in("helm", 'echo "$*"')
     printed = machine.output("Run Helm", release="a", command="uninstall", wait=0)
     assert printed == "uninstall --namespace=default -- a\n"
 
 
-def test_an_image_is_built_only_in_a_container_that_has_no_init_of_the_engine(machine: Machine) -> None:
+def test_image_build_requires_a_container_without_docker_init(machine: Machine) -> None:
     assert machine.run("Build and Push Image", image="a").has_failed_with("choose an agent with containers")
     (task,) = plan_of(predefined_actions()["Build and Push Image"], None, {"image": "a"}).tasks
     assert [task.is_shared(context) for context in task.contexts] == [True]

@@ -1,4 +1,6 @@
-"""Damage that is done while nothing else goes wrong: found in bounded time under steady load, and mended."""
+"""Raft simulator tests of storage damage without other faults: it is detected in bounded time under load, and
+repaired.
+"""
 
 import pytest
 
@@ -8,7 +10,7 @@ from tests.support.raft_simulator.world import World
 
 
 def calm(seed: int) -> World:
-    """No faults, clients at work, a leader of at least three that has committed something, and that world."""
+    """Return a fault-free world with active clients, once it has a leader and has committed some entries."""
     world = World(seed, mix=Mix())
     while not (world.leaders() and len(world.checker.committed) > 20):
         world._run_one()
@@ -21,7 +23,7 @@ def three_or_more() -> list[int]:
 
 @pytest.mark.parametrize("seed", three_or_more())
 @pytest.mark.parametrize("is_leader", [True, False])
-def test_a_state_that_rots_is_found_in_two_election_timeouts_and_replaced(seed: int, is_leader: bool) -> None:
+def test_corrupt_state_is_detected_within_two_election_timeouts(seed: int, is_leader: bool) -> None:
     world = calm(seed)
     (leader,) = world.leaders()
     victim = next(host for host in world.hosts.values() if (host is leader) == is_leader)
@@ -33,12 +35,12 @@ def test_a_state_that_rots_is_found_in_two_election_timeouts_and_replaced(seed: 
     assert world.now - since <= 2 * world.settings.election_ticks * TICK
     while any(victim.name in host.machine.config.members for host in world.members()) or world.nemesis.in_hand:
         world._run_one()
-    world.run(world.events)  # the rest is what every world must do at its end
+    world.run(world.events)  # run the usual final checks
     assert world.counts["damaged state given up"] == 1
     assert not any(host.is_condemned for host in world.members())
 
 
-def test_a_log_that_is_damaged_is_refused_and_its_master_replaced() -> None:
+def test_master_with_a_damaged_log_is_replaced() -> None:
     world = calm(three_or_more()[0])
     victim = next(host for host in world.hosts.values() if host.disk.entries and host not in world.leaders())
     victim.disk.flipped_at = victim.disk.entries[0].index

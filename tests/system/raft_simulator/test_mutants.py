@@ -1,4 +1,4 @@
-"""Each known fault is found; and a seed that found one can be made smaller."""
+"""Tests that the Raft simulator detects each mutant (a deliberate bug), and can replay and shrink a failing seed."""
 
 import os
 import subprocess
@@ -28,19 +28,19 @@ def sim(*arguments: str) -> str:
 
 
 @pytest.mark.parametrize("mutant", mutants.MUTANTS, ids=lambda mutant: mutant.name)
-def test_a_mutant_still_stands_in_the_source(mutant: mutants.Mutant) -> None:
+def test_mutant_still_applies_to_the_source(mutant: mutants.Mutant) -> None:
     for module in {module for module, _, _ in mutant.edits}:
         source = mutating.source_of(module).read_text(encoding="utf-8")
         edits = [(old, new) for name, old, new in mutant.edits if name == module]
         compile(mutating.mutated(source, edits), module, "exec")
 
 
-def test_there_are_enough_of_them_and_each_has_a_name() -> None:
+def test_there_are_enough_mutants_with_unique_names() -> None:
     assert len(mutants.MUTANTS) >= 25
     assert len(mutants.BY_NAME) == len(mutants.MUTANTS)
 
 
-def test_an_edit_that_is_not_there_and_a_mutant_that_comes_late_are_refused() -> None:
+def test_unmatched_edit_or_mutating_an_imported_module_fails() -> None:
     with pytest.raises(ValueError, match="stands there 0 times"):
         mutating.mutated("x = 1", [("y", "z")])
     import pistage.raft.election  # noqa: F401 - as any test does that uses the core
@@ -49,7 +49,8 @@ def test_an_edit_that_is_not_there_and_a_mutant_that_comes_late_are_refused() ->
         mutants.BY_NAME["vote-before-durable"].install()
 
 
-@pytest.mark.parametrize("mutant", ["two-votes-a-term", "small-majority"])  # the other's module has former names, too
+# The second mutant's module also has former names.
+@pytest.mark.parametrize("mutant", ["two-votes-a-term", "small-majority"])
 def test_a_quick_mutant_is_killed_and_its_seed_replays(mutant: str) -> None:
     found = sim("run", "0:20", "--mutant", mutant)
     seed = found.partition("seed ")[2].partition(":")[0]
@@ -57,7 +58,7 @@ def test_a_quick_mutant_is_killed_and_its_seed_replays(mutant: str) -> None:
     assert found.splitlines()[-2:] == again.splitlines()[-2:]
 
 
-def test_a_seed_that_fails_is_shrunk() -> None:
+def test_failing_seed_can_be_shrunk() -> None:
     found = sim("run", "0:40", "--events", "600", "--mutant", "leader-counts-unsynced")
     seed = found.partition("seed ")[2].partition(":")[0]
     shrunk = sim("shrink", seed, "--events", "600", "--mutant", "leader-counts-unsynced")
@@ -72,6 +73,6 @@ def test_every_mutant_is_killed_within_500_seeds(name: str) -> None:
     assert "\nseed " in found
 
 
-def test_the_table_says_which_seed_kills_a_mutant() -> None:
+def test_mutants_command_reports_a_killed_mutant() -> None:
     table = sim("mutants", "two-votes-a-term")
     assert "two-votes-a-term" in table and "ALIVE" not in table

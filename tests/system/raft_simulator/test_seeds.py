@@ -1,4 +1,4 @@
-"""The simulator itself: some seeds in every run of the tests, many in the slow ones, and the same trace twice."""
+"""Runs the Raft simulator, with a few seeds by default and many nightly, and checks that it is deterministic."""
 
 import os
 import subprocess
@@ -15,7 +15,8 @@ pytestmark = pytest.mark.usefixtures("in_background")
 
 FEW, FEW_EVENTS = range(1_000, 1_012), 2_000
 MANY, MANY_EVENTS = nightly.seeds(40, 2_000), 5_000
-#: What a thousand seeds must reach, about half of what they do: seeds in which nothing happens prove nothing.
+#: The minimum count of each situation in 1,000 seeds, about half of the actual count. Seeds in which nothing happens
+#: prove nothing.
 REACHED_PER_THOUSAND = {
     "commit": 70_000,
     "write": 30_000,
@@ -55,7 +56,7 @@ REACHED_PER_THOUSAND = {
 }
 
 
-def test_some_seeds_hold_and_reach_what_they_are_for() -> None:
+def test_few_seeds_pass_and_reach_the_key_situations() -> None:
     report = runs.run(FEW, FEW_EVENTS)
     print(report)
     assert not report.failures, str(report)
@@ -65,7 +66,7 @@ def test_some_seeds_hold_and_reach_what_they_are_for() -> None:
         assert report.reached[what] > 0, f"no {what} in {report.seeds} seeds"
 
 
-def test_many_seeds_hold() -> None:
+def test_many_seeds_pass_and_reach_every_situation() -> None:
     report = runs.run(range(MANY), MANY_EVENTS, failures_max=5)
     print(report)
     assert not report.failures, str(report)
@@ -100,7 +101,7 @@ def test_a_seed_gives_the_same_trace_whatever_the_hash_seed() -> None:
     assert len(traces[0].splitlines()) == 5
 
 
-def test_a_world_is_a_function_of_its_seed() -> None:
+def test_same_seed_produces_the_same_trace() -> None:
     first, second = World(5, is_traced=True), World(5, is_traced=True)
     first.run(1_000)
     second.run(1_000)

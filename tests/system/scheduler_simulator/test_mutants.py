@@ -1,4 +1,4 @@
-"""Each known fault is found by some seed of the fleet."""
+"""Tests that some seed of the scheduler simulator detects each mutant (a deliberate bug)."""
 
 import subprocess
 import sys
@@ -27,14 +27,14 @@ def fleet(*arguments: str) -> str:
 
 
 @pytest.mark.parametrize("mutant", mutants.MUTANTS, ids=lambda mutant: mutant.name)
-def test_a_mutant_still_stands_in_the_source(mutant: mutants.Mutant) -> None:
+def test_mutant_still_applies_to_the_source(mutant: mutants.Mutant) -> None:
     for module in {module for module, _, _ in mutant.edits}:
         source = mutating.source_of(module).read_text(encoding="utf-8")
         edits = [(old, new) for name, old, new in mutant.edits if name == module]
         compile(mutating.mutated(source, edits), module, "exec")
 
 
-def test_there_are_enough_of_them_and_each_has_a_name() -> None:
+def test_there_are_enough_mutants_with_unique_names() -> None:
     assert len(mutants.MUTANTS) >= 15
     assert len(mutants.BY_NAME) == len(mutants.MUTANTS)
 
@@ -46,5 +46,5 @@ def test_every_mutant_is_killed(name: str) -> None:
     assert "\nseed " in found
 
 
-def test_the_table_says_which_seed_kills_a_mutant() -> None:
+def test_mutants_command_reports_a_killed_mutant() -> None:
     assert "1 of 1 killed" in fleet("mutants", "an-end-lets-nobody-begin")

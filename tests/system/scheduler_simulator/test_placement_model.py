@@ -1,4 +1,6 @@
-"""Returns, recalls and one-task agents keep their invariants under seeded events, and in rare cases."""
+"""Model-based tests of task placement: returned and recalled tasks and one-task agents, under random and rare
+events.
+"""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -38,7 +40,7 @@ def bind_anywhere(db, assignment, gang, gangs) -> None:
         gangs[assignment.run_id, gang] = assignment.agent_id
 
 
-async def test_the_invariants_hold() -> None:
+async def test_placement_invariants_hold_under_random_events() -> None:
     assert set(await play()) == {"recall", "refusal", "matrix", "demand", "kept for volumes"}
 
 
@@ -82,7 +84,7 @@ def wait_for_nodes(model: PlacementModel) -> None:
         model.tell(held, c.AttemptWaits, reason="no node")
 
 
-async def test_a_recalled_task_leaves_its_agent_even_for_one_on_which_it_has_failed(model: PlacementModel) -> None:
+async def test_recalled_task_moves_even_to_an_agent_where_it_failed(model: PlacementModel) -> None:
     small = model.join(slots=2)
     model.submit(a_plan(a_task(retry=retrying(failure=1)), a_task("busy")))
     model.end(model.schedule()[0], FAILED)
@@ -90,7 +92,7 @@ async def test_a_recalled_task_leaves_its_agent_even_for_one_on_which_it_has_fai
     assert await agents_after_recall(model) == [small]
 
 
-async def test_an_attempt_on_a_lost_agent_does_not_keep_a_gang_from_moving(model: PlacementModel) -> None:
+async def test_attempt_on_a_lost_agent_does_not_pin_colocated_tasks(model: PlacementModel) -> None:
     model.join(slots=1)
     model.submit(a_plan(a_task(gang="g", volume="g", retry=retrying(lost=1))))
     model.lose(model.schedule()[0].agent_id)
@@ -100,7 +102,7 @@ async def test_an_attempt_on_a_lost_agent_does_not_keep_a_gang_from_moving(model
     assert await agents_after_recall(model) == [other]
 
 
-def test_a_returned_task_pauses_for_its_gang_while_its_queue_timeout_runs(model: PlacementModel) -> None:
+def test_queue_timeout_runs_while_a_returned_colocated_task_waits(model: PlacementModel) -> None:
     model.join(slots=2)
     model.submit(a_plan(*(replace(a_task(name, gang="g"), queue_timeout_s=60) for name in "ab")))
     first, _ = model.schedule()
@@ -110,7 +112,7 @@ def test_a_returned_task_pauses_for_its_gang_while_its_queue_timeout_runs(model:
     assert set(decide(model.view, model.now + 1_000).expired) == {first.task}
 
 
-async def test_retiring_an_agent_costs_the_same_however_much_else_runs(model: PlacementModel) -> None:
+async def test_cost_of_retiring_an_agent_is_independent_of_other_runs(model: PlacementModel) -> None:
     steps = Counter[int]()
     for others in (10, 100):
         model.join(slots=others)
@@ -128,7 +130,7 @@ async def test_retiring_an_agent_costs_the_same_however_much_else_runs(model: Pl
 
 
 @pytest.mark.parametrize("query", [placement_queries.movable_attempts, placement_queries.unplaced_work])
-async def test_the_cost_of_a_gang_without_a_place_is_linear(query) -> None:
+async def test_query_cost_is_linear_in_unplaced_colocated_tasks(query) -> None:
     steps = Counter[int]()
     for size in (10, 100):
         model = PlacementModel()

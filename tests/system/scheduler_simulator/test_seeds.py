@@ -1,4 +1,4 @@
-"""The simulator of fleets: some seeds in every run of the tests, many in the slow ones, and the same world twice."""
+"""Runs the scheduler simulator, with a few seeds by default and many nightly, and checks fairness and determinism."""
 
 import logging
 from collections.abc import Iterator
@@ -17,7 +17,8 @@ pytestmark = pytest.mark.usefixtures("in_background")
 
 FEW = (1, 4, 10)
 MANY = nightly.seeds(4, 60)
-#: What sixty seeds must reach, less than half of what they do: seeds in which nothing happens prove nothing.
+#: The minimum count of each situation in 60 seeds, less than half of the actual count. Seeds in which nothing happens
+#: prove nothing.
 REACHED_BY_SIXTY = {
     "run": 3_000,
     "settled": 60,
@@ -82,13 +83,13 @@ REACHED_BY_SIXTY = {
 
 @pytest.fixture(autouse=True)
 def quiet() -> Iterator[None]:
-    """The program under test has reason for thousands of warnings."""
+    """Disable logging, because the simulated faults cause thousands of warnings."""
     logging.disable(logging.CRITICAL)
     yield
     logging.disable(logging.NOTSET)
 
 
-def test_some_seeds_hold() -> None:
+def test_few_seeds_pass_and_reach_the_key_situations() -> None:
     report = runs.run(FEW, storm_s=60.0)
     print(report)
     assert not report.failures, str(report)
@@ -96,26 +97,26 @@ def test_some_seeds_hold() -> None:
         assert report.reached[what] > 0, f"no {what} in {report.seeds} seeds"
 
 
-def test_a_world_is_a_function_of_its_seed() -> None:
+def test_same_seed_produces_the_same_history() -> None:
     first, second = World(8), World(8)
     for world in (first, second):
         assert runs.failure_of(world, 40.0) is None
     assert (first.counts, first.loop.events, first.now_s) == (second.counts, second.loop.events, second.now_s)
 
 
-def test_owners_who_ask_for_the_same_have_the_same() -> None:
+def test_owners_with_equal_demand_get_equal_shares() -> None:
     gap, looks = fairness.widest_gap(1)
     assert looks > 50
     assert gap <= 1
 
 
-def test_the_least_urgent_waits_a_minute_for_each_point_of_priority() -> None:
-    """And then for the next place that becomes free."""
+def test_lowest_priority_task_waits_a_minute_per_priority_point() -> None:
+    """After that, it still waits for the next free slot."""
     assert 175 < fairness.wait_of_the_least(1, priority=3) < 3 * 60 + 20
 
 
-def test_what_cleans_up_for_ever_is_ended_when_its_time_is_over() -> None:
-    """That of the whole run, however many clean up one after the other."""
+def test_endless_cleanup_task_is_stopped_at_the_cleanup_limit() -> None:
+    """The limit applies to the whole run, however many cleanup tasks follow one another."""
     world = fairness.Crowd(2, agents=1, slots=2, work_s=1e9)
     tasks = (a_task("a"), a_task("b", needs=("a",), when=When.ALWAYS), a_task("c", needs=("b",), when=When.ALWAYS))
     run_id, states = world.new_id(), "SELECT state FROM task ORDER BY position"
@@ -134,7 +135,7 @@ def test_what_cleans_up_for_ever_is_ended_when_its_time_is_over() -> None:
             world.close()
 
 
-def test_many_seeds_hold_and_reach_what_they_are_for() -> None:
+def test_many_seeds_pass_and_reach_every_situation() -> None:
     report = runs.run(range(MANY), failures_max=5)
     print(report)
     assert not report.failures, str(report)
@@ -143,7 +144,7 @@ def test_many_seeds_hold_and_reach_what_they_are_for() -> None:
 
 
 @pytest.mark.nightly("tests/system/scheduler_simulator/test_seeds.py")
-def test_thousands_of_agents() -> None:
+def test_invariants_hold_with_thousands_of_agents() -> None:
     agents = 2_000
     report = runs.run((2,), storm_s=40.0, agents=agents)
     print(report)
@@ -153,7 +154,7 @@ def test_thousands_of_agents() -> None:
     assert report.reached["lose_agent"] > 0
 
 
-def test_shares_and_ageing_in_many_worlds() -> None:
+def test_fair_shares_and_priority_aging_hold_across_seeds() -> None:
     for seed in range(nightly.seeds(1, 10)):
         gap, looks = fairness.widest_gap(seed)
         assert looks > 30

@@ -200,7 +200,7 @@ async def test_only_enough_output_is_buffered_to_unblock_the_engine() -> None:
 
 
 @pytest.mark.parametrize(("messages", "may_lack_some"), [(0, False), (15, False), (16, True)])
-async def test_late_reader_may_miss_output_only_if_the_engine_buffer_was_full(
+async def test_delayed_reader_may_miss_output_only_if_the_engine_buffer_was_full(
     messages: int, may_lack_some: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.agent.runtimes.docker.engine.attached._BEHIND_S", -1.0)

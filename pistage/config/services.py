@@ -144,7 +144,7 @@ class _Section(Model, forbid_unknown_fields=True):
             raise _refusal(cls, error, origins) from None
 
 
-class MasterLanguageConfig(_Section):
+class Interpretation(_Section):
     """A master's settings for one script language, under `languages`. Omitted keys keep their defaults."""
 
     image: Annotated[str, Meta(max_length=500)] | None = None
@@ -340,7 +340,7 @@ class MasterConfig(_Section):
         " every master",
     ] = ""
     languages: Annotated[
-        dict[str, MasterLanguageConfig],
+        dict[str, Interpretation],
         BeforeValidator(_as_document),
         "script languages by name, each with image, command, endings (file extensions) and installer (pip, npm or"
         " none); python, node, sh and bash are built in; same on every master",

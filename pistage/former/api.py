@@ -42,11 +42,13 @@ EXCHANGES = {
     for route in routes.declared_routes()
     if route.answers
 }
+_RENAMED_SUBJECTS = {"Admission": "JoinToken", "Hook": "WebhookDelivery", "Output": "Log", "ShownFile": "Preview"}
 
 
 def __getattr__(name: str) -> Callable[..., SimpleNamespace]:
     """Provide the former route classes: `RunRoutes(context)` returns the handlers of `RunHandlers`, and so on."""
-    route_class = vars(routes).get(name.removesuffix("Routes") + "Handlers")
+    subject = name.removesuffix("Routes")
+    route_class = vars(routes).get(_RENAMED_SUBJECTS.get(subject, subject) + "Handlers")
     if route_class is None or not name.endswith("Routes"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 

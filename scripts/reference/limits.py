@@ -34,7 +34,7 @@ _LIMITS: Final = {
         "Runtime expressions of a task": "{LATE_VALUES_BYTES_MAX} of results, from {READ_OUTPUTS_CHARS_MAX} characters of outputs",
         "Artifacts of a task": "{ARTIFACTS_MAX}, with {ARTIFACT_PATTERNS_MAX} paths each",
         "Files in an artifact or a cache": "{BUNDLE_FILES_MAX}",
-        "Matching `reuse.paths` with wildcards or `!`": "{REUSE_MATCHES_MAX} files times patterns; then the tasks run",
+        "Matching `reuse.paths` or `paths` with wildcards or `!`": "{REUSE_MATCHES_MAX} files times patterns per run",
         "Test report files of an attempt": "{REPORT_FILES_MAX} files, {REPORT_FILES_BYTES_MAX}",
         "Pause on failure": "{HOLD_MAX_S}",
         "Approvals of a run": "{APPROVALS_OF_RUN_MAX}, each waiting up to {APPROVAL_TIMEOUT_MAX_S}",

@@ -27,7 +27,7 @@ class ReuseDecision(Frozen):
     files: str = ""
     inputs: Mapping[str, str] = field(default_factory=dict)
     files_key: Annotated[str, Since(6)] = ""
-    patterns: Annotated[tuple[str, ...], Since(6)] = ()  # the `reuse.paths` patterns that match files in a working tree
+    patterns: Annotated[tuple[str, ...], Since(6)] = ()  # the `reuse.paths` patterns that select files
     failure: Annotated[str, Since(6)] = ""
     notes: Annotated[tuple[str, ...], Since(6)] = ()  # added to the run if the result is reused
 

@@ -38,7 +38,8 @@ _FOR_PATHS: Final = _RECORD.format(
     key="paths",
     task="result.task",
     commit="run.git_commit",
-    patterns="'[]'",
+    patterns="""COALESCE((SELECT json_extract(value, '$.selecting') FROM json_each(run.plan, '$.fingerprints')
+WHERE json_extract(value, '$.task') = result.task), '[]')""",
     source=f"""{_TASK} JOIN task_result AS result
 ON (result.repository_id, result.ref, result.file, result.key) = (run.repository_id, run.git_ref, run.git_file, '')
 AND result.task IN (planned.name, '')
@@ -55,13 +56,15 @@ AND IIF(run.repository_id IS NULL, task_key.patterns != '[]', {_IS_LATEST})""",
 )
 _FOR_ANY_REF: Final = f"""
 INSERT INTO last_pass (project, repository_id, ref, pipeline, task, key, run_id, commit_id, patterns)
-SELECT pass.project, pass.repository_id, '{ANY_REF}', pass.pipeline, pass.task, pass.key, run.id, pass.commit_id, '[]'
+SELECT pass.project, pass.repository_id, '{ANY_REF}', pass.pipeline, pass.task, pass.key, run.id, pass.commit_id,
+  pass.patterns
 FROM {_TASK} JOIN last_pass AS pass
 ON (pass.repository_id, pass.ref, pass.project, pass.pipeline)
  = (run.repository_id, run.git_ref, run.project, run.git_file) AND pass.task IN (planned.name, '')
 WHERE task.run_id = ? AND task.position = ? AND pass.run_id = run.id AND run.is_untrusted IS NULL
 ON CONFLICT (repository_id, ref, project, pipeline, task, key) DO UPDATE
-SET run_id = excluded.run_id, commit_id = excluded.commit_id WHERE excluded.run_id > last_pass.run_id
+SET run_id = excluded.run_id, commit_id = excluded.commit_id, patterns = excluded.patterns
+WHERE excluded.run_id > last_pass.run_id
 """
 _FROM_RESULTS: Final = """
 task_result AS result JOIN run ON run.id = result.run_id

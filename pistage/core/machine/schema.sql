@@ -398,7 +398,7 @@ CREATE TABLE task_key (
   decided INTEGER NOT NULL, -- the log index of the hit or miss
   reason TEXT NOT NULL, -- reason for a miss
   files_key TEXT NOT NULL DEFAULT '', -- a digest of the task's name and checkout, without its other inputs
-  patterns TEXT NOT NULL DEFAULT '[]', -- JSON list of the `reuse.paths` patterns that match in a working tree
+  patterns TEXT NOT NULL DEFAULT '[]', -- JSON list of the `reuse.paths` patterns that match files
   images TEXT NOT NULL, -- JSON: the ids of the images that the task passed with, by name
   inputs TEXT NOT NULL, -- JSON: for a miss, the digest of each input, by name
   PRIMARY KEY (run_id, position)
@@ -901,7 +901,7 @@ CREATE TABLE last_pass (
   key TEXT NOT NULL, -- paths or reuse.paths
   run_id TEXT NOT NULL, -- orders the records
   commit_id TEXT NOT NULL,
-  patterns TEXT NOT NULL, -- JSON list of the patterns that matched files in a working tree
+  patterns TEXT NOT NULL, -- JSON list of the patterns that are known to have matched files
   PRIMARY KEY (repository_id, ref, project, pipeline, task, key)
 );
 

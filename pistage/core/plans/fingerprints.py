@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Annotated, Final
 
+from pistage.core.field_versions import Since
 from pistage.value import Frozen
 
 #: The `task` value of the fingerprint for the pipeline-level `paths` in `on`.
@@ -20,3 +21,4 @@ class Fingerprint(Frozen):
     definitions: tuple[str, ...]  # one digest for each task that the fingerprint covers
     paths: tuple[str, ...] = ()  # empty for a task that is never skipped but reads outputs of tasks that may be
     relies_on: str = ""  # for a skipped task, the ID of the run in which it passed
+    selecting: Annotated[tuple[str, ...], Since(6)] = ()  # the patterns of `paths` that select files in the commit

@@ -54,7 +54,8 @@ class CommitFiles:
     def empty_patterns(self, patterns: Sequence[str]) -> tuple[str, ...]:
         """Return the patterns that select no file.
 
-        A pattern is assumed to select files if it reaches into a submodule, or if the limit on matches is exhausted.
+        A pattern is assumed to select files if it reaches into a submodule. Raise a `too_large` error if matching
+        exceeds the limit.
         """
         return tuple(term[0] for term in _terms_of(patterns) if term != ("**",) and self._is_empty(term))
 
@@ -62,15 +63,24 @@ class CommitFiles:
         if term in self._digests:
             self._empty[term] = self._digests[term] == _hashed(())
         elif term not in self._empty:
-            paths, passes = self._sorted[0], expression_of_list(term).fullmatch
-            near = (paths[at] for span in self._spans_of(root_of(term[0])) for at in range(span.start, span.stop))
-            self._empty[term] = not any(not self._may_match(len(term)) or passes(path) for path in near)
+            paths, passes, root = self._sorted[0], expression_of_list(term).fullmatch, root_of(term[0])
+            near = (paths[at] for span in self._spans_of(root) for at in range(span.start, span.stop))
+            for path in near:
+                if term != (root,):
+                    self._count_matches(len(term))
+                if passes(path):
+                    self._empty[term] = False
+                    break
+            else:
+                self._empty[term] = True
         return self._empty[term] and not reached_submodules(term, self._submodules)
 
-    def _may_match(self, count: int) -> bool:
-        """Count these matches, and return whether they are within the limit."""
+    def _count_matches(self, count: int) -> None:
+        """Count these matches. Raise a `too_large` error if they exceed the limit."""
         self._matches_left -= count
-        return self._matches_left >= 0
+        if self._matches_left < 0:
+            hint = "start each pattern with a directory"
+            raise PistageError(Code.TOO_LARGE, "the run's patterns take too long to match", hint=hint)
 
     def _spans_of(self, root: str) -> list[slice]:
         """Return the ranges of the sorted paths that are at or below `root`."""
@@ -85,9 +95,7 @@ class CommitFiles:
             spans = self._spans_of(root)
             near = [line for span in spans for line in lines[span]] if root else lines
             if term != (root,):
-                if not self._may_match(len(near) * len(term)):
-                    hint = "start each pattern with a directory"
-                    raise PistageError(Code.TOO_LARGE, "the run's reuse.paths take too long to match", hint=hint)
+                self._count_matches(len(near) * len(term))
                 passes = expression_of_list(term).fullmatch
                 names = [path for span in spans for path in paths[span]] if root else paths
                 near = [line for path, line in zip(names, near, strict=True) if passes(path)]
@@ -114,6 +122,11 @@ class CommitFiles:
     @cached_property
     def _submodules(self) -> list[str]:
         return [path for path, line in self._special.items() if line.startswith(_SUBMODULE)]
+
+
+def checked_patterns(patterns: Sequence[str], *, without: Collection[str] = ()) -> tuple[str, ...]:
+    """Return the patterns that `CommitFiles.empty_patterns` checks, except those in `without`."""
+    return tuple(term[0] for term in _terms_of(patterns) if term != ("**",) and term[0] not in without)
 
 
 def selecting_patterns(patterns: Sequence[str], paths: Collection[str]) -> tuple[str, ...]:

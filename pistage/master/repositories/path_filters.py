@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from typing import Final
 
+from pistage.core.commands import versions
 from pistage.core.definition.planner.path_filters import commits_to_compare, skip_reason_of, with_skips
 from pistage.core.plans.fingerprints import WHOLE_FILE
 from pistage.core.plans.git import GitFacts
@@ -17,7 +17,7 @@ from pistage.core.reuse.files import CommitFiles
 from pistage.errors import PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.repositories.mirror import MasterMirror
-from pistage.master.repositories.stale_patterns import StalePatterns, with_failures
+from pistage.master.repositories.stale_patterns import StalePatterns, load_files, with_failures
 from pistage.master.state.queries.repositories.result_queries import LastPass, last_passes, last_results
 from pistage.value import replace
 
@@ -33,7 +33,7 @@ class PathFilter:
     def __init__(self, replica: Replica, repository_id: str, mirror: MasterMirror, *, may_skip: bool = True) -> None:
         self._replica, self._repository_id, self._mirror = replica, repository_id, mirror
         self._may_skip = may_skip
-        self._files: CommitFiles | None = None
+        self._files: CommitFiles | PistageError | None = None
         self._changed: dict[str, tuple[str, ...] | None] = {}  # changed paths, by the commit compared with
 
     async def apply(self, run: FileRun, commit: Commit, stands_for: Sequence[str]) -> tuple[FileRun | FileSkip, str]:
@@ -47,8 +47,8 @@ class PathFilter:
         async with self._replica.reader.snapshot() as snapshot:
             results = await last_results(snapshot, self._repository_id, commit.git, stands_for)
             passes = await last_passes(snapshot, self._repository_id, commit.git, "paths")
-        if failures := await self._stale_patterns(run.plan, commit.git, passes):
-            run = replace(run, plan=with_failures(run.plan, failures))
+        checked, failures = await self._check_patterns(run.plan, commit.git, passes)
+        run = replace(run, plan=checked)
         if WHOLE_FILE in failures or not self._may_skip:
             return run, ""
         results = {task: last for task, last in results.items() if not failures or task not in {*failures, WHOLE_FILE}}
@@ -62,18 +62,17 @@ class PathFilter:
                 return FileSkip(file=commit.git.file, fingerprint=one), skip_reason_of(one, results[WHOLE_FILE])
         return replace(run, plan=plan), ""
 
-    async def _stale_patterns(self, plan: Plan, git: GitFacts, passes: Mapping[str, LastPass]) -> dict[str, str]:
-        """Return the reason for each task that fails because a pattern of its `paths` is stale."""
-        paths = {one.task: one.paths for one in plan.fingerprints if one.paths and one.task in passes}
-        if not paths or (files := await self._list_files(git.commit)) is None:
-            return {}
-        return await StalePatterns(self._mirror.list_earlier_files, git).failures(files, paths, passes)
-
-    async def _list_files(self, commit: str) -> CommitFiles | None:
-        if self._files is None:
-            with suppress(PistageError):  # too many files; the checkout reports that error
-                self._files = CommitFiles(await self._mirror.list_files(commit))
-        return self._files
+    async def _check_patterns(
+        self, plan: Plan, git: GitFacts, passes: Sequence[LastPass]
+    ) -> tuple[Plan, dict[str, str]]:
+        """Return the plan with the results of the check for stale patterns, and the reason for each task that fails."""
+        if self._replica.command_version < versions.FAILED_ATTEMPTS_SINCE:
+            return plan, {}
+        self._files = self._files or await load_files(self._mirror.list_files(git.commit))
+        stale = StalePatterns(self._mirror.list_earlier_files, git, passes)
+        failures = await stale.failures(self._files, {one.task: one.paths for one in plan.fingerprints if one.paths})
+        marked = tuple(replace(one, selecting=stale.selecting.get(one.task, ())) for one in plan.fingerprints)
+        return replace(with_failures(plan, failures) if failures else plan, fingerprints=marked), failures
 
     async def _changed_between(self, other: str, commit: str) -> tuple[str, ...] | None:
         if other not in self._changed and len(self._changed) < _COMPARED_MAX:

@@ -13,9 +13,9 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pistage.core.plans.fingerprints import WHOLE_FILE
 from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import Plan
-from pistage.core.reuse.files import CommitFiles
+from pistage.core.reuse.files import CommitFiles, checked_patterns
 from pistage.core.values.nodes import shortened
-from pistage.errors import PistageError
+from pistage.errors import Code, PistageError
 from pistage.master.state.queries.repositories.result_queries import LastPass
 from pistage.value import replace
 
@@ -24,45 +24,83 @@ ListEarlierFiles = Callable[[str, str | None], Awaitable[bytes]]
 
 
 class StalePatterns:
-    """Checks the patterns of one run's commit. Each earlier commit is listed at most once."""
+    """Checks the patterns of one run's commit against `passes`. Each earlier commit is listed at most once."""
 
-    def __init__(self, list_earlier_files: ListEarlierFiles, git: GitFacts, *, is_retry: bool = False) -> None:
-        self._list_earlier_files, self._git = list_earlier_files, git
-        self._may_be_older = is_retry or git.event is GitEvent.MANUAL
-        self._earlier: dict[tuple[str, str | None], CommitFiles | None] = {}
+    def __init__(
+        self, list_earlier_files: ListEarlierFiles, git: GitFacts, passes: Sequence[LastPass], *, retry_of: str = ""
+    ) -> None:
+        self._list_earlier_files, self._git, self._passes, self._retry_of = list_earlier_files, git, passes, retry_of
+        self._earlier: dict[tuple[str, str | None], CommitFiles | PistageError] = {}
+        self.selecting: dict[str, tuple[str, ...]] = {}  # by task, the patterns that `failures` found to select files
 
-    async def failure(self, key: str, patterns: Sequence[str], empty: Sequence[str], last: LastPass | None) -> str:
-        """Return why the task must fail, or "". `empty` lists the `patterns` that match no file in this commit."""
-        if not empty or last is None or (earlier := await self._files_at(last)) is None:
+    async def failure(self, key: str, task: str, patterns: Sequence[str], empty: Sequence[str]) -> str:
+        """Return why the task must fail, or "". `empty` lists the `patterns` that match no file in this commit.
+
+        If the earlier commit cannot be read, the patterns that were recorded with the pass decide.
+        """
+        for last, suspects in passes_to_compare(self._passes, task, empty).items():
+            try:
+                was_empty = await asyncio.to_thread((await self._files_at(last)).empty_patterns, patterns)
+            except PistageError as problem:
+                if failure := failure_for(key, task, [one for one in suspects if one in last.patterns], last):
+                    return f"{failure}; the commits could not be compared: {_explained(key, problem)}"
+            else:
+                if failure := failure_for(key, task, [one for one in suspects if one not in was_empty], last):
+                    return failure
+        return ""
+
+    def failure_if_unknown(self, key: str, patterns: Sequence[str], problem: PistageError) -> str:
+        """Return why a task must fail if `problem` hides what its patterns select, or "" if none can be stale."""
+        if not self._passes or not checked_patterns(patterns):
             return ""
-        was_empty = await asyncio.to_thread(earlier.empty_patterns, patterns)
-        return failure_for(key, [one for one in empty if one not in was_empty], last)
+        return f"{key} could not be checked for stale patterns: {_explained(key, problem)}"
 
-    async def failures(
-        self, files: CommitFiles, paths: Mapping[str, Sequence[str]], passes: Mapping[str, LastPass]
-    ) -> dict[str, str]:
+    async def failures(self, files: CommitFiles | PistageError, paths: Mapping[str, Sequence[str]]) -> dict[str, str]:
         """Return the reason for each task that fails because of its `paths`. `files` are those of the run's commit."""
-        empty = await asyncio.to_thread(lambda: {task: files.empty_patterns(paths[task]) for task in paths})
         found = {}
         for task, patterns in paths.items():
             key = "on.paths" if task == WHOLE_FILE else "paths"
-            if failure := await self.failure(key, patterns, empty[task], passes.get(task)):
-                found[task] = failure
-        return found
+            try:
+                empty = await asyncio.to_thread(_unless_failed(files).empty_patterns, patterns)
+            except PistageError as problem:
+                found[task] = self.failure_if_unknown(key, patterns, problem)
+            else:
+                self.selecting[task] = checked_patterns(patterns, without=empty)
+                found[task] = await self.failure(key, task, patterns, empty)
+        return {task: failure for task, failure in found.items() if failure}
 
-    async def _files_at(self, last: LastPass) -> CommitFiles | None:
-        """Return the files to compare with, or None if the Git server has lost that commit.
+    async def _files_at(self, last: LastPass) -> CommitFiles:
+        """Return the files to compare with. Raise PistageError if they cannot be listed.
 
         An older commit or another branch may never have had the files, so it is compared with the merge base.
         """
-        is_successor = last.ref == self._git.ref and not self._may_be_older
-        wanted = (last.commit, None if is_successor else self._git.commit)
+        may_be_older = self._git.event is GitEvent.MANUAL or "" < self._retry_of < last.run_id
+        wanted = (last.commit, self._git.commit if last.ref != self._git.ref or may_be_older else None)
         if wanted not in self._earlier:
-            try:
-                self._earlier[wanted] = CommitFiles(await self._list_earlier_files(*wanted))
-            except PistageError:
-                self._earlier[wanted] = None
-        return self._earlier[wanted]
+            self._earlier[wanted] = await load_files(self._list_earlier_files(*wanted))
+        return _unless_failed(self._earlier[wanted])
+
+
+async def load_files(listing: Awaitable[bytes]) -> CommitFiles | PistageError:
+    """Return the files of a commit's listing, or the error that prevented it."""
+    try:
+        return CommitFiles(await listing)
+    except PistageError as problem:
+        return problem
+
+
+def passes_to_compare(passes: Sequence[LastPass], task: str, empty: Sequence[str]) -> dict[LastPass, list[str]]:
+    """Group a task's `empty` patterns by the pass to compare them with.
+
+    A task without a pass may have been renamed, so it borrows one. A pass in which the pattern selected files comes
+    first, because the latest pass may be that of an unrelated task after the move.
+    """
+    candidates = [one for one in passes if one.task == task][:1] or passes
+    found: dict[LastPass, list[str]] = {}
+    for pattern in empty if candidates else ():
+        last = next((one for one in candidates if pattern in one.patterns), candidates[0])
+        found.setdefault(last, []).append(pattern)
+    return found
 
 
 def with_failures(plan: Plan, failures: Mapping[str, str]) -> Plan:
@@ -71,13 +109,26 @@ def with_failures(plan: Plan, failures: Mapping[str, str]) -> Plan:
     return replace(plan, tasks=tuple(replace(one, refusal=failures.get(one.name, of_file)) for one in plan.tasks))
 
 
-def failure_for(key: str, stale: Sequence[str], last: LastPass) -> str:
+def failure_for(key: str, task: str, stale: Sequence[str], last: LastPass) -> str:
     """Return a task failure reason that lists the `stale` patterns, or "" if there are none."""
     if not stale:
         return ""
     names = shortened(", ".join(f"'{one}'" for one in stale), 300)
     verb, when = "selects" if len(stale) == 1 else "select", f" at {last.commit[:7]}" if last.ref else ""
+    whose = "the task" if last.task == task else "another task"
     return (
-        f"{names} in {key} {verb} no file, but did when the task last passed{when}: "
+        f"{names} in {key} {verb} no file, but did when {whose} last passed{when}: "
         "correct the pattern if the files have moved, or remove it"
     )
+
+
+def _unless_failed(files: CommitFiles | PistageError) -> CommitFiles:
+    if isinstance(files, PistageError):
+        raise files.with_traceback(None)
+    return files
+
+
+def _explained(key: str, problem: PistageError) -> str:
+    """Return the problem and its remedy. A retry keeps its run's plan, which includes the check of `paths`."""
+    again = "retry the run" if key == "reuse.paths" else "push again or start a new run"
+    return shortened(str(problem), 300) + ("" if problem.code is Code.TOO_LARGE else f"; if this is temporary, {again}")

@@ -7,11 +7,9 @@ from typing import Final
 
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.plan import Plan
-from pistage.core.reuse.files import CommitFiles
-from pistage.errors import PistageError
 from pistage.master.repositories.history import CommitHistory
 from pistage.master.repositories.polling import PollContext
-from pistage.master.repositories.stale_patterns import StalePatterns, with_failures
+from pistage.master.repositories.stale_patterns import StalePatterns, load_files, with_failures
 from pistage.master.state.queries.repositories import repository_queries
 from pistage.master.state.queries.repositories.result_queries import last_passes
 
@@ -26,12 +24,9 @@ async def check_paths(parts: PollContext, project: str, plan: Plan, paths: Mappi
         if (repository := await repository_queries.named(snapshot, project, git.repository)) is None:
             return plan
         passes = await last_passes(snapshot, repository.id, git, "paths")
-    if not (checked := {task: patterns for task, patterns in paths.items() if task in passes}):
+    if not passes:
         return plan
     # The run of a tag is planned during a poll, which holds the mirror's lock.
     history = CommitHistory(parts, repository, may_fetch=git.event is not GitEvent.TAG)
-    try:
-        files = CommitFiles(await history.list_files(git.commit))
-    except PistageError:  # the checkout reports a commit that is too large or cannot be fetched
-        return plan
-    return with_failures(plan, await StalePatterns(history.list_earlier_files, git).failures(files, checked, passes))
+    files = await load_files(history.list_files(git.commit))
+    return with_failures(plan, await StalePatterns(history.list_earlier_files, git, passes).failures(files, paths))

@@ -19,13 +19,13 @@ from pistage.core.plans.resolved_tasks import texts_of, with_runtime_values
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.plans.secrets import SECRET_GIVEN, SECRET_OF_REGISTRY, SecretRule
 from pistage.core.reuse.dates import date_variables
-from pistage.core.reuse.files import digest_of_files, named_files, selecting_patterns
+from pistage.core.reuse.files import checked_patterns, digest_of_files, named_files, selecting_patterns
 from pistage.core.reuse.keys import ResultKey, TaskInputs, files_key_of, key_of
 from pistage.core.reuse.obstacles import obstacles_of
 from pistage.core.values.parameters import loads
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
-from pistage.master.repositories.stale_patterns import StalePatterns, failure_for
+from pistage.master.repositories.stale_patterns import StalePatterns, failure_for, passes_to_compare
 from pistage.master.reuse.contents import ContentDigests, Patterns
 from pistage.master.secrets.attempt_secrets import refuse_unless_for_task
 from pistage.master.state.database import Snapshot
@@ -43,7 +43,8 @@ class DueRun(Frozen):
     patterns: tuple[Patterns, ...]
     owners: Mapping[int, CacheOwner]  # cache owner of each due task, by position
     scheduled: ScheduledTime | None = None
-    last_passes: Mapping[str, LastPass] = field(default_factory=dict)  # by task
+    last_passes: tuple[LastPass, ...] = ()
+    retry_of: str = ""  # for a retry, the run that began the series
 
 
 class KeyedTask(Frozen):
@@ -56,14 +57,12 @@ class KeyedTask(Frozen):
     key: ResultKey
     files: str = ""
     files_key: str = ""
-    patterns: Patterns = ()  # the patterns that match files in a working tree
-    failure: str = ""  # set if a pattern is stale
 
 
 class _Files(Frozen):
     digest: str = ""
     empty: Patterns = ()  # the patterns that select no file
-    selecting: Patterns = ()  # the patterns that do select files; set for a working tree
+    selecting: Patterns = ()  # the patterns that do select files
     named: Mapping[str, str] = field(default_factory=dict)
 
 
@@ -77,11 +76,29 @@ class KeyMaker:
         self._stale: StalePatterns | None = None
         if run.repository is not None and run.git is not None:
             list_files = partial(contents.list_earlier_files, run.repository)
-            self._stale = StalePatterns(list_files, run.git, is_retry=run.row["retry_of"] is not None)
+            self._stale = StalePatterns(list_files, run.git, run.last_passes, retry_of=run.retry_of)
 
-    async def keyed(self, due: Row) -> KeyedTask:
+    async def check_patterns(self, task: Task, planned_name: str) -> tuple[Patterns, str]:
+        """Return the task's patterns that select files, and why it must fail or "". The task needs no reuse key."""
+        if task.reuse is None:
+            return (), ""
+        key, patterns = "reuse.paths", task.reuse.paths
+        try:
+            files = await self._files_of(task)
+        except PistageError as problem:
+            return (), self._stale.failure_if_unknown(key, patterns, problem) if self._stale else ""
+        if self._stale is not None:
+            return files.selecting, await self._stale.failure(key, planned_name, patterns, files.empty)
+        # A working tree may have switched to a branch that never had the files.
+        empty = () if task.reuse.is_fresh else files.empty
+        for last, suspects in passes_to_compare(self._run.last_passes, planned_name, empty).items():
+            if failure := failure_for(key, planned_name, [one for one in suspects if one in last.patterns], last):
+                return files.selecting, f"{failure}; --fresh accepts the working tree as it is"
+        return files.selecting, ""
+
+    async def keyed(self, due: Row, task: Task) -> KeyedTask:
         """Compute a task's reuse key. Raises PistageError, with a message for users, if the task cannot have one."""
-        run, task = self._run.row, await asyncio.to_thread(_resolved, due)
+        run = self._run.row
         if (obstacle := next(obstacles_of(task), None)) is not None:
             raise PistageError(Code.CONFLICT, obstacle.reason)
         async with self._replica.reader.snapshot() as snapshot:
@@ -108,23 +125,11 @@ class KeyMaker:
             key=key,
             files=files.digest if is_of_tree else "",
             files_key=files_key_of((owner.project, owner.pipeline, owner.repository_id), task.name, files.digest),
-            patterns=files.selecting,
-            failure=await self._stale_patterns(task, files, self._run.last_passes.get(due["planned_name"])),
         )
 
     def _dates_of(self, task: Task) -> dict[str, str]:
         dates, nominal = date_variables(task, self._run.scheduled, self._run.git), self._run.row["nominal"]
         return dates if nominal is None else dates | {"PISTAGE_SCHEDULED_AT": str(nominal)}
-
-    async def _stale_patterns(self, task: Task, files: _Files, last: LastPass | None) -> str:
-        if task.reuse is None or last is None:
-            return ""
-        if self._stale is not None:
-            return await self._stale.failure("reuse.paths", task.reuse.paths, files.empty, last)
-        # A working tree may have switched to a branch that never had the files.
-        stale = [] if task.reuse.is_fresh else [one for one in files.empty if one in last.patterns]
-        failure = failure_for("reuse.paths", stale, last)
-        return failure and f"{failure}; --fresh accepts the working tree as it is"
 
     async def _files_of(self, task: Task) -> _Files:
         if task.checkout is None or task.reuse is None or (git := self._run.git) is None:
@@ -147,15 +152,15 @@ class KeyMaker:
             except PistageError as problem:
                 self._problem = PistageError(problem.code, f"the files of the commit are unknown: {problem}")
             else:
-                pairs = zip(self._run.patterns, found, strict=True)
-                self._files |= {
-                    (patterns, False): _Files(digest=one.digest, empty=one.empty) for patterns, one in pairs
-                }
+                for patterns, one in zip(self._run.patterns, found, strict=True):
+                    selecting = checked_patterns(patterns, without=one.empty)
+                    self._files[patterns, False] = _Files(digest=one.digest, empty=one.empty, selecting=selecting)
                 return
         raise self._problem
 
 
-def _resolved(due: Row) -> Task:
+def resolved_task(due: Row) -> Task:
+    """Return a due task with its runtime expressions evaluated."""
     task = with_runtime_values(codec.from_json(Task, due["spec"]), json.loads(due["late"] or "[]"))
     return replace(task, name=due["name"], constraints=demands.from_json(due["demand"]).constraints)
 

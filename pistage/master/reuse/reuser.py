@@ -20,7 +20,7 @@ from pistage.master.consensus.due_work import DueWorkers
 from pistage.master.consensus.replica import Replica
 from pistage.master.reuse.contents import ContentDigests
 from pistage.master.reuse.images import ImageCheck
-from pistage.master.reuse.inputs import DueRun, KeyedTask, KeyMaker
+from pistage.master.reuse.inputs import DueRun, KeyedTask, KeyMaker, resolved_task
 from pistage.master.reuse.misses import MissExplainer
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import reuse_queries
@@ -94,10 +94,14 @@ class _Round:
         """
         made = ReuseDecision(run_id=self._run["id"], position=due["position"])
         try:
-            keyed = await self._keys.keyed(due)
+            task = await asyncio.to_thread(resolved_task, due)
+            if checks_patterns := self._replica.command_version >= versions.FAILED_ATTEMPTS_SINCE:
+                patterns, failure = await self._keys.check_patterns(task, due["planned_name"])
+                made = replace(made, patterns=patterns, failure=failure)
+            keyed = await self._keys.keyed(due, task)
             made = replace(made, key=keyed.key.key, files=keyed.files)
-            if self._replica.command_version >= versions.FAILED_ATTEMPTS_SINCE:
-                made = replace(made, files_key=keyed.files_key, patterns=keyed.patterns, failure=keyed.failure)
+            if checks_patterns:
+                made = replace(made, files_key=keyed.files_key)
             if made.failure:
                 return replace(made, reason="a pattern of reuse.paths is stale")
             source_id, reason = await self._look_up(keyed)
@@ -142,7 +146,8 @@ async def _load_run(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> DueR
         row=row,
         git=plan.git,
         scheduled=plan.scheduled,
-        last_passes=passes or {},
+        last_passes=tuple(passes or ()),
+        retry_of=await reuse_queries.first_run_id(snapshot, run_id) if row["retry_of"] else "",
         repository=repository,
         patterns=tuple(await reuse_queries.patterns_of(snapshot, run_id)) if repository else (),
         owners=await reuse_queries.owners_in(snapshot, run_id, due),

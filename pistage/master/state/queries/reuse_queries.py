@@ -35,6 +35,9 @@ SELECT task.position, task.name, task.demand, {SPEC} AS spec, task_values.late, 
 FROM task INDEXED BY task_key_due LEFT JOIN task_values USING (run_id, position)
 WHERE task.run_id = ? AND {_IS_DUE} ORDER BY task.position LIMIT ?
 """
+_FIRST_RUN: Final = """
+WITH RECURSIVE chain (id) AS (SELECT ? UNION SELECT retry_of FROM run JOIN chain USING (id)) SELECT MIN(id) FROM chain
+"""
 _RUN: Final = """
 SELECT id, project, name, plan, is_untrusted, repository_id, retry_of, nominal,
   nominal IS NOT NULL OR is_backfill OR git_event IS 'schedule' AS is_scheduled
@@ -88,6 +91,11 @@ async def due_runs(snapshot: Snapshot) -> dict[str, bool]:
 async def due_tasks(snapshot: Snapshot, run_id: str, count: int) -> list[Row]:
     """Return the next tasks of a run that await a reuse decision."""
     return await snapshot.rows(_DUE_TASKS, (run_id, count))
+
+
+async def first_run_id(snapshot: Snapshot, run_id: str) -> str:
+    """Return the id of the run that began a series of retries."""
+    return str((await snapshot.rows(_FIRST_RUN, (run_id,)))[0][0])
 
 
 async def run(snapshot: Snapshot, run_id: str) -> Row:

@@ -205,3 +205,14 @@ def test_a_local_run_fails_if_no_step_ran_and_nothing_was_reused(laptop: Laptop)
     laptop.tree("reused", "tasks: {a: {reuse: true, run: echo built}, b: {when: false, run: exit 1}}\n")
     laptop.says("run")
     assert "reused from" in laptop.says("run")
+
+
+def test_a_renamed_task_fails_for_a_stale_pattern_until_it_runs_fresh(laptop: Laptop) -> None:
+    text = "tasks:\n  old: {reuse: {paths: [api, go.sum, optional]}, run: 'true'}"
+    top = laptop.tree("shop", text, {"api/a": "", "go.sum": ""})
+    laptop.says("run")
+    (top / "api").rename(top / "server")
+    (top / ".pistage/ci.yaml").write_text((top / ".pistage/ci.yaml").read_text("utf-8").replace("old", "new"), "utf-8")
+    assert "'api' in reuse.paths selects no file" in laptop.says("run", "--plain", code=1)
+    laptop.says("run", "--fresh")
+    laptop.says("run")

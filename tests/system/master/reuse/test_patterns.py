@@ -4,6 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from pistage.errors import Code, PistageError
+from pistage.master.repositories.mirror import MasterMirror
 from tests.support.git.watched import FILE
 from tests.support.master.reuse import a_site, started
 
@@ -113,3 +115,95 @@ async def test_a_pipeline_that_never_runs_on_the_default_branch_is_checked(tmp_p
         tree.git("branch", "-D", "topic-1")
         await site.watched.look()
         assert (await site.push(MOVED)).tasks["main"]["reason"].startswith("'api' in")
+
+
+BOTH_KEYS = pytest.mark.parametrize(
+    "keys", ["paths: ['api/*', go.sum, '*.lock']", "reuse: {paths: ['api/*', go.sum, '*.lock']}"]
+)
+
+
+def a_pipeline(keys: str, task: str = "main") -> str:
+    return f"on: push\ntasks:\n  {task}: {{{keys}, run: 'true'}}\n  other: {{paths: ['**'], run: 'true'}}"
+
+
+def break_listing(monkeypatch: pytest.MonkeyPatch, commit: str) -> None:
+    list_files = MasterMirror.list_files
+
+    async def broken(mirror: MasterMirror, wanted: str) -> bytes:
+        if wanted == commit:
+            raise PistageError(Code.UNAVAILABLE, "git is broken")
+        return await list_files(mirror, wanted)
+
+    monkeypatch.setattr(MasterMirror, "list_files", broken)
+
+
+@BOTH_KEYS
+@pytest.mark.parametrize(("file", "task"), [(FILE, "renamed"), (".pistage/renamed.yaml", "main")])
+async def test_a_rename_does_not_hide_a_stale_pattern(tmp_path: Path, keys: str, file: str, task: str) -> None:
+    async with a_site(tmp_path, a_pipeline(keys)) as site:
+        await site.push(FILES)
+        text = a_pipeline(keys, task)
+        for change in (MOVED | {FILE: None} | {file: text}, {"README": "after the other task has passed"}):
+            reason = (await site.push(change)).tasks[task]["reason"]
+            assert reason.startswith("'api/*' in") and "when another task last passed" in reason
+        assert (await site.push({file: text.replace("api/", "server/")})).shown["state"] == "succeeded"
+
+
+@BOTH_KEYS
+async def test_recorded_patterns_decide_if_the_earlier_commit_cannot_be_listed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys: str
+) -> None:
+    async with a_site(tmp_path, a_pipeline(keys)) as site:
+        for change, state in (({"go.sum": "1"}, "succeeded"), (MOVED, "failed")):
+            commit = site.watched.tree.commit(FILES)
+            await site.look()
+            break_listing(monkeypatch, commit)
+            task = (await site.push(change)).tasks["main"]
+            assert task["state"] == state
+        assert task["reason"].startswith("'api/*' in") and "git is broken" in task["reason"]
+        assert (await site.push({FILE: a_pipeline(keys.replace("api/", "server/"))})).shown["state"] == "succeeded"
+
+
+@BOTH_KEYS
+async def test_a_task_fails_while_its_own_commit_cannot_be_listed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys: str
+) -> None:
+    async with a_site(tmp_path, a_pipeline(keys)) as site:
+        await site.push(FILES)
+        break_listing(monkeypatch, site.watched.tree.commit({"go.sum": "1"}))
+        tasks = (await site.look()).tasks
+        assert (tasks["main"]["state"], tasks["other"]["state"]) == ("failed", "succeeded")
+        assert "git is broken; if this is temporary" in tasks["main"]["reason"]
+        assert (await site.push()).shown["state"] == "succeeded"
+
+
+@BOTH_KEYS
+async def test_a_task_fails_if_its_patterns_take_too_long_to_match(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys: str
+) -> None:
+    async with a_site(tmp_path, a_pipeline(keys)) as site:
+        await site.push(FILES)
+        monkeypatch.setattr("pistage.core.limits.REUSE_MATCHES_MAX", 2)
+        task = (await site.push({"go.sum": "1"})).tasks["main"]
+        assert task["state"] == "failed"
+        assert task["reason"].endswith("take too long to match (start each pattern with a directory)")
+        assert (await site.push({FILE: a_pipeline(keys.replace("*.lock", "a.lock"))})).shown["state"] == "succeeded"
+
+
+async def test_a_retry_after_a_force_push_still_finds_a_stale_pattern(tmp_path: Path) -> None:
+    async with a_site(tmp_path, "on: push\nreuse: {paths: [api, go.sum]}\nrun: 'true'") as site:
+        await site.push(FILES)
+        site.watched.tree.git("reset", "--hard", "main~1")
+        ended = await site.push({"server/a": "a\n", "go.sum": ""})
+        for _ in range(2):
+            ended = await ended.retry()
+            assert ended.tasks["main"]["reason"].startswith("'api' in")
+
+
+async def test_retries_of_a_commit_that_predates_the_files_pass(tmp_path: Path) -> None:
+    async with a_site(tmp_path, "on: push\nreuse: {paths: [api, go.sum]}\nrun: test -d api") as site:
+        ended = await site.push({"go.sum": ""})
+        await site.push(FILES)
+        for _ in range(2):
+            ended = await ended.retry()
+            assert ended.tasks["main"]["attempts"]

@@ -117,7 +117,9 @@ def test_patterns_that_would_take_too_long_are_refused(monkeypatch: pytest.Monke
 def test_the_search_for_empty_patterns_has_the_same_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pistage.core.limits.REUSE_MATCHES_MAX", 15)
     files = listing({str(number): "100644 blob 1" for number in range(10)})
-    assert files.empty_patterns(["*.a", "*.b", "moved"]) == ("*.a", "moved")
+    with pytest.raises(PistageError, match="take too long to match"):
+        files.empty_patterns(["*.a", "*.b"])
+    assert files.empty_patterns(["*.a", "1", "moved"]) == ("*.a", "moved")  # these need no further matches
 
 
 def test_many_files_of_a_working_tree_are_named_by_their_directories() -> None:

@@ -36,37 +36,43 @@ WHERE task.run_id = ? AND task.state != 'succeeded'
 AND NOT (task.state = 'skipped' AND (task.is_skip_planned OR task.run_when = 'failure'))
 """
 _LAST_PASSES: Final = """
-SELECT task, commit_id, patterns FROM last_pass
-WHERE repository_id = ? AND ref = ? AND (ref != '' OR project = ?) AND pipeline = ? AND key = ?
+SELECT pipeline, task, key, run_id, commit_id, patterns FROM last_pass
+WHERE repository_id = ? AND ref = ? AND (ref != '' OR (project, pipeline) = (?, ?))
+ORDER BY run_id DESC, project, pipeline, task, key
 """
 
 
 class LastPass(Frozen):
-    """The ref and commit where a task last passed.
+    """The ref and commit where a task last passed. For a working tree, `ref` is empty."""
 
-    For a working tree, `ref` is empty and `patterns` lists the patterns that matched files.
-    """
-
+    task: str | None  # None for a record of another pipeline or key
+    run_id: str
     ref: str
     commit: str
-    patterns: tuple[str, ...]
+    patterns: tuple[str, ...]  # those that selected files; unknown for a pass of an earlier release
 
 
 async def last_passes(
     snapshot: Snapshot, repository_id: str, git: GitFacts, key: str, *, tree: tuple[str, str] = ("", "")
-) -> dict[str, LastPass]:
-    """Load where each task with `key` last passed: on the ref of `git`, or else on the default branch, or else on any
-    ref.
+) -> list[LastPass]:
+    """Load where the repository's tasks last passed: first on the ref of `git`, then on the default branch, then on
+    any ref, each newest first.
 
-    For a working tree, `repository_id` is empty and `tree` holds the project and the pipeline's name.
+    For a working tree, `repository_id` is empty and `tree` holds the project and the name of the only pipeline to load.
     """
-    refs = (ANY_REF, BRANCHES + git.default_branch, git.ref) if repository_id else ("",)
-    project, pipeline = ("", git.file) if repository_id else tree
-    found = {}
-    for ref in dict.fromkeys(refs):
-        for task, commit, patterns in await snapshot.rows(_LAST_PASSES, (repository_id, ref, project, pipeline, key)):
-            found[task] = LastPass(ref=ref, commit=commit, patterns=tuple(json.loads(patterns)))
-    return found
+    refs = (git.ref, BRANCHES + git.default_branch, ANY_REF) if repository_id else ("",)
+    own = (git.file if repository_id else tree[1], key)
+    return [
+        LastPass(
+            task=row["task"] if (row["pipeline"], row["key"]) == own else None,
+            run_id=row["run_id"],
+            ref=ref,
+            commit=row["commit_id"],
+            patterns=tuple(json.loads(row["patterns"])),
+        )
+        for ref in dict.fromkeys(refs)
+        for row in await snapshot.rows(_LAST_PASSES, (repository_id, ref, *tree))
+    ]
 
 
 async def last_results(

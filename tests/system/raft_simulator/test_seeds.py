@@ -66,7 +66,7 @@ def test_few_seeds_pass_and_reach_the_key_situations() -> None:
         assert report.reached[what] > 0, f"no {what} in {report.seeds} seeds"
 
 
-def test_many_seeds_pass_and_reach_every_situation() -> None:
+def test_many_seeds_hold_the_invariants_and_reach_every_situation() -> None:
     report = runs.run(range(MANY), MANY_EVENTS, failures_max=5)
     print(report)
     assert not report.failures, str(report)

@@ -135,7 +135,7 @@ def test_endless_cleanup_task_is_stopped_at_the_cleanup_limit() -> None:
             world.close()
 
 
-def test_many_seeds_pass_and_reach_every_situation() -> None:
+def test_many_seeds_hold_the_invariants_and_reach_every_situation() -> None:
     report = runs.run(range(MANY), failures_max=5)
     print(report)
     assert not report.failures, str(report)

@@ -1,6 +1,4 @@
-"""End-to-end tests of every example in the two seed documents (the original specification), checked against Docker's
-records.
-"""
+"""End-to-end tests of every seed example (tests/support/seeds) on Docker, checked against the engine's own records."""
 
 import asyncio
 import json

@@ -1,6 +1,4 @@
-"""End-to-end test that the examples in the seed documents (the original specification) run unchanged on the `oci`
-runtime.
-"""
+"""End-to-end test that the seed examples (tests/support/seeds) run unchanged on the `oci` runtime."""
 
 import asyncio
 import json

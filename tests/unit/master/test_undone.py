@@ -1,4 +1,4 @@
-"""What a restore says of the access that it gives back."""
+"""Tests of the report after a restore from backup, which lists access and runs that the restore brings back."""
 
 from contextlib import closing
 
@@ -17,7 +17,7 @@ def said_after(*commands: c.Command) -> str:
         return "\n".join(describe_reverted_changes(cluster.db))
 
 
-def test_a_restore_names_the_access_that_it_brings_back() -> None:
+def test_report_lists_the_access_that_is_restored() -> None:
     said = said_after(
         c.AddUser(at=1, name="ada", owner="cluster"),
         c.PutProject(at=1, name="open", is_public=True, owner="cluster"),
@@ -28,7 +28,7 @@ def test_a_restore_names_the_access_that_it_brings_back() -> None:
     assert "if the cluster's token was retired since, it is accepted again" in said
 
 
-def test_runs_of_the_same_name_are_told_apart_by_their_projects() -> None:
+def test_runs_of_the_same_name_are_distinguished_by_project() -> None:
     plan = a_plan()
     said = said_after(
         c.PutProject(at=1, name="web", owner="cluster"),

@@ -1,4 +1,4 @@
-"""States that differ are detected, even if two nodes are never at the same index at the same time."""
+"""Tests of detecting diverged states with digests, even if two nodes are never at the same index at once."""
 
 from dataclasses import replace
 
@@ -19,7 +19,7 @@ def beat(applied: int, digest: bytes, same_at: int = 0) -> raft.Recv:
 
 
 def is_different(node: raft.Node) -> bool:
-    """Whether it says so when it is asked, without being shown anything new."""
+    """Check whether the node reports a divergence in response to a heartbeat without a digest."""
     answers = messages(node.step(beat(0, b"")))
     return any(isinstance(answer, m.HeartbeatResp) and answer.differs for answer in answers)
 
@@ -29,7 +29,7 @@ def fatal(actions: list[raft.Action]) -> raft.Fatal | None:
 
 
 def follower(entries: int, *, digests_kept: int = 256) -> raft.Node:
-    """It has so many entries, knows that they are committed, and has applied none."""
+    """Return a follower with `entries` committed entries, none of them applied."""
     node = one("a", term=2, settings=replace(SETTINGS, digests_kept=digests_kept))
     node.step(append("b", "a", 2, (0, 0), [2] * entries, commit=entries))
     node.step(raft.Durable(seq=1, term=2, last_index=entries))
@@ -37,7 +37,7 @@ def follower(entries: int, *, digests_kept: int = 256) -> raft.Node:
 
 
 @pytest.mark.parametrize(("digest", "differs"), [(b"ours", False), (b"theirs", True), (b"", False)])
-def test_a_follower_says_whether_its_state_is_the_leaders(digest: bytes, differs: bool) -> None:
+def test_follower_reports_whether_its_digest_differs(digest: bytes, differs: bool) -> None:
     node = follower(1)
     node.step(raft.Applied(index=1, digests=(b"ours",)))
     (answer,) = messages(node.step(beat(1, digest)))
@@ -60,7 +60,7 @@ def test_a_follower_that_differs_from_a_majority_is_damaged() -> None:
     assert stop.is_state_damaged
 
 
-def test_a_follower_that_differs_for_long_stops_without_knowing_who_is_damaged() -> None:
+def test_follower_stops_after_a_long_unresolved_divergence() -> None:
     node = differing()
     for _ in range(SETTINGS.election_ticks - 1):
         node.step(raft.Tick())
@@ -79,7 +79,7 @@ def test_a_follower_whose_leader_has_stopped_does_not_stop_as_well() -> None:
     assert node.digests.differs_at is None
 
 
-def test_a_difference_is_forgotten_with_the_state_that_a_snapshot_replaces() -> None:
+def test_installing_a_snapshot_clears_a_divergence() -> None:
     node = differing()
     node.step(raft.Recv(message=m.SnapOffer(src="b", dst="a", term=2, index=9)))
     node.step(raft.SnapInstalled(base=raft.Base(index=9, term=2), digest=b"nine"))
@@ -89,13 +89,13 @@ def test_a_difference_is_forgotten_with_the_state_that_a_snapshot_replaces() -> 
     assert node.digests.at(3) == b""
 
 
-def test_the_state_that_a_node_starts_with_is_compared_before_anything_is_applied() -> None:
+def test_initial_state_is_compared_before_anything_is_applied() -> None:
     node = one("a", term=2, log=[1, 1], applied=2, digest=b"ours")
     node.step(beat(2, b"theirs"))
     assert is_different(node)
 
 
-def test_a_digest_of_a_later_index_is_compared_once_the_follower_reaches_it() -> None:
+def test_later_digest_is_compared_once_the_follower_reaches_it() -> None:
     node = follower(9)
     node.step(raft.Applied(index=3, digests=(b"1", b"2", b"3")))
     node.step(beat(5, b"theirs"))
@@ -105,8 +105,8 @@ def test_a_digest_of_a_later_index_is_compared_once_the_follower_reaches_it() ->
     assert is_different(node)
 
 
-def test_a_leader_that_is_always_ahead_is_compared_with_all_the_same() -> None:
-    """Each heartbeat shows a later index than the follower has reached, so it compares an earlier one."""
+def test_divergence_is_detected_if_the_leader_is_always_ahead() -> None:
+    """Each heartbeat has an index that the follower has not reached, so it compares an earlier heartbeat's digest."""
     node = follower(40)
     found = []
     for turn in range(1, 10):
@@ -116,7 +116,7 @@ def test_a_leader_that_is_always_ahead_is_compared_with_all_the_same() -> None:
     assert found.index(True) == 3
 
 
-def test_a_leader_that_applies_slowly_is_compared_with_as_long_as_our_digests_are_kept() -> None:
+def test_slow_leader_is_compared_while_the_digest_is_retained() -> None:
     node = follower(20, digests_kept=4)
     node.step(raft.Applied(index=9, digests=(b"ours",) * 9))
     node.step(beat(5, b"theirs"))
@@ -131,12 +131,12 @@ def test_without_a_digest_on_either_side_nothing_is_compared() -> None:
     node.step(beat(3, b"theirs"))
     node.step(raft.Applied(index=4))
     assert not is_different(node)
-    node.step(beat(6, b"theirs"))  # what was shown before is past, and makes room
+    node.step(beat(6, b"theirs"))  # the earlier pending digest has been passed, so this one replaces it
     node.step(raft.Applied(index=6, digests=(b"5", b"ours")))
     assert is_different(node)
 
 
-def test_digests_are_kept_for_a_while_only() -> None:
+def test_only_the_latest_digests_are_retained() -> None:
     digests = Digests(kept=3)
     for index in range(10):
         digests.applied(index, (b"d",), 0)
@@ -146,8 +146,11 @@ def test_digests_are_kept_for_a_while_only() -> None:
 
 
 def stopped_under_load(group: Group, damaged: str, batch: int = 1) -> dict[str, tuple[int, bool]]:
-    """Who stopped, how many ticks after a state went wrong, and whether it knows that it is the one; messages never
-    all arrive before the next tick."""
+    """Corrupt one node's state under load, and return the nodes that stopped.
+
+    Each maps to the ticks since the corruption, and whether the node knows that it is the damaged one. Some messages
+    are always still in flight at the next tick.
+    """
     group.elect("a")
     stopped: dict[str, tuple[int, bool]] = {}
     for turn in range(80):
@@ -171,7 +174,7 @@ SOON = 5 * SETTINGS.heartbeat_ticks
 
 @pytest.mark.parametrize("batch", [1, 3, 7])
 @pytest.mark.parametrize("damaged", ["a", "c"])
-def test_a_state_that_is_damaged_stops_its_node_under_steady_load_and_no_other(damaged: str, batch: int) -> None:
+def test_only_the_damaged_node_stops_under_load(damaged: str, batch: int) -> None:
     group = Group("a", "b", "c")
     stopped = stopped_under_load(group, damaged, batch)
     assert list(stopped) == [damaged]

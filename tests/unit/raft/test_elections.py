@@ -1,4 +1,7 @@
-"""§5.2 and §5.4.1 of the paper; PreVote, leases and CheckQuorum are §9.6, §4.2.3 and §6.2 of the dissertation."""
+"""Tests of Raft leader election (§5.2 and §5.4.1 of the paper), with in-memory nodes.
+
+PreVote, leases and CheckQuorum are §9.6, §4.2.3 and §6.2 of the dissertation.
+"""
 
 import pytest
 
@@ -21,7 +24,7 @@ def granted(actions: list[raft.Action]) -> list[bool]:
 
 
 def candidate() -> raft.Node:
-    """`a`, whose campaign in term 2 is durable: its own vote is counted."""
+    """Return node `a` as a candidate in term 2, with its own vote durable and counted."""
     node = one("a")
     while node.role is not raft.RoleName.PRE_CANDIDATE:
         node.step(raft.Tick())
@@ -31,14 +34,14 @@ def candidate() -> raft.Node:
     return node
 
 
-def test_section_5_2_a_follower_without_a_leader_is_elected_after_its_timeout() -> None:
+def test_section_5_2_follower_is_elected_after_its_timeout() -> None:
     group = Group("a", "b", "c")
     group.elect("a")
     assert [group[name].leader for name in "abc"] == ["a", "a", "a"]
     assert {group[name].term for name in "abc"} == {1}
 
 
-def test_section_5_2_timeouts_are_spread_and_never_shorter_than_the_setting() -> None:
+def test_section_5_2_timeouts_are_randomized_above_the_minimum() -> None:
     node, waits = one("a"), set()
     for _ in range(40):
         start = node.now
@@ -51,7 +54,7 @@ def test_section_5_2_timeouts_are_spread_and_never_shorter_than_the_setting() ->
     assert len(waits) > 5
 
 
-def test_section_5_2_one_vote_a_term_first_come() -> None:
+def test_section_5_2_one_vote_per_term_goes_to_the_first_candidate() -> None:
     node = one("a")
     assert granted(node.step(vote("b", 2))) == [True]
     assert granted(node.step(vote("c", 2))) == [False]
@@ -59,7 +62,7 @@ def test_section_5_2_one_vote_a_term_first_come() -> None:
     assert granted(node.step(vote("c", 3))) == [True]
 
 
-def test_a_grant_waits_for_the_vote_to_be_durable_and_so_does_its_repetition() -> None:
+def test_vote_is_granted_only_after_it_is_durable() -> None:
     node = one("a")
     for _ in range(2):
         actions = node.step(vote("b", 2))
@@ -78,12 +81,12 @@ def test_a_vote_is_remembered_over_a_crash() -> None:
     [((3, 2), True), ((4, 2), True), ((2, 2), False), ((1, 3), True), ((9, 1), False)],
     ids=["same", "longer", "shorter", "newer term", "longer but older"],
 )
-def test_section_5_4_1_votes_only_for_a_log_as_new_as_ours(theirs: tuple[int, int], is_granted: bool) -> None:
+def test_section_5_4_1_vote_requires_an_up_to_date_log(theirs: tuple[int, int], is_granted: bool) -> None:
     assert granted(one("a", term=2, log=[1, 1, 2]).step(vote("b", 3, theirs))) == [is_granted]
     assert granted(one("a", term=2, log=[1, 1, 2]).step(pre_vote("b", 2, theirs))) == [is_granted]
 
 
-def test_votes_are_counted_by_name() -> None:
+def test_duplicate_and_non_member_votes_are_not_counted() -> None:
     node = one("a", members="abcde")
     while node.role is not raft.RoleName.PRE_CANDIDATE:
         node.step(raft.Tick())
@@ -109,7 +112,7 @@ def test_a_candidate_counts_itself_only_when_its_vote_is_durable() -> None:
     assert group["a"].role is raft.RoleName.LEADER
 
 
-def test_refusals_and_votes_of_older_terms_elect_nobody() -> None:
+def test_rejections_and_votes_of_older_terms_are_not_counted() -> None:
     node = candidate()
     node.step(raft.Recv(message=m.VoteResp(src="b", dst="a", term=2, is_granted=False)))
     node.step(raft.Recv(message=m.VoteResp(src="b", dst="a", term=1, is_granted=True)))
@@ -122,14 +125,14 @@ def test_section_5_2_a_candidate_follows_a_leader_of_its_term() -> None:
     assert (node.role, node.leader) == (raft.RoleName.FOLLOWER, "b")
 
 
-def test_section_5_1_a_leader_that_hears_of_a_newer_term_follows() -> None:
+def test_section_5_1_leader_steps_down_for_a_newer_term() -> None:
     group = Group("a", "b", "c")
     group.elect("a")
     group.step("a", append("b", "a", 7, (1, 1), []))
     assert (group["a"].role, group["a"].term, group["a"].leader) == (raft.RoleName.FOLLOWER, 7, "b")
 
 
-def test_section_9_6_asking_for_pre_votes_moves_no_term() -> None:
+def test_section_9_6_pre_votes_do_not_advance_the_term() -> None:
     group = Group("a", "b", "c")
     group.elect("a")
     group.isolate("c")
@@ -140,7 +143,7 @@ def test_section_9_6_asking_for_pre_votes_moves_no_term() -> None:
     assert (group["a"].role, group["a"].term, group["c"].leader) == (raft.RoleName.LEADER, 1, "a")
 
 
-def test_a_pre_vote_for_an_older_question_is_not_counted() -> None:
+def test_stale_pre_vote_is_not_counted() -> None:
     node = one("a")
     while node.role is not raft.RoleName.PRE_CANDIDATE:
         node.step(raft.Tick())
@@ -149,7 +152,7 @@ def test_a_pre_vote_for_an_older_question_is_not_counted() -> None:
     assert node.role is raft.RoleName.PRE_CANDIDATE
 
 
-def test_section_4_2_3_a_node_that_hears_a_leader_grants_no_vote_and_keeps_its_term() -> None:
+def test_section_4_2_3_node_with_a_live_leader_grants_no_vote() -> None:
     node = one("a", term=1)
     node.step(append("b", "a", 1, (0, 0), []))
     assert granted(node.step(pre_vote("c", 5, (9, 9)))) == [False]
@@ -160,7 +163,7 @@ def test_section_4_2_3_a_node_that_hears_a_leader_grants_no_vote_and_keeps_its_t
     assert granted(node.step(vote("c", 6))) == [True]
 
 
-def test_section_4_2_3_a_leader_does_not_yield_to_a_candidate_that_it_did_not_send() -> None:
+def test_section_4_2_3_leader_yields_only_to_a_transfer_candidate() -> None:
     group = Group("a", "b", "c")
     group.elect("a")
     group.step("a", vote("c", 9))
@@ -169,7 +172,7 @@ def test_section_4_2_3_a_leader_does_not_yield_to_a_candidate_that_it_did_not_se
     assert (group["a"].role, group["a"].term) == (raft.RoleName.FOLLOWER, 9)
 
 
-def test_section_6_2_a_leader_that_no_majority_answers_steps_down() -> None:
+def test_section_6_2_leader_without_a_quorum_steps_down() -> None:
     group = Group("a", "b", "c")
     group.elect("a")
     group.isolate("a")
@@ -177,7 +180,7 @@ def test_section_6_2_a_leader_that_no_majority_answers_steps_down() -> None:
     assert group["a"].role is not raft.RoleName.LEADER
 
 
-def test_a_deposed_leader_is_told_of_the_newer_term() -> None:
+def test_deposed_leader_is_informed_of_the_newer_term() -> None:
     node = one("a", term=5)
     (answer,) = messages(node.step(append("b", "a", 4, (0, 0), [4])))
     assert isinstance(answer, m.AppendReject)
@@ -194,7 +197,7 @@ def test_two_leaders_in_one_term_stop_the_node_that_sees_it() -> None:
     assert node.step(raft.Tick()) == []
 
 
-def test_a_learner_and_a_stranger_never_campaign() -> None:
+def test_learners_and_non_members_never_campaign() -> None:
     for name in "xl":
         base = raft.Base(config=raft.Membership(voters=("a",), learners=("l",)))
         node = one(name, base=base)
@@ -230,7 +233,7 @@ def test_a_node_whose_disk_is_full_or_hangs_grants_no_pre_vote() -> None:
     assert granted(hung.step(pre_vote("b", hung.term, (9, 9)))) == [True]
 
 
-def test_a_leader_whose_disk_hangs_or_is_full_steps_down_although_it_is_answered() -> None:
+def test_leader_with_a_hung_or_full_disk_steps_down() -> None:
     group = Group("a", "b", "c")
     group.elect("a")
     group.is_disk_slow["a"] = True
@@ -257,7 +260,7 @@ def test_the_only_voter_keeps_leading_while_its_disk_is_slow(learners: str) -> N
     assert group.texts("a") == ["x", "y"]
 
 
-def test_a_failed_disk_ends_the_node() -> None:
+def test_failed_disk_stops_the_node() -> None:
     node = one("a")
     (fatal,) = node.step(raft.DiskFault(fault=raft.FaultKind.FAILED))
     assert isinstance(fatal, raft.Fatal)

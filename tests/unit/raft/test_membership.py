@@ -1,4 +1,4 @@
-"""Chapter 4 of the dissertation, and §3.10: who is in the group, and who leads it next."""
+"""Tests of Raft membership changes and leadership transfer (chapter 4 and §3.10 of the dissertation)."""
 
 import pytest
 
@@ -43,8 +43,8 @@ def test_section_4_2_1_a_learner_that_is_far_behind_is_not_promoted() -> None:
     assert group.conf("a", "promote", "l").refusal is raft.Refusal.BEHIND
 
 
-def test_a_learner_that_never_answered_is_not_promoted_however_short_the_log() -> None:
-    """A group of one voter and a node that never started, as two voters, would never commit again."""
+def test_learner_that_never_responded_is_not_promoted() -> None:
+    """Promoting a node that never started would leave two voters that can never commit again."""
     group = led("a")
     assert group.conf("a", "add_learner", "d").refusal is None
     assert group.conf("a", "promote", "d").refusal is raft.Refusal.BEHIND
@@ -74,7 +74,7 @@ def test_section_4_1_one_change_at_a_time() -> None:
     assert group.conf("a", "add_learner", "e").refusal is None
 
 
-def test_no_change_before_a_commit_of_the_leaders_own_term() -> None:
+def test_change_requires_a_commit_in_the_current_term() -> None:
     group = Group("a", "b", "c")
     group.is_disk_slow["b"] = group.is_disk_slow["c"] = True
     group.elect_without_commit("a")
@@ -85,7 +85,7 @@ def test_no_change_before_a_commit_of_the_leaders_own_term() -> None:
     ("kind", "node_id"),
     [("add_learner", "a"), ("add_learner", "l"), ("promote", "b"), ("promote", "x"), ("remove", "x")],
 )
-def test_a_step_that_makes_no_sense_is_refused(kind: str, node_id: str) -> None:
+def test_invalid_membership_change_is_rejected(kind: str, node_id: str) -> None:
     group = Group("a", "b", "c", learners=("l",))
     group.elect("a")
     assert group.conf("a", kind, node_id).refusal is raft.Refusal.UNKNOWN
@@ -118,7 +118,7 @@ def test_the_last_voter_cannot_be_removed_and_a_learner_can() -> None:
     assert group["a"].log.config == raft.Membership(voters=("a",))
 
 
-def test_section_4_2_2_a_removed_leader_leads_until_that_is_committed() -> None:
+def test_section_4_2_2_removed_leader_leads_until_the_change_commits() -> None:
     group = led("a", "b", "c")
     group.conf("a", "remove", "a")
     assert group["a"].role is raft.RoleName.LEADER
@@ -128,14 +128,14 @@ def test_section_4_2_2_a_removed_leader_leads_until_that_is_committed() -> None:
     assert group["b"].log.config.voters == ("b", "c")
 
 
-def test_a_removed_leader_does_not_let_the_others_wait_for_a_timeout() -> None:
+def test_removed_leader_hands_over_without_an_election_timeout() -> None:
     group = led("a", "b", "c")
     group.propose("a", "x")
     group.cut = {("a", "b")}
     group.deliver()
     group.heal()
     group.conf("a", "remove", "a")
-    group.deliver()  # and no tick
+    group.deliver()  # without any tick
     (successor,) = [name for name in "bc" if group[name].role is raft.RoleName.LEADER]
     assert group[successor].term == 2
     assert group.propose(successor, "y").refusal is None
@@ -152,8 +152,8 @@ def test_section_4_2_2_a_removed_leader_does_not_count_itself() -> None:
 
 
 def test_section_4_2_2_a_node_whose_removal_is_not_committed_still_campaigns() -> None:
-    # Found by the simulator: with the longer log at the removed leader and the removal known to nobody else, the
-    # other of two voters could not win and the removed one did not try.
+    # Found by the simulator: the removed leader had the longer log and was the only node that knew of the removal, so
+    # the other voter could not win and the removed one did not campaign.
     group = led("a", "b")
     group.propose("a", "x")
     group.deliver()
@@ -167,7 +167,7 @@ def test_section_4_2_2_a_node_whose_removal_is_not_committed_still_campaigns() -
     assert group["a"].role is raft.RoleName.FOLLOWER
 
 
-def test_section_4_2_3_a_removed_node_disturbs_nobody() -> None:
+def test_section_4_2_3_removed_node_does_not_disrupt_the_leader() -> None:
     group = led("a", "b", "c", "d")
     group.isolate("d")
     group.conf("a", "remove", "d")
@@ -177,7 +177,7 @@ def test_section_4_2_3_a_removed_node_disturbs_nobody() -> None:
     assert (group["a"].role, group["a"].term) == (raft.RoleName.LEADER, 1)
 
 
-def test_a_membership_is_in_force_on_append_and_gone_with_its_entry() -> None:
+def test_membership_applies_on_append_and_reverts_on_truncation() -> None:
     group = led("a", "b", "c")
     group.isolate("a")
     group.conf("a", "remove", "c")
@@ -209,7 +209,7 @@ def test_a_config_cannot_name_one_node_twice() -> None:
     assert not raft.Membership().is_quorum({"a"})
 
 
-def test_section_3_10_leadership_is_handed_to_a_node_that_has_everything() -> None:
+def test_section_3_10_transfer_waits_for_the_target_to_catch_up() -> None:
     group = led("a", "b", "c")
     group.cut = {("a", "b")}
     group.propose("a", "x")
@@ -226,7 +226,7 @@ def test_section_3_10_leadership_is_handed_to_a_node_that_has_everything() -> No
     assert group.texts("b") == ["x"]
 
 
-def test_section_3_10_a_transfer_that_does_not_happen_is_given_up() -> None:
+def test_section_3_10_stalled_transfer_is_abandoned() -> None:
     group = led("a", "b", "c")
     group.isolate("b")
     transfer(group, "a", "b")
@@ -234,7 +234,7 @@ def test_section_3_10_a_transfer_that_does_not_happen_is_given_up() -> None:
     assert group.propose("a", "y").refusal is None
 
 
-def test_a_target_that_is_far_behind_or_silent_holds_nothing_up() -> None:
+def test_transfer_to_a_lagging_or_silent_target_is_rejected() -> None:
     settings = raft.RaftSettings(heartbeat_ticks=2, election_ticks=10, promote_lag_max=5)
     group = Group("a", "b", "c", settings=settings)
     group.elect("a")
@@ -249,7 +249,7 @@ def test_a_target_that_is_far_behind_or_silent_holds_nothing_up() -> None:
     assert group.propose("a", "y").refusal is None
 
 
-def test_a_target_that_was_not_told_is_told_again() -> None:
+def test_lost_timeout_now_message_is_resent() -> None:
     group = led("a", "b", "c")
     group.drop = lambda message: isinstance(message, m.TimeoutNow)
     transfer(group, "a", "b")

@@ -1,4 +1,4 @@
-"""§6.4 of the dissertation: a read sees every write that was answered before it began."""
+"""Tests of linearizable Raft reads (§6.4 of the dissertation): a read sees every write acknowledged before it."""
 
 from pistage import raft
 from pistage.raft import messages as m
@@ -23,7 +23,7 @@ def refused(group: Group, name: str) -> list[tuple[int, raft.Refusal | None]]:
     return [(x.token, x.refusal) for x in group.members[name].others if isinstance(x, raft.Reply) and x.refusal]
 
 
-def test_a_read_is_ready_after_a_round_of_heartbeats_at_the_commit_index() -> None:
+def test_read_is_ready_at_the_commit_index_after_a_heartbeat_round() -> None:
     group = led("a", "b", "c")
     group.propose("a", "x")
     group.deliver()
@@ -33,13 +33,13 @@ def test_a_read_is_ready_after_a_round_of_heartbeats_at_the_commit_index() -> No
     assert ready(group, "a") == [(7, 2)]
 
 
-def test_one_node_alone_reads_at_once() -> None:
+def test_single_node_reads_immediately() -> None:
     group = led("a")
     read(group, "a")
     assert ready(group, "a") == [(7, 1)]
 
 
-def test_a_leader_without_a_commit_of_its_term_lets_readers_wait() -> None:
+def test_read_waits_for_a_commit_in_the_term_of_the_leader() -> None:
     group = Group("a", "b", "c")
     group.is_disk_slow["b"] = group.is_disk_slow["c"] = True
     group.elect_without_commit("a")
@@ -52,7 +52,7 @@ def test_a_leader_without_a_commit_of_its_term_lets_readers_wait() -> None:
     assert [token for token, _ in ready(group, "a")] == [7]
 
 
-def test_a_follower_whose_leader_has_no_commit_of_its_term_waits_with_it() -> None:
+def test_follower_read_waits_for_a_commit_in_the_current_term() -> None:
     group = Group("a", "b", "c")
     group.is_disk_slow["b"] = group.is_disk_slow["c"] = True
     group.elect_without_commit("a")
@@ -67,7 +67,7 @@ def test_a_follower_whose_leader_has_no_commit_of_its_term_waits_with_it() -> No
     assert group["a"].commit >= group["a"].leadership.first_index
 
 
-def test_answers_to_an_older_round_confirm_nothing() -> None:
+def test_responses_to_an_older_round_confirm_no_read() -> None:
     group = led("a", "b", "c")
     read(group, "a", 1)
     group.deliver()
@@ -79,7 +79,7 @@ def test_answers_to_an_older_round_confirm_nothing() -> None:
     assert [token for token, _ in ready(group, "a")] == [1]
 
 
-def test_readers_who_come_during_a_round_go_with_the_next() -> None:
+def test_reads_during_a_round_are_batched_into_the_next() -> None:
     group = led("a", "b", "c")
     for token in range(20):
         read(group, "a", token)
@@ -102,7 +102,7 @@ def test_a_deposed_leader_serves_no_read() -> None:
     assert refused(group, "a") == [(7, raft.Refusal.NOT_LEADER)]
 
 
-def test_a_follower_asks_the_leader() -> None:
+def test_follower_forwards_a_read_to_the_leader() -> None:
     group = led("a", "b", "c")
     group.propose("a", "x")
     group.deliver()
@@ -114,7 +114,7 @@ def test_a_follower_asks_the_leader() -> None:
     assert ready(group, "b") == [(7, 2)]
 
 
-def test_a_follower_refuses_reads_without_a_leader_or_its_answer() -> None:
+def test_follower_rejects_reads_without_a_responsive_leader() -> None:
     group = led("a", "b", "c")
     group.cut = {("b", "a")}
     read(group, "b")
@@ -134,7 +134,7 @@ def test_a_follower_refuses_reads_without_a_leader_or_its_answer() -> None:
     ] or [token for token, _ in refused(group, "b")[1:]] == [8, 9, 10]
 
 
-def test_a_change_of_leader_refuses_what_was_forwarded() -> None:
+def test_leader_change_rejects_forwarded_reads() -> None:
     group = led("a", "b", "c")
     group.cut = {("b", "a")}
     read(group, "b")
@@ -143,7 +143,7 @@ def test_a_change_of_leader_refuses_what_was_forwarded() -> None:
     assert refused(group, "b") == [(7, raft.Refusal.NOT_LEADER)]
 
 
-def test_too_many_readers_are_refused_here_and_there() -> None:
+def test_pending_reads_are_limited_on_leader_and_follower() -> None:
     settings = raft.RaftSettings(heartbeat_ticks=2, election_ticks=10, reads_waiting_max=2)
     group = Group("a", "b", "c", settings=settings)
     group.elect("a")

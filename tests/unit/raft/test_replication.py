@@ -1,4 +1,4 @@
-"""§5.3, §5.4 and §8 of the paper, §10.2.1 of the dissertation: the log, and what of it is committed."""
+"""Tests of Raft log replication and commitment (§5.3, §5.4 and §8 of the paper, §10.2.1 of the dissertation)."""
 
 from dataclasses import replace
 
@@ -20,7 +20,7 @@ def led(*names: str) -> Group:
     return group
 
 
-def test_section_5_3_what_a_majority_holds_is_committed_and_applied_everywhere() -> None:
+def test_section_5_3_entries_on_a_majority_are_applied_everywhere() -> None:
     group = led("a", "b", "c")
     assert group.propose("a", "x", "y").index == 2
     group.deliver()
@@ -33,13 +33,13 @@ def test_a_follower_refuses_proposals_and_names_the_leader() -> None:
     assert (reply.refusal, reply.leader) == (raft.Refusal.NOT_LEADER, "a")
 
 
-def test_section_8_a_new_leader_begins_with_an_entry_of_its_own() -> None:
+def test_section_8_new_leader_appends_a_noop_entry() -> None:
     group = led("a", "b", "c")
     assert group.log_of("b") == [(1, 1)]
     assert group["b"].log.entries(1, 1)[0].kind is raft.EntryKind.NOOP
 
 
-def test_section_10_2_1_a_leader_sends_beside_its_own_write_and_counts_itself_only_after_it() -> None:
+def test_section_10_2_1_leader_replicates_in_parallel_with_its_write() -> None:
     group = led("a", "b", "c")
     group.is_disk_slow["a"] = True
     group.cut = {("a", "c")}
@@ -51,7 +51,7 @@ def test_section_10_2_1_a_leader_sends_beside_its_own_write_and_counts_itself_on
     assert group["a"].commit == 2
 
 
-def test_followers_alone_are_a_majority_but_a_leader_applies_only_what_is_durable_with_it() -> None:
+def test_leader_applies_a_committed_entry_only_after_its_own_write() -> None:
     group = led("a", "b", "c")
     group.is_disk_slow["a"] = True
     group.propose("a", "x")
@@ -86,7 +86,7 @@ def test_an_acknowledgement_waits_for_the_write() -> None:
     ],
     ids=["follows", "conflict", "known", "delayed", "probe", "known then conflict", "gap", "wrong term"],
 )
-def test_section_5_3_only_a_conflict_takes_entries_away(
+def test_section_5_3_only_a_conflict_truncates_the_log(
     log: list[int], prev: tuple[int, int], new: list[int], after: list[int]
 ) -> None:
     node = one("a", term=3, log=log)
@@ -94,13 +94,13 @@ def test_section_5_3_only_a_conflict_takes_entries_away(
     assert terms(node) == after
 
 
-def test_figure_2_commit_goes_no_further_than_the_message_vouches_for() -> None:
+def test_figure_2_commit_stops_at_the_last_matched_entry() -> None:
     node = one("a", term=3, log=[1, 1, 1, 1])  # 3 and 4 are another leader's
     node.step(append("b", "a", 3, (2, 1), [], commit=4))
     assert node.commit == 2
 
 
-def test_figure_7_a_leader_brings_each_of_the_six_logs_in_line() -> None:
+def test_figure_7_leader_repairs_all_six_follower_logs() -> None:
     leader = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6]
     followers = {
         "b": [1, 1, 1, 4, 4, 5, 5, 6, 6],
@@ -120,7 +120,7 @@ def test_figure_7_a_leader_brings_each_of_the_six_logs_in_line() -> None:
     assert all(terms(group[name]) == [*leader, 8] for name in followers)
 
 
-def test_section_5_3_a_hint_skips_a_term_at_a_time() -> None:
+def test_section_5_3_rejection_hint_skips_a_whole_term() -> None:
     group = Group("a", "b", "c")
     for name, log in {"a": [1] * 50 + [4] * 50, "b": [1] * 50 + [2] * 80, "c": [1] * 50}.items():
         group.members[name].disk = [normal(index, term) for index, term in enumerate(log, 1)]
@@ -140,7 +140,7 @@ def test_figure_8_an_entry_of_an_older_term_is_not_committed_by_counting() -> No
         group.members[name].hard_state = raft.HardState(term=3)
         group.crash(name)
     group.isolate("e")
-    # (c): elected for term 4, a brings entry 2 of term 2 to a majority; its own entry goes nowhere yet.
+    # (c): `a`, elected for term 4, replicates entry 2 of term 2 to a majority, but not yet its own entry.
     group.drop = lambda message: isinstance(message, m.Append) and any(entry.term == 4 for entry in message.entries)
     group.elect("a")
     group.tick("a", times=9)
@@ -152,7 +152,7 @@ def test_figure_8_an_entry_of_an_older_term_is_not_committed_by_counting() -> No
     assert group["a"].commit == 3
 
 
-def test_a_durable_of_an_older_term_says_nothing_of_the_log() -> None:
+def test_durable_event_of_an_older_term_confirms_no_entries() -> None:
     node = one("a", term=1)
     node.step(append("b", "a", 1, (0, 0), [1, 1]))  # seq 1: not durable yet
     node.step(append("c", "a", 2, (0, 0), [2, 2], commit=2))  # seq 2: replaces both
@@ -163,7 +163,7 @@ def test_a_durable_of_an_older_term_says_nothing_of_the_log() -> None:
     assert [entry.term for entry in apply.entries] == [2, 2]
 
 
-def test_an_older_write_of_the_same_term_does_not_vouch_for_what_replaced_it() -> None:
+def test_earlier_write_does_not_confirm_replaced_entries() -> None:
     node = one("a", term=1, log=[1, 1])
     node.step(append("b", "a", 2, (2, 1), []))  # seq 1: the term alone, the log ends at 2
     node.step(append("b", "a", 2, (1, 1), [2], commit=2))  # seq 2: replaces entry 2
@@ -172,7 +172,7 @@ def test_an_older_write_of_the_same_term_does_not_vouch_for_what_replaced_it() -
     assert node.writes.stable_index == 1
 
 
-def test_messages_that_come_twice_and_late_change_nothing() -> None:
+def test_duplicate_and_delayed_messages_change_nothing() -> None:
     group = led("a", "b", "c")
     for text in "uvwxyz":
         group.propose("a", text)
@@ -186,7 +186,7 @@ def test_messages_that_come_twice_and_late_change_nothing() -> None:
     assert group["a"].role is raft.RoleName.LEADER
 
 
-def test_appends_are_pipelined_up_to_a_limit_and_lost_ones_are_found() -> None:
+def test_appends_are_pipelined_up_to_a_limit_and_resent_if_lost() -> None:
     settings = raft.RaftSettings(heartbeat_ticks=2, election_ticks=10, appends_in_flight_max=4)
     group = Group("a", "b", "c", settings=settings)
     group.elect("a")
@@ -201,7 +201,7 @@ def test_appends_are_pipelined_up_to_a_limit_and_lost_ones_are_found() -> None:
     assert [group.texts(name) for name in "abc"] == [[str(n) for n in range(10)]] * 3
 
 
-def test_what_is_on_its_way_to_a_follower_is_bounded_in_bytes() -> None:
+def test_in_flight_bytes_per_follower_are_bounded() -> None:
     settings = raft.RaftSettings(heartbeat_ticks=2, election_ticks=10, append_bytes_max=10, in_flight_bytes_max=25)
     group = Group("a", "b", "c", settings=settings)
     group.elect("a")
@@ -217,7 +217,7 @@ def test_what_is_on_its_way_to_a_follower_is_bounded_in_bytes() -> None:
     assert group["a"].leadership.followers["b"].in_flight_bytes == 0
 
 
-def test_entries_without_a_payload_are_not_free() -> None:
+def test_empty_entries_count_towards_the_uncommitted_limit() -> None:
     settings = raft.RaftSettings(heartbeat_ticks=2, election_ticks=10, uncommitted_bytes_max=10_000)
     group = Group("a", "b", "c", settings=settings)
     group.elect("a")
@@ -243,7 +243,7 @@ def test_an_append_is_bounded_in_bytes_and_in_entries() -> None:
     assert len(group.texts("b")) == 10
 
 
-def test_too_much_uncommitted_is_refused_until_some_is_committed() -> None:
+def test_proposals_are_rejected_over_the_uncommitted_limit() -> None:
     settings = raft.RaftSettings(heartbeat_ticks=2, election_ticks=10, uncommitted_bytes_max=10)
     group = Group("a", "b", "c", settings=settings)
     group.elect("a")
@@ -253,7 +253,7 @@ def test_too_much_uncommitted_is_refused_until_some_is_committed() -> None:
     assert group.propose("a", "y").refusal is None
 
 
-def test_a_log_that_is_shorter_than_what_the_leader_knows_of_it_stops_the_node() -> None:
+def test_node_that_lost_acknowledged_entries_stops() -> None:
     node = one("a", term=2, log=[1])
     (fatal,) = node.step(raft.Recv(message=m.Heartbeat(src="b", dst="a", term=2, commit=5, round=0)))
     assert isinstance(fatal, raft.Fatal)
@@ -272,7 +272,7 @@ def test_a_reject_that_is_older_than_an_acknowledgement_is_ignored() -> None:
     assert messages(group["a"].step(raft.Recv(message=stranger))) == []
 
 
-def test_a_crash_takes_what_was_not_durable_and_nothing_else() -> None:
+def test_crash_loses_only_entries_that_were_not_durable() -> None:
     group = led("a", "b", "c")
     group.propose("a", "x")
     group.deliver()
@@ -286,13 +286,13 @@ def test_a_crash_takes_what_was_not_durable_and_nothing_else() -> None:
     assert group.texts("b") == ["x", "y"]
 
 
-def test_a_proposal_of_nothing_is_a_mistake_of_the_driver() -> None:
+def test_empty_proposal_raises() -> None:
     group = led("a")
     with pytest.raises(ValueError, match="at least one payload"):
         group["a"].step(raft.Propose(token=1, payloads=()))
 
 
-def test_what_the_state_covers_is_never_truncated() -> None:
+def test_compacted_entries_cannot_be_truncated() -> None:
     log = Log(raft.Base(index=5, term=1), [normal(6, 1)])
     with pytest.raises(ValueError, match="begins after 5"):
         log.truncate_from(5)
@@ -310,7 +310,7 @@ def test_a_log_accepts_only_consecutive_entries() -> None:
         log.compact(9)
 
 
-def test_one_node_alone_answers_after_its_own_sync() -> None:
+def test_single_node_applies_only_after_its_own_sync() -> None:
     group = Group("a", settings=SETTINGS)
     group.elect("a")
     group.is_disk_slow["a"] = True

@@ -1,4 +1,4 @@
-"""§7 of the paper: what happens when the log no longer reaches back far enough."""
+"""Tests of Raft log compaction and snapshot installation (§7 of the paper)."""
 
 from pistage import raft
 from pistage.raft import messages as m
@@ -6,7 +6,7 @@ from tests.support.raft.group import Group, append, messages, one
 
 
 def behind() -> Group:
-    """`c` lacks what `a` has compacted."""
+    """Return a group in which `c` lacks entries that the leader `a` has compacted."""
     group = Group("a", "b", "c")
     group.elect("a")
     group.isolate("c")
@@ -23,12 +23,12 @@ def asked(group: Group) -> list[raft.InstallSnap]:
 
 
 def base_of(group: Group, name: str) -> raft.Base:
-    """What a snapshot of this node's state would say."""
+    """Return the base that a snapshot of the node's state would have."""
     node = group[name]
     return raft.Base(index=node.applied, term=node.log.term_at(node.applied), config=node.log.config)
 
 
-def test_compaction_drops_what_is_applied_and_nothing_else() -> None:
+def test_compaction_drops_only_applied_entries() -> None:
     group = behind()
     assert group["a"].log.base.index == 15
     assert group["a"].step(raft.Compact(index=10)) == []
@@ -37,7 +37,7 @@ def test_compaction_drops_what_is_applied_and_nothing_else() -> None:
     assert group.members["a"].disk == []
 
 
-def test_a_follower_behind_the_first_kept_entry_is_offered_a_snapshot_once() -> None:
+def test_follower_behind_the_compacted_log_fetches_one_snapshot() -> None:
     group = behind()
     assert asked(group) == [raft.InstallSnap(source="a", index=15)]
     group.tick("a", "b", times=30)
@@ -46,7 +46,7 @@ def test_a_follower_behind_the_first_kept_entry_is_offered_a_snapshot_once() -> 
     assert len(asked(group)) == 1
 
 
-def test_a_fetch_is_not_begun_anew_each_time_the_leader_compacts() -> None:
+def test_fetch_is_not_restarted_when_the_leader_compacts() -> None:
     group = behind()
     for turn in range(4):
         group.propose("a", *map(str, range(5)))
@@ -57,7 +57,7 @@ def test_a_fetch_is_not_begun_anew_each_time_the_leader_compacts() -> None:
     assert len(asked(group)) == 1
 
 
-def test_a_membership_that_changed_during_a_fetch_comes_with_it_or_after_it() -> None:
+def test_membership_change_during_a_fetch_reaches_the_follower() -> None:
     group = behind()
     before = base_of(group, "a")
     group.conf("a", "remove", "b")
@@ -87,7 +87,7 @@ def test_a_node_that_was_removed_during_its_fetch_is_ignored() -> None:
     assert list(group["a"].leadership.followers) == ["b"]
 
 
-def test_a_snapshot_replaces_the_log_in_one_write_and_the_rest_follows() -> None:
+def test_snapshot_replaces_the_log_in_one_write() -> None:
     group = behind()
     base = base_of(group, "a")
     actions = group.step("c", raft.SnapInstalled(base=base))
@@ -108,22 +108,23 @@ def test_the_acknowledgement_of_a_snapshot_waits_for_its_write() -> None:
     assert [x.match_index for x in group.wire if isinstance(x, m.AppendResp)] == [21]
 
 
-def test_a_snapshot_that_nobody_asked_for_or_that_is_old_is_not_taken() -> None:
+def test_unrequested_or_outdated_snapshot_is_ignored() -> None:
     group = behind()
     old = raft.Base(index=0, term=0)
     assert not [x for x in group.step("c", raft.SnapInstalled(base=old)) if isinstance(x, raft.Persist)]
     assert group["c"].step(raft.SnapInstalled(base=base_of(group, "a"))) == []
 
 
-def test_a_snapshot_offered_by_a_former_leader_is_not_taken() -> None:
-    # Its state may hold what a later term committed; to the leader of this term that would be another entry.
+def test_snapshot_from_a_former_leader_is_ignored() -> None:
+    # The snapshot may contain entries committed in a later term, which the leader of this term would take for different
+    # entries.
     group = behind()
     base = base_of(group, "a")
     group.step("c", append("b", "c", 9, (0, 0), []))
     assert group.step("c", raft.SnapInstalled(base=base)) == []
 
 
-def test_a_fetch_that_failed_is_asked_for_again() -> None:
+def test_failed_fetch_is_retried() -> None:
     group = behind()
     group.step("c", raft.SnapFailed())
     group.tick("a", "b", times=30)
@@ -139,14 +140,14 @@ def test_a_node_that_has_the_entries_keeps_its_log_instead_of_a_snapshot() -> No
     assert node.log.last_index == 3
 
 
-def test_a_node_past_an_offered_snapshot_answers_with_its_index() -> None:
+def test_node_past_an_offered_snapshot_responds_with_its_index() -> None:
     node = one("a", term=1, log=[1, 1, 1], applied=3)
     (answer,) = messages(node.step(raft.Recv(message=m.SnapOffer(src="b", dst="a", term=1, index=2))))
     assert isinstance(answer, m.AppendResp)
     assert answer.match_index == 3
 
 
-def test_an_append_that_begins_before_the_log_is_not_a_conflict() -> None:
+def test_append_that_overlaps_the_compacted_log_is_no_conflict() -> None:
     node = one("a", term=1, log=[1] * 10, applied=8)
     node.step(raft.Compact(index=6))
     (answer,) = messages(node.step(append("b", "a", 1, (2, 1), [1] * 9)))
@@ -157,7 +158,7 @@ def test_an_append_that_begins_before_the_log_is_not_a_conflict() -> None:
     assert answer.match_index == 8
 
 
-def test_a_follower_whose_log_is_shorter_than_the_leaders_base_needs_a_snapshot_and_no_probing() -> None:
+def test_follower_behind_the_compacted_log_is_not_probed_repeatedly() -> None:
     group = behind()
     rejects = [message for message in group.sent if isinstance(message, m.AppendReject) and message.src == "c"]
     assert len(rejects) <= 1

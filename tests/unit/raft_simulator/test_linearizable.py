@@ -1,4 +1,4 @@
-"""The checker of histories, on histories that are known to be good or bad."""
+"""Tests of the Raft simulator's linearizability checker, on histories that are known to be valid or invalid."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from tests.support.raft_simulator.linearizable import is_linearizable
 
 
 def history(text: str) -> list[Operation]:
-    """`w1 0-2, r1 1-3`: a write of 1 from 0 to 2, a read of 1 from 1 to 3; `w1 0-` never ended."""
+    """Parse a history. `w1 0-2` writes 1 from time 0 to 2, `r1 1-3` reads 1, and `w1 0-` never finishes."""
     found = []
     for part in filter(None, (part.strip() for part in text.split(","))):
         what, _, when = part.partition(" ")
@@ -32,7 +32,7 @@ def history(text: str) -> list[Operation]:
         "w1 0-1, w2 2-3, r2 4-5",
     ],
 )
-def test_a_history_that_one_register_could_have_given(good: str) -> None:
+def test_linearizable_history_is_accepted(good: str) -> None:
     assert is_linearizable(history(good))
 
 
@@ -50,5 +50,5 @@ def test_a_history_that_one_register_could_have_given(good: str) -> None:
     ],
     ids=["from nowhere", "stale", "new then old", "overwritten", "undone", "back again", "before it", "lost update"],
 )
-def test_a_history_that_it_could_not(bad: str) -> None:
+def test_non_linearizable_history_is_rejected(bad: str) -> None:
     assert not is_linearizable(history(bad))

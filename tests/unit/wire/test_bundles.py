@@ -1,4 +1,4 @@
-"""The index of stored files."""
+"""Tests of the bundle format, which indexes the files of an artifact or cache."""
 
 import random
 
@@ -17,12 +17,12 @@ ENTRIES = [
 ]
 
 
-def test_entries_come_back_as_they_were() -> None:
+def test_entries_round_trip() -> None:
     assert bundles.unpack_entries(bundles.pack_entries(ENTRIES)) == ENTRIES
 
 
 @pytest.mark.parametrize(("time", "kept"), [(10**20, 2**63 - 1), (-(10**20), -(2**63))])
-def test_a_file_from_the_distant_future_or_past_is_stored_with_the_nearest_time(time: int, kept: int) -> None:
+def test_out_of_range_mtime_is_clamped(time: int, kept: int) -> None:
     [entry] = bundles.unpack_entries(bundles.pack_entries([BundleEntry(path="a", mtime_ns=time)]))
     assert entry.mtime_ns == kept
 
@@ -48,14 +48,14 @@ def test_a_path_that_leaves_its_directory_is_refused(path: str) -> None:
 
 
 @pytest.mark.parametrize("above", [FileKind.LINK, FileKind.FILE])
-def test_nothing_is_below_a_link_or_a_file(above: FileKind) -> None:
+def test_entry_below_a_link_or_a_file_is_rejected(above: FileKind) -> None:
     first = BundleEntry(path="a", kind=above, target="/etc" if above is FileKind.LINK else "")
     for order in ([first, BundleEntry(path="a/b/c")], [BundleEntry(path="a/b/c"), first]):
         with pytest.raises(PistageError, match="not a valid index"):
             bundles.unpack_entries(bundles.pack_entries(order))
 
 
-def test_whatever_bytes_come_are_read_or_refused() -> None:
+def test_corrupt_index_is_read_or_cleanly_rejected() -> None:
     chance = random.Random(5)
     whole = [next(bundles.pack_entries(ENTRIES)), BundleRoot(contents=(), entries=(), files=0, size=0).pack()]
     for _ in range(2_000):
@@ -70,7 +70,7 @@ def test_whatever_bytes_come_are_read_or_refused() -> None:
                 assert error.message == "this is not a valid index of stored files"
 
 
-def test_a_root_says_which_directory_its_paths_begin_at() -> None:
+def test_root_stores_a_validated_top_directory() -> None:
     root = BundleRoot(contents=(), entries=(), files=0, size=0, top="a/\udcff")
     assert bundles.unpack_root(root.pack()) == root
     with pytest.raises(PistageError):

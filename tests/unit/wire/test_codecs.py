@@ -1,4 +1,4 @@
-"""Codecs: what was compressed comes back, nothing else does, and never more than the caller has room for."""
+"""Tests of compression codecs: data round-trips, corruption is detected, and output never exceeds the size limit."""
 
 import random
 import tracemalloc
@@ -25,21 +25,21 @@ def _without_zstd(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.parametrize("codec", Codec)
 @pytest.mark.parametrize("data", SAMPLES, ids=len)
-def test_what_was_compressed_comes_back_into_just_enough_room(codec: Codec, data: bytes) -> None:
+def test_data_round_trips_at_the_exact_size_limit(codec: Codec, data: bytes) -> None:
     assert decompress(codec, compress(codec, data), len(data)) == data
     assert decompress(codec, memoryview(compress(codec, memoryview(data))), 1 << 20) == data
 
 
 @pytest.mark.parametrize("codec", Codec)
 @pytest.mark.parametrize("data", SAMPLES[1:], ids=len)
-def test_what_is_longer_than_the_room_is_refused(codec: Codec, data: bytes) -> None:
+def test_data_over_the_size_limit_is_rejected(codec: Codec, data: bytes) -> None:
     with pytest.raises(PistageError, match="more than") as refusal:
         decompress(codec, compress(codec, data), len(data) - 1)
     assert refusal.value.code is Code.INVALID
 
 
 @pytest.mark.parametrize("codec", CHECKED)
-def test_a_bomb_takes_no_more_memory_than_the_room(codec: Codec) -> None:
+def test_decompression_bomb_uses_bounded_memory(codec: Codec) -> None:
     bomb = compress(codec, b"\0" * 30_000_000)
     tracemalloc.start()
     try:
@@ -50,13 +50,13 @@ def test_a_bomb_takes_no_more_memory_than_the_room(codec: Codec) -> None:
         tracemalloc.stop()
 
 
-def test_a_number_of_no_codec_is_refused() -> None:
+def test_unknown_codec_number_is_rejected() -> None:
     with pytest.raises(PistageError, match="number 3") as refusal:
         decompress(3, b"x", 10)
     assert refusal.value.code is Code.INVALID
 
 
-def test_a_frame_that_does_not_say_its_length_is_refused() -> None:
+def test_zstd_frame_without_a_length_is_rejected() -> None:
     zstandard = pytest.importorskip("zstandard")
     silent = zstandard.ZstdCompressor(write_content_size=False).compress(b"x" * 100)
     with pytest.raises(PistageError, match="length"):
@@ -65,20 +65,20 @@ def test_a_frame_that_does_not_say_its_length_is_refused() -> None:
 
 @pytest.mark.parametrize("codec", CHECKED)
 @pytest.mark.parametrize("data", [b"", b"some output of a step\n" * 40], ids=len)
-def test_every_byte_that_changes_is_found(codec: Codec, data: bytes) -> None:
+def test_flipped_bit_never_yields_wrong_data(codec: Codec, data: bytes) -> None:
     raw = compress(codec, data)
     for at in range(len(raw)):
         for flip in (0x01, 0x80):
             changed = raw[:at] + bytes([raw[at] ^ flip]) + raw[at + 1 :]
             try:
-                assert decompress(codec, changed, 10_000) == data  # a bit of the header that means nothing
+                assert decompress(codec, changed, 10_000) == data  # an unused header bit
             except PistageError as refusal:
                 assert refusal.code is Code.INVALID
 
 
 @pytest.mark.parametrize("codec", CHECKED)
 @pytest.mark.parametrize("data", [b"", b"x" * 5_000], ids=len)
-def test_what_is_cut_off_or_continued_is_refused(codec: Codec, data: bytes) -> None:
+def test_truncated_or_extended_data_is_rejected(codec: Codec, data: bytes) -> None:
     raw = compress(codec, data)
     for wrong in (*(raw[:length] for length in range(len(raw))), raw + b"x", raw + raw):
         with pytest.raises(PistageError) as refusal:
@@ -86,7 +86,7 @@ def test_what_is_cut_off_or_continued_is_refused(codec: Codec, data: bytes) -> N
         assert refusal.value.code is Code.INVALID
 
 
-def test_a_codec_has_the_name_that_people_write() -> None:
+def test_codecs_are_found_by_their_exact_name() -> None:
     assert [named(text) for text in ("raw", "zlib", "zstd")] == list(Codec)
     assert available() == tuple(Codec)
     for wrong in ("ZLIB", "lz4", "", "1"):
@@ -96,7 +96,7 @@ def test_a_codec_has_the_name_that_people_write() -> None:
 
 
 @pytest.mark.usefixtures("_without_zstd")
-def test_without_the_package_zstd_is_refused_with_what_to_install() -> None:
+def test_missing_zstd_package_gives_an_install_hint() -> None:
     assert available() == (Codec.RAW, Codec.ZLIB)
     for use, code in (
         (lambda: named("zstd"), Code.USAGE),
@@ -109,5 +109,5 @@ def test_without_the_package_zstd_is_refused_with_what_to_install() -> None:
         assert refusal.value.hint == "pip install 'pistage[zstd]'"
 
 
-def test_zlib_is_what_every_other_program_reads() -> None:
+def test_zlib_output_is_standard_zlib() -> None:
     assert zlib.decompress(compress(Codec.ZLIB, b"x" * 100)) == b"x" * 100

@@ -1,4 +1,4 @@
-"""The text format of Prometheus, and the bound on series."""
+"""Tests of metrics in the Prometheus text format, and of the limit on label sets."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def test_equal_labels_are_summed_and_escaped() -> None:
     assert lines_of(GAUGE, [(('a"\\',), 1), (('a"\\',), 2)]) == [r'm{queue="a\"\\"} 3']
 
 
-def test_values_that_are_long_or_not_printable_stay_apart() -> None:
+def test_long_or_unprintable_label_values_stay_distinct() -> None:
     values = ["x" * 9000 + "a", "x" * 9000 + "b", "a", "a\n", "a\0", "a\ud800"]
 
     lines = lines_of(GAUGE, [((value,), 1) for value in values])
@@ -51,7 +51,7 @@ def test_buckets_are_cumulative_and_include_their_bound() -> None:
     ]
 
 
-def test_a_full_histogram_goes_on_counting_the_label_sets_that_it_has() -> None:
+def test_full_histogram_still_counts_its_existing_label_sets() -> None:
     histogram = Histogram(TIMES)
     for n in [*range(LABEL_SETS_MAX + 50), 0]:
         histogram.observe((str(n),), 1)
@@ -61,7 +61,7 @@ def test_a_full_histogram_goes_on_counting_the_label_sets_that_it_has() -> None:
     assert [counts[0], *counts[LABEL_SETS_MAX:]] == ['m_count{queue="0"} 2', 'm_count{queue="(other)"} 50']
 
 
-def test_a_flood_of_names_does_not_keep_later_ones_out_for_ever() -> None:
+def test_idle_label_sets_are_evicted_for_new_ones() -> None:
     histogram = Histogram(TIMES)
     for n in range(LABEL_SETS_MAX + 1):
         histogram.observe((str(n),), 1, now_s=0)

@@ -1,4 +1,4 @@
-"""Packing: what is put together with fewer copies is what msgpack would have made, and what it cannot make is told."""
+"""Tests of msgpack packing: the optimized packers match plain msgpack, and unpackable values are rejected."""
 
 from random import Random
 
@@ -15,7 +15,7 @@ from tests.support.core.plans import a_plan, a_task
 
 @pytest.mark.parametrize("size", [0, 1, 255, 256, 65_536, 300_000])
 @pytest.mark.parametrize("values", [[], ["log", "a" * 26, "1", 1, 1 << 40, 7, 0], list(range(14))])
-def test_bytes_behind_values_are_read_as_one_list(values: list[object], size: int) -> None:
+def test_pack_with_bytes_matches_packing_one_list(values: list[object], size: int) -> None:
     data = b"\xc6" * size
     assert unpack_value(pack_with_bytes(values, data)) == unpack_value(pack_value([*values, data])) == [*values, data]
 
@@ -26,15 +26,15 @@ for _ in range(2_000):
 
 
 @pytest.mark.parametrize("value", [2**64, -(2**63) - 1, "\ud800", DEEP], ids=["large", "small", "no character", "deep"])
-def test_a_command_that_no_entry_can_hold_is_refused(value: object) -> None:
+def test_command_with_an_unpackable_value_is_rejected(value: object) -> None:
     rule = AfterRule(afters=(), parameters={"n": value})
     command = PutAfter(at=1, id="a", project="p", owner="o", definition="d", source="", rule=rule)
     with pytest.raises(PistageError, match="a value that cannot be stored"):
         pack_command(command)
 
 
-def test_a_submission_is_the_same_value_wherever_its_plan_stands() -> None:
-    """Release 0.3.0 packs it as the first key."""
+def test_submission_unpacks_the_same_for_any_position_of_the_plan() -> None:
+    """Release 0.3.0 packs the plan as the first key."""
     rng = Random(1)
     for n in range(100):
         texts = ["".join(rng.choices(["plan", "\xa4plan\xc0", "x" * 300, "\0"], k=rng.randrange(4))) for _ in range(2)]

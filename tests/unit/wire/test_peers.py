@@ -1,4 +1,4 @@
-"""What masters say to each other: it arrives as it was sent, and nothing else gets past the door."""
+"""Tests of the messages between masters: valid ones round-trip, and malformed ones are rejected."""
 
 from typing import Any
 
@@ -24,14 +24,14 @@ PLAIN: list[Any] = wire.unpack_value(pack_peer_message(APPEND))
 
 
 @pytest.mark.parametrize("kind", raft.MESSAGE_KINDS)
-def test_a_message_of_every_kind_arrives_as_it_was_sent(kind: type[Any]) -> None:
+def test_every_message_kind_round_trips(kind: type[Any]) -> None:
     made = {"int": 1, "str": "a", "bool": True, "bytes": b"d", "tuple[Entry, ...]": ()}
     types = {name: one for base in reversed(kind.__mro__) for name, one in getattr(base, "__annotations__", {}).items()}
     message = kind(**{name: made[types[name]] for name in kind.__struct_fields__})
     assert unpack_peer_message(pack_peer_message(message)) == message
 
 
-def test_a_question_about_the_clock_comes_back_with_its_answer_and_is_no_other_message() -> None:
+def test_clock_probe_round_trips_and_is_distinct_from_raft_messages() -> None:
     question = pack_clock_question(1 << 40)
     answer = pack_clock_answer(question, 7, 8)
     assert answer is not None and unpack_clock_answer(answer) == (1 << 40, 7, 8)
@@ -39,7 +39,7 @@ def test_a_question_about_the_clock_comes_back_with_its_answer_and_is_no_other_m
     assert pack_clock_answer(other, 7, 8) is unpack_clock_answer(other) is None
 
 
-def test_entries_arrive_as_they_were_sent() -> None:
+def test_entries_round_trip() -> None:
     assert unpack_peer_message(pack_peer_message(APPEND)) == APPEND
 
 
@@ -64,7 +64,7 @@ def test_entries_arrive_as_they_were_sent() -> None:
         [3, "a", "b", 3, "yes"],
     ],
 )
-def test_what_is_no_message_is_refused(garbage: object) -> None:
+def test_malformed_message_is_rejected(garbage: object) -> None:
     with pytest.raises(PistageError, match="not a message"):
         unpack_peer_message(wire.pack_value(garbage))
 
@@ -73,7 +73,7 @@ def test_what_is_no_message_is_refused(garbage: object) -> None:
     "entries",
     [
         [[9, 2, "normal", b""]],  # a gap
-        [[8, 1, "normal", b""]],  # its term falls
+        [[8, 1, "normal", b""]],  # the term decreases
         [[8, 4, "normal", b""]],  # a term that its leader has not reached
         [[8, 3, "normal", b""], [8, 3, "normal", b""]],
         [[8, 3, "normal", "text"]],
@@ -85,7 +85,7 @@ def test_what_is_no_message_is_refused(garbage: object) -> None:
         8,
     ],
 )
-def test_entries_that_no_log_could_hold_are_refused(entries: object) -> None:
+def test_invalid_entries_are_rejected(entries: object) -> None:
     plain = [entries if one == PLAIN[6] else one for one in PLAIN]
     assert plain != PLAIN
     with pytest.raises(PistageError, match="not a message"):

@@ -1,4 +1,4 @@
-"""Strings that an engine could parse again are rejected, by planning and by the agent's check."""
+"""Tests against option injection: the planner and the agent reject strings that a container engine would re-parse."""
 
 import csv
 from random import Random

@@ -1,4 +1,4 @@
-"""Which tasks have $PISTAGE_ENV, and which files there are variables."""
+"""Tests of $PISTAGE_ENV, the directory whose files become variables: which tasks get it, and which files are valid."""
 
 import re
 
@@ -22,13 +22,13 @@ from tests.support.core.definition.documents import plan_of
         ("run: echo $PISTAGE_ENVIRONMENT $MY_PISTAGE_ENV", False),
     ],
 )
-def test_only_a_task_that_names_the_directory_needs_an_agent_that_has_it(step: str, is_named: bool) -> None:
+def test_only_a_task_that_uses_pistage_env_requires_the_feature(step: str, is_named: bool) -> None:
     plan = plan_of(f"name: A\nimage: i\nuses:\n  a:\n    - run: x\n    - {step}\n  b: {{run: x}}\n")
     asked = [Feature.VARIABLES in demand.from_json(text).features for text in demand.demands_of(plan)]
     assert asked == [task.hands_on_variables for task in plan.tasks] == [is_named, False]
 
 
-def test_only_the_last_newline_does_not_count() -> None:
+def test_only_the_final_newline_is_stripped() -> None:
     files = {"A": b"1\n", "b_2": b"1\r\n", "_C": b" 1\n\n", "D": b""}
     assert variables_in(files) == {"A": "1", "b_2": "1", "_C": " 1\n", "D": ""}
 
@@ -46,7 +46,7 @@ def test_only_the_last_newline_does_not_count() -> None:
         ("A", b"x" * 65_538, "has more than 65536 bytes"),
     ],
 )
-def test_a_file_that_can_be_no_variable_is_named(name: str, content: bytes, reason: str) -> None:
+def test_invalid_variable_file_is_rejected_with_a_reason(name: str, content: bytes, reason: str) -> None:
     with pytest.raises(ValueError, match=re.escape(reason)):
         variables_in({name: content})
 
@@ -59,6 +59,6 @@ def test_a_file_that_can_be_no_variable_is_named(name: str, content: bytes, reas
         ('echo 1 >"$PISTAGE_ENV"/A; echo 1 >${PISTAGE_ENV}/B; echo 1 >"$PISTAGE_ENV/C"', []),
     ],
 )
-def test_lint_says_that_it_is_a_directory(command: str, codes: list[str]) -> None:
+def test_lint_reports_using_the_directory_as_a_file(command: str, codes: list[str]) -> None:
     found = lint(f"name: A\nimage: i\nrun: |\n  {command}\n", actions=None)
     assert [one.code for one in found.findings] == codes

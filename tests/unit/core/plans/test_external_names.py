@@ -1,11 +1,11 @@
-"""No two projects have the same name in an engine."""
+"""Tests that the names of external volumes and networks in an engine are unique per project."""
 
 import re
 
 from pistage.core.plans.external_names import external_name
 
 
-def test_names_differ_whatever_projects_are_called() -> None:
+def test_names_are_unique_and_valid_for_any_project_name() -> None:
     pairs = [("a", "b.c"), ("a.b", "c"), ("a", "c"), ("a b", "c"), ("ä", "c"), ("a" * 500, "c" * 100), ("default", "c")]
     names = {external_name(project, name) for project, name in pairs}
     assert len(names) == len(pairs)

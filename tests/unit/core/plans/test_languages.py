@@ -1,4 +1,4 @@
-"""Detecting the language of a script, and configuring languages."""
+"""Tests of detecting the language of a script, and of configuring languages."""
 
 import pytest
 
@@ -27,9 +27,7 @@ from pistage.core.plans.languages import DEFAULTS, Installer, Language, detected
         (".py", "", None),
     ],
 )
-def test_the_language_is_detected_by_file_ending_else_by_the_first_line(
-    file: str | None, text: str, language: str | None
-) -> None:
+def test_language_is_detected_by_extension_then_by_shebang(file: str | None, text: str, language: str | None) -> None:
     assert detected(text, file, DEFAULTS) == language
 
 

@@ -1,4 +1,4 @@
-"""The variables that plugins of other tools read, from a run and from its parameters."""
+"""Tests of the `CI_*` and `DRONE_*` variables that plugins get from a run and its parameters."""
 
 import re
 from dataclasses import replace
@@ -14,7 +14,7 @@ FACTS = PluginStepInfo(
 )
 
 
-def test_a_plugin_knows_its_run() -> None:
+def test_plugin_variables_describe_the_run() -> None:
     known = plugin_variables(FACTS, {})
     assert (known["CI_PIPELINE_NUMBER"], known["DRONE_BUILD_NUMBER"], known["CI_WORKFLOW_NAME"]) == ("7", "7", "Build")
     assert (known["CI_PIPELINE_STATUS"], known["CI_PIPELINE_EVENT"]) == ("success", "manual")
@@ -71,14 +71,14 @@ def test_a_ref_names_a_pull_request() -> None:
     assert plugin_variables(FACTS, {"ref": "refs/merge-requests/7/head"})["CI_COMMIT_PULL_REQUEST"] == "7"
 
 
-def test_a_repository_is_cloned_by_its_address_and_shown_without_its_login() -> None:
+def test_repository_links_omit_credentials() -> None:
     known = plugin_variables(FACTS, {"repo": "https://ada:secret@x.org/team/app.git"})
     assert (known["DRONE_REPO_LINK"], known["CI_FORGE_URL"]) == ("https://x.org/team/app", "https://x.org")
     known = plugin_variables(FACTS, {"repo": "git@x.org:team/app.git"})
     assert known["CI_REPO_CLONE_URL"] == known["CI_REPO_CLONE_SSH_URL"] == "git@x.org:team/app.git"
 
 
-def test_an_id_knows_when_it_was_made() -> None:
+def test_id_encodes_its_creation_time() -> None:
     assert time_of(make_id(1_700_000_000_123, bytes(10))) == 1_700_000_000_123
 
 
@@ -91,6 +91,6 @@ def test_the_manual_has_the_variables_of_each_parameter() -> None:
 
 
 @pytest.mark.parametrize("wrong", ["main", "release/2026.1", "abc1234"])
-def test_only_a_hash_is_a_commit(wrong: str) -> None:
+def test_only_a_hash_is_accepted_as_a_commit(wrong: str) -> None:
     known = plugin_variables(FACTS, {"commit": wrong, "before": wrong, "sha": "0123abcd"})
     assert (known["DRONE_COMMIT_SHA"], known.get("DRONE_COMMIT_BEFORE")) == ("0123abcd", None)

@@ -1,4 +1,4 @@
-"""Registries are known by one host each, and an image belongs to the one from which engines pull it."""
+"""Tests of normalizing registry hosts, and of finding the registry from which an engine pulls an image."""
 
 import pytest
 
@@ -22,7 +22,7 @@ from pistage.errors import Code, PistageError
         ("https://index.docker.io/v1/", "docker.io"),
     ],
 )
-def test_a_registry_has_one_host_however_it_is_written(text: str, host: str) -> None:
+def test_registry_host_is_normalized(text: str, host: str) -> None:
     assert registry_host(text) == host
     assert registry_host(host) == host
 
@@ -48,7 +48,7 @@ def test_a_registry_has_one_host_however_it_is_written(text: str, host: str) -> 
         ("a." * 130 + "io", "as in an image name"),
     ],
 )
-def test_what_is_no_host_is_refused_with_what_to_write(text: str, told: str) -> None:
+def test_invalid_host_is_rejected_with_a_hint(text: str, told: str) -> None:
     with pytest.raises(PistageError) as refusal:
         registry_host(text)
     assert refusal.value.code is Code.INVALID
@@ -66,16 +66,16 @@ def test_what_is_no_host_is_refused_with_what_to_write(text: str, told: str) -> 
         ("ghcr.io/team/tool@sha256:00", "ghcr.io"),
         ("localhost/tool", "localhost"),
         ("machine:5000/tool", "machine:5000"),
-        ("MACHINE/tool", "machine"),  # engines take a name with capitals for a host, so it gets no login of Docker Hub
+        ("MACHINE/tool", "machine"),  # engines treat a name with capitals as a host, so it gets no Docker Hub login
         ("docker.io.example.org/tool", "docker.io.example.org"),
     ],
 )
-def test_an_image_comes_from_the_registry_that_engines_ask(image: str, host: str) -> None:
+def test_registry_of_an_image_matches_what_engines_use(image: str, host: str) -> None:
     assert registry_of(image) == host
 
 
 @pytest.mark.parametrize("username", ["", "ada:hunter2", "a\nb"])
-def test_a_name_that_no_registry_accepts_is_refused_and_not_repeated(username: str) -> None:
+def test_invalid_username_is_rejected_without_being_quoted(username: str) -> None:
     with pytest.raises(PistageError) as refusal:
         check_registry_username(username)
     assert "hunter2" not in str(refusal.value)

@@ -1,4 +1,4 @@
-"""Parameters that steps share are stored once in a plan, and sent to agents with every step."""
+"""Tests that parameters shared by steps are stored once in a plan, and expanded for every step for the agent."""
 
 import json
 
@@ -50,7 +50,7 @@ def test_few_parameters_are_stored_on_each_step() -> None:
     assert (task.parameters, len(given(task)[0]), with_shared_parameters(task)) == ((), 2, task)
 
 
-def test_actions_have_parameters_of_their_own_and_pipeline_json_shares_them() -> None:
+def test_sharing_excludes_actions_and_works_in_pipeline_json() -> None:
     action = {"Act": "name: Act\nimage: i\nuses: {main: [{image: i, run: x}, {run: y}]}\nwith: {z: 1}\n"}
     text = json.dumps({"name": "a", "uses": {"main": [{"image": "i", "run": "x"}, {"dep": "Act"}]}, "with": MANY})
     first, *inner = given(with_shared_parameters(plan_of(text, action).tasks[0]))

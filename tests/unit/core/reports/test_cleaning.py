@@ -1,4 +1,4 @@
-"""A report is the same text, however its tool wrote it."""
+"""Tests of normalizing report files: decoding them, and removing color codes and characters that XML forbids."""
 
 from random import Random
 
@@ -22,7 +22,7 @@ BODY = '<testcase name="größe"><failure message="pässword"/></testcase>'
         ("idna", "utf-8"),
     ],
 )
-def test_any_encoding_gives_the_same_wherever_it_is_cut(declared: str, encoding: str) -> None:
+def test_any_encoding_is_decoded_at_any_chunk_boundary(declared: str, encoding: str) -> None:
     head = f'\n<?xml version="1.0" encoding="{declared}"?>'
     data = (head + BODY).encode(encoding)
     for cut in range(len(head.encode(encoding)), len(data)):
@@ -30,11 +30,11 @@ def test_any_encoding_gives_the_same_wherever_it_is_cut(declared: str, encoding:
         assert (cleaner.feed(data[:cut]) + cleaner.feed(data[cut:])).decode() == f"\n{BODY}"
 
 
-def test_colours_are_left_out() -> None:
+def test_color_codes_are_removed() -> None:
     assert ReportCleaner().feed(b"<a>\x1b[1;31mred\x1b[0m\x07\t\n</a>") == b"<a>red\t\n</a>"
 
 
-def test_references_to_what_xml_forbids_are_left_out_wherever_they_are_cut() -> None:
+def test_forbidden_character_references_are_removed_across_chunks() -> None:
     data = "<a>&#27;[32m1&#x1B;[0m\x1b[1m2&#0;&#x8;\ufffe&#65535;&#55357;&#x110000;3&#10;&#xe4;&amp;</a>".encode()
     for cut in range(1, len(data)):
         cleaner = ReportCleaner()

@@ -1,4 +1,4 @@
-"""Coverage in lines, from five formats; reports about the same file count together."""
+"""Tests of reading line coverage from Cobertura, lcov, Go, JaCoCo and Clover reports, and of merging reports."""
 
 import random
 
@@ -52,7 +52,7 @@ def test_covered_lines_are_counted(text: str, expected: tuple[int, int], piece: 
     assert read(text, piece=piece) == expected
 
 
-def test_a_line_is_covered_if_one_report_says_so() -> None:
+def test_line_is_covered_if_any_report_covers_it() -> None:
     other = LCOV.replace("DA:2,0", "DA:2,1").replace("DA:3,1", "DA:3,0")
     assert read(LCOV, other) == (3, 3)
     assert read(LCOV, LCOV.replace("a.js", "b.js")) == (4, 6)
@@ -75,13 +75,13 @@ def test_a_line_is_covered_if_one_report_says_so() -> None:
     ],
     ids=lambda value: str(value)[:20],
 )
-def test_what_is_no_report_is_refused_with_a_reason(text: str, reason: str) -> None:
+def test_invalid_report_is_rejected_with_a_reason(text: str, reason: str) -> None:
     with pytest.raises(ReportError, match=reason):
         read(text)
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_random_lines_are_counted_as_a_set_would(seed: int) -> None:
+def test_random_reports_match_a_naive_count(seed: int) -> None:
     rng = random.Random(seed)
     known: dict[tuple[str, int], bool] = {}
     lines = []
@@ -93,7 +93,7 @@ def test_random_lines_are_counted_as_a_set_would(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_the_same_lines_count_alike_in_every_form_of_xml(seed: int) -> None:
+def test_all_xml_formats_count_the_same_lines_alike(seed: int) -> None:
     rng = random.Random(seed)
     files = {name: {rng.randrange(1, 99): rng.choice([0, 1, 10]) for _ in range(30)} for name in "abc"}
     hits = [count for lines in files.values() for count in lines.values()]

@@ -1,4 +1,4 @@
-"""JUnit XML of several tools becomes the same counts; bad input is refused with a reason, and never costs much."""
+"""Tests of reading JUnit XML from several tools, and of rejecting invalid input at bounded cost."""
 
 import random
 
@@ -54,7 +54,7 @@ def test_reports_of_known_tools_are_counted(text: str, expected: tuple[int, int,
     assert (counts(results), results.time_s) == (expected, pytest.approx(time_s))
 
 
-def test_a_failure_has_its_name_and_what_was_said_first() -> None:
+def test_failure_has_its_name_and_first_message() -> None:
     first, second = read(PYTEST).failures
     assert (first.name, first.message) == ("tests.test_a: test_no", "AssertionError: assert 1 == 2")
     assert first.text == "def test_no():\n>       assert 1 == 2"
@@ -64,7 +64,7 @@ def test_a_failure_has_its_name_and_what_was_said_first() -> None:
     assert read(JEST).failures[0].name == "sum subtracts"
 
 
-def test_several_reports_count_together_and_the_slowest_come_first() -> None:
+def test_reports_are_merged_with_the_slowest_tests_first() -> None:
     results = read(PYTEST, SUREFIRE, JEST, GO)
     assert counts(results) == (5, 4, 2)
     assert results.slowest[:2] == [("org.example.AppTest: adds", 1234.5), ("tests.test_a: test_ok[a-b]", 0.25)]
@@ -96,12 +96,12 @@ def test_a_test_whose_teardown_fails_too_counts_once() -> None:
         ("><testcase name='inner'/><failure/>", (1, 1, 0)),
     ],
 )
-def test_a_test_ends_as_its_attributes_and_elements_say(test: str, expected: tuple[int, int, int]) -> None:
+def test_result_follows_the_attributes_and_child_elements(test: str, expected: tuple[int, int, int]) -> None:
     assert counts(read(f"<testsuite><testcase name='a' {test}</testcase></testsuite>")) == expected
 
 
 def suite(about: str, tests: str) -> str:
-    """A suite of tests like "a b:failure": a name, and the element in it."""
+    """Build a suite from a string such as "a b:failure": test names, each with an optional child element."""
     named = [test.partition(":") for test in tests.split()]
     cases = "".join(f"<testcase name='{name}' time='0'>{end and f'<{end}/>'}</testcase>" for name, _, end in named)
     return f"<testsuite {about}>{cases}</testsuite>"
@@ -111,35 +111,36 @@ def suite(about: str, tests: str) -> str:
     ("about", "tests", "expected", "flaky"),
     [
         ("name='pytest' tests='1' failures='1'", "a a a:failure", (0, 1, 0), []),
-        ("name='pytest' tests='2' failures='1'", "a b a b:failure a", (1, 1, 0), ["a"]),  # by several workers
+        # Interleaved by several workers.
+        ("name='pytest' tests='2' failures='1'", "a b a b:failure a", (1, 1, 0), ["a"]),
         ("name='pytest' tests='1' failures='1' errors='1'", "a a:failure a:error", (0, 1, 0), []),
         ("name='pytest' tests='1' skipped='1'", "a a:skipped", (0, 0, 1), []),
-        ("tests='3' ignored='1'", "a a a b:ignored", (3, 0, 1), []),  # TestNG, with a provider of data
+        ("tests='3' ignored='1'", "a a a b:ignored", (3, 0, 1), []),  # TestNG with a data provider
         ("name='pytest' tests='9'", "a a with_subtests", (2, 0, 0), ["a"]),
-        ("name='pytest' tests='2'", "a a", (2, 0, 0), []),  # it was asked for twice
+        ("name='pytest' tests='2'", "a a", (2, 0, 0), []),  # the test was selected twice
         ("name='renamed' tests='1' errors='1'", "a a:error", (0, 1, 0), []),
         ("tests='1' failures='0'", "a:failure a", (1, 0, 0), ["a"]),
         ("tests='3' failures='1'", "a:failure b a", (2, 1, 0), ["a"]),  # gotestsum counts each try
         ("tests='2'", "a a", (2, 0, 0), []),  # Maven's repeated tests
-        ("tests='1' failures='1'", "a a b:failure", (2, 1, 0), []),  # and its count after a rerun
+        ("tests='1' failures='1'", "a a b:failure", (2, 1, 0), []),  # Maven's count after a rerun
         ("", "a a:failure", (1, 1, 0), []),
     ],
 )
-def test_elements_of_one_name_are_tries_if_their_suite_counts_so(
+def test_repeated_names_are_reruns_if_the_suite_counts_imply_it(
     about: str, tests: str, expected: tuple[int, int, int], flaky: list[str]
 ) -> None:
     results = read(suite(about, tests))
     assert (counts(results), results.flaky) == (expected, flaky)
 
 
-def test_what_jest_has_still_to_do_has_not_passed() -> None:
+def test_jest_todo_counts_as_skipped() -> None:
     tests = suite("tests='2'", "todo a a")
     results = read(f"<testsuites name='jest tests'>{tests}</testsuites>")
     assert (counts(results), results.flaky) == ((2, 0, 1), [])
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_reruns_of_pytest_change_no_count_however_its_workers_mix_them(seed: int) -> None:
+def test_interleaved_pytest_reruns_do_not_change_the_counts(seed: int) -> None:
     rng = random.Random(seed)
     ends = {f"t{n}": (rng.randrange(3), rng.choice(["", "failure", "error", "skipped"])) for n in range(40)}
     left = [[*[name] * reruns, f"{name}:{end}"] for name, (reruns, end) in ends.items()]
@@ -154,7 +155,7 @@ def test_reruns_of_pytest_change_no_count_however_its_workers_mix_them(seed: int
     assert set(results.flaky) == {name for name, (reruns, end) in ends.items() if reruns and not end}
 
 
-def test_a_suite_that_failed_by_itself_has_not_passed() -> None:
+def test_suite_level_error_counts_as_a_failure() -> None:
     broken = read(
         "<testsuites errors='1'><testsuite name='s' errors='1'><error>no class</error></testsuite></testsuites>"
     )
@@ -164,7 +165,7 @@ def test_a_suite_that_failed_by_itself_has_not_passed() -> None:
     assert counts(read(suite("tests='1' failures='1'", "a:flakyFailure"))) == (1, 0, 0)
 
 
-def test_a_report_that_ends_too_early_says_so_and_keeps_its_failures() -> None:
+def test_truncated_report_raises_but_keeps_its_failures() -> None:
     text = suite("", "a b:failure")
     for length in range(text.index(">") + 1, len(text)):
         results = JUnitResults()
@@ -175,7 +176,7 @@ def test_a_report_that_ends_too_early_says_so_and_keeps_its_failures() -> None:
         assert results.failed == ("<failure/>" in text[:length])
 
 
-def test_a_suite_without_tests_is_no_fault_unless_it_counts_some() -> None:
+def test_empty_suite_is_an_error_only_if_it_claims_tests() -> None:
     assert counts(read("<testsuite tests='0'/>")) == (0, 0, 0)
     for text in ("<testsuite tests='3'/>", "<test-run/>"):
         with pytest.raises(ReportError, match="has no <testcase>"):
@@ -206,12 +207,12 @@ BOMB = '<!DOCTYPE a [<!ENTITY b "bbbb"><!ENTITY c "&b;&b;">]><a><testcase name="
     ],
     ids=lambda value: str(value)[:20],
 )
-def test_what_is_no_report_is_refused_with_a_reason(text: str, reason: str) -> None:
+def test_invalid_report_is_rejected_with_a_reason(text: str, reason: str) -> None:
     with pytest.raises(ReportError, match=reason):
         read(text)
 
 
-def test_what_came_before_an_error_counts() -> None:
+def test_results_before_a_parse_error_are_counted() -> None:
     results = JUnitResults()
     reader = results.reader()
     with pytest.raises(ReportError):

@@ -1,4 +1,4 @@
-"""The addresses, paths and names of forges and repositories."""
+"""Tests of validating the URLs, paths and names of Git providers and repositories."""
 
 import random
 from contextlib import suppress
@@ -19,11 +19,11 @@ def texts(seed: int) -> list[str]:
 
 
 @pytest.mark.parametrize("url", ["https://example.org/~ada/a%20b.git", "http://[::1]:3000", "http://git_1:3000/git"])
-def test_an_address_loses_only_its_last_slash(url: str) -> None:
+def test_url_loses_only_its_trailing_slash(url: str) -> None:
     assert checked_url(url + "/") == url
 
 
-def test_an_address_that_passes_has_a_host_and_neither_login_nor_query() -> None:
+def test_accepted_url_has_a_host_and_no_credentials_or_query() -> None:
     passed = []
     for text in texts(1):
         with suppress(PistageError):
@@ -32,7 +32,7 @@ def test_an_address_that_passes_has_a_host_and_neither_login_nor_query() -> None
     assert all(one.hostname and one.port != 0 and not (one.username or one.query or one.fragment) for one in passed)
 
 
-def test_a_path_or_name_that_passes_stays_below_where_it_is_put() -> None:
+def test_accepted_path_or_name_allows_no_path_traversal() -> None:
     passed = []
     for text in texts(2):
         with suppress(PistageError):
@@ -44,7 +44,7 @@ def test_a_path_or_name_that_passes_stays_below_where_it_is_put() -> None:
     assert all(quote(one, safe="/+") == one and not {"", ".", ".."} & set(one.split("/")) for one in passed)
 
 
-def test_only_gitlab_has_groups_in_groups() -> None:
+def test_only_gitlab_allows_nested_groups() -> None:
     assert checked_path("shop/web/.prices.git", ForgeKind.GITLAB) == "shop/web/.prices"
     with pytest.raises(PistageError, match="OWNER/REPOSITORY"):
         checked_path("shop/web/prices", ForgeKind.GITHUB)

@@ -1,4 +1,4 @@
-"""The list of branches and tags that a Git server sends."""
+"""Tests of parsing a Git server's ref advertisement, its list of branches and tags."""
 
 import random
 
@@ -17,7 +17,7 @@ def an_answer(*lines: str | bytes, capabilities: str = "symref=HEAD:refs/heads/m
     return b"001e# service=git-upload-pack\n0000" + listed + b"0000"
 
 
-def test_an_annotated_tag_stands_for_its_commit_and_other_refs_are_left_out() -> None:
+def test_annotated_tags_are_peeled_and_other_refs_are_ignored() -> None:
     lines = (
         f"{A} HEAD",
         f"{A} refs/heads/main",
@@ -35,18 +35,18 @@ def test_an_empty_repository_has_no_default_branch() -> None:
     assert read_advertisement(an_answer()) == read_advertisement(an_answer(f"{'0' * 40} capabilities^{{}}")) == nothing
 
 
-def test_names_that_git_would_take_for_something_else_are_left_out() -> None:
+def test_invalid_ref_names_are_ignored() -> None:
     names = (b"a:b", b"a*", b"a b", b"a\nb", b"\xff", b"a~1")
     assert read_advertisement(an_answer(*(b"%b refs/heads/%b" % (A.encode(), name) for name in names))).commits == {}
 
 
-def test_a_page_for_people_is_refused_with_a_hint() -> None:
+def test_html_page_is_rejected_with_a_hint() -> None:
     with pytest.raises(PistageError, match="not a complete list") as refused:
         read_advertisement(b"<!DOCTYPE html>")
     assert "git clone" in refused.value.hint
 
 
-def test_any_list_is_read_back_and_one_that_is_cut_off_deletes_no_branch() -> None:
+def test_random_list_round_trips_and_truncation_is_rejected() -> None:
     chance = random.Random(27)
     for _ in range(200):
         names = ("".join(chance.choices("ab/-_.é漢$'{", k=chance.randint(1, 12))) for _ in range(chance.randint(1, 8)))
@@ -57,7 +57,7 @@ def test_any_list_is_read_back_and_one_that_is_cut_off_deletes_no_branch() -> No
             read_advertisement(answer[: chance.randrange(len(answer))])
 
 
-def test_damage_gives_a_list_or_a_refusal() -> None:
+def test_corrupt_list_is_parsed_or_cleanly_rejected() -> None:
     chance, refusals = random.Random(28), set()
     for _ in range(2_000):
         answer = bytearray(an_answer(f"{A} HEAD", f"{A} refs/heads/main", f"{B} refs/tags/v1"))

@@ -1,4 +1,4 @@
-"""The rule for deployments behind approvals, against runs whose history the test makes and so knows."""
+"""Tests of the commit check for runs whose deployments wait for approval, against randomly generated run histories."""
 
 import json
 from random import Random
@@ -11,7 +11,7 @@ GREEN = (State.SUCCEEDED, "")
 
 
 def a_run(rng: Random, needs: dict[str, list[str]], gates: set[str]) -> list[CheckedTask]:
-    """Some moment of a run. Each task is as far as its needs allow, or has stopped on the way."""
+    """Return a random snapshot of a run, in which each task is as far as its needs allow or has stopped earlier."""
     tasks: dict[str, CheckedTask] = {}
     for name, needed in needs.items():
         before, approval, has_run = {tasks[one].state for one in needed}, None, False
@@ -42,7 +42,7 @@ def a_run(rng: Random, needs: dict[str, list[str]], gates: set[str]) -> list[Che
     return list(tasks.values())
 
 
-def test_a_check_is_green_only_with_passed_tests_and_no_failure_that_has_not_passed_since() -> None:
+def test_check_is_green_only_if_tests_pass_and_no_failure_remains() -> None:
     greens = 0
     for seed in range(1500):
         rng = Random(seed)
@@ -60,7 +60,7 @@ def test_a_check_is_green_only_with_passed_tests_and_no_failure_that_has_not_pas
             is_sound &= all(task.state == "succeeded" for task in tasks if task.name in tests)
             is_green = check_without_gates(tasks, failed_before) == GREEN
             is_unasked = any(one.is_gated and one.state == "pending" and not one.approval for one in tasks)
-            is_over = all(task.state == "succeeded" for task in tasks)  # then the run's own state counts
+            is_over = all(task.state == "succeeded" for task in tasks)  # then the run's own state is reported instead
             assert is_green == (is_sound and not is_over) or (is_unasked and not is_green), seed
             greens += is_green
             failed_before = failed_after(tasks, failed_before)

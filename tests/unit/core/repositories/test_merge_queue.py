@@ -1,4 +1,4 @@
-"""Which commits of the merge queue may have a fork's code."""
+"""Tests of which commits in GitHub's merge queue may contain code from a fork."""
 
 from pistage.core.plans.git import PullRequest
 from pistage.core.repositories.comparison import ObservedHead
@@ -8,17 +8,17 @@ PULLS = {n: PullRequest(number=n, branch="topic", base="release/1", is_fork=n ==
 
 
 def queue(*entries: tuple[int, str, str]) -> dict[str, ObservedHead]:
-    """Each is a pull request, the commit that it was put onto, and its own."""
+    """Build the queue's refs from (pull request number, base commit, own commit) entries."""
     refs = {f"refs/heads/gh-readonly-queue/release/1/pr-{n}-{onto}": commit for n, onto, commit in entries}
     return {ref: ObservedHead(commit=commit, git_ref=ref) for ref, commit in refs.items()}
 
 
-def test_a_branch_names_its_pull_request_and_an_unknown_one_is_a_fork() -> None:
+def test_queue_branch_of_an_unknown_pull_request_counts_as_a_fork() -> None:
     known, unknown = (queued_in(ref, PULLS) for ref in queue((1, "0", "a"), (5, "a", "b")))
     assert (known, unknown.is_fork, queued_in("refs/heads/pr-1-a", PULLS)) == (PULLS[1], True, None)
 
 
-def test_only_what_is_behind_a_fork_has_its_code() -> None:
+def test_only_entries_built_on_a_fork_contain_its_code() -> None:
     seen = queue((1, "0", "a"), (9, "a", "b"), (2, "b", "c"))
     assert [has_code_of_fork(set(added), seen, PULLS) for added in ("a", "ab", "abc", "c")] == [
         False,
@@ -28,7 +28,7 @@ def test_only_what_is_behind_a_fork_has_its_code() -> None:
     ]
 
 
-def test_all_that_is_behind_an_entry_that_has_left_may_have_it() -> None:
+def test_entries_built_on_a_removed_entry_may_contain_fork_code() -> None:
     seen = queue((1, "a", "b"), (2, "b", "c"))
     assert [has_code_of_fork(set(added), seen, PULLS) for added in ("ab", "abc", "bc")] == [True, True, False]
 

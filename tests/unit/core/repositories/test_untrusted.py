@@ -1,4 +1,4 @@
-"""Which branches and authors of a repository are untrusted."""
+"""Tests of which branches and authors of a repository cause untrusted runs."""
 
 from typing import Any
 
@@ -34,12 +34,12 @@ def test_bots_are_untrusted_in_a_strict_project(facts: dict[str, Any]) -> None:
     assert (is_marked({}, is_strict=True, **facts), is_marked({}, **facts)) == (True, False)
 
 
-def test_a_strict_project_trusts_other_branches_whoever_pushed() -> None:
+def test_strict_project_trusts_ordinary_branches() -> None:
     assert not is_marked({}, is_strict=True, branch="topic")
     assert not is_marked({}, is_strict=True, **request())
 
 
-def test_a_pattern_marks_its_branches_and_their_pull_requests_but_never_the_default_branch() -> None:
+def test_pattern_marks_branches_except_the_default_branch() -> None:
     settings = {"untrusted_branches": ("try/**", "m*")}
     marked = [is_marked(settings, branch=name) for name in ("try/a/b", "mine", "main", "topic")]
     assert (marked, is_marked(settings, **request("try/a"))) == ([True, True, False, False], True)
@@ -51,7 +51,7 @@ def test_with_marked_authors_an_unknown_sender_is_untrusted(facts: dict[str, Any
     assert [is_marked(settings, sender=login, **facts) for login in ("intern", "", "ada")] == [True, True, False]
 
 
-def test_a_pull_request_is_marked_by_who_pushed_its_branch() -> None:
+def test_pull_request_is_marked_by_the_pusher_of_its_branch() -> None:
     git = GitFacts(repository="r", commit="c", sender="ada", **request())
     distrust = UntrustedRules.of(Repository(url="u", untrusted_authors=("intern",)), is_strict=False)
     assert [distrust.marked(git, pusher).is_untrusted for pusher in ("intern", "", "bea")] == [True, True, False]

@@ -1,4 +1,4 @@
-"""Which variables of the logical date a task with `reuse` gets."""
+"""Tests of which `PISTAGE_SCHEDULE_*` variables a task with `reuse` gets."""
 
 import pytest
 
@@ -25,6 +25,6 @@ def test_a_run_of_a_schedule_has_all_variables(time: ScheduledTime, git: GitFact
 
 
 @pytest.mark.parametrize(("time", "git"), [(NOW, PUSH), (replace(NOW, previous=""), None)])
-def test_a_run_for_the_present_has_only_the_named_variables(time: ScheduledTime, git: GitFacts | None) -> None:
+def test_unscheduled_run_gets_only_the_variables_that_it_names(time: ScheduledTime, git: GitFacts | None) -> None:
     assert variables("sh load.sh", time, git) == {}
     assert variables("echo $PISTAGE_SCHEDULE_DATE", time, git) == {"PISTAGE_SCHEDULE_DATE": "2026-03-01"}

@@ -1,4 +1,4 @@
-"""The key `reuse`: what it reads, and which tasks cannot have it."""
+"""Tests of the `reuse` key: its values, and which tasks cannot be reused."""
 
 import json
 
@@ -27,11 +27,11 @@ def a_file(keys: str, top: str = "", run: str = "make") -> str:
         ("{for: forever}", Reuse(for_s=limits.KEEP_FOREVER_S)),
     ],
 )
-def test_it_is_read(written: str, read: Reuse | None) -> None:
+def test_reuse_values_are_parsed(written: str, read: Reuse | None) -> None:
     assert plan_at(a_commit(a_file(f"reuse: {written}"))).tasks[0].reuse == read
 
 
-def test_a_file_of_one_step_and_pipeline_json_have_it_too() -> None:
+def test_reuse_works_in_single_step_files_and_pipeline_json() -> None:
     assert only_task("name: a\nimage: alpine\nrun: make\nreuse: true").reuse == Reuse()
     task = {"name": "a", "reuse": {"for": "1h"}, "steps": [{"image": "alpine", "command": ["make"]}]}
     assert plan_of(json.dumps({"pipelineTasks": [task]})).tasks[0].reuse == Reuse(for_s=3_600)
@@ -59,7 +59,7 @@ def test_a_file_of_one_step_and_pipeline_json_have_it_too() -> None:
         (a_file("reuse: true, compat: github", run="echo $GITHUB_SHA"), "reads GITHUB_SHA"),
     ],
 )
-def test_a_mistake_is_an_error_that_says_what_to_do(text: str, said: str) -> None:
+def test_invalid_reuse_is_an_error_with_a_hint(text: str, said: str) -> None:
     (error,) = errors_at(a_commit(text))
     assert said in error.message
     assert error.hint
@@ -72,13 +72,13 @@ def test_an_effect_of_an_action_counts_for_the_task_that_calls_it(effect: str) -
     assert error.code == "not-reusable"
 
 
-def test_a_variable_that_is_passed_in_or_never_changes_is_no_mistake() -> None:
+def test_explicit_or_constant_variables_are_allowed() -> None:
     keys = "reuse: true, compat: github, env: {GITHUB_SHA: '{{ .git.commit }}'}"
     text = a_file(keys, run="echo $GITHUB_SHA $GITHUB_JOB $GITHUB_WORKSPACE $PISTAGE_TASK >$PISTAGE_OUTPUTS/x")
     assert plan_at(a_commit(text)).tasks[0].reuse is not None
 
 
-def test_it_has_no_effect_inside_an_action_and_a_warning_says_so() -> None:
+def test_reuse_inside_an_action_is_ignored_with_a_warning() -> None:
     actions = {"Build": "name: Build\nimage: alpine\nrun: make\nreuse: true"}
     assert only_task("name: a\ndep: Build", actions).reuse is None
     for own, codes in (("", ["no-effect"]), ("\nreuse: true", [])):
@@ -93,7 +93,7 @@ def test_it_has_no_effect_inside_an_action_and_a_warning_says_so() -> None:
         ("reuse: {paths: api}, workdir: api, cache: {paths: [c], key: k, files: [go.sum, '*.lock', /etc/x]}", []),
     ],
 )
-def test_paths_that_cannot_cover_what_the_task_reads_are_a_warning(keys: str, codes: list[str]) -> None:
+def test_paths_that_miss_what_the_task_reads_get_a_warning(keys: str, codes: list[str]) -> None:
     assert [one.code for one in lint(a_file(keys), actions=None).findings] == codes
 
 

@@ -1,4 +1,4 @@
-"""The digest of a commit's files changes exactly when the checkout of a task with these `paths` may."""
+"""Tests that the digest of a commit's files changes exactly when the checkout for the given `paths` may change."""
 
 import fnmatch
 import random
@@ -16,12 +16,12 @@ PARTS = (*NAMES[:8], "*", "*.go", "*.md", "a*", "?", "[ab]", "**")
 
 def listing(files: dict[str, str], rng: random.Random | None = None) -> CommitFiles:
     lines = [f"{about}\t{path}\0" for path, about in sorted(files.items())]
-    lines = lines if rng is None else rng.sample(lines, len(lines))  # Git lists a tree in the order that it has
+    lines = lines if rng is None else rng.sample(lines, len(lines))  # Git lists a tree in its stored order
     return CommitFiles("".join(lines).encode(errors="surrogateescape"))
 
 
 def matches(pattern: list[str], path: list[str]) -> bool:
-    """The model: whether the path, or a directory above it, matches."""
+    """Check naively whether the path or one of its parent directories matches the pattern."""
     if not pattern:
         return True
     if pattern[0] == "**":
@@ -45,7 +45,7 @@ def some_paths(rng: random.Random) -> list[str]:
     return sorted(path for path in paths if not any(other.startswith(f"{path}/") for other in paths))
 
 
-def test_a_change_of_a_file_changes_the_digest_exactly_if_the_patterns_select_it() -> None:
+def test_file_change_alters_the_digest_only_if_it_is_selected() -> None:
     selected = 0
     for seed in range(seeds(150, 5_000)):
         rng = random.Random(seed)
@@ -92,13 +92,13 @@ def test_an_excluded_submodule_does_not_count(patterns: list[str]) -> None:
         (".gitmodules", ["api"], False),
     ],
 )
-def test_the_files_count_by_which_git_makes_the_checkout(path: str, patterns: list[str], counts: bool) -> None:
+def test_relevant_gitattributes_and_gitmodules_alter_the_digest(path: str, patterns: list[str], counts: bool) -> None:
     files = {"api/src/main.go": "100644 blob 1", "lib": "160000 commit 1"}
     digests = {listing(files | {path: f"100644 blob {content}"}).digest(patterns) for content in "12"}
     assert (len(digests) == 2) == counts
 
 
-def test_a_long_listing_is_read_whole_and_an_empty_one_too() -> None:
+def test_long_and_empty_listings_are_read_completely() -> None:
     files = {f"{'d' * 100}/{number}": "100644 blob 1" for number in range(12_000)}
     known = listing(files).digest(["d*"])
     for number in (0, 4_400, 11_999):
@@ -109,7 +109,7 @@ def test_a_long_listing_is_read_whole_and_an_empty_one_too() -> None:
 def test_patterns_that_would_take_too_long_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pistage.core.limits.REUSE_MATCHES_MAX", 15)
     files = listing({str(number): "100644 blob 1" for number in range(10)})
-    assert files.digest(["1", "*"]) != files.digest(["2", "*"])  # they share the work for the second
+    assert files.digest(["1", "*"]) != files.digest(["2", "*"])  # they share the matching work for "*"
     with pytest.raises(PistageError, match="take too long to match"):
         files.digest(["?"])
 
@@ -122,7 +122,7 @@ def test_the_search_for_empty_patterns_has_the_same_limit(monkeypatch: pytest.Mo
     assert files.empty_patterns(["*.a", "1", "moved"]) == ("*.a", "moved")  # these need no further matches
 
 
-def test_many_files_of_a_working_tree_are_named_by_their_directories() -> None:
+def test_large_working_tree_is_summarized_by_directory() -> None:
     assert list(named_files({"a/b": "1", "\udcff": "1"})) == ["the file a/b", "the file \\xff"]
     many = {f"src/{number % 3}/{number}": "1" for number in range(6_000)} | {"go.sum": "1"}
     old, new = named_files(many), named_files(many | {"src/1/1": "2"})

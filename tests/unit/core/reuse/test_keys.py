@@ -1,4 +1,4 @@
-"""A key changes with every field of a task and every kind of input, except those that are known not to matter."""
+"""Tests that a reuse key changes with every task field and every input, except those known not to matter."""
 
 import random
 from collections.abc import Iterator, Mapping
@@ -73,7 +73,7 @@ STEP = Step(
     shell=("bash",),
     compat=Compat.GITHUB,
 )
-#: No field is empty, so that each can be changed. The test says so if a later one is.
+#: Every field has a value, so that each can be changed. The test fails if a new field is left empty.
 TASK = Task(
     name="api",
     body=SequenceBlock(children=(STEP, ParallelBlock(children=(replace(STEP, id="2"), replace(STEP, id="3"))))),
@@ -138,7 +138,7 @@ INPUTS = TaskInputs(
 
 
 def variants(value: Any, path: str = "") -> Iterator[tuple[str, bool, Any]]:
-    """Each value that differs in one place, at any depth: that place, whether it is in the key, and the value."""
+    """Yield (path, whether it is in the key, variant) for each variant of `value` that differs in one place."""
     if isinstance(value, Frozen):
         for name in value.__struct_fields__:
             is_keyed = name not in NOT_KEYED.get(type(value), {})
@@ -174,7 +174,7 @@ def test_every_field_is_in_the_key_or_has_a_reason_not_to_be() -> None:
         assert sorted(classified) == sorted(kind.__struct_fields__), f"classify the fields of {kind} in core.reuse.keys"
 
 
-def test_the_key_changes_with_each_field_and_each_input_and_a_miss_can_name_one() -> None:
+def test_key_changes_with_each_keyed_field_and_names_the_change() -> None:
     known, tried = key_of(INPUTS), list(variants(INPUTS))
     assert len(tried) > 300
     for place, is_keyed, other in tried:
@@ -187,7 +187,7 @@ def test_no_two_changes_give_the_same_key() -> None:
     assert len(set(keys.values())) == len(keys)
 
 
-def test_the_key_changes_with_the_shape_of_the_steps_and_the_order_of_services() -> None:
+def test_key_depends_on_step_structure_and_service_order() -> None:
     one, two, three = TASK.steps()
     bodies = (
         SequenceBlock(children=(one, two, three)),
@@ -225,7 +225,7 @@ def test_the_order_of_variables_does_not_count(seed: int) -> None:
         ("image: redis", "image: valkey", ["the service db"]),
     ],
 )
-def test_a_change_is_named_as_people_wrote_it(old: str, new: str, named: list[str]) -> None:
+def test_change_is_described_in_pipeline_file_terms(old: str, new: str, named: list[str]) -> None:
     text = (
         "name: a\nwith: {level: 1}\nimage: alpine\nenv: {A: a}\ntimeout: 5m\nservices: {db: {image: redis}}\nrun: make"
     )

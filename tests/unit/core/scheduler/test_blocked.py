@@ -1,11 +1,11 @@
-"""Blocked shapes: tasks for which no agent has room are tried again once there is some."""
+"""Tests that the scheduler retries tasks for which no agent had capacity once capacity appears."""
 
 from pistage.core import changes as ch
 from tests.support.core.scheduler.views import Desk, needs_label
 
 
-def test_room_that_became_free_without_waiting_tasks_is_used_by_the_next_one() -> None:
-    """Found by the simulator, in a version that looked only at those who waited when the room came."""
+def test_capacity_added_while_nothing_waits_is_used_later() -> None:
+    """The simulator found this in a version that only retried the tasks waiting when the capacity appeared."""
     desk = Desk()
     desk.agent("a1")
     first = desk.task("first", constraints=needs_label("ssd"))

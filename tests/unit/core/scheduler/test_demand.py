@@ -1,4 +1,4 @@
-"""The cost of counting the demand for machines."""
+"""Tests of the cost of computing the demand for agents from waiting tasks."""
 
 import cProfile
 import gc
@@ -17,7 +17,7 @@ from tests.support.core.plans import a_plan
     ("queue", "group", "count"),
     [("q", "", 2_000), ("q", "g", 1), ("q{}", "", LINES_MAX), ("q", "g{}", LINES_MAX), ("full", "g{}", 0)],
 )
-def test_counting_takes_the_same_calls_however_many_runs_wait(queue, group, count):
+def test_call_count_is_independent_of_the_number_of_waiting_runs(queue, group, count):
     view, calls = View(), []
     view.take(ch.QueueChanged(ch.QueueSettings(name="full", limit=1)), 0)
     view.take(ch.RunActivated("first", "full", None), 0)

@@ -1,4 +1,4 @@
-"""Explanations of why a task waits."""
+"""Tests of the scheduler's explanations of why a task waits."""
 
 import pytest
 
@@ -18,7 +18,7 @@ def brief(desk: Desk, name: str = "t") -> str:
     return desk.explain(name).brief
 
 
-def test_without_agents_the_explanation_says_so(desk: Desk) -> None:
+def test_explanation_reports_that_no_agent_has_registered(desk: Desk) -> None:
     desk.task()
     assert brief(desk).startswith("no agent has registered (`pistage agent token` adds one")
 
@@ -81,7 +81,7 @@ def test_waiting_for_a_turn_differs_from_being_unplaceable(desk: Desk) -> None:
     }
 
 
-def test_the_position_in_the_queue_counts_tasks_ahead_and_names_their_owner(desk: Desk) -> None:
+def test_queue_position_counts_tasks_ahead_and_names_their_owner(desk: Desk) -> None:
     desk.agent(slots=1)
     for number in range(10):
         desk.task(f"a{number}", owner="ann")
@@ -114,7 +114,7 @@ def test_a_backoff_is_explained_with_its_remaining_time(desk: Desk) -> None:
     assert brief(desk) == "retries in 2.5 s"
 
 
-def test_what_agents_have_in_common_is_said_once(desk: Desk) -> None:
+def test_obstacle_shared_by_agents_is_reported_once(desk: Desk) -> None:
     for name in ("a1", "a2", "a3"):
         desk.agent(name, is_draining=name != "a2", is_present=name != "a2")
     desk.task()

@@ -1,4 +1,4 @@
-"""Gangs: tasks that share an agent need one on which all of them fit, also after one got more memory."""
+"""Tests of co-located tasks, which need an agent large enough for each, also after a retry raises one's memory."""
 
 from dataclasses import replace
 
@@ -13,8 +13,8 @@ from tests.support.core.plans import a_plan, a_task, retrying
 OOM = Result(state=State.FAILED, failure=FailureClass.OOM, exit_code=137, reason="out of memory")
 
 
-def test_a_gang_moves_to_an_agent_with_the_memory_that_one_task_needs() -> None:
-    """Found by tests.support.scheduler_simulator: one went where the grown one could never follow."""
+def test_memory_growth_of_one_task_raises_the_demand_of_all() -> None:
+    """Found by tests.support.scheduler_simulator: a task went to an agent too small for its grown partner."""
     cluster = Cluster()
     growing = replace(retrying(oom=1), memory=MemoryGrowth(factor=4.0))
     big = a_task("big", retry=growing, resources=Resources(memory_bytes=GIB), gang="g")

@@ -1,4 +1,4 @@
-"""Placement: which task gets which agent, and when."""
+"""Tests of task placement: which agent the scheduler chooses for a task, and when."""
 
 import pytest
 
@@ -86,7 +86,7 @@ def test_a_retry_prefers_an_agent_where_the_task_has_not_failed(desk: Desk) -> N
     assert desk.places() == {"u": "a1"}
 
 
-def test_an_agent_that_ignores_images_takes_tasks_with_images_but_not_with_networks(desk: Desk) -> None:
+def test_agent_that_ignores_images_takes_no_tasks_with_networks(desk: Desk) -> None:
     desk.agent("a1", runtimes=("sandbox",), ignores_images=True)
     desk.task("image")
     desk.task("network", needs_containers=True)
@@ -102,7 +102,7 @@ def test_constraints_compare_labels_as_written() -> None:
     assert not is_met(Constraint(key="zone", operator="absent"), labels)
 
 
-def test_a_new_agent_takes_tasks_that_waited_for_one_like_it(desk: Desk) -> None:
+def test_new_agent_takes_tasks_that_waited_for_its_labels(desk: Desk) -> None:
     desk.agent("a1")
     desk.task("t", constraints=needs_label("gpu=true"))
     assert desk.places() == {}
@@ -134,10 +134,10 @@ def test_a_removed_agent_gets_no_work(desk: Desk) -> None:
     assert desk.places() == {}
 
 
-# --- gangs ------------------------------------------------------------------------------------------------------------
+# --- co-located tasks ---
 
 
-def test_tasks_of_a_gang_are_placed_on_one_agent(desk: Desk) -> None:
+def test_colocated_tasks_are_placed_on_one_agent(desk: Desk) -> None:
     desk.agent("a1")
     desk.agent("a2")
     for number in range(3):
@@ -147,7 +147,7 @@ def test_tasks_of_a_gang_are_placed_on_one_agent(desk: Desk) -> None:
     assert len(set(places.values())) == 1
 
 
-def test_a_gang_waits_for_its_agent_until_that_is_lost(desk: Desk) -> None:
+def test_colocated_task_waits_for_its_agent_until_it_is_lost(desk: Desk) -> None:
     desk.agent("a1", slots=1)
     desk.agent("a2", slots=1)
     desk.task("one", run_id="r", gang="g1")
@@ -160,7 +160,7 @@ def test_a_gang_waits_for_its_agent_until_that_is_lost(desk: Desk) -> None:
     assert desk.places() == {"two": other}
 
 
-def test_a_gang_returns_to_its_agent_if_that_comes_back_in_time(desk: Desk) -> None:
+def test_colocated_task_returns_to_an_agent_that_recovers_in_time(desk: Desk) -> None:
     desk.agent("a1", slots=1)
     desk.agent("a2", slots=1, is_draining=True)
     desk.task("one", run_id="r", gang="g1")
@@ -174,7 +174,7 @@ def test_a_gang_returns_to_its_agent_if_that_comes_back_in_time(desk: Desk) -> N
     assert desk.places() == {"two": "a1"}
 
 
-def test_a_gang_whose_agent_is_removed_may_go_anywhere(desk: Desk) -> None:
+def test_colocated_task_may_go_anywhere_after_its_agent_is_removed(desk: Desk) -> None:
     desk.agent("a1", slots=1)
     desk.task("one", run_id="r", gang="g1")
     assert desk.places() == {"one": "a1"}
@@ -185,7 +185,7 @@ def test_a_gang_whose_agent_is_removed_may_go_anywhere(desk: Desk) -> None:
     assert desk.places() == {"two": "a2"}
 
 
-def test_a_gang_whose_first_placement_is_refused_may_go_anywhere(desk: Desk) -> None:
+def test_colocated_tasks_may_go_anywhere_after_a_rejected_placement(desk: Desk) -> None:
     desk.agent("a1", slots=1)
     desk.agent("a2", slots=1, labels={"big": ""})
     first = desk.task("one", run_id="r", gang="g1")
@@ -201,7 +201,7 @@ def test_a_gang_whose_first_placement_is_refused_may_go_anywhere(desk: Desk) -> 
 
 
 def order_of(desk: Desk, count: int) -> list[str]:
-    """Who is placed when there is one place at a time."""
+    """Return the order in which tasks are placed when only one slot is free at a time."""
     placed = []
     for _ in range(count):
         (name,) = desk.places()
@@ -273,7 +273,7 @@ def test_tasks_with_low_priority_do_not_starve(desk: Desk) -> None:
     assert placed.index("low") >= 3
 
 
-def test_an_agent_is_kept_free_for_a_large_task_that_small_ones_passed_for_long(desk: Desk) -> None:
+def test_agent_is_reserved_for_a_starving_large_task(desk: Desk) -> None:
     desk.agent("a1", slots=4)
     for number in range(3):
         desk.task(f"small{number}")
@@ -294,7 +294,7 @@ def test_an_agent_is_kept_free_for_a_large_task_that_small_ones_passed_for_long(
     assert desk.places() == {"next": "a1"}
 
 
-def test_no_agent_is_kept_free_for_a_backfill(desk: Desk) -> None:
+def test_no_agent_is_reserved_for_a_backfill(desk: Desk) -> None:
     desk.agent("a1", slots=4)
     desk.task("small", resources=Resources(cpus_milli=100))
     desk.places()
@@ -307,7 +307,7 @@ def test_no_agent_is_kept_free_for_a_backfill(desk: Desk) -> None:
 
 
 @pytest.mark.parametrize("end", ["runs", "is cancelled"])
-def test_a_backfill_lets_its_group_go_first_whatever_its_priority(desk: Desk, end: str) -> None:
+def test_backfill_yields_to_regular_runs_of_its_group(desk: Desk, end: str) -> None:
     desk.agent("a1", slots=4)
     group = {"group": "p/orders", "group_limit": 1}
     desk.task("old day", is_backfill=True, priority=1_000, **group)
@@ -323,7 +323,7 @@ def test_a_backfill_lets_its_group_go_first_whatever_its_priority(desk: Desk, en
     assert list(desk.places()) == ["old day"]
 
 
-def test_an_agent_is_no_longer_kept_free_once_its_task_is_gone(desk: Desk) -> None:
+def test_agent_reservation_ends_when_its_task_is_gone(desk: Desk) -> None:
     desk.agent("a1", slots=1)
     desk.task("busy")
     desk.places()
@@ -339,7 +339,7 @@ def test_an_agent_is_no_longer_kept_free_once_its_task_is_gone(desk: Desk) -> No
     assert desk.places() == {"other": "a1"}
 
 
-# --- groups and queues ------------------------------------------------------------------------------------------------
+# --- concurrency groups and queues ---
 
 
 def test_a_concurrency_group_never_exceeds_its_limit(desk: Desk) -> None:
@@ -374,7 +374,7 @@ def test_a_queue_respects_its_limit_also_after_a_change(desk: Desk) -> None:
     assert sorted(desk.places()) == ["t3"]
 
 
-def test_a_refused_placement_frees_its_resources_and_its_place_in_the_group(desk: Desk) -> None:
+def test_rejected_placement_frees_its_resources_and_group_slot(desk: Desk) -> None:
     desk.agent(slots=1)
     task = desk.task("t", group="p/g", group_limit=1)
     assert len(desk.decide().placements) == 1
@@ -396,7 +396,7 @@ def test_a_task_cancelled_during_its_placement_does_not_wait_again(desk: Desk) -
 # --- time -------------------------------------------------------------------------------------------------------------
 
 
-def test_a_task_is_placed_after_its_backoff_and_the_decision_says_when(desk: Desk) -> None:
+def test_scheduler_wakes_to_place_a_task_after_its_backoff(desk: Desk) -> None:
     desk.agent()
     desk.task("t", ready_at=desk.now + 5)
     desk.task("u", ready_at=desk.now + 9)
@@ -417,7 +417,7 @@ def test_an_expired_task_is_reported_once(desk: Desk) -> None:
     assert desk.decide().expired == (task.id,)
 
 
-def test_a_decision_respects_its_maximum_and_says_if_more_can_be_placed(desk: Desk) -> None:
+def test_decision_stops_at_its_maximum_and_reports_more_work(desk: Desk) -> None:
     desk.agent(slots=10)
     for number in range(5):
         desk.task(f"t{number}")
@@ -451,7 +451,7 @@ def test_a_removed_agent_that_returns_counts_its_old_reservations(desk: Desk) ->
     assert desk.places() == {}
 
 
-def test_free_room_on_many_agents_is_found_over_several_decisions(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_capacity_on_many_agents_is_found_over_several_decisions(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pistage.core.scheduler.shapes._CHECKS_AT_ONCE", 64)
     for number in range(40):
         desk.agent(f"a{number}", is_present=False, slots=1)

@@ -1,4 +1,4 @@
-"""Quotas of projects, their agents, and queues that count by project."""
+"""Tests of projects in the scheduler: quotas, dedicated agents, per-project queue limits and priorities."""
 
 from collections import Counter
 from random import Random
@@ -32,7 +32,7 @@ def cores(count: int) -> Resources:
 # --- quotas -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_run_over_the_quota_waits_and_holds_up_no_other_project(desk: Desk) -> None:
+def test_run_over_the_quota_waits_without_blocking_other_projects(desk: Desk) -> None:
     limit(desk, runs=1)
     for name, project in (("r1", "web"), ("r2", "web"), ("r3", "api")):
         desk.task(name, project=project)
@@ -46,7 +46,7 @@ def test_a_run_over_the_quota_waits_and_holds_up_no_other_project(desk: Desk) ->
 
 
 @pytest.mark.parametrize("quota", [{"runs": 0}, {"stored_bytes": 5}])
-def test_a_run_that_has_begun_goes_on_under_a_quota_that_came_later(desk: Desk, quota: dict[str, int]) -> None:
+def test_started_run_continues_under_a_new_quota(desk: Desk, quota: dict[str, int]) -> None:
     desk.task("first", run_id="r", project="web")
     desk.places()
     desk.task("cleanup", run_id="r", project="web")
@@ -71,7 +71,9 @@ def test_a_run_that_has_begun_goes_on_under_a_quota_that_came_later(desk: Desk, 
         ({"gpus": 2}, Resources(gpus=1), "2 of its 2 GPUs"),
     ],
 )
-def test_the_legs_of_one_run_share_the_quota(desk: Desk, quota: dict[str, int], want: Resources, said: str) -> None:
+def test_tasks_of_one_run_share_the_resource_quota(
+    desk: Desk, quota: dict[str, int], want: Resources, said: str
+) -> None:
     limit(desk, **quota)
     for name in "abc":
         desk.task(name, run_id="r", project="web", resources=want)
@@ -83,7 +85,7 @@ def test_the_legs_of_one_run_share_the_quota(desk: Desk, quota: dict[str, int], 
     assert desk.places().keys() == {"c"}
 
 
-def test_a_task_that_can_never_fit_says_so_and_holds_nothing_up(desk: Desk) -> None:
+def test_task_larger_than_the_quota_is_explained_and_blocks_nothing(desk: Desk) -> None:
     limit(desk, cpus_milli=4000)
     desk.task("huge", project="web", resources=cores(8))
     assert desk.places() == {}
@@ -118,7 +120,7 @@ def test_new_runs_wait_while_a_project_stores_too_much(desk: Desk) -> None:
 
 
 def starve(desk: Desk, **large: Any) -> None:
-    """A small task runs, and a large one has waited long for the whole quota."""
+    """Run a small task while a large task has waited a long time for the whole quota."""
     limit(desk, cpus_milli=4000)
     desk.task("running", project="web", resources=cores(1))
     desk.places()
@@ -128,7 +130,7 @@ def starve(desk: Desk, **large: Any) -> None:
     assert desk.places() == {}
 
 
-def test_quota_is_kept_for_a_starving_task(desk: Desk) -> None:
+def test_quota_is_reserved_for_a_starving_task(desk: Desk) -> None:
     starve(desk)
     desk.task("small", project="web", resources=cores(1))
     desk.task("other", project="api", resources=cores(1))
@@ -140,7 +142,7 @@ def test_quota_is_kept_for_a_starving_task(desk: Desk) -> None:
     assert desk.places().keys() == {"small"}
 
 
-def test_kept_quota_goes_to_a_more_urgent_task_or_is_freed_with_its_own(desk: Desk) -> None:
+def test_quota_reservation_yields_to_urgency_and_ends_with_its_task(desk: Desk) -> None:
     starve(desk)
     desk.task("urgent", project="web", priority=100, resources=cores(1))
     desk.places()
@@ -154,13 +156,13 @@ def test_kept_quota_goes_to_a_more_urgent_task_or_is_freed_with_its_own(desk: De
     assert desk.places().keys() == {"small"}
 
 
-def test_no_quota_is_kept_for_a_task_that_no_agent_takes(desk: Desk) -> None:
+def test_no_quota_is_reserved_for_an_unplaceable_task(desk: Desk) -> None:
     starve(desk, constraints=needs_label("ssd"))
     desk.task("small", project="web", resources=cores(1))
     assert desk.places().keys() == {"small"}
 
 
-def test_no_agent_is_kept_free_for_a_task_over_its_quota() -> None:
+def test_no_agent_is_reserved_for_a_task_over_its_quota() -> None:
     desk = Desk()
     desk.agent(cpus_milli=4000)
     desk.task("running", project="web", resources=cores(1))
@@ -180,7 +182,7 @@ def test_no_agent_is_kept_free_for_a_task_over_its_quota() -> None:
 # --- agents -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_given_agent_takes_only_its_projects_and_is_preferred_by_them() -> None:
+def test_dedicated_agent_serves_only_its_projects_which_prefer_it() -> None:
     desk = Desk()
     desk.agent("own", projects=frozenset({"web"}), slots=2)
     desk.task("other", project="api")
@@ -197,7 +199,7 @@ def test_a_given_agent_takes_only_its_projects_and_is_preferred_by_them() -> Non
     assert desk.places() == {"other": "a-shared", "a": "own", "b": "own", "c": "a-shared"}
 
 
-def test_a_project_keeps_off_shared_agents_until_it_is_let_on_them(desk: Desk) -> None:
+def test_project_uses_shared_agents_only_if_allowed(desk: Desk) -> None:
     desk.agent("own", projects=frozenset({"web"}), slots=1)
     limit(desk, uses_shared_agents=False)
     for name in "ab":
@@ -210,7 +212,7 @@ def test_a_project_keeps_off_shared_agents_until_it_is_let_on_them(desk: Desk) -
     assert desk.places() == {"b": "a1"}
 
 
-def test_a_gang_says_that_its_agent_was_given_away() -> None:
+def test_colocated_task_explains_that_its_agent_was_reassigned() -> None:
     desk = Desk()
     desk.agent("home")
     desk.task("first", run_id="r", gang="g", project="web")
@@ -227,7 +229,7 @@ def test_a_gang_says_that_its_agent_was_given_away() -> None:
 # --- queues and owners ------------------------------------------------------------------------------------------------
 
 
-def test_a_queue_counts_by_project_once_projects_are_kept_apart(desk: Desk) -> None:
+def test_queue_limit_is_per_project_once_projects_are_isolated(desk: Desk) -> None:
     desk.take(ch.QueueScopeChanged(is_by_project=False), ch.QueueChanged(ch.QueueSettings(name="default", limit=1)))
     desk.task("r1", project="web")
     desk.places()
@@ -240,7 +242,7 @@ def test_a_queue_counts_by_project_once_projects_are_kept_apart(desk: Desk) -> N
     assert desk.explain("r2").brief == "queue default: 1 of 1 runs running (r1)"
 
 
-def test_the_turn_names_no_owner_of_another_project() -> None:
+def test_queue_position_hides_owners_in_other_projects() -> None:
     desk = Desk()
     desk.task("theirs", project="api", owner="ada", priority=9)
     desk.task("mine", project="web", owner="bob")
@@ -261,7 +263,7 @@ def test_an_owner_gets_no_larger_share_by_using_more_projects(desk: Desk) -> Non
 
 
 class Office:
-    """A desk at which random things happen, and a plain account of what should follow."""
+    """A scheduler that receives random events, with a naive model of which placements are allowed."""
 
     def __init__(self, seed: int) -> None:
         self.desk, self.rng = Desk(), Random(seed)
@@ -311,7 +313,7 @@ class Office:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_nothing_exceeds_a_quota_and_nothing_waits_that_could_be_placed(seed: int) -> None:
+def test_random_events_neither_exceed_quotas_nor_leave_tasks_waiting(seed: int) -> None:
     office = Office(seed)
     for step in range(300):
         office.happen(f"t{step}")
@@ -353,7 +355,7 @@ def test_the_priority_of_a_queue_counts_among_projects(desk: Desk) -> None:
 
 
 @pytest.mark.parametrize("is_of_queue", [False, True])
-def test_an_untrusted_run_holds_up_only_its_like(desk: Desk, is_of_queue: bool) -> None:
+def test_untrusted_run_blocks_only_other_untrusted_runs(desk: Desk, is_of_queue: bool) -> None:
     if is_of_queue:
         desk.take(ch.QueueChanged(ch.QueueSettings(name="default", limit=1)))
     else:
@@ -368,7 +370,7 @@ def test_an_untrusted_run_holds_up_only_its_like(desk: Desk, is_of_queue: bool) 
     assert desk.places().keys() == {"main"}
 
 
-def test_what_untrusted_runs_store_holds_up_only_their_like(desk: Desk) -> None:
+def test_storage_of_untrusted_runs_blocks_only_untrusted_runs(desk: Desk) -> None:
     limit(desk, stored_bytes=10)
     desk.take(ch.StorageUseChanged("web", 30, 20))
     desk.task("fork", project="web", is_untrusted=True)

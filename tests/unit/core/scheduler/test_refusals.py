@@ -1,11 +1,11 @@
-"""Runs whose placements the state machine refuses."""
+"""Tests of the scheduler when the state machine rejects its placements."""
 
 from pistage.core import changes as ch
 from tests.support.core.scheduler.views import Desk
 
 
-def test_a_run_over_the_limit_stays_blocked_while_its_placements_are_refused() -> None:
-    """Found by the simulator: each task kept the run's place open for the next, and all were refused for ever."""
+def test_run_over_the_limit_stays_blocked_after_a_rejection() -> None:
+    """Found by the simulator: each task held the run's slot for the next one, so all were rejected forever."""
     desk = Desk()
     desk.agent(slots=4)
     desk.take(ch.QueueChanged(ch.QueueSettings(name="q", limit=2)))
@@ -14,7 +14,7 @@ def test_a_run_over_the_limit_stays_blocked_while_its_placements_are_refused() -
     one = desk.task("one", run_id="r", queue="q")
     desk.task("two", run_id="r", queue="q")
     assert [placement.task for placement in desk.decide().placements] == ["one", "two"]
-    desk.take(ch.QueueChanged(ch.QueueSettings(name="q", limit=1)))  # and both are refused
+    desk.take(ch.QueueChanged(ch.QueueSettings(name="q", limit=1)))  # so both placements are rejected
     desk.view.give_back(one.id)
     assert desk.decide().placements == ()
 

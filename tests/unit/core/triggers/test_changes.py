@@ -1,4 +1,4 @@
-"""Which pushes change files that a webhook asks for."""
+"""Tests of the `changes` filter of webhooks: whether a push changed any matching file."""
 
 import json
 from typing import Any
@@ -32,7 +32,7 @@ REMOVED = {"id": "2", "removed": ["api/old.py"]}
         (["api/*.js", "docs/**"], True),
     ],
 )
-def test_a_push_fits_by_any_file_of_any_commit(patterns: list[str], is_skipped: bool) -> None:
+def test_push_matches_by_any_file_of_any_commit(patterns: list[str], is_skipped: bool) -> None:
     assert changes_none_of(patterns, push(ADDED, REMOVED)) is is_skipped
 
 
@@ -55,5 +55,5 @@ def test_a_push_that_lists_all_its_commits_is_judged_by_them() -> None:
         push({"modified": ["x" * limits.WEBHOOK_COMMITS_BYTES_MAX]}),
     ],
 )
-def test_a_payload_that_does_not_tell_its_files_is_never_skipped(payload: bytes) -> None:
+def test_payload_without_a_complete_file_list_is_never_skipped(payload: bytes) -> None:
     assert not changes_none_of(["docs"], payload)

@@ -1,4 +1,4 @@
-"""Expressions: paths into a payload, which cannot compute, loop or fail."""
+"""Tests of webhook expressions: paths into a payload, which cannot compute, loop or fail."""
 
 import json
 import random

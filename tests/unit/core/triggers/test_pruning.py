@@ -1,4 +1,4 @@
-"""Large payloads are reduced to what expressions use, with the same results."""
+"""Tests of pruning large webhook payloads to the values that expressions use, without changing their results."""
 
 import json
 import random

@@ -1,4 +1,4 @@
-"""Webhooks: the inputs taken from a payload, or the reason why there is no run."""
+"""Tests of evaluating webhook payloads: conditions, inputs, and whether the run is untrusted."""
 
 import json
 import random
@@ -68,7 +68,7 @@ def test_all_conditions_must_match_one_of_their_values() -> None:
         ({"pr.fork": True, "by": ["x", "y"]}, {"by": "y"}, True),
     ],
 )
-def test_a_delivery_is_untrusted_unless_every_listed_value_is_ruled_out(
+def test_delivery_is_untrusted_unless_every_marker_is_ruled_out(
     untrusted: Any, payload: dict[str, Any], expected: bool
 ) -> None:
     webhook = parse_webhook(inputs={}, parameters={}, when={}, events=[], window_s=None, untrusted=untrusted)
@@ -128,7 +128,7 @@ def test_the_size_of_a_webhook_is_limited(said: dict[str, Any], code: str) -> No
     assert code in {one["code"] for one in findings}
 
 
-def test_a_pattern_of_changed_files_is_no_exception() -> None:
+def test_exclusion_pattern_in_changes_is_rejected() -> None:
     with pytest.raises(PistageError, match="excludes files"):
         parse_webhook(inputs={}, parameters={}, when={}, events=[], window_s=None, changes=["web/", "!web/*.md"])
 
@@ -158,7 +158,7 @@ def test_random_payloads_give_values_or_are_refused(seed: int) -> None:
         assert not any(isinstance(value, dict) for value in values.values())
 
 
-def test_a_payload_that_repeats_a_key_that_is_used_is_refused() -> None:
+def test_payload_with_a_duplicate_used_key_is_rejected() -> None:
     webhook = Webhook(inputs={"publish": "a"})
     assert relevant_payload(webhook, b'{"a": false, "b": 1, "b": 2}') == '{"a":false}'
     with pytest.raises(PistageError, match="has the key 'a' twice"):
@@ -176,7 +176,7 @@ def test_a_payload_that_repeats_a_key_that_is_used_is_refused() -> None:
         (None, {}, True),
     ],
 )
-def test_the_rule_for_forks_lets_only_pushes_pass_unseen(event: str | None, payload: Any, expected: bool) -> None:
+def test_fork_rule_trusts_missing_fork_data_only_for_pushes(event: str | None, payload: Any, expected: bool) -> None:
     rule = {"pull_request.head.repo.fork": True}
     webhook = parse_webhook(inputs={}, parameters={}, when={}, events=[], window_s=None, untrusted=rule)
     assert is_untrusted(webhook, json.loads(relevant_payload(webhook, json.dumps(payload).encode())), event) is expected
@@ -186,12 +186,14 @@ def test_the_rule_for_forks_lets_only_pushes_pass_unseen(event: str | None, payl
     ("head", "expected"),
     [
         ({"label": "docs", "repo": {"id": 7, "fork": False}}, False),
-        ({"label": "docs", "repo": {"id": 3, "fork": False}}, True),  # of the repository that this one is a fork of
+        # A branch of the repository that this one was forked from.
+        ({"label": "docs", "repo": {"id": 3, "fork": False}}, True),
         ({"label": "docs", "repo": {"fork": False}}, True),
-        ({"label": "", "repo": {"id": 7, "fork": False}}, True),  # pushed to refs/for/main by a reader, at Gitea
+        # Gitea: a user with read access pushed to refs/for/main.
+        ({"label": "", "repo": {"id": 7, "fork": False}}, True),
     ],
 )
-def test_the_rule_for_forks_trusts_only_branches_of_the_repository_itself(head: Any, expected: bool) -> None:
+def test_fork_rule_trusts_only_branches_of_the_repository_itself(head: Any, expected: bool) -> None:
     webhook = Webhook(untrusted={"pull_request.head.repo.fork": (True,)})
     payload = json.dumps({"pull_request": {"head": head, "base": {"repo": {"id": 7}}}}).encode()
     assert is_untrusted(webhook, json.loads(relevant_payload(webhook, payload)), "pull_request") is expected
@@ -209,7 +211,7 @@ def test_the_rule_for_forks_trusts_only_branches_of_the_repository_itself(head: 
         ({"after": "0" * 40}, {}, {"after": "0" * 40}, False),
     ],
 )
-def test_a_deleted_branch_makes_no_run_unless_that_is_asked_about(
+def test_branch_deletion_is_skipped_unless_the_webhook_uses_it(
     payload: Any, inputs: dict[str, str], when: dict[str, Any], expected: bool
 ) -> None:
     webhook = parse_webhook(inputs=inputs, parameters={}, when=when, events=[], window_s=None)

@@ -1,4 +1,4 @@
-"""How people write durations, the same in definitions, the configuration and options."""
+"""Tests of parsing durations, which have one syntax in pipeline files, configuration and options."""
 
 import pytest
 

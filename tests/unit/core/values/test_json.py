@@ -1,4 +1,4 @@
-"""Reading JSON documents with tabs, escapes and positions. Near misses are read as YAML."""
+"""Tests of the JSON reader: tabs, escapes, positions, and the fallback to YAML for almost-JSON."""
 
 import json
 import random
@@ -65,7 +65,7 @@ def test_invalid_json_is_refused(text: str) -> None:
         read_json(text)
 
 
-def test_valid_json_is_read_like_by_the_standard_library() -> None:
+def test_valid_json_is_read_as_the_standard_library_reads_it() -> None:
     rng = random.Random(7)
     for _ in range(300):
         value = _random_value(rng, 4)

@@ -1,4 +1,4 @@
-"""PEM blocks are found in a file however it was saved, and nothing else is taken from it."""
+"""Tests of extracting PEM blocks, and nothing else, from files with any encoding or line endings."""
 
 from random import Random
 
@@ -25,5 +25,5 @@ def test_a_block_that_is_commented_out_does_not_count() -> None:
         assert certificates_in(f"{comment}\n{CERTIFICATE}") == CERTIFICATE
 
 
-def test_files_may_have_been_joined() -> None:
+def test_blocks_of_concatenated_files_are_found() -> None:
     assert pem_in(f"{CERTIFICATE.strip()}{KEY}\ufeff{CERTIFICATE}") == CERTIFICATE + KEY + CERTIFICATE

@@ -1,4 +1,4 @@
-"""Plain text: control sequences are removed, wherever the pieces are cut, in bounded memory."""
+"""Tests of removing terminal control sequences from a stream, at any chunk boundaries and in bounded memory."""
 
 import random
 import sys
@@ -34,7 +34,7 @@ def test_control_sequences_are_removed(printed: str, shown: str) -> None:
     assert to_plain_text(printed) == shown
 
 
-def test_plain_text_does_not_depend_on_where_pieces_are_cut() -> None:
+def test_result_does_not_depend_on_string_chunk_boundaries() -> None:
     chance = random.Random(9)
     for _ in range(3000):
         text = "".join(chance.choices(_ALPHABET, k=chance.randrange(16)))
@@ -49,7 +49,7 @@ def test_plain_text_does_not_depend_on_where_pieces_are_cut() -> None:
         assert not set(shown) & set("\x1b\r\x07\x9b\x9d\x9c\u202e")
 
 
-def test_plain_text_does_not_depend_on_where_bytes_are_cut() -> None:
+def test_result_does_not_depend_on_byte_chunk_boundaries() -> None:
     whole = "é\x1b[31m世界\x1b[0m\r\n".encode() + b"\xff\xe4"
     for cut in range(len(whole)):
         pieces = PlainBytes()

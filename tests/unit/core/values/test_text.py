@@ -1,4 +1,4 @@
-"""Decoding bytes to text, with errors that do not quote the content."""
+"""Tests of decoding bytes to text, with errors that do not quote the content."""
 
 import codecs
 
@@ -23,7 +23,7 @@ TEXT = "name: Grüße\nrun: make 🚀\n"
         TEXT.replace("\n", "\r").encode(),
     ],
 )
-def test_a_text_is_the_same_in_every_supported_encoding(data: bytes) -> None:
+def test_every_supported_encoding_decodes_to_the_same_string(data: bytes) -> None:
     assert decode_text(data) == TEXT
 
 
@@ -38,7 +38,7 @@ def test_a_text_is_the_same_in_every_supported_encoding(data: bytes) -> None:
         (b"\x1f\x8b\x08", "not UTF-8", (1, 2)),
     ],
 )
-def test_other_encodings_are_refused_with_a_position_and_without_content(
+def test_unsupported_encoding_is_rejected_with_a_position_only(
     data: bytes,
     message: str,
     place: tuple[int, int],
@@ -51,7 +51,7 @@ def test_other_encodings_are_refused_with_a_position_and_without_content(
 
 
 @pytest.mark.parametrize("data", [b"", b"a\0", b"ab\0c", b"name: a\0bc", b"\0\0\0\0"])
-def test_a_single_nul_does_not_make_a_text_utf_16(data: bytes) -> None:
+def test_single_nul_byte_is_not_taken_for_utf_16(data: bytes) -> None:
     assert decode_text(data) == data.decode()
 
 
@@ -65,10 +65,10 @@ def test_a_script_may_declare_its_encoding() -> None:
             decode_source(wrong)
 
 
-def test_a_carriage_return_within_a_line_is_kept() -> None:
+def test_carriage_return_within_a_line_is_preserved() -> None:
     assert with_newlines("tr -d '\r'\r\necho\n") == "tr -d '\r'\necho\n"
 
 
-def test_invisible_characters_around_a_text_are_removed() -> None:
+def test_surrounding_invisible_characters_are_stripped() -> None:
     assert strip_invisible("\ufeff\u200b a b \u00a0\n") == "a b"
     assert strip_invisible("می\u200c") == "می\u200c"

@@ -1,4 +1,4 @@
-"""YAML 1.2 as people write it: the meaning of each notation, and explanations of mistakes."""
+"""Tests of the YAML 1.2 reader: the meaning of each notation, anchors and aliases, and errors for common mistakes."""
 
 import pytest
 
@@ -89,7 +89,7 @@ def test_typical_mistakes_in_yaml_are_explained(text: str, message: str, place: 
     assert (caught.value.at.line, caught.value.at.column) == place
 
 
-def test_text_copied_from_a_web_page_is_read_as_it_looks() -> None:
+def test_no_break_spaces_in_indentation_are_read_as_spaces() -> None:
     text = "a:\n\u00a0 b:\u00a0|\n\u00a0 \u00a0 make\u00a01\n\u00a0 d:\n  -\u00a0c\n"
     read = read_tree(text)
     assert _texts(read.root) == {"a": {"b": "make\u00a01\n", "d": ["c"]}}
@@ -127,8 +127,8 @@ def test_errors_in_json_name_the_unexpected_character(text: str, message: str) -
     assert message in caught.value.message
 
 
-def test_reading_takes_time_linear_in_the_length_of_a_document() -> None:
-    """No pattern goes back: what a slip costs does not grow faster than the text."""
+def test_reading_takes_linear_time() -> None:
+    """No regex backtracks, so the cost of a syntax error grows no faster than the input."""
     for slip in (
         'a: "' + "\\\\" * 50_000,
         "a: " + "b:" * 50_000 + ": c",
@@ -158,11 +158,11 @@ def test_reading_takes_time_linear_in_the_length_of_a_document() -> None:
         ("a: {<<: [{b: 1}, {b: 2, c: 3}]}\n", {"a": {"b": "1", "c": "3"}}),
     ],
 )
-def test_an_alias_is_what_its_anchor_names(text: str, meaning: object) -> None:
+def test_alias_resolves_to_its_anchor(text: str, meaning: object) -> None:
     assert loaded(text) == meaning
 
 
-def test_merged_entries_come_first_so_that_others_can_build_on_them() -> None:
+def test_merged_entries_come_before_own_entries() -> None:
     merged = loaded("a: &x {b: 1, c: 2}\nd: {e: 4, c: 3, <<: *x}\n")["d"]
     assert list(merged.items()) == [("b", "1"), ("e", "4"), ("c", "3")]
 

@@ -1,4 +1,4 @@
-"""The codes of terminals that wait for a token: how they are found, when they end, and how many there are."""
+"""Tests of device codes for terminal logins: lookup, expiry and limits."""
 
 import re
 
@@ -9,7 +9,7 @@ from pistage.master.access import device_codes
 from pistage.master.access.device_codes import DeviceCodes
 
 
-def test_a_code_is_found_however_it_is_typed_but_is_no_secret() -> None:
+def test_code_is_found_in_any_spelling_but_is_not_the_secret() -> None:
     codes = DeviceCodes(lambda: 0.0)
     made, secret = codes.add("192.0.2.1", None)
     assert re.fullmatch("[B-Z]{4}-[B-Z]{4}", made.code)
@@ -20,7 +20,7 @@ def test_a_code_is_found_however_it_is_typed_but_is_no_secret() -> None:
         codes.of_secret(made.code)
 
 
-def test_a_code_ends_after_ten_minutes() -> None:
+def test_code_expires_after_ten_minutes() -> None:
     times = [0.0]
     codes = DeviceCodes(lambda: times[-1])
     made, secret = codes.add("192.0.2.1", None)
@@ -33,7 +33,7 @@ def test_a_code_ends_after_ten_minutes() -> None:
         codes.of_secret(secret)
 
 
-def test_who_asks_for_many_codes_loses_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_address_with_the_most_codes_loses_one_at_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(device_codes, "CODES_MAX", device_codes.PER_ORIGIN_MAX + 1)
     codes = DeviceCodes(lambda: 0.0)
     modest, _ = codes.add("192.0.2.1", None)

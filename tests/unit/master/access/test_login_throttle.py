@@ -1,4 +1,4 @@
-"""How wrong passwords slow the next try."""
+"""Tests of the login rate limit: how wrong passwords delay the next attempt."""
 
 import pytest
 
@@ -16,7 +16,7 @@ def wait_s(counts: LoginThrottle, user: str, origin: str, now_s: float) -> int:
 
 
 def guess(counts: LoginThrottle, times: int) -> tuple[list[int], float]:
-    """Try wrong passwords for ada from `there` as early as allowed; returns the waits, and the time after them."""
+    """Try wrong passwords for ada from `there` as early as allowed, and return the waits and the final time."""
     waits, now_s = [], 0.0
     for _ in range(times):
         waits.append(wait_s(counts, "ada", "there", now_s))
@@ -25,13 +25,13 @@ def guess(counts: LoginThrottle, times: int) -> tuple[list[int], float]:
     return waits, now_s
 
 
-def test_after_five_wrong_passwords_the_wait_doubles_up_to_a_quarter_of_an_hour() -> None:
+def test_wait_doubles_after_five_failures_up_to_15_minutes() -> None:
     waits, _ = guess(LoginThrottle(), 2000)
     assert waits[:16] == [0, 0, 0, 0, 0, 1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 900]
     assert set(waits[16:]) == {900}
 
 
-def test_only_that_name_from_that_address_waits() -> None:
+def test_throttle_applies_per_user_and_address() -> None:
     _, now_s = guess(counts := LoginThrottle(), 10)
     with pytest.raises(PistageError, match="try again in 32 s"):
         counts.begin("ada", "there", now_s)
@@ -39,7 +39,7 @@ def test_only_that_name_from_that_address_waits() -> None:
     assert wait_s(counts, "ada", "here", now_s) == wait_s(counts, "bob", "there", now_s) == 0
 
 
-def test_the_right_password_ends_the_count_and_so_does_time() -> None:
+def test_count_resets_after_a_correct_password_or_a_timeout() -> None:
     _, now_s = guess(counts := LoginThrottle(), 10)
     counts.begin("ada", "there", now_s + login_throttle.KEPT_S)
     assert wait_s(counts, "ada", "there", now_s + login_throttle.KEPT_S) == 0
@@ -56,7 +56,7 @@ def test_the_number_of_counts_is_limited() -> None:
     assert len(counts) == login_throttle.KEPT_MAX
 
 
-def test_other_names_push_out_no_count_before_its_wait_is_over() -> None:
+def test_flood_of_other_names_evicts_no_active_throttle() -> None:
     _, now_s = guess(counts := LoginThrottle(), 16)
     for number in range(2 * login_throttle.KEPT_MAX):
         counts.begin(f"user-{number}", "there", now_s)

@@ -1,4 +1,6 @@
-"""Refusals are counted in bounded memory and with a bounded number of rows, and a flood hides nobody else."""
+"""Tests of counting rejected requests for the audit log: memory and rows are bounded, and a flood hides no other
+sender.
+"""
 
 from dataclasses import replace
 
@@ -15,7 +17,7 @@ def flushed(refusals: RejectionCounter, now_ms: int, *, is_last: bool = False) -
     return rows
 
 
-def test_the_first_refusal_is_due_at_once_and_a_flood_of_ten_hours_takes_few_rows() -> None:
+def test_long_flood_is_logged_immediately_and_takes_few_rows() -> None:
     refusals, rows = RejectionCounter(), []
     for second in range(36_000):
         refusals.count(REFUSED, now_ms := START_MS + 1000 * second)
@@ -26,7 +28,7 @@ def test_the_first_refusal_is_due_at_once_and_a_flood_of_ten_hours_takes_few_row
     assert len(rows) < 75
 
 
-def test_a_sender_has_few_kinds_and_takes_no_room_from_its_neighbour() -> None:
+def test_kinds_are_limited_per_sender_without_affecting_others() -> None:
     refusals = RejectionCounter()
     for number in range(1000):
         refusals.count(replace(REFUSED, target=str(number)), START_MS)
@@ -37,7 +39,7 @@ def test_a_sender_has_few_kinds_and_takes_no_room_from_its_neighbour() -> None:
     assert last == replace(neighbour, first_at=START_MS)
 
 
-def test_a_flood_from_many_addresses_hides_neither_users_nor_wrong_passwords() -> None:
+def test_distributed_flood_hides_neither_users_nor_failed_logins() -> None:
     refusals = RejectionCounter()
     for number in range(10_000):
         refusals.count(replace(REFUSED, address=f"2001:db8::{number:x}"), START_MS)
@@ -49,7 +51,7 @@ def test_a_flood_from_many_addresses_hides_neither_users_nor_wrong_passwords() -
     assert sum(row.count for row in rows) == 10_002
 
 
-def test_what_was_not_written_stays_and_what_is_over_is_forgotten() -> None:
+def test_unwritten_counts_are_retained_and_idle_ones_are_discarded() -> None:
     refusals = RejectionCounter()
     refusals.count(REFUSED, START_MS)
     refusals.due(START_MS)

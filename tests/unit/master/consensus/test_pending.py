@@ -1,4 +1,4 @@
-"""Who waits for the state to get somewhere: told once it is there, and forgotten once they have gone."""
+"""Tests of waiting for the state to reach a Raft log index: waiters are woken, and cancelled ones are removed."""
 
 from pistage.master.consensus.pending import PendingRequests
 

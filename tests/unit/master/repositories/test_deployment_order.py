@@ -1,4 +1,4 @@
-"""The leader's order of deployments, against a model that compares every pair."""
+"""Tests of how the leader decides that a deployment is superseded, against a model that compares every pair."""
 
 from dataclasses import dataclass, replace
 from random import Random
@@ -28,7 +28,7 @@ ON_MAIN = DeploymentCase(
 
 @dataclass
 class Graph:
-    """Each commit with all that it descends from, and itself."""
+    """A fake commit graph that maps each commit to itself and all its ancestors."""
 
     reaches: dict[str, set[str]]
     asked: int = 0
@@ -55,7 +55,7 @@ def a_graph(rng: Random, count: int) -> Graph:
     return Graph(reaches)
 
 
-async def test_a_deployment_is_superseded_exactly_if_it_is_older_than_one_since_the_last_rollback() -> None:
+async def test_superseding_matches_the_pairwise_model() -> None:
     for seed in range(300):
         rng = Random(seed)
         graph, begun, since = a_graph(rng, 8), [], []
@@ -69,7 +69,7 @@ async def test_a_deployment_is_superseded_exactly_if_it_is_older_than_one_since_
                 since = [own] if is_rollback else [*since, own]
 
 
-async def test_a_push_asks_git_once_however_long_the_history_is() -> None:
+async def test_push_queries_git_once_for_any_history_length() -> None:
     graph = Graph({str(last): set(map(str, range(last + 1))) for last in range(101)})
     line = [replace(ON_MAIN.own, age=age, commit=str(age), is_protected=True) for age in range(101)]
     verdict = await verdict_of(replace(ON_MAIN, own=line[-1], begun=tuple(line[-2::-1])), graph)
@@ -86,7 +86,7 @@ async def test_without_a_rule_a_branch_never_supersedes_the_default_branch() -> 
     assert (await verdict_of(replace(ON_MAIN, rule=rule), graph)).refusal
 
 
-async def test_only_an_old_commit_beside_all_known_deployments_may_precede_an_unknown_one() -> None:
+async def test_only_an_old_divergent_commit_is_doubted_with_unknown_history() -> None:
     graph = Graph({"0": {"0"}, "1": {"0", "1"}, "2": {"0", "2"}, "3": {"0", "2", "3"}, "9": {"0", "9"}})
     before = replace(ON_MAIN.own, is_protected=True)
     since = replace(before, age=2, commit="2", begun_at=6)
@@ -102,7 +102,7 @@ async def test_only_an_old_commit_beside_all_known_deployments_may_precede_an_un
     assert await doubted(since, known_since=0) == ""
 
 
-async def test_commits_are_compared_after_their_repository_was_added_under_another_name() -> None:
+async def test_commits_are_compared_across_a_repository_name_change() -> None:
     graph, rule = Graph({"0": {"0"}, "1": {"0", "1"}}), EnvironmentRule(repositories=("shop",), repository_ids=("id",))
     for commit, is_newer in (("1", True), ("of another history", False)):
         last = replace(ON_MAIN.own, age=0, repository="former", commit=commit)

@@ -233,9 +233,7 @@ def test_a_retry_keeps_the_position_in_a_chain_of_runs(cluster: Cluster) -> None
     assert cluster.db.execute("SELECT depth FROM after_due WHERE run_id = 'again'").fetchone() == (2,)
 
 
-def test_the_history_of_a_rule_is_limited_but_due_runs_are_kept(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rule_history_is_limited_but_retains_due_runs(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "FIRES_KEPT", 3)
     put(cluster)
     for number in range(8):

@@ -1,4 +1,4 @@
-"""The state machine: webhooks make one run for each delivery."""
+"""Tests of webhooks in the state machine: each delivery creates exactly one run."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -50,7 +50,7 @@ def runs(cluster: Cluster) -> int:
     return int(cluster.db.execute("SELECT COUNT(*) FROM run").fetchone()[0])
 
 
-def test_a_delivery_makes_one_run_with_that_trigger(cluster: Cluster) -> None:
+def test_delivery_creates_exactly_one_run(cluster: Cluster) -> None:
     put(cluster)
     made = deliver(cluster, "signed", "named")
     assert made.value == {"run_id": "r1", "number": 1, "is_new": True}
@@ -84,7 +84,7 @@ def test_old_deliveries_are_deleted_faster_than_new_ones_arrive(cluster: Cluster
     assert cluster.db.execute("SELECT COUNT(*) FROM webhook_delivery").fetchone() == (4,)
 
 
-def test_deliveries_with_the_same_key_to_different_webhooks_are_independent(cluster: Cluster) -> None:
+def test_delivery_keys_are_independent_between_webhooks(cluster: Cluster) -> None:
     put(cluster)
     put(cluster, "other")
     deliver(cluster, "a")
@@ -133,7 +133,7 @@ def test_secrets_are_not_in_the_repr_of_commands() -> None:
     assert "psst" not in repr(command)
 
 
-def test_changing_a_webhook_keeps_its_deliveries_and_removing_it_deletes_them(cluster: Cluster) -> None:
+def test_deliveries_survive_a_webhook_change_but_not_its_removal(cluster: Cluster) -> None:
     put(cluster)
     deliver(cluster, "a")
     put(cluster, source="another")
@@ -156,7 +156,7 @@ def test_the_number_of_webhooks_is_limited(cluster: Cluster, monkeypatch: pytest
     assert put(cluster).error is None
 
 
-def test_what_an_untrusted_run_leads_to_is_not_trusted_either(cluster: Cluster) -> None:
+def test_retry_of_an_untrusted_run_is_untrusted(cluster: Cluster) -> None:
     put(cluster)
     deliver(cluster, "k", is_untrusted=True)
     cluster.apply(c.CancelRun(at=cluster.now, run_id="r1", owner="o", reason="x"))

@@ -1,4 +1,4 @@
-"""Repairs of YAML: keys that are indented too far, and unquoted templates."""
+"""Tests of automatic YAML repairs: keys that are indented too far, and unquoted templates."""
 
 import pytest
 
@@ -26,13 +26,13 @@ def checked(text: str) -> Lint:
     return lint(text, actions=None)
 
 
-def test_keys_indented_deeper_than_the_first_are_read_as_its_siblings() -> None:
+def test_over_indented_keys_are_read_as_siblings() -> None:
     plan = planned(DEEPER_KEYS).plan
     first, second = plan.tasks[0].steps()
     assert (first.script, dict(first.env), second.script) == ("one\n  two\n", {"A": "1"}, "three")
 
 
-def test_deeper_keys_are_a_warning_with_line_numbers_and_the_repaired_text() -> None:
+def test_over_indented_keys_get_a_warning_with_the_repaired_text() -> None:
     result = checked(DEEPER_KEYS)
     (finding,) = result.findings
     assert (finding.severity, finding.line, finding.column, finding.path) == ("warning", 4, 7, "uses.main[0]")
@@ -48,13 +48,13 @@ def test_errors_after_a_repair_have_positions_in_the_original_text() -> None:
     assert [(f["line"], f["column"], f["path"]) for f in errors] == [(11, 13, "uses.main[0].env.PISTAGE_A")]
 
 
-def test_deeper_keys_are_repaired_below_a_quoted_scalar() -> None:
+def test_over_indented_keys_are_repaired_below_a_quoted_scalar() -> None:
     text = "name: a\nuses:\n  main:\n    - dep: 'Clone Repo, Pistages if omitted'\n        image: bitnami/git\n"
     (step,) = planned(text, seed_actions()).plan.tasks[0].steps()
     assert step.script == "git clone git@github.com:projecteru2/pistages.git"
 
 
-def test_deeper_keys_are_repaired_in_every_step() -> None:
+def test_over_indented_keys_are_repaired_in_every_step() -> None:
     steps = "    - image: alpine\n         run: x\n" * 10
     assert len(list(planned(f"name: a\nuses:\n  main:\n{steps}").plan.tasks[0].steps())) == 10
 
@@ -64,8 +64,8 @@ def test_deeper_keys_are_repaired_in_every_step() -> None:
     [
         "name: a\n  image: alpine\nrun: x\n",  # not in an item
         "name: a\nuses:\n  main:\n    - dep: b\n      c: d\n        e: f\n",  # below a key that is not the first
-        "name: a\nuses:\n  main:\n    - dep: b\n        image: c\n       with: d\n",  # no two depths agree
-        "name: a\nimage: alpine\nrun: echo a: b\n",  # another fault altogether
+        "name: a\nuses:\n  main:\n    - dep: b\n        image: c\n       with: d\n",  # all three depths differ
+        "name: a\nimage: alpine\nrun: echo a: b\n",  # an unrelated error
         "name: a\nuses:\n  main:\n    - dep: b\n\t    image: c\n",  # tabs
     ],
 )
@@ -75,7 +75,7 @@ def test_other_wrong_indentation_is_not_repaired(text: str) -> None:
     assert [finding.code for finding in result.findings] == ["bad-yaml"]
 
 
-def test_a_seed_document_with_deeper_keys_is_read() -> None:
+def test_specification_example_with_over_indented_keys_is_read() -> None:
     result = checked(seed("build-with-repo"))
     assert result.normalised == (
         "name: Build Pistages\nuses:\n  main:\n    - dep: Clone Repo\n      image: bitnami/git\n      with:\n"

@@ -1,4 +1,4 @@
-"""The meaning of YAML scalars, and the limits for documents."""
+"""Tests of the types of YAML scalars, and of the size limits for documents."""
 
 import pytest
 import yaml
@@ -53,7 +53,7 @@ def scalar(text: str) -> ScalarNode:
         "truE",
     ],
 )
-def test_plain_scalars_that_are_strings(text: str) -> None:
+def test_ambiguous_scalars_are_strings(text: str) -> None:
     node = scalar(text) if text not in ("-",) else scalar("'-'")
     assert node.kind is ScalarKind.TEXT
     assert node.text == text.strip("'\"")
@@ -168,7 +168,7 @@ SOUND = [*sound().values(), *predefined_actions().values()]
 
 
 @pytest.mark.parametrize("number", range(len(SOUND)))
-def test_valid_documents_are_read_like_by_pyyaml(number: int) -> None:
+def test_valid_documents_are_read_as_pyyaml_reads_them(number: int) -> None:
     read = read_tree(SOUND[number])
     assert texts(read.root) == yaml.load(read.normalised or SOUND[number], Loader=yaml.BaseLoader)
 

@@ -1,4 +1,4 @@
-"""What the ring of changes remembers, and for whom that is enough."""
+"""Tests of the ring buffer of recent changes from which listeners of the cluster feed catch up."""
 
 import pytest
 
@@ -14,21 +14,21 @@ def things_since(ring: RecentChanges, entry: int) -> list[ChangedObject] | None:
     return None if changes is None else [change.thing for change in changes]
 
 
-def test_a_thing_that_changed_again_is_there_once_at_its_last_place() -> None:
+def test_object_that_changed_twice_is_listed_once_at_its_last_change() -> None:
     ring = RecentChanges(10)
     for entry, thing in ((11, A), (12, B), (14, A)):
         ring.add(entry, thing)
     assert [things_since(ring, entry) for entry in (10, 11, 12, 13, 14)] == [[B, A], [B, A], [A], [A], []]
 
 
-def test_things_of_one_entry_are_all_after_the_one_before(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_changes_of_one_entry_are_returned_together(monkeypatch: pytest.MonkeyPatch) -> None:
     ring = RecentChanges(10)
     for thing in (A, B, C):
         ring.add(11, thing)
     assert (things_since(ring, 10), things_since(ring, 11)) == ([A, B, C], [])
 
 
-def test_who_misses_a_forgotten_change_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_listener_behind_an_evicted_change_gets_none(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recent_changes, "_CHANGES_MAX", 2)
     ring = RecentChanges(10)
     start = ring.newest
@@ -37,7 +37,7 @@ def test_who_misses_a_forgotten_change_is_told_so(monkeypatch: pytest.MonkeyPatc
     assert (things_since(ring, 10), things_since(ring, 11), ring.since(start)) == (None, [B, C], None)
 
 
-def test_events_are_forgotten_before_they_take_too_much_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_changes_are_evicted_at_the_memory_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recent_changes, "_BYTES_MAX", 100)
     ring = RecentChanges(10)
     for entry, thing in enumerate((A, B, C), 11):
@@ -49,7 +49,7 @@ def test_events_are_forgotten_before_they_take_too_much_memory(monkeypatch: pyte
     assert things_since(ring, 11) == [B, C]
 
 
-def test_after_a_snapshot_everybody_begins_anew() -> None:
+def test_snapshot_invalidates_all_earlier_positions() -> None:
     ring = RecentChanges(10)
     ring.add(11, A)
     before = ring.newest

@@ -1,4 +1,4 @@
-"""The files that a task begins with."""
+"""Tests of the queries for the artifacts, checkpoints and caches that a task starts with, and for their retention."""
 
 import sqlite3
 from collections.abc import Iterator
@@ -19,7 +19,7 @@ from tests.support.core.plans import a_plan, a_task, retrying
 
 
 class OneConnection:
-    """A snapshot of the state in memory."""
+    """A fake snapshot that reads the in-memory state directly."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._db = cluster.db
@@ -46,7 +46,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 async def begin(cluster: Cluster, task: str, run_id: str = "r1") -> tuple[dict[str, object], tuple[StoredFiles, ...]]:
-    """Start an attempt: the fields of its events, and the files that it begins with."""
+    """Start an attempt, and return the fields of its events and the files that it starts with."""
     attempt_id = f"{run_id}-{task}-{cluster.index}"
     answer = cluster.assign(task, attempt_id, run_id)
     assert answer.error is None, answer.error
@@ -62,12 +62,12 @@ def end(cluster: Cluster, key: dict[str, object], *stored: tuple[str, str], resu
 
 
 def taking(name: str, *files: tuple[str, str, str]) -> Task:
-    """A task that takes artifacts of those that it needs: directory, task, name."""
+    """Return a task that takes artifacts from its dependencies, each given as (directory, task, name)."""
     taken = tuple(FilesFrom(directory=at, task=task, artifact=name) for at, task, name in files)
     return replace(a_task(name, needs=tuple({one.task for one in taken})), files=taken)
 
 
-async def test_a_task_begins_with_artifacts_of_those_that_it_needs(cluster: Cluster) -> None:
+async def test_task_starts_with_the_artifacts_of_its_dependencies(cluster: Cluster) -> None:
     cluster.submit(a_plan(a_task("build"), taking("ship", ("dist", "build", "app"), ("x", "build", "nothing"))))
     key, files = await begin(cluster, "build")
     assert files == ()
@@ -75,7 +75,7 @@ async def test_a_task_begins_with_artifacts_of_those_that_it_needs(cluster: Clus
     assert (await begin(cluster, "ship"))[1] == (StoredFiles(directory="dist", bundle="b1"),)
 
 
-async def test_a_task_kept_by_a_retry_has_its_artifacts_there_too(cluster: Cluster) -> None:
+async def test_retry_gets_the_artifacts_of_a_carried_over_task(cluster: Cluster) -> None:
     cluster.submit(a_plan(a_task("build"), taking("ship", ("dist", "build", "app"))))
     end(cluster, (await begin(cluster, "build"))[0], ("app", "b1"))
     end(cluster, (await begin(cluster, "ship"))[0], result=FAILED)
@@ -84,7 +84,7 @@ async def test_a_task_kept_by_a_retry_has_its_artifacts_there_too(cluster: Clust
     assert (await begin(cluster, "ship", "r2"))[1] == (StoredFiles(directory="dist", bundle="b1"),)
 
 
-async def test_files_of_a_matrix_come_in_a_directory_for_each_leg(cluster: Cluster) -> None:
+async def test_matrix_artifacts_get_one_directory_per_job(cluster: Cluster) -> None:
     matrix = Matrix(lists=(("v", '["1","a/b"]'),))
     cluster.submit(a_plan(replace(a_task("test"), matrix=matrix), taking("report", ("all", "test", "log"))))
     legs = tuple(c.Leg(label=label, values=(), matrix="{}") for label in ("1", "a/b"))
@@ -99,7 +99,7 @@ async def test_files_of_a_matrix_come_in_a_directory_for_each_leg(cluster: Clust
     )
 
 
-async def test_the_next_attempt_and_a_retry_go_on_from_the_last_checkpoint(cluster: Cluster) -> None:
+async def test_next_attempt_and_retry_resume_from_the_last_checkpoint(cluster: Cluster) -> None:
     checkpoint = Artifact(name="checkpoint", paths=("c",), is_resumed=True)
     cluster.submit(a_plan(replace(a_task("train", retry=retrying(failure=1)), artifacts=(checkpoint,))))
     key, files = await begin(cluster, "train")
@@ -120,11 +120,11 @@ async def test_the_next_attempt_and_a_retry_go_on_from_the_last_checkpoint(clust
     ("leg", "directory"),
     [("t:3.12", "3.12"), ("t:a/b,50%", "a%2Fb,50%25"), ("t:..", "%2E%2E"), ("t:t:t", "t:t"), ("t:тест", "тест")],
 )
-def test_a_leg_has_a_directory_that_is_one_name(leg: str, directory: str) -> None:
+def test_matrix_job_directory_is_a_single_path_component(leg: str, directory: str) -> None:
     assert directory_of_leg("t", leg) == directory
 
 
-async def test_an_untrusted_run_reads_its_own_caches_first_and_a_trusted_one_no_others(cluster: Cluster) -> None:
+async def test_untrusted_caches_are_visible_only_to_untrusted_runs(cluster: Cluster) -> None:
     for run_id, is_untrusted, files_hash, bundle in (("r1", 0, "1", "trusted"), ("r2", 1, "2", "untrusted")):
         cluster.submit(a_plan(a_task("build")), run_id=run_id)
         cluster.db.execute("UPDATE run SET is_untrusted = ? WHERE id = ?", (is_untrusted, run_id))
@@ -141,7 +141,7 @@ async def test_an_untrusted_run_reads_its_own_caches_first_and_a_trusted_one_no_
     assert [await found(one, is_untrusted=True) for one in ("1", "2", "3")] == ["trusted", "untrusted", "untrusted"]
 
 
-async def test_retention_leaves_a_run_whose_artifact_is_kept_for_longer(cluster: Cluster) -> None:
+async def test_retention_spares_a_run_with_an_unexpired_artifact(cluster: Cluster) -> None:
     cluster.submit(a_plan(a_task("build")))
     key, _ = await begin(cluster, "build")
     cluster.report(c.ArtifactStored(**key, name="app", bundle="b", files=1, size=1, keep_ms=1000))
@@ -153,7 +153,7 @@ async def test_retention_leaves_a_run_whose_artifact_is_kept_for_longer(cluster:
         assert run.is_read is is_needed
 
 
-async def test_retention_leaves_a_checkpoint_that_a_retry_may_go_on_from(cluster: Cluster) -> None:
+async def test_retention_spares_a_checkpoint_that_an_active_retry_needs(cluster: Cluster) -> None:
     checkpoint = Artifact(name="checkpoint", paths=("c",), is_resumed=True)
     cluster.submit(a_plan(replace(a_task("train"), artifacts=(checkpoint,))))
     end(cluster, (await begin(cluster, "train"))[0], ("checkpoint", "b1"), result=FAILED)

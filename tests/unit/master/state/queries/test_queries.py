@@ -1,4 +1,4 @@
-"""Queries: what is asked often is found by an index, however many runs there have been."""
+"""Tests of SQLite query plans: frequent queries use an index, however many runs exist."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def test_a_page_of_runs_is_read_by_an_index_without_sorting() -> None:
             assert any(narrow in step for step in explained.steps), explained.steps
 
 
-async def test_runs_of_commits_are_looked_up_by_their_facts() -> None:
+async def test_git_filters_on_runs_use_an_index() -> None:
     for repository, ref, events in itertools.product((None, "r"), (None, "refs/heads/main"), ((), ("schedule",))):
         explained = Explained()
         wanted = RunFilter(project="p", git=GitFilter(repository=repository, ref=ref, events=events))

@@ -1,1 +1,3 @@
-"""What released versions stored and offered, to be kept by every later one."""
+"""Compatibility tests against records of the data and interfaces of each release, and the scripts that make the
+records.
+"""

@@ -1,6 +1,6 @@
-"""How the client of a release is called. With that release's Python: `python calls.py >calls-NAME.txt`.
+"""Records the client's call signatures. With a release's Python: `python calls.py >calls-NAME.txt`.
 
-A line has a function, method or value, and its parameters: `*` marks those given by name only, `=` optional ones.
+Each line has a function, method or value class, and its parameters: `*` marks keyword-only ones, `=` optional ones.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ def calls() -> Iterator[str]:
         found = getattr(pistage.client, name)
         if hasattr(found, "record_fields"):
             yield " ".join([name, *(field + "=" * hasattr(found, field) for field in found.record_fields)])
-        elif not hasattr(found, "__total__"):  # a TypedDict takes anything
+        elif not hasattr(found, "__total__"):  # a TypedDict accepts any arguments
             yield _line(name, found)
         for member, function in inspect.getmembers(found, inspect.isfunction):
             if not member.startswith("_"):

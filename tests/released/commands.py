@@ -1,6 +1,7 @@
-"""The fields of all commands: `PYTHONPATH=RELEASE PYTHON tests/released/commands.py >tests/released/commands-NAME.txt`.
+"""Records fields: `PYTHONPATH=RELEASE PYTHON tests/released/commands.py >tests/released/commands-NAME.txt`.
 
-RELEASE is a checkout of it, PYTHON that of a virtual environment with its dependencies.
+The record lists every field of every Raft command. RELEASE is a checkout of the release, and PYTHON is the interpreter
+of a virtual environment with its dependencies.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from pistage.core.commands import Command
 
 
 def fields() -> set[str]:
-    """Every field by its path from the `kind` of the command on, such as `submit_run.plan.tasks.name`."""
+    """Return the path of every field, starting with the command's `kind`, such as `submit_run.plan.tasks.name`."""
     schema = msgspec.json.schema(Command)
     return set(_below(schema, "", schema["$defs"], frozenset()))
 
@@ -23,7 +24,7 @@ def _below(node: dict[str, Any], path: str, types: dict[str, Any], above: frozen
     if reference := node.get("$ref"):
         name = reference.rpartition("/")[2]
         family = "Block" if name.endswith("Block") else name
-        if family not in above:  # a type may hold others of its own
+        if family not in above:  # types can be recursive
             yield from _below(types[name], path, types, above | {family})
         return
     several = [one for key in ("anyOf", "oneOf", "prefixItems") for one in node.get(key, ())]
@@ -32,7 +33,8 @@ def _below(node: dict[str, Any], path: str, types: dict[str, Any], above: frozen
             yield from _below(inner, path, types, above)
     properties = node.get("properties", {})
     kinds = properties.get("kind", {}).get("enum", ())
-    if len(kinds) == 1 and "children" not in properties:  # the records have one class for both kinds of blocks
+    # The records have one class for both kinds of blocks, so blocks get no `[kind]` suffix.
+    if len(kinds) == 1 and "children" not in properties:
         path = f"{path}[{kinds[0]}]" if path else kinds[0]
     for name, value in properties.items():
         if name != "kind":

@@ -1,7 +1,8 @@
 """Accepted input: `PYTHONPATH=RELEASE PYTHON tests/released/constraints.py >tests/released/constraints-NAME.txt`.
 
-A line has the range of numbers or lengths that a field accepts, found by bisection, and which of `PROBES` it accepts.
-It asks only the validators, so it does not depend on the library behind them.
+This script records which values each validated field of a release accepts. Each line has the range of numbers or
+lengths, found by bisection, and the accepted `PROBES`. The script only calls the validators, so it does not depend on
+the library behind them.
 """
 
 import dataclasses
@@ -25,7 +26,7 @@ PROBES = [
     *("/", "/a", "//a", "/a\n", "~nobody-here/a", "http://a", "https://a", "https://a/?b", "http://127.0.0.1", HEX),
     *(HEX + "\n", f"sha256:{HEX}", f"sha256:{HEX}\n", "10.1.0.0/16", "10.1.0.0/30", "2026-01-01T00:00:00Z"),
 ]
-#: For required fields that the simplest value of their type does not fit.
+#: Valid values for required fields that reject the simplest value of their type.
 SAMPLES = {
     "JoinBody.digest": HEX,
     "AcceptanceBody.sha256": HEX,
@@ -45,7 +46,7 @@ _VALUES_IN += ("wire.stored_files", "wire.deliveries", "wire.secrets", "wire.git
 
 
 def constraints():
-    """A text by `module.Class.key`."""
+    """Return a description of the accepted values for each `module.Class.key`."""
     found = {}
     for kind in _classes():
         base = _sample(kind)
@@ -73,7 +74,7 @@ def _names(kind):
 
 
 def _keys(kind):
-    """The key and the type of each field, and whether it is required."""
+    """Return the key and type of each field, and whether it is required."""
     hints = get_type_hints(kind)
     if dataclasses.is_dataclass(kind):
         required = {one.name for one in dataclasses.fields(kind) if one.default is one.default_factory}

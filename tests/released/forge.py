@@ -1,4 +1,6 @@
-"""The forge of recorded data: a fake GitHub with one repository, which comes back as it was, at the same address."""
+"""The Git provider of the recorded data: a fake GitHub with one repository, restored with its saved state and
+address.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +24,16 @@ from tests.support.forges.site import Pull
 Result = TypeVar("Result")
 
 REPOSITORY = "shop/prices"
-#: The masters have stored the forge's port. No other test takes ports of this loopback address.
+#: The masters have stored the provider's port. No other test uses ports of this loopback address.
 _HOST = "127.0.3.1"
-_PORT_WAIT_S = 300  # for another process that has opened the same record
+_PORT_WAIT_S = 300  # another process may have opened the same record
 
 
 class RecordedForge:
-    """Serves on a thread until `close`. `directory` has the Git repository, and after `save` all that is not in it."""
+    """A fake GitHub that serves on a thread until `close`.
+
+    `directory` holds the Git repository and, after `save`, the provider's remaining state.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._file, self._stack, self._loop = directory / "forge.json", AsyncExitStack(), asyncio.new_event_loop()
@@ -56,7 +61,7 @@ class RecordedForge:
         self._loop.close()
 
     def deliver_to(self, master_url: str) -> None:
-        """Masters have another port at each start."""
+        """Point the webhooks at `master_url`, because masters get a new port at each start."""
         for hook in self.kept.hooks.values():
             hook["config"]["url"] = master_url + URL(hook["config"]["url"]).raw_path_qs
 
@@ -71,7 +76,7 @@ class RecordedForge:
         return self._wait_for(self.site.open_pull_request(REPOSITORY, branch, is_fork=is_fork))[1]
 
     def states(self, commit: str) -> dict[str, str]:
-        """The newest state of each context that was posted since the forge started."""
+        """Return the newest state of each status context that was posted since the provider started."""
         return {one["context"]: one["state"] for one in self.kept.statuses.get(commit, [])}
 
     def refuse_statuses(self) -> None:

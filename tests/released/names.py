@@ -1,4 +1,4 @@
-"""The public names of a release by module: `python tests/released/names.py CHECKOUT >tests/released/names-NAME.txt`."""
+"""Records a release's public names: `python tests/released/names.py CHECKOUT >tests/released/names-NAME.txt`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 
 def names_in(checkout: Path) -> Iterator[str]:
-    """A line for each module of the package in a checkout, with the functions, classes and constants that it has."""
+    """Yield one line for each module in a checkout, with its public functions, classes and constants."""
     for file in sorted((checkout / "pistage").rglob("*.py")):
         parts = file.relative_to(checkout).with_suffix("").parts
         module = ".".join(part for part in parts if part != "__init__")

@@ -1,6 +1,7 @@
-"""What this version offers beside its routes: `PYTHON tests/released/offers.py >tests/released/offers-NAME.json`.
+"""Records the public interface: `PYTHON tests/released/offers.py >tests/released/offers-NAME.json`.
 
-PYTHON is that of the virtual environment in which the release is installed.
+The record has the CLI commands, the Python client and the configuration keys, but not the routes. PYTHON is the
+interpreter of the virtual environment in which the release is installed.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ from pistage.cli import root
 
 
 def offers() -> dict[str, dict[str, Any]]:
-    """By kind: each thing by its name, and what may be given to it."""
+    """Return the CLI commands, client members and configuration keys, each with the options that it accepts."""
     return {"commands": commands(), "client": members_of_client(), "configuration": configuration()}
 
 
 def commands() -> dict[str, Any]:
-    """Each verb with its options and arguments, and the values that they choose from."""
+    """Return each CLI command with its options and their choices."""
     found: dict[str, Any] = {}
 
     def look(command: click.Command, path: str) -> None:
@@ -47,7 +48,7 @@ def commands() -> dict[str, Any]:
 
 
 def members_of_client() -> dict[str, Any]:
-    """Each public member of `pistage.client`: the parameters of its methods, and the fields of its values."""
+    """Return the parameters of each public callable in `pistage.client`, and the fields of its value types."""
     found: dict[str, Any] = {}
     for name in client.__all__:
         thing = getattr(client, name)
@@ -63,7 +64,7 @@ def members_of_client() -> dict[str, Any]:
 
 
 def parameters(thing: Any) -> dict[str, str]:
-    """How each parameter is given, and whether it must be."""
+    """Return the kind of each parameter, and whether it is optional."""
     return {
         name: f"{parameter.kind.name.lower()}{'' if parameter.default is parameter.empty else ', optional'}"
         for name, parameter in inspect.signature(thing).parameters.items()
@@ -72,7 +73,7 @@ def parameters(thing: Any) -> dict[str, str]:
 
 
 def configuration() -> dict[str, list[str]]:
-    """The keys of each role."""
+    """Return the configuration keys of each role."""
     return {role: sorted(_keys("--role", role)) for role in ("master", "agent")} | {"client": sorted(_keys())}
 
 

@@ -1,6 +1,7 @@
-"""What a release makes of documents and parameters: `PYTHONPATH=RELEASE PYTHON tests/released/plans.py >plans-X.json`.
+"""Records a release's plans: `PYTHONPATH=RELEASE PYTHON tests/released/plans.py >plans-X.json`.
 
-RELEASE is a checkout of it, PYTHON that of a virtual environment with its dependencies.
+The record shows how the release plans pipeline files and renders parameters. RELEASE is a checkout of the release, and
+PYTHON is the interpreter of a virtual environment with its dependencies.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from pistage.predefined import predefined_actions
 
 ROOT = Path(__file__).parents[2]
 FOLDERS = ("conf/examples", "conf/actions", "tests/support/seeds")
-#: What templates do with a parameter that was given by `--with`, where that had a sensible result.
+#: Templates that use a `--with` parameter, limited to those that had a sensible result.
 TEMPLATES = (
     "{{ .x }}",
     "{{ .x | q }}",
@@ -62,7 +63,11 @@ GIVEN = (
 
 
 def recorded(value_in: Callable[[str], object] = str) -> dict[str, Any]:
-    """The plan of each document, and the script of each template with each value, as `convert_input_value` has it."""
+    """Return the plan of each pipeline file, the inputs of each action, and the script of each template with each
+    value.
+
+    `value_in` converts a `--with` string to its value, like `convert_input_value`.
+    """
     return {"documents": documents(), "inputs": inputs(), "templates": templates(value_in)}
 
 
@@ -71,7 +76,7 @@ def documents() -> dict[str, Any]:
 
 
 def inputs() -> dict[str, dict[str, dict[str, Any]]]:
-    """Of each input of each predefined action: whether it is required, its type, its default and its options."""
+    """Return the type, default and options of each input of each predefined action, and whether it is required."""
     schemas: dict[str, Any] = {name: form_schema(text) for name, text in predefined_actions().items()}
     return {
         action: {
@@ -98,7 +103,7 @@ def _known() -> Mapping[str, str]:
 
 
 def _planned(text: str) -> Any:
-    """None for an action that cannot be run by itself."""
+    """Return the plan of a pipeline file, or None for an action that cannot run by itself."""
 
     def look_up(name: str) -> ActionText | None:
         return ActionText(name=name, text=_known()[name], version=1) if name in _known() else None
@@ -120,7 +125,7 @@ def _script(template: str, value: object) -> str | None:
 
 
 def _brief(value: Any) -> Any:
-    """A plan without what is as it always is."""
+    """Return a plan without its empty, zero and false fields."""
     match value:
         case dict():
             return {key: _brief(item) for key, item in value.items() if item not in (None, "", 0, False, [], {})}

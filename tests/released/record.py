@@ -1,7 +1,8 @@
-"""Records what a released version stores: `python tests/released/record.py PISTAGE NAME`, once for each release.
+"""Records the data that a release stores: `python tests/released/record.py PISTAGE NAME`, once for each release.
 
-PISTAGE is the command of that version. A master and an agent run as processes, do some of everything, and are killed at
-work; their directories, their forge, and what the API had said of them, become `data-NAME.tar.gz` beside this file.
+PISTAGE is the command of that release. A master and an agent run as processes, use every feature, and are killed during
+a run. Their directories, the Git provider's state and the API responses are saved as `data-NAME.tar.gz` in this
+directory.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-if __name__ == "__main__":  # by the path of this file, from anywhere
+if __name__ == "__main__":  # run by its path, from any directory
     sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from tests.released.forge import REPOSITORY, RecordedForge
@@ -33,7 +34,8 @@ PASSWORD = "password-of-released-data"
 MASTER_FLAGS = ("--lease", "10m", "--disk-free-min", "0", "--notice-allow", "127.0.0.1/32", "--audit-kept", "36500d")
 FLAGS = ("--allow-host-runtime", "--ignore-images", "--name", "worker")
 
-#: What each of them became is in the recorded answers. `waits` finds no agent; `goes on` is at work at the end.
+#: The recorded responses have the result of each pipeline. `waits` finds no agent; `goes on` is still running at the
+#: end.
 DOCUMENTS = {
     "succeeds": """
 name: succeeds
@@ -145,7 +147,7 @@ uses:
 }
 REPOSITORY_ROUTE = "/api/v1/repositories/shop%2Fprices"
 
-#: Answers that later versions must give as well; `{run}` stands for every run.
+#: Routes whose responses later versions must reproduce. `{run}` is replaced with the id of every run.
 ROUTES = (
     "/openapi.json",
     "/api/v1/runs",
@@ -167,7 +169,7 @@ ROUTES = (
     "/api/v1/retention",
     "/api/v1/agents",
 )
-#: Those of releases that have secrets, files of runs and their tests.
+#: Additional routes of releases that have secrets, artifacts and test reports.
 LATER_ROUTES = (
     "/api/v1/secrets",
     "/api/v1/secrets/door",
@@ -176,7 +178,8 @@ LATER_ROUTES = (
     "/api/v1/runs/{run}/artifacts",
     "/api/v1/runs/{run}/tests",
 )
-#: Those of releases that have users, projects and repositories. Tokens and waiting approvals would expire in a record.
+#: Additional routes of releases that have users, projects and repositories. Tokens and pending approvals are omitted,
+#: because they would expire in a record.
 TEAM_ROUTES = (
     "/api/v1/users",
     "/api/v1/projects",
@@ -209,11 +212,11 @@ class Cluster:
             "LATER": PASSWORD,
         }
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        self.key = directory / "cluster.key"  # in what a release without secrets stored there is none
+        self.key = directory / "cluster.key"  # absent from the data of a release without secrets
         self.forge = RecordedForge(directory / "forge") if (directory / "forge").exists() else None
 
     def make_key(self) -> None:
-        """Have the masters seal secrets, if they are of a release that can."""
+        """Create the cluster key with which masters encrypt secrets, if the release supports it."""
         subprocess.run(
             [*self.pistage, "cluster", "key", str(self.key)], env=self.environ, capture_output=True, check=False
         )
@@ -234,7 +237,7 @@ class Cluster:
         )
 
     def start_agent(self) -> None:
-        """Unless it runs."""
+        """Start the agent, unless it is already running."""
         if "agent" in self.processes:
             return
         self.serve("agent", "--masters", self.url, "--runtime", "host", *FLAGS)
@@ -263,7 +266,7 @@ class Cluster:
                     return bytes(response.read())
             except urllib.error.HTTPError as error:
                 said = error.read().decode(errors="replace")
-                if "this was not done" not in said or time.monotonic() > until:  # a busy machine has elections
+                if "this was not done" not in said or time.monotonic() > until:  # a busy machine causes elections
                     error.add_note(f"{method} {path}: {said}")
                     raise
             time.sleep(0.2)
@@ -288,7 +291,7 @@ class Cluster:
 
 
 def until(condition: Callable[[], Any], timeout_s: float = 60.0) -> None:
-    """Wait for another process to have done something."""
+    """Poll until `condition` is true, ignoring connection errors. Raise TimeoutError after `timeout_s`."""
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
         try:
@@ -301,7 +304,7 @@ def until(condition: Callable[[], Any], timeout_s: float = 60.0) -> None:
 
 
 def do_some_of_everything(cluster: Cluster) -> None:
-    """Leaves one run at work and one that waits."""
+    """Use every feature of the release, leaving one run in progress and one queued."""
     call = cluster.json
     call("PUT", "/api/v1/notices/ops", {"url": "http://127.0.0.1:9/", "on": ["failed", "succeeded"], "secret": SECRET})
     call("PUT", "/api/v1/queues/nights", {"priority": 3, "limit": 2, "placing": "pack"})
@@ -343,11 +346,11 @@ def deliver(cluster: Cluster, sender: str) -> Any:
 
 
 def store_files_and_secrets(cluster: Cluster) -> None:
-    """What releases store that have a cluster key."""
+    """Store secrets, a registry login, artifacts and a cache. Only releases with a cluster key support these."""
     cluster.json("PUT", "/api/v1/secrets/door", {"value": PASSWORD, "untrusted": True})
     cluster.json("PUT", "/api/v1/secrets/later", {"source": "env:LATER"})
     cluster.json("PUT", "/api/v1/registries/registry.example", {"username": "ada", "password": PASSWORD})
-    for _ in range(2):  # the second finds the cache of the first
+    for _ in range(2):  # the second run uses the cache of the first
         cluster.reaches(cluster.run("with files"), "succeeded")
 
 
@@ -360,7 +363,10 @@ def store_results(cluster: Cluster) -> None:
 
 
 def add_team(cluster: Cluster) -> str:
-    """Users, a second project with a run, and two decided approvals. Returns the authorization of the user `ada`."""
+    """Add users, a second project with a run, and two decided approvals.
+
+    Return the Authorization header of the user `ada`.
+    """
     call = cluster.json
     call("PUT", "/api/v1/projects/shop", {"is_public": True, "quota": {"runs": 5}})
     call("PUT", "/api/v1/retention/*?project=shop", {"age_s": None})
@@ -384,7 +390,10 @@ def decide(cluster: Cluster, run: dict[str, Any], decision: dict[str, Any], auth
 
 
 def use_repository(cluster: Cluster, *, as_ada: str) -> None:
-    """Runs of every event. The forge has all their statuses, except the two of the newest commit on `main`."""
+    """Add a repository with runs of every event.
+
+    The Git provider receives all their commit statuses, except the two of the newest commit on `main`.
+    """
     call = cluster.json
     forge = cluster.forge = RecordedForge(cluster.directory / "forge")
 
@@ -415,7 +424,7 @@ def use_repository(cluster: Cluster, *, as_ada: str) -> None:
 
 
 def answers(cluster: Cluster) -> dict[str, Any]:
-    """What the API says, by path; output as the SHA-256 of its bytes."""
+    """Return the API responses by path. Logs are represented by the SHA-256 of their bytes."""
     runs = [run["id"] for run in cluster.json("GET", "/api/v1/runs")["items"]]
     routes = (*ROUTES, *(LATER_ROUTES if cluster.key.exists() else ()), *(TEAM_ROUTES if cluster.forge else ()))
     paths = [path.replace("{run}", run) for path in routes for run in (runs if "{run}" in path else runs[:1])]

@@ -1,4 +1,4 @@
-"""Records what three masters of a release keep: `python tests/released/record_group.py PISTAGE NAME`, once for each."""
+"""Records the data of three masters: `python tests/released/record_group.py PISTAGE NAME`, once for each release."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-if __name__ == "__main__":  # by the path of this file, from anywhere
+if __name__ == "__main__":  # run by its path, from any directory
     sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from tests.released.record import Cluster, answers, do_some_of_everything, until, write_archive
@@ -18,7 +18,7 @@ MASTERS = ("m1", "m2", "m3")
 
 
 class Group(Cluster):
-    """Three masters, at addresses that are new at each start."""
+    """A cluster of three masters, which get new addresses at each start."""
 
     def start(self) -> None:
         listeners = [socket.create_server(("127.0.0.1", 0)) for _ in MASTERS]
@@ -40,7 +40,7 @@ class Group(Cluster):
 
 
 def main(pistage: str, name: str) -> None:
-    """Write `group-NAME.tar.gz`: the masters are killed at work."""
+    """Write `group-NAME.tar.gz` from masters that were killed during a run."""
     with tempfile.TemporaryDirectory() as scratch:
         directory = Path(scratch)
         group = Group([pistage], directory)

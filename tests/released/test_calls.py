@@ -1,4 +1,4 @@
-"""What `pistage.client` exports can be called as in a release, by position and by name."""
+"""Tests that the exports of `pistage.client` accept the positional and keyword arguments of every release."""
 
 import inspect
 import pickle
@@ -27,7 +27,7 @@ def test_a_request_is_copied_with_changes() -> None:
     assert Request("GET", "/a").but(path="/b") == Request("GET", "/b")
 
 
-def test_a_value_that_a_release_pickled_is_read() -> None:
+def test_value_pickled_by_a_release_can_be_loaded() -> None:
     pickled = (
         b"\x80\x04\x95B\x00\x00\x00\x00\x00\x00\x00\x8c\x15pistage.client.values\x94\x8c\x08Searched\x94\x93\x94"
         b")\x81\x94}\x94(\x8c\x04runs\x94K\x02\x8c\x04next\x94\x8c\x01c\x94ub."

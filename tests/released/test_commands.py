@@ -1,4 +1,6 @@
-"""Masters of a release read the commands of this version while a cluster is upgraded, and this version reads theirs."""
+"""Tests that Raft commands stay compatible in both directions between this version and every release, for rolling
+upgrades.
+"""
 
 from pathlib import Path
 
@@ -8,7 +10,7 @@ from pistage.core.commands import versions
 from tests.released.commands import fields
 
 RECORDS = sorted(Path(__file__).parent.glob("commands-*.txt"))
-#: The newest version of commands that each release knows.
+#: The newest command version that each release supports.
 VERSIONS = {
     "commands-fdf35c0": 1,
     "commands-513f20e": 2,
@@ -16,8 +18,8 @@ VERSIONS = {
     "commands-a0cac2ee": 4,
     "commands-3940e607": 5,
 }
-#: The fields that each version added to commands of earlier ones. Whoever proposes such a command leaves them empty for
-#: older masters, or `versions.version_of` says that it must wait until every master is upgraded.
+#: The fields that each version added to commands of earlier versions. Code that proposes such a command must leave them
+#: empty for older masters, or `versions.version_of` must make the command wait until every master is upgraded.
 ADDED: dict[int, set[str]] = {}
 ADDED[6] = {
     "tasks.refusal",
@@ -191,13 +193,13 @@ def test_every_field_that_was_released_can_be_read(record: Path, today: set[str]
 
 
 @pytest.mark.parametrize("record", RECORDS, ids=lambda path: path.stem)
-def test_whatever_a_release_does_not_know_is_kept_from_its_masters(record: Path, today: set[str]) -> None:
+def test_new_commands_and_fields_are_withheld_from_older_masters(record: Path, today: set[str]) -> None:
     released = set(record.read_text(encoding="utf-8").split())
     kinds = {path.partition(".")[0] for path in released}
     new_kinds = {path.partition(".")[0] for path in today} - kinds
     since = {command for command, version in versions.SINCE.items() if version > VERSIONS[record.stem]}
     assert new_kinds == {command.__dataclass_fields__["kind"].default for command in since}
     new = {path for path in today - released if path.partition(".")[0] in kinds}
-    new = {path for path in new if path.rpartition(".")[0] not in new}  # what is in a new field comes with it
+    new = {path for path in new if path.rpartition(".")[0] not in new}  # the fields nested in a new field need no entry
     later = [ADDED[version] for version in range(VERSIONS[record.stem] + 1, versions.NEWEST + 1)]
     assert set().union(*later[:1]) <= {".".join(path.split(".")[-2:]) for path in new} <= set().union(*later)

@@ -1,4 +1,6 @@
-"""Settings, bodies, documents and messages accept and refuse what they did in earlier releases."""
+"""Tests that settings, request bodies, documents and messages accept and reject the same values as in earlier
+releases.
+"""
 
 from pathlib import Path
 
@@ -7,7 +9,8 @@ import pytest
 from tests.released.constraints import constraints
 
 RECORDS = sorted(Path(__file__).parent.glob("constraints-*.txt"))
-#: Fields of foreign documents that also took what no program writes: base64 beyond ASCII, an infinite time.
+#: Fields of external documents that used to accept values that no program writes: non-ASCII base64 and an infinite
+#: time.
 STRICTER = {
     "agent.runtimes.kubernetes.api.kubeconfig.ServerEntry.certificate-authority-data",
     "agent.runtimes.kubernetes.api.kubeconfig.UserEntry.client-certificate-data",
@@ -17,7 +20,7 @@ STRICTER = {
 
 
 @pytest.mark.parametrize("record", RECORDS, ids=lambda path: path.stem)
-def test_every_field_accepts_and_refuses_the_same(record: Path) -> None:
+def test_every_field_accepts_the_same_values_as_the_release(record: Path) -> None:
     lines = record.read_text(encoding="ascii").splitlines()
     stricter = STRICTER if record.stem == "constraints-a0cac2ee" else set()
     released, today = dict(line.split(" ", 1) for line in lines), constraints()

@@ -1,4 +1,4 @@
-"""What released versions stored opens whole, and what was at work when they stopped goes on."""
+"""Tests that this version opens the data directories of every release intact, and continues their interrupted runs."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from tests.released.record import REPOSITORY_ROUTE, Cluster, answers, until
 from tests.released.record_group import Group
 
 HERE = Path(__file__).parent
-ARCHIVES = sorted([*HERE.glob("data-*.tar.gz"), *HERE.glob("group-*.tar.gz")])  # of one master, and of three
-#: What changes while a cluster runs, or is said to people in words of today.
+# Records of one master and of three masters.
+ARCHIVES = sorted([*HERE.glob("data-*.tar.gz"), *HERE.glob("group-*.tar.gz")])
+#: Keys whose values change while a cluster runs, or are prose that may be reworded.
 PASSING = {
     "applied_index",
     "next",
@@ -29,9 +30,10 @@ PASSING = {
     "summary",
     "description",
 }
-#: Messages that editors show for a wrong definition. Their words may change, but they must still be there.
+#: Messages that editors show for an invalid pipeline file. Their wording may change, but they must still exist.
 REWORDED = re.compile(r"\.(errorMessage|patternErrorMessage)$")
-#: The same of a notice, a repository and a project, each known by a key that it has. Caches expire, so `used` passes.
+#: Changing keys of a notification, a repository and a project, each recognized by one of its keys. `used` changes
+#: because caches expire.
 PASSING_BESIDE = {
     "tries": {"state", "tries", "status", "reason", "due_at", "ended_at"},
     "was_read": {"unposted"},
@@ -41,7 +43,7 @@ PASSING_BESIDE = {
 
 @pytest.fixture(scope="module", params=ARCHIVES, ids=lambda path: path.name.removesuffix(".tar.gz"))
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """For all tests here, of which the first looks at what nobody has changed yet."""
+    """Start this version on the recorded data. All tests share the cluster, so only the first sees it unchanged."""
     tmp_path = tmp_path_factory.mktemp("released")
     subprocess.run(["tar", "-xzf", request.param, "--no-same-owner"], cwd=tmp_path, check=True)
     kind = Group if request.param.name.startswith("group-") else Cluster
@@ -53,29 +55,29 @@ def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
         opened.close()
 
 
-#: A definition may have to say less than before, and may say it in more forms.
+#: The schema of pipeline files may require fewer keys than before, and may accept more types.
 REQUIRED_OF_DEFINITIONS = re.compile(r"components\.schemas\.JsonDefinition\..*\.required$")
 TYPES_IN_DEFINITIONS = re.compile(r"components\.schemas\.JsonDefinition\..*\.type$")
 
-#: Fields that an answer always has: there may be more. What requests must have is in schemas of the names left out.
+#: The required fields of responses, which may grow. The pattern excludes the schemas of requests.
 FIELDS_OF_ANSWERS = re.compile(r"components\.schemas\.(?!JsonDefinition\.|\w+Body\.)\w+\.required$")
-#: A new feature brings a new choice, which only those meet who use it.
+#: Enums may grow, because only users of a new feature encounter its new value.
 CHOICES = re.compile(r"^/openapi\.json\..*\.enum$")
-#: There is a rule for each type of input, so a new type adds one at the end.
+#: Each input type has a rule, so a new type appends one.
 RULES_OF_INPUTS = re.compile(r"components\.schemas\.JsonDefinition\.input\..*allOf$")
-#: Patterns of definitions, each with the one that replaced it and accepts more.
+#: Patterns in the schema of pipeline files, each mapped to the wider pattern that replaced it.
 WIDENED = {
     r"^/|\{[{%]": r"\S",  # workdir
     "^(?:push|tag|pull_request)$": "^(?:push|tag|pull_request|manual)$",
 }
-#: None of these is required, so there may be more, too.
+#: Query parameters are optional, so there may be more of them.
 QUERY_OF_A_PATH = re.compile(r"\.paths\.[^.]+\.parameters$")
 
 
 def lasting(value: Any) -> Any:
-    """An answer without what passes, and without what is shipped with each version."""
+    """Return a response without its changing values, and without the predefined actions that each version ships."""
     match value:
-        case {"outcome": "missed"}:  # a time of a schedule that came after the recording
+        case {"outcome": "missed"}:  # an occurrence of a schedule after the recording
             return None
         case dict():
             passing = PASSING.union(*(keys for key, keys in PASSING_BESIDE.items() if key in value))
@@ -91,7 +93,7 @@ def _is_of_today(item: Any) -> bool:
 
 
 def missing(old: Any, new: Any, where: str = "") -> list[str]:
-    """What the old answer has and the new one lacks, or says otherwise; a new answer may say more."""
+    """Return the parts of the old response that are missing or different in the new one. Additions are allowed."""
     match old, new:
         case list(), list() | "nothing" if REQUIRED_OF_DEFINITIONS.search(where):
             return [f"{where}: {key} is required" for key in ([] if new == "nothing" else new) if key not in old]
@@ -111,7 +113,7 @@ def missing(old: Any, new: Any, where: str = "") -> list[str]:
 
 
 def with_task_inline(text: str) -> str:
-    """The API's document with the schema of a task in place of the reference to it, which means the same."""
+    """Return the OpenAPI document with the reference to the task schema replaced by the equivalent inline schema."""
     document = json.loads(text)
     schemas = document.get("components", {}).get("schemas", {})
     uses = schemas.get("JsonDefinition.definition", {}).get("properties", {}).get("uses", {})
@@ -120,7 +122,7 @@ def with_task_inline(text: str) -> str:
     return json.dumps(document)
 
 
-def test_every_answer_is_as_it_was(cluster: Cluster) -> None:
+def test_every_api_response_matches_the_record(cluster: Cluster) -> None:
     before = json.loads((cluster.directory / "answers.json").read_text())
     today = answers(cluster)
     assert len(before) > 40
@@ -135,7 +137,7 @@ def test_every_answer_is_as_it_was(cluster: Cluster) -> None:
     assert wrong == [], "\n".join(wrong)
 
 
-def test_a_run_that_was_at_work_goes_on_to_its_end(cluster: Cluster) -> None:
+def test_interrupted_run_continues_to_completion(cluster: Cluster) -> None:
     cluster.start_agent()
     run = next(run for run in cluster.json("GET", "/api/v1/runs")["items"] if run["name"] == "goes on")
     cluster.reaches(run, "succeeded")
@@ -147,9 +149,9 @@ def test_a_run_that_was_at_work_goes_on_to_its_end(cluster: Cluster) -> None:
     ]
 
 
-def test_a_stored_secret_opens_and_stored_files_are_found(cluster: Cluster) -> None:
+def test_stored_secrets_and_artifacts_are_readable(cluster: Cluster) -> None:
     if not cluster.key.exists():
-        return  # a release without them
+        return  # a release without secrets and artifacts
     cluster.start_agent()
     run = cluster.run("with files")
     cluster.reaches(run, "succeeded")
@@ -159,7 +161,7 @@ def test_a_stored_secret_opens_and_stored_files_are_found(cluster: Cluster) -> N
     assert cluster.get(f"/api/v1/runs/{stored['id']}/artifacts/make:one/made/one.txt").count(b"\n") == 2000, listed
 
 
-def test_statuses_that_the_forge_lacks_are_posted_and_no_others(cluster: Cluster) -> None:
+def test_only_unposted_commit_statuses_are_posted(cluster: Cluster) -> None:
     if (forge := cluster.forge) is None:
         return  # a release without repositories
     recorded = json.loads(json.loads((cluster.directory / "answers.json").read_text())[REPOSITORY_ROUTE])
@@ -170,7 +172,7 @@ def test_statuses_that_the_forge_lacks_are_posted_and_no_others(cluster: Cluster
     assert forge.kept.statuses.keys().isdisjoint(forge.saved_statuses)
 
 
-def test_a_push_runs_and_moves_the_schedule_of_a_file_and_known_heads_do_not_run_again(cluster: Cluster) -> None:
+def test_new_push_runs_without_rerunning_known_refs(cluster: Cluster) -> None:
     if (forge := cluster.forge) is None:
         return  # a release without repositories
 

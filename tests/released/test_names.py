@@ -1,4 +1,4 @@
-"""Programs that were written against a release find its modules, functions and classes, wherever they stand today."""
+"""Tests that the modules, functions and classes of every release can still be imported by their released names."""
 
 import importlib
 import importlib.util
@@ -10,8 +10,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 RECORDS = sorted(Path(__file__).parent.glob("names-*.txt"))
-#: What the first release had and has nothing in its place: parts of readers and formats that were written anew, and
-#: aliases of types.
+#: Names of the first release that have no replacement: parts of rewritten readers and formats, and type aliases.
 GONE = {
     "pistage.agent.runtimes.process.parent_of",
     "pistage.agent.runtimes.sandbox.SandboxedProcess",
@@ -40,7 +39,7 @@ GONE = {
     "pistage.master.state.Applied",
     "pistage.master.tenure.Dropped",
 }
-#: The internal caches of plans, and the second way of answering a submission, which only 0.3.0 had.
+#: The internal plan caches and a second way to respond to a submission, which only 0.3.0 had.
 GONE_WITH_CACHES = {
     "pistage.core.codec.to_plain_without",
     "pistage.core.machine.outcome.WrittenRun",
@@ -63,14 +62,14 @@ def test_every_name_of_a_release_is_found(record: Path) -> None:
     assert missing == {"names-fdf35c0": GONE, "names-a0cac2ee": GONE_WITH_CACHES}.get(record.stem, set())
 
 
-def test_a_name_that_never_was_is_an_error_as_ever() -> None:
+def test_name_that_never_existed_is_still_an_import_error() -> None:
     for code in ("from pistage.master.store import Nothing", "import pistage.master.nothing", "import pistage.nothing"):
         ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
         assert "Nothing" in ended.stderr or "No module named" in ended.stderr
 
 
-def test_every_word_of_the_table_leads_somewhere_and_never_in_a_circle() -> None:
-    """The records lack what a module only imported from another."""
+def test_every_alias_resolves_without_a_cycle() -> None:
+    """The records omit names that a module only imported from another module, so this checks the alias table itself."""
     for module, *words in map(str.split, (ROOT / "pistage/former/names.txt").read_text(encoding="ascii").splitlines()):
         found = importlib.import_module(module)
         assert not hasattr(found, "Nothing")
@@ -90,25 +89,25 @@ def test_every_word_of_the_table_leads_somewhere_and_never_in_a_circle() -> None
         "from pistage.master.api.context import Context; Context.cluster_owner, Context.owner_of, Context.project_of",
     ],
 )
-def test_a_former_name_is_found_by_a_program_that_imports_nothing_else(program: str) -> None:
+def test_former_name_is_importable_in_a_fresh_process(program: str) -> None:
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-def test_a_former_class_is_the_one_of_today() -> None:
+def test_former_class_is_identical_to_the_current_class() -> None:
     from pistage.master.group.raft_log import RaftLog
     from pistage.master.store import DurableLog  # type: ignore[import-not-found]
 
     assert DurableLog is RaftLog
 
 
-def test_all_names_of_a_former_module_are_imported_at_once() -> None:
+def test_star_import_of_a_former_module_works() -> None:
     names: dict[str, object] = {}
     exec("from pistage.master.store import *", names)
     assert "DurableLog" in names
 
 
 def test_no_module_hides_a_name_of_a_release() -> None:
-    """A module that became a folder must not have a file that is called like one of its functions."""
+    """A module that became a package must not contain a submodule with the name of one of its released functions."""
     hidden = [
         f"{module}.{name}"
         for record in RECORDS

@@ -1,4 +1,6 @@
-"""Whatever a release offered is there: verbs, flags, choices, keys of the configuration, and `pistage.client`."""
+"""Tests that the CLI commands, options, choices, configuration keys and `pistage.client` members of every release still
+exist.
+"""
 
 import json
 from pathlib import Path
@@ -18,7 +20,7 @@ def today() -> dict[str, dict[str, Any]]:
 
 @pytest.mark.parametrize("kind", ["commands", "client", "configuration"])
 @pytest.mark.parametrize("record", RECORDS, ids=lambda path: path.stem)
-def test_what_was_released_is_still_offered(record: Path, kind: str, today: dict[str, dict[str, Any]]) -> None:
+def test_released_interface_is_still_available(record: Path, kind: str, today: dict[str, dict[str, Any]]) -> None:
     released = json.loads(record.read_text(encoding="utf-8"))[kind]
     assert len(released) >= 3
     gone = []
@@ -37,7 +39,9 @@ def test_what_was_released_is_still_offered(record: Path, kind: str, today: dict
 
 
 def _goes_on(released: Any, offered: Any) -> bool:
-    """Choices may be more than they were, and a parameter may have become optional."""
+    """Return whether an option or parameter is still compatible. Choices may grow, and a parameter may become
+    optional.
+    """
     if isinstance(released, list):
         return offered is not None and (not offered or set(released) <= set(offered))
     known, now = released.removesuffix(", optional"), (offered or "").removesuffix(", optional")

@@ -1,4 +1,4 @@
-"""What a release planned is planned the same: the documents that are shipped, and parameters of `--with`."""
+"""Tests that shipped pipeline files and `--with` parameters are planned the same way as in every release."""
 
 import json
 import re
@@ -11,7 +11,8 @@ from pistage.core.values.parameters import value_of_flag
 from pistage.predefined import predefined_actions
 from tests.released import plans
 
-#: What is meant to differ, as the changelog says. A null is absent, and a boolean is written as one, with any template.
+#: Intended differences, listed in the changelog. In any template, a null is absent and a boolean is rendered as a
+#: boolean.
 CHANGED_VALUES = {"~", "False"}
 CHANGED = {
     ("{% if .x %}yes{% endif %}", "0"): "echo ",
@@ -20,17 +21,17 @@ CHANGED = {
 #: The text of an example was corrected: its health check passed too early.
 CORRECTED_EXAMPLE = ("pg_isready -U postgres", "pg_isready -h 127.0.0.1 -U postgres")
 
-#: Where releases had the seed documents.
+#: The former locations of the seed pipeline files.
 MOVED = re.compile(r"conf/examples/seed-|tests/\w+/seeds/")
 
 RECORDS = sorted(Path(__file__).parent.glob("plans-*.json"))
-#: The first two records have no inputs; their actions are in the third as they were.
+#: The first two records have no inputs. Their actions are in the third record, unchanged.
 WITH_INPUTS = [record for record in RECORDS if record.stem not in ("plans-fdf35c0", "plans-513f20e")]
 
 
 @pytest.mark.parametrize("record", RECORDS, ids=lambda path: path.stem)
-def test_documents_are_planned_as_by_the_release(record: Path) -> None:
-    """How a predefined action does its work may be corrected. What it is given stays: see the next test."""
+def test_pipeline_files_are_planned_as_in_the_release(record: Path) -> None:
+    """The script of a predefined action may be corrected. Its inputs must not change: see the next test."""
     released, made = _released(record, "documents"), plans.documents()
     assert [name for name in released if _today(name) not in made] == []
     others = {name: _without_actions(plan) for name, plan in released.items() if not name.startswith("conf/actions/")}
@@ -51,7 +52,7 @@ def test_predefined_actions_keep_their_inputs_and_defaults(record: Path) -> None
 
 
 @pytest.mark.parametrize("record", RECORDS, ids=lambda path: path.stem)
-def test_parameters_are_taken_as_by_the_release(record: Path) -> None:
+def test_parameters_are_rendered_as_in_the_release(record: Path) -> None:
     released, made = _released(record, "templates"), plans.templates(value_of_flag)
     for template, scripts in released.items():
         for text in scripts.keys() - CHANGED_VALUES:
@@ -68,7 +69,7 @@ def _released(record: Path, kind: str) -> Any:
 
 
 def _without_actions(plan: Any) -> Any:
-    """A plan without the texts of predefined actions, and without parameters that have their default there."""
+    """Return a plan without the scripts and hashes of predefined actions, and without their defaulted parameters."""
     match plan:
         case {"action": action, "parameters": parameters} if action in predefined_actions():
             given = [one for one in parameters if one["origin"] != f"with of action {action}"]
@@ -84,7 +85,10 @@ def _without_actions(plan: Any) -> Any:
 
 
 def _holds(old: Any, new: Any) -> bool:
-    """Whether all of a plan is in one that may have more, for later keys are only there where they say something."""
+    """Return whether `new` contains all of `old`.
+
+    It may have more keys, because newer keys appear only where they have a value.
+    """
     match old:
         case dict():
             return isinstance(new, dict) and all(key in new and _holds(item, new[key]) for key, item in old.items())

@@ -1,4 +1,4 @@
-"""Every route of a release is there in later versions."""
+"""Tests that every HTTP route of every release is still served."""
 
 from pathlib import Path
 

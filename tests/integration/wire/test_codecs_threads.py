@@ -1,4 +1,4 @@
-"""Several threads can compress at once."""
+"""Tests that several threads can use the compression codecs at once."""
 
 import random
 from concurrent.futures import ThreadPoolExecutor
@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pistage.wire.codecs import Codec, compress, decompress
 
 
-def test_threads_do_not_meet_in_a_compressor() -> None:
+def test_concurrent_compression_round_trips() -> None:
     chance = random.Random(9)
     pieces = [chance.randbytes(30_000) + b"\0" * 30_000 for _ in range(40)]
 

@@ -1,4 +1,6 @@
-"""`cluster recover`, `join` and `restore` work on a leader that has used every feature and was killed."""
+"""Tests of `cluster recover`, `join` and `restore` with real processes, on a leader that used every feature and was
+killed.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ from tests.released.record import REPOSITORY_ROUTE, Cluster, deliver, do_some_of
 from tests.released.record_group import MASTERS, Group
 
 PISTAGE = (sys.executable, "-m", "pistage")
-#: What only a kill at the right moment, an earlier repair or the file system leaves.
+#: Files that only a badly timed kill, an earlier repair or the file system leaves behind.
 LEFTOVERS = (
     "raft.new",
     "raft.new-sums",
@@ -40,7 +42,9 @@ class GroupWithTls(Group):
 
 @pytest.fixture(scope="module")
 def used(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Has the leader's directory as `master`, a `backup`, the agent, the forge and the cluster key."""
+    """Return a directory with the leader's data as `master`, a `backup`, the agent, the Git provider and the cluster
+    key.
+    """
     directory = tmp_path_factory.mktemp("used")
     group = GroupWithTls(PISTAGE, directory)
     group.make_key()
@@ -68,7 +72,7 @@ def used(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def cluster(used: Path, tmp_path: Path) -> Iterator[Cluster]:
-    """Of a copy; it is not started."""
+    """Yield a cluster on a copy of the used directory, without starting it."""
     copy = Cluster(PISTAGE, shutil.copytree(used, tmp_path / "copy"))
     try:
         yield copy
@@ -76,22 +80,22 @@ def cluster(used: Path, tmp_path: Path) -> Iterator[Cluster]:
         copy.close()
 
 
-def test_a_recovered_master_goes_on_with_all_that_it_had(cluster: Cluster) -> None:
-    for files in cluster.directory.glob("m[0-9]/files"):  # a block is on two masters of three, maybe not on the leader
+def test_recovered_master_continues_with_all_its_data(cluster: Cluster) -> None:
+    for files in cluster.directory.glob("m[0-9]/files"):  # a block is on two of three masters, maybe not on the leader
         shutil.copytree(files, cluster.directory / "master/files", dirs_exist_ok=True)
     repair(cluster, "master", cluster.url, "recover", "--force-new", aside="before-recovery-*")
     cluster.start()
     assert_at_work(cluster)
 
 
-def test_a_restored_master_goes_on_with_the_backup_and_what_was_beside_the_state(cluster: Cluster) -> None:
+def test_restored_master_keeps_its_logs_files_and_inbox(cluster: Cluster) -> None:
     backup = str(cluster.directory / "backup")
     repair(cluster, "master", cluster.url, "restore", backup, "--replace", aside="before-restore-*")
     cluster.start()
     assert_at_work(cluster)
 
 
-def test_a_master_that_joins_anew_gets_the_state_and_hands_over_its_deliveries(cluster: Cluster) -> None:
+def test_rejoined_master_gets_the_state_and_forwards_its_deliveries(cluster: Cluster) -> None:
     former = (cluster.directory / "master").rename(cluster.directory / "former")
     pistage(cluster, "cluster", "restore", str(cluster.directory / "backup"), *flags(cluster, "master", cluster.url))
     cluster.start()
@@ -106,7 +110,7 @@ def test_a_master_that_joins_anew_gets_the_state_and_hands_over_its_deliveries(c
 
 
 def repair(cluster: Cluster, name: str, url: str, *words: str, aside: str) -> None:
-    """Run the command, and check what it has kept, moved aside and deleted."""
+    """Run a `cluster` command, and check which files it preserved, moved aside and deleted."""
     data_dir = cluster.directory / name
     staying = ("logs", "files", "mirrors", "inbox", "clock", "lost+found", "damaged-2026*", "before-restore-2026*")
     kept = {file: digest_of(file) for one in staying for top in data_dir.glob(one) for file in files_in(top)}
@@ -119,7 +123,9 @@ def repair(cluster: Cluster, name: str, url: str, *words: str, aside: str) -> No
 
 
 def assert_at_work(cluster: Cluster) -> None:
-    """The delivery that waited has its run, stored files can be read, and a push gets green statuses."""
+    """Assert that the waiting delivery has its run, that stored files are readable, and that a push gets green
+    statuses.
+    """
     until(lambda: len(cluster.json("GET", "/api/v1/runs?name=Greet")["items"]) == 2)
     run = cluster.json("GET", "/api/v1/runs?name=with+files")["items"][0]
     assert cluster.get(f"/api/v1/runs/{run['id']}/artifacts/make:one/made/one.txt").count(b"\n") == 2000
@@ -127,7 +133,7 @@ def assert_at_work(cluster: Cluster) -> None:
     forge = cluster.forge
     assert forge is not None
     cluster.start_agent()
-    until(lambda: cluster.json("GET", REPOSITORY_ROUTE)["was_read"])  # what is pushed before that gets no run
+    until(lambda: cluster.json("GET", REPOSITORY_ROUTE)["was_read"])  # a push before the first read gets no run
     forge.deliver_to(cluster.url)
     commit = forge.push({"repaired.txt": "repaired\n"})
     until(lambda: forge.states(commit) == {"Pistage/ci": "success", "Pistage/lint": "success"})

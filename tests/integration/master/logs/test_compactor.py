@@ -404,7 +404,7 @@ async def test_damaged_logs_are_repaired_from_a_master_with_only_stubs(tmp_path:
         assert await place.read() == TEXT[:3_000]
 
 
-async def test_a_repair_that_cannot_write_its_files_does_not_stop_the_master(tmp_path: Path) -> None:
+async def test_write_error_during_a_repair_does_not_stop_the_master(tmp_path: Path) -> None:
     async with (
         a_store(tmp_path / "leader") as leader,
         a_place(tmp_path, group=Group("here", "leader"), stores={"leader": leader}) as place,
@@ -430,14 +430,14 @@ async def test_damage_on_every_master_is_final_and_not_fetched_again(tmp_path: P
             await (await store.append(RUN, frame, term=0))
         place.tables.ended(ATTEMPT, b"was sent!")
         assert await place.seal() is CompactionOutcome.DAMAGED
-        assert place.sealer.damaged == {ATTEMPT: False}  # one is away
+        assert place.sealer.damaged == {ATTEMPT: False}  # one master is unreachable
         group.membership = raft.Membership(voters=("here", "leader"))
         assert await place.seal() is CompactionOutcome.DAMAGED
         assert place.sealer.damaged == {ATTEMPT: True}
         assert await place.read() == b"what came"
 
 
-async def test_a_repair_refuses_output_of_a_master_whose_index_differs(tmp_path: Path) -> None:
+async def test_repair_rejects_a_master_whose_index_differs(tmp_path: Path) -> None:
     async with a_store(tmp_path / "leader") as leader, a_place(tmp_path) as place:
         for store, at in ((leader, 7), (place.store, 8)):
             frame = wire.OutputFrame(attempt_id=ATTEMPT, step="1", stream=1, offset=0, at=at, data=b"hello")
@@ -455,10 +455,10 @@ def spoil(path: Path, at: int = -5) -> None:
     path.write_bytes(raw)
 
 
-# --- what is written to it afterwards --------------------------------------------------------------------------------
+# --- writes after compaction ---
 
 
-async def test_late_output_unseals_the_attempt_and_is_sealed_with_it(tmp_path: Path) -> None:
+async def test_new_data_expands_a_compacted_attempt(tmp_path: Path) -> None:
     async with a_place(tmp_path) as place:
         await place.put(b"hello")
         place.tables.attempt(ATTEMPT, state="lost")
@@ -472,7 +472,7 @@ async def test_late_output_unseals_the_attempt_and_is_sealed_with_it(tmp_path: P
         assert await place.read() == b"hello world"
 
 
-async def test_late_output_of_a_damaged_attempt_is_refused_and_other_frames_are_stored(
+async def test_append_to_a_damaged_attempt_fails_without_affecting_others(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with a_place(tmp_path) as place:
@@ -497,7 +497,7 @@ async def a_batch_of_another_leader(directory: Path, text: bytes) -> RecordBatch
         return await other.read_batch(RUN, 0, 9, 1 << 20)
 
 
-async def test_a_leader_replaces_the_output_of_a_sealed_attempt(tmp_path: Path) -> None:
+async def test_leader_can_replace_the_logs_of_a_compacted_attempt(tmp_path: Path) -> None:
     batch = await a_batch_of_another_leader(tmp_path / "other", b"what was printed")
     async with a_place(tmp_path) as place:
         await place.put(b"another")
@@ -508,7 +508,7 @@ async def test_a_leader_replaces_the_output_of_a_sealed_attempt(tmp_path: Path) 
         assert not place.sealed.exists()
 
 
-async def test_a_damaged_sealed_file_that_the_leader_writes_to_is_set_aside_and_copied_again(tmp_path: Path) -> None:
+async def test_damaged_compacted_file_is_set_aside_and_replicated_again(tmp_path: Path) -> None:
     first, second = wire.new_id(), wire.new_id()
     async with a_store(tmp_path / "other") as leader:
         for attempt, data in ((first, b"1"), (ATTEMPT, b"hello"), (second, b"2"), (ATTEMPT, b"hello world")):

@@ -1,4 +1,7 @@
-"""Branches, pull requests and forks of a repository are kept apart: approvals, caches, groups, and what follows."""
+"""Tests of the isolation between branches, pull requests and forks of a repository, with a real master.
+
+They cover approvals, caches, concurrency groups, `after` triggers and notifications.
+"""
 
 import json
 from collections.abc import AsyncIterator
@@ -64,7 +67,7 @@ async def retry(api: Api, run_id: str) -> str:
 
 
 @pytest.mark.parametrize("end", ["rejected", "expired", "task cancelled", "run cancelled"])
-async def test_nothing_of_a_fork_happens_without_an_approval(api: Api, end: str) -> None:
+async def test_fork_run_does_nothing_without_approval(api: Api, end: str) -> None:
     run_id = await a_run_of(api, FORK, EAGER)
     run = await api.run(run_id)
     assert run["awaits_approval"] == ["approval-2"]
@@ -86,7 +89,7 @@ async def test_nothing_of_a_fork_happens_without_an_approval(api: Api, end: str)
     assert (await waiting(api, await retry(api, run_id)))["task"] == "approval-2"
 
 
-async def test_a_broken_file_of_a_fork_sends_no_notice(api: Api) -> None:
+async def test_broken_pipeline_file_of_a_fork_sends_no_notification(api: Api) -> None:
     plan = replace(make_plan(EAGER, actions=predefined_action).plan, git=FORK).refused("it is broken")
     run = c.FileRun(run_id=wire.new_id(), plan=plan, source=EAGER)
     await move(api, FORK.ref, "", FORK.commit, run)
@@ -94,7 +97,7 @@ async def test_a_broken_file_of_a_fork_sends_no_notice(api: Api) -> None:
     assert (shown["state"], shown["notices"]) == ("failed", [])
 
 
-async def test_one_approval_is_for_all_files_of_that_very_commit(api: Api) -> None:
+async def test_one_approval_covers_all_pipelines_of_that_commit_only(api: Api) -> None:
     files = [await a_run_of(api, FORK, CI.replace("CI", name)) for name in ("CI", "Docs")]
     elsewhere = await a_run_of(api, a_pull_request(2, is_fork=True), CI)
     assert (await decide(api, files[0], "approval"))[0] == 200
@@ -120,13 +123,13 @@ async def test_a_fork_stays_untrusted_after_its_approval_and_in_a_retry(api: Api
         assert (run["is_untrusted"], run["tasks"][0]["approval"]["decided_by"]) == (True, "ada")
 
 
-async def test_a_repository_can_run_forks_without_asking(api: Api) -> None:
+async def test_repository_can_run_forks_without_approval(api: Api) -> None:
     await a_repository(api, "open", forks=ForkRule.RUN)
     run = await api.run(await a_run_of(api, replace(FORK, repository="open"), CI))
     assert (run["is_untrusted"], [task["state"] for task in run["tasks"]]) == (True, ["queued"])
 
 
-async def test_who_pushed_started_the_run_and_not_who_added_the_repository(api: Api) -> None:
+async def test_pusher_rather_than_repository_owner_counts_as_the_starter(api: Api) -> None:
     ada, bob = [await a_user(api, name, default="admin") for name in ("ada", "bob")]
     async with api.master.context.replica.reader.snapshot() as snapshot:
         known = await repository_queries.named(snapshot, "default", NAME)
@@ -136,7 +139,7 @@ async def test_who_pushed_started_the_run_and_not_who_added_the_repository(api: 
     assert [(await decide(who, run_id))[0] for who in (bob, ada)] == [403, 200]
 
 
-async def test_a_newer_commit_cancels_the_runs_of_its_pull_request_and_so_does_closing(api: Api) -> None:
+async def test_newer_commit_or_closing_cancels_pull_request_runs(api: Api) -> None:
     def pushed(branch: str, digit: str, number: int | None) -> GitFacts:
         return a_push(branch, digit * 40, pull_request=number and a_pull_request(number).pull_request)
 
@@ -145,7 +148,7 @@ async def test_a_newer_commit_cancels_the_runs_of_its_pull_request_and_so_does_c
     spared += [await a_run_of(api, a_pull_request(2), CI)]
     older = [await a_run_of(api, git, CI) for git in (a_pull_request(1, "1" * 40), pushed("topic", "1", 1))]
     newer = [await a_run_of(api, git, CI) for git in (pushed("topic", "2", 1), a_pull_request(1, "2" * 40))]
-    await move(api, "refs/heads/topic", "2" * 40, "3" * 40)  # no file fits what it changes
+    await move(api, "refs/heads/topic", "2" * 40, "3" * 40)  # the change triggers no pipeline file
     assert await states(api, *older, *newer) == ["cancelled", "cancelled", "queued", "queued"]
     assert "pull request 1 has a newer commit" in (await api.run(older[0]))["reason"]
     await move(api, "refs/pull/1", "2" * 40)
@@ -155,7 +158,7 @@ async def test_a_newer_commit_cancels_the_runs_of_its_pull_request_and_so_does_c
     assert set(await states(api, *spared)) == {"queued"}
 
 
-async def test_a_group_is_the_repositorys_and_cancels_only_runs_of_the_same_ref(api: Api) -> None:
+async def test_concurrency_group_cancels_only_runs_of_the_same_ref(api: Api) -> None:
     text = CI + "concurrency: {group: a/b, overflow: cancel-old}\n"
     older, topic, fork = [await a_run_of(api, git, text) for git in (a_push(), a_push("topic"), FORK)]
     submitted = (await api.submit(text.replace("CI", f"{NAME}/CI")))["id"]
@@ -170,7 +173,10 @@ async def test_a_group_is_the_repositorys_and_cancels_only_runs_of_the_same_ref(
 
 
 async def swap_cache(api: Api, agent: FakeAgent, name: str) -> str | None:
-    """Do the next task, which stores a cache of this name; returns the name of the one that it began with."""
+    """Complete the next task, which stores a cache called `name`.
+
+    Return the name of the cache that the task started with.
+    """
     assign = await agent.receive(wire.Assign)
     await agent.accept(assign)
     about = {"attempt_id": assign.attempt_id, "fence": assign.fence}
@@ -183,7 +189,7 @@ async def swap_cache(api: Api, agent: FakeAgent, name: str) -> str | None:
     return found and bytes.fromhex(found).decode().strip()
 
 
-async def test_a_ref_reads_its_own_cache_then_that_of_the_default_branch(api: Api) -> None:
+async def test_cache_falls_back_from_the_ref_to_the_default_branch(api: Api) -> None:
     async def refs(query: str = "") -> list[str | None]:
         return [one["ref"] for one in (await api.call("GET", f"/api/v1/caches{query}"))[1]["items"]]
 
@@ -215,7 +221,7 @@ async def test_a_ref_reads_its_own_cache_then_that_of_the_default_branch(api: Ap
     assert await refs() == [None]
 
 
-async def test_a_branch_that_is_deleted_and_pushed_again_unseen_loses_its_caches(api: Api) -> None:
+async def test_branch_deleted_and_recreated_between_polls_loses_its_caches(api: Api) -> None:
     async with an_agent(api, features=tuple(Feature)) as (agent, _):
         await a_run_of(api, a_push("topic"), CACHED)
         assert await swap_cache(api, agent, "former") is None
@@ -227,7 +233,7 @@ async def test_a_branch_that_is_deleted_and_pushed_again_unseen_loses_its_caches
         assert await swap_cache(api, agent, "new") is None
 
 
-async def test_the_name_of_a_pipeline_means_the_default_branch(api: Api) -> None:
+async def test_pipeline_name_in_triggers_means_the_default_branch(api: Api) -> None:
     after = "name: {}\nimage: busybox\nrun: x\nafter: {{pipeline: shop/prices/CI, state: ended{}}}\n"
     await api.submit(after.format("Main", ""))
     await api.submit(after.format("Release", ", branch: 'release/*'"))

@@ -1,4 +1,4 @@
-"""Runs start, and are listed, in the order in which they were created."""
+"""Tests that a real master starts and lists runs in the order in which they were created."""
 
 from pathlib import Path
 
@@ -24,9 +24,9 @@ async def oldest_first(api: Api, name: str) -> list[dict[str, object]]:
     return list(reversed((await api.call("GET", f"/api/v1/runs?name={name}"))[1]["items"]))
 
 
-async def test_a_batch_and_the_runs_after_it_keep_their_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_batch_and_its_downstream_runs_keep_their_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     now = wire.now_ms()
-    monkeypatch.setattr(packing, "now_ms", lambda: now)  # all ids are of one millisecond
+    monkeypatch.setattr(packing, "now_ms", lambda: now)  # all ids share one millisecond
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         await api.submit(f"name: Next\nafter: Load\n{SERIAL}")
         await api.call("POST", "/api/v1/runs/batch", json={"definition": f"name: Load\n{SERIAL}", "runs": [{}] * 8})
@@ -37,7 +37,7 @@ async def test_a_batch_and_the_runs_after_it_keep_their_order(tmp_path: Path, mo
     assert [run["id"] for run in listed] == started
 
 
-async def test_a_new_leader_lists_its_runs_after_those_of_one_whose_clock_was_ahead(tmp_path: Path) -> None:
+async def test_run_order_survives_a_former_leader_with_a_fast_clock(tmp_path: Path) -> None:
     ahead = ids.make_id(wire.now_ms() + 600_000, bytes(10))
     async with a_master(tmp_path) as api:
         earlier = SubmitRun(run_id=ahead, project="default", owner="o", plan=a_plan(name="Build"), source="")

@@ -1,4 +1,4 @@
-"""Schedules over HTTP: set by a document or by hand, seen, paused, fired, and what is refused."""
+"""Tests of schedules over the HTTP API of a real master: creation, listing, pausing, scheduled runs and validation."""
 
 import asyncio
 import json
@@ -29,7 +29,7 @@ async def schedules(api: Api) -> dict[str, dict[str, Any]]:
     return {one["name"]: one for one in listed["items"]}
 
 
-async def test_submitting_a_document_with_a_schedule_sets_it_up_without_a_run(tmp_path: Path) -> None:
+async def test_submitting_a_scheduled_pipeline_starts_no_run(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         status, answer = await api.call("POST", "/api/v1/runs", data=NIGHT)
         assert status == 201
@@ -46,7 +46,7 @@ async def test_submitting_a_document_with_a_schedule_sets_it_up_without_a_run(tm
         assert listed["next"] == upcoming[:1]
 
 
-async def test_a_document_with_a_schedule_runs_at_once_on_request_or_as_an_action(tmp_path: Path) -> None:
+async def test_scheduled_pipeline_runs_immediately_with_now_or_as_an_action(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         status, run = await api.call("POST", "/api/v1/runs?now=1", data=NIGHT)
         assert (status, run["name"], run["started_by"]["kind"]) == (201, "night", "api")
@@ -56,7 +56,7 @@ async def test_a_document_with_a_schedule_runs_at_once_on_request_or_as_an_actio
         assert await schedules(api) == {}
 
 
-async def test_a_scheduled_run_knows_its_nominal_time(tmp_path: Path) -> None:
+async def test_scheduled_run_carries_its_nominal_time(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         before = datetime.now(UTC)
         await api.call("POST", "/api/v1/runs", data=TICK)
@@ -125,7 +125,7 @@ async def test_a_json_pipeline_that_runs_once_without_a_crontab_runs_at_once(tmp
         assert (status, run["name"], await schedules(api)) == (201, "once", {})
 
 
-async def test_submitting_a_document_again_replaces_its_schedules(tmp_path: Path) -> None:
+async def test_resubmitting_a_pipeline_replaces_its_schedules(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         two = NIGHT.replace("'30 2 * * *'", "['30 2 * * *', '30 14 * * *']")
         await api.call("POST", "/api/v1/runs", data=two)
@@ -179,7 +179,7 @@ async def test_a_schedule_continues_after_a_restart_and_records_missed_times(tmp
     async with a_master(tmp_path) as api:
         await api.call("POST", "/api/v1/runs", data=TICK)
         seen = await until_fired(api, "tick", lambda found: len(found) > 1)
-    await asyncio.sleep(2.2)  # times that nobody can start
+    await asyncio.sleep(2.2)  # let occurrences pass while no master runs
     async with a_master(tmp_path) as api:
         found = await until_fired(api, "tick", lambda found: any(one["outcome"] == "missed" for one in found))
         assert found[: len(seen)] == seen
@@ -227,7 +227,7 @@ async def test_an_invalid_schedule_is_refused(api: Api, body: dict[str, Any], st
     assert await schedules(api) == {}
 
 
-async def test_a_scheduled_document_that_cannot_be_planned_is_refused_when_it_is_set(tmp_path: Path) -> None:
+async def test_unplannable_pipeline_is_rejected_when_it_is_scheduled(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         text = TICK.replace(", with: {day: now}", "")
         status, refused = await api.call("POST", "/api/v1/runs", data=text)
@@ -264,7 +264,7 @@ async def test_settings_that_a_schedule_would_ignore_are_refused(api: Api, sched
 
 
 @each(("more", "overlap", "codes"), [({}, "queue", []), ({"overlap": "skip"}, "skip", ["drops-times"])])
-async def test_catch_up_all_queues_unless_the_request_says_otherwise(
+async def test_catch_up_all_defaults_to_overlap_queue(
     api: Api, more: dict[str, str], overlap: str, codes: list[str]
 ) -> None:
     body = {"definition": NIGHT, "schedule": {"cron": "@daily", "catch_up": "all"} | more}
@@ -274,7 +274,7 @@ async def test_catch_up_all_queues_unless_the_request_says_otherwise(
     assert shown["catch_up"] == {"mode": "all", "limit": 1_000, "window_s": 7 * 86_400}
 
 
-async def test_schedules_set_by_hand_and_by_documents_do_not_replace_each_other(tmp_path: Path) -> None:
+async def test_manual_and_file_schedules_do_not_replace_each_other(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await api.call("POST", "/api/v1/runs", data=NIGHT)
         body = {"definition": NIGHT, "schedule": {"cron": "@daily"}}
@@ -292,7 +292,7 @@ async def test_many_failed_times_of_a_schedule_are_recorded_in_one_row(
         await api.call("PUT", "/api/v1/schedules/hi", json=body)
         await until_fired(api, "hi")
         await api.call("DELETE", "/api/v1/actions/hello")
-    await asyncio.sleep(3.2)  # times that nobody can start
+    await asyncio.sleep(3.2)  # let occurrences pass while no master runs
     async with a_master(tmp_path) as api:
         found = await until_fired(
             api, "hi", lambda found: any(one["outcome"] == "failed" and one["count"] > 1 for one in found)
@@ -315,12 +315,12 @@ async def test_a_schedule_refuses_parameters_that_cannot_be_stored(tmp_path: Pat
         status, answer = await api.call("PUT", "/api/v1/schedules/n", data=body, headers=headers)
         if number.isdigit():
             assert (status, "more than 64 bits" in answer["detail"]) == (422, True), answer
-        else:  # as in YAML, where it is no number
+        else:  # read as a string, as in YAML
             assert (status, answer["with"]) == (200, {"n": number})
 
 
 @pytest.mark.parametrize("depth", [60, 100, 600])
-async def test_stored_parameters_have_the_depth_limit_of_documents(tmp_path: Path, depth: int) -> None:
+async def test_stored_parameters_have_the_depth_limit_of_pipeline_files(tmp_path: Path, depth: int) -> None:
     text = "name: N\nimage: busybox\nrun: echo\nschedule: '@daily'\n"
     body = f'{{"definition": {json.dumps(text)}, "with": {{"n": {depth * """{"k":"""}1{depth * "}"}}}}}'
     async with a_master(tmp_path) as api:

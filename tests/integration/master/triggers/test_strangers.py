@@ -1,4 +1,7 @@
-"""An untrusted run shares nothing that can be changed, and stays untrusted however it is repeated."""
+"""Tests of untrusted runs from external contributors, with a real master.
+
+An untrusted run shares no mutable state with trusted runs, and stays untrusted however it is repeated.
+"""
 
 from collections.abc import AsyncIterator
 from itertools import count
@@ -37,7 +40,7 @@ async def states(api: Api, *runs: dict[str, Any]) -> list[str]:
     return [(await api.run(run["id"]))["state"] for run in runs]
 
 
-async def test_a_stranger_cancels_only_the_runs_of_the_same_pull_request(api: Api) -> None:
+async def test_untrusted_run_cancels_only_runs_of_the_same_pull_request(api: Api) -> None:
     trusted = await api.submit(GROUPED)
     others = [await of_fork(api, GROUPED, number) for number in (1, None, None, 2)]
     assert await states(api, trusted, *others) == ["queued"] * 5
@@ -49,7 +52,7 @@ async def test_a_stranger_cancels_only_the_runs_of_the_same_pull_request(api: Ap
     assert again["concurrency"]["group"] == "main"
 
 
-async def test_a_stranger_does_not_get_the_priority_of_a_queue(api: Api) -> None:
+async def test_untrusted_run_does_not_get_the_queue_priority(api: Api) -> None:
     await api.call("PUT", "/api/v1/queues/urgent", json={"priority": 100})
     await of_fork(api, f"{HELLO_YAML}queue: urgent\n")
     trusted = await api.submit(f"{HELLO_YAML}priority: 50\n")
@@ -57,7 +60,7 @@ async def test_a_stranger_does_not_get_the_priority_of_a_queue(api: Api) -> None
         assert (await agent.receive(wire.Assign)).run_id == trusted["id"]
 
 
-async def test_an_agent_can_be_kept_free_of_strangers(api: Api) -> None:
+async def test_agent_can_refuse_untrusted_runs(api: Api) -> None:
     async with an_agent(api, refuses_untrusted=True) as (guarded, _):
         fork, trusted = await of_fork(api, HELLO_YAML), await api.submit(HELLO_YAML)
         assert (await guarded.receive(wire.Assign)).run_id == trusted["id"]
@@ -67,7 +70,7 @@ async def test_an_agent_can_be_kept_free_of_strangers(api: Api) -> None:
             assert (await other.receive(wire.Assign)).run_id == fork["id"]
 
 
-async def test_a_stranger_only_reads_what_outlasts_the_run(api: Api) -> None:
+async def test_untrusted_run_mounts_persistent_volumes_read_only(api: Api) -> None:
     text = f"{HELLO_YAML}volumes: [{{name: deps, external: true}}, 'deps:/deps', '/srv:/srv', 'own:/own']\n"
     async with an_agent(api) as (agent, _):
         for make, read_only in ((of_fork, {"/deps", "/srv"}), (Api.submit, set())):
@@ -76,7 +79,7 @@ async def test_a_stranger_only_reads_what_outlasts_the_run(api: Api) -> None:
             assert {mount.target for mount in context.mounts if mount.is_read_only} == read_only
 
 
-async def test_the_mark_goes_with_the_source_of_a_run_and_sets_up_no_trigger(api: Api) -> None:
+async def test_resubmitted_untrusted_source_stays_untrusted(api: Api) -> None:
     _, source = await api.call("GET", f"/api/v1/runs/{(await of_fork(api, HELLO_YAML))['id']}/source")
     for text in (source["definition"], f"{HELLO_YAML}schedule: '0 0 1 1 *'\n"):
         body = {"definition": text, "untrusted": source["untrusted"]}
@@ -84,14 +87,14 @@ async def test_the_mark_goes_with_the_source_of_a_run_and_sets_up_no_trigger(api
     assert (await api.call("GET", "/api/v1/schedules"))[1]["items"] == []
 
 
-async def test_what_follows_a_refused_delivery_is_untrusted(api: Api) -> None:
+async def test_failed_run_of_an_untrusted_delivery_is_untrusted(api: Api) -> None:
     await put(api, untrusted={"fork": True})
     assert (await send(api, {"fork": True}))[0] == 422
     [refused] = (await api.call("GET", "/api/v1/runs"))[1]["items"]
     assert (refused["state"], refused["is_untrusted"]) == ("failed", True)
 
 
-async def test_strangers_begin_with_the_trusted_cache_and_change_only_their_own(api: Api) -> None:
+async def test_untrusted_runs_read_the_trusted_cache_but_write_their_own(api: Api) -> None:
     names: dict[str, str] = {}
     async with an_agent(api, features=tuple(Feature)) as (agent, _):
         await api.submit(CACHED)
@@ -109,7 +112,7 @@ async def test_strangers_begin_with_the_trusted_cache_and_change_only_their_own(
     assert await api.call("DELETE", "/api/v1/caches/CI?key=k") == (200, {"removed": 5})
 
 
-async def test_nothing_but_a_registered_action_itself_changes_its_caches(api: Api) -> None:
+async def test_only_a_registered_action_can_change_its_own_caches(api: Api) -> None:
     action, names = CACHED.replace("CI", "Release") + "secrets: {KEY: key}\n", {}
     await api.call("PUT", "/api/v1/actions/Release", data=action.encode())
     by_dep = "name: CI\nuses: {main: [{dep: Release}]}\n"
@@ -127,7 +130,7 @@ async def test_nothing_but_a_registered_action_itself_changes_its_caches(api: Ap
         assert [step.cache for step in (await agent.receive(wire.Assign)).task.steps()] == [None]
 
 
-async def test_untrusted_runs_are_counted_apart_in_statistics_and_retention(api: Api) -> None:
+async def test_untrusted_runs_count_separately_in_statistics_and_retention(api: Api) -> None:
     async def numbers(path: str, key: str) -> list[int]:
         return [run["number"] for run in (await api.call("GET", f"/api/v1/{path}"))[1][key]]
 
@@ -143,7 +146,7 @@ async def test_untrusted_runs_are_counted_apart_in_statistics_and_retention(api:
     assert (await api.run(runs[1]["id"]))["output_dropped_at"] is None
 
 
-async def test_a_submitted_untrusted_definition_is_told_how_an_action_is_opened(api: Api) -> None:
+async def test_untrusted_call_of_an_action_is_rejected_with_a_hint(api: Api) -> None:
     await api.call("PUT", "/api/v1/actions/Hello", data=HELLO_YAML)
     body = {"definition": "name: CI\ndep: Hello\n", "untrusted": True}
     status, said = await api.call("POST", "/api/v1/runs", json=body)

@@ -1,4 +1,6 @@
-"""The leader exports runs as OTLP, whatever happens to the collector, to agents and to masters."""
+"""Tests of the OTLP trace export from real masters to a fake collector, also when the collector, agents or masters
+fail.
+"""
 
 import asyncio
 import json
@@ -36,7 +38,7 @@ from tests.support.master.triggers.traces import a_cancelled_run, spans_in, trac
 from tests.support.prometheus import samples_in
 
 SPANS = [TraceSpan(trace_id="1" * 32, id=digit * 16, name="a", start=1, end=2, attributes={}) for digit in "123"]
-#: What an instrumented tool does.
+#: An instrumented tool that sends its own span below `TRACEPARENT`.
 TOOL = """
 import http.client, json, os, sys
 _, trace, parent, _ = os.environ["TRACEPARENT"].split("-")
@@ -80,9 +82,7 @@ def test_every_version_derives_the_same_ids() -> None:
     assert traceparent_of("run", "attempt", "1") == "00-acba25512100f80b56fc3ccd14c65be5-e7f8546d4d310c6d-01"
 
 
-async def test_steps_are_under_their_tasks_and_their_own_spans_join(
-    api: Api, collector: FakeReceiver, tmp_path: Path
-) -> None:
+async def test_trace_nests_tasks_steps_and_spans_from_tools(api: Api, collector: FakeReceiver, tmp_path: Path) -> None:
     (tmp_path / "tool.py").write_text(TOOL)
     tool = f"{sys.executable} -S {tmp_path}/tool.py {collector.url}"
     text = f"""
@@ -143,7 +143,7 @@ uses:
     assert not any(b"private" in got.body for got in collector.got)
 
 
-async def test_the_run_of_a_commit_names_it(collector: FakeReceiver, tmp_path: Path) -> None:
+async def test_trace_of_a_commit_run_has_vcs_attributes(collector: FakeReceiver, tmp_path: Path) -> None:
     text = "name: CI\non: push\nimage: busybox\ncheckout: false\nuses: {test: {matrix: {v: [3.13]}, run: 'true'}}"
     async with (
         a_watched(tmp_path, text, traces_url=collector.url) as watched,
@@ -156,14 +156,12 @@ async def test_the_run_of_a_commit_names_it(collector: FakeReceiver, tmp_path: P
     assert trace.shape == {"test": {"test:3.13": {"step 1": {}}}}
 
 
-async def test_tracing_changes_neither_the_inputs_nor_the_key_of_a_task_with_reuse(
-    collector: FakeReceiver, tmp_path: Path
-) -> None:
+async def test_tracing_does_not_affect_task_reuse(collector: FakeReceiver, tmp_path: Path) -> None:
     text = "name: R\nimage: busybox\nreuse: true\nrun: '[ -z \"$TRACEPARENT\" ]'\n"
     async with a_master(tmp_path / "m") as api, a_real_agent([api.url], tmp_path):
         untraced = await run(api, text)
     async with a_master(tmp_path / "m", traces_url=collector.url) as api, a_real_agent([api.url], tmp_path):
-        await run(api, HELLO_YAML)  # the agent is back
+        await run(api, HELLO_YAML)  # wait until the agent has reconnected
         hit = await trace_of(collector, (await run(api, text)).shown["id"])
         miss = await trace_of(collector, (await run(api, text + "env: {A: b}")).shown["id"])
     assert (hit.shape, (hit / "main").about["pistage.task.reused_from"]) == ({"main": {}}, untraced.shown["id"])
@@ -172,7 +170,7 @@ async def test_tracing_changes_neither_the_inputs_nor_the_key_of_a_task_with_reu
 
 
 @pytest.mark.parametrize("is_on", [True, False])
-async def test_only_agents_that_know_tracing_are_told_of_it(
+async def test_assignment_is_traced_only_for_agents_that_support_it(
     is_on: bool, collector: FakeReceiver, tmp_path: Path
 ) -> None:
     async with a_master(tmp_path, traces_url=collector.url if is_on else "") as api:
@@ -184,7 +182,7 @@ async def test_only_agents_that_know_tracing_are_told_of_it(
                     assert (await agent.receive(wire.Assign)).is_traced == (is_on and label == "new")
 
 
-async def test_a_step_ends_with_its_attempt_and_inside_its_task(api: Api, collector: FakeReceiver) -> None:
+async def test_unfinished_step_span_ends_with_its_attempt(api: Api, collector: FakeReceiver) -> None:
     ends = {
         "timeout timeout": Result(state=State.FAILED, failure=FailureClass.TIMEOUT),
         "failure oom": Result(state=State.FAILED, failure=FailureClass.OOM),
@@ -206,7 +204,7 @@ async def test_a_step_ends_with_its_attempt_and_inside_its_task(api: Api, collec
             assert step.span.start_time_unix_nano <= step.span.end_time_unix_nano <= task.span.end_time_unix_nano
 
 
-async def test_an_attempt_that_moved_is_no_error_and_is_not_measured(api: Api, collector: FakeReceiver) -> None:
+async def test_moved_attempt_is_neither_an_error_nor_measured(api: Api, collector: FakeReceiver) -> None:
     lost = Result(state=State.LOST, failure=FailureClass.LOST)
     async with an_agent(api) as (agent, _):
         await api.submit()
@@ -265,7 +263,7 @@ async def test_a_collector_that_hangs_delays_no_run_and_no_notification(
     assert len(collector.got) == 2
 
 
-async def test_the_operator_sees_an_outage_and_what_it_cost(
+async def test_collector_outage_and_dropped_spans_appear_in_metrics(
     api: Api, collector: FakeReceiver, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     collector.answer = unavailable
@@ -286,12 +284,12 @@ async def test_the_operator_sees_an_outage_and_what_it_cost(
     with monkeypatch.context() as patch:
         patch.setattr(exporter, "_AGE_MAX_MS", 0)
         await until(lambda: "the traces of 1 runs are dropped" in caplog.text, 60)
-    await metrics_become(api, spans_dropped_total=2 + 2 + 1)  # the last for the run that was never tried
+    await metrics_become(api, spans_dropped_total=2 + 2 + 1)  # the last one counts the run that was never tried
     await trace_of(collector, await a_cancelled_run(api))
     assert waiting not in traces_of(collector)
 
 
-async def test_a_collector_that_takes_some_spans_is_not_failing(api: Api, collector: FakeReceiver) -> None:
+async def test_partial_success_does_not_mark_the_export_as_failing(api: Api, collector: FakeReceiver) -> None:
     async def partly(request: web.Request) -> web.Response:
         return web.json_response({"partialSuccess": {"rejectedSpans": "1"}})
 
@@ -311,7 +309,7 @@ async def test_a_run_that_cannot_be_read_does_not_stop_the_export(
 
 
 async def a_backlog(api: Api, collector: FakeReceiver) -> set[str]:
-    """Export one run, and return two that wait."""
+    """Export one run, then make the collector fail, and return the ids of two runs that wait for export."""
     await trace_of(collector, await a_cancelled_run(api))
     collector.answer = unavailable
     await trace_of(collector, tried := await a_cancelled_run(api))
@@ -326,7 +324,7 @@ async def test_the_next_leader_exports_the_backlog(collector: FakeReceiver, tmp_
         await collector.until(lambda _: waiting <= traces_of(collector).keys())
 
 
-async def test_a_restored_master_exports_only_the_backlog_and_a_trial_nothing(
+async def test_restore_exports_the_backlog_but_a_test_restore_does_not(
     api: Api, collector: FakeReceiver, tmp_path: Path
 ) -> None:
     waiting = await a_backlog(api, collector)
@@ -343,7 +341,7 @@ async def test_a_restored_master_exports_only_the_backlog_and_a_trial_nothing(
     assert (traces_of(of_real).keys(), of_trial.got) == ({*waiting, later}, [])
 
 
-async def test_a_leader_exports_while_older_masters_cannot_record_it(
+async def test_leader_exports_even_if_older_masters_cannot_store_progress(
     collector: FakeReceiver, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(versions, "NEWEST", 4)
@@ -371,7 +369,7 @@ async def export(endpoint: OtlpEndpoint) -> ExportResult:
         *((status, "<html>", None) for status in (429, 502, 503, 504)),
     ],
 )
-async def test_only_what_otlp_allows_is_retried(
+async def test_only_statuses_that_otlp_allows_are_retried(
     status: int, body: str, rejected: int | None, collector: FakeReceiver
 ) -> None:
     async def answer(request: web.Request) -> web.Response:
@@ -385,7 +383,7 @@ async def test_only_what_otlp_allows_is_retried(
     assert bool(result.problem) == (rejected != 0)
 
 
-async def test_a_request_without_an_answer_is_retried(collector: FakeReceiver, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_request_without_a_response_is_retried(collector: FakeReceiver, monkeypatch: pytest.MonkeyPatch) -> None:
     async def disconnect(request: web.Request) -> web.Response:
         request.transport.abort()
         return web.Response()
@@ -398,7 +396,7 @@ async def test_a_request_without_an_answer_is_retried(collector: FakeReceiver, m
     assert (result.is_retryable, result.problem[:16]) == (True, "no answer within")
 
 
-async def test_a_key_can_be_rotated_and_is_never_logged(collector: FakeReceiver, tmp_path: Path) -> None:
+async def test_collector_key_can_be_rotated_and_is_never_logged(collector: FakeReceiver, tmp_path: Path) -> None:
     async def refuse(request: web.Request) -> web.Response:
         return web.json_response({"message": f"unknown: {request.headers['Authorization']}"}, status=401)
 

@@ -1,4 +1,6 @@
-"""Deliveries that nobody can make runs of when they come: durable, and handed on in their order until decided."""
+"""Tests of the webhook inbox, which durably stores deliveries that cannot start a run yet and forwards them in
+order.
+"""
 
 import asyncio
 import errno
@@ -24,7 +26,7 @@ def a_delivery(number: int) -> AcceptedDelivery:
     ).proven("secret")
 
 
-def test_a_forwarded_delivery_needs_the_proof_of_the_secret() -> None:
+def test_forwarded_delivery_requires_proof_of_the_secret() -> None:
     accepted = unpack_accepted(pack_accepted(a_delivery(1)))
     assert accepted == a_delivery(1)
     assert accepted.is_proven("secret") and not accepted.is_proven("another")
@@ -48,7 +50,7 @@ async def test_the_inbox_forwards_deliveries_in_order_even_after_a_restart(tmp_p
     assert (taken, inbox.count, list((tmp_path / "inbox").iterdir())) == ([1, 2, 3, 4], 0, [])
 
 
-async def test_the_inbox_removes_refused_deliveries_and_keeps_those_that_hit_a_bug(
+async def test_inbox_drops_rejected_deliveries_but_keeps_crashed_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.master.triggers.webhook_inbox._RETRY_S", 0.0)
@@ -78,7 +80,7 @@ async def test_the_inbox_removes_refused_deliveries_and_keeps_those_that_hit_a_b
     assert sorted(path.name for path in tmp_path.iterdir()) == [f"{number:026}.failed" for number in (3, 4, 5)]
 
 
-async def test_the_inbox_refuses_what_it_cannot_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_inbox_rejects_deliveries_that_it_cannot_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     inbox = WebhookInbox(tmp_path)
 
     def full(fd: int) -> None:
@@ -95,9 +97,7 @@ async def test_the_inbox_refuses_what_it_cannot_store(tmp_path: Path, monkeypatc
     assert WebhookInbox(tmp_path).count == 1
 
 
-async def test_a_project_that_fills_the_inbox_leaves_room_for_others(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_one_project_cannot_fill_the_whole_inbox(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "DELIVERIES_KEPT_BYTES_MAX", 8 * len(pack_accepted(a_delivery(1))))
     inbox = WebhookInbox(tmp_path)
     for number in range(6):
@@ -111,10 +111,8 @@ async def test_a_project_that_fills_the_inbox_leaves_room_for_others(
     assert inbox.count == 1
 
 
-async def test_a_delivery_without_a_leader_is_accepted_and_makes_its_run_later(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Also where the master ends before, and where its sender hangs up, or sends it again."""
+async def test_delivery_without_a_leader_starts_its_run_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This also holds if the master restarts first, or if the sender disconnects or repeats the delivery."""
     leader_url, has_leader, asked = webhook_runs.leader_url, asyncio.Event(), asyncio.Event()
 
     async def found(context: object) -> str | None:

@@ -1,4 +1,6 @@
-"""Webhooks over HTTP: who may call one, what it answers to each that it is sent, and what a payload can change."""
+"""Tests of webhooks over HTTP against real masters: signatures, duplicate deliveries, limits, filters and payload
+injection.
+"""
 
 import asyncio
 import hashlib
@@ -29,12 +31,12 @@ from tests.support.master.triggers.deliveries import BUILD, INPUTS, PUSH, SECRET
 
 
 def dated(body: bytes, at_s: int, secret: str = SECRET) -> dict[str, str]:
-    """Our way, which says when."""
+    """Return the headers of Pistage's own signature scheme, which includes a timestamp."""
     digest = hmac.new(secret.encode(), f"{at_s}.".encode() + body, hashlib.sha256).hexdigest()
     return {"X-Pistage-Timestamp": str(at_s), "X-Pistage-Signature-256": "sha256=" + digest}
 
 
-async def test_a_signed_delivery_makes_a_run_of_what_the_payload_says(tmp_path: Path) -> None:
+async def test_signed_delivery_starts_a_run_with_payload_values(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         assert (await put(api))["definition"] == "Build"
         status, made = await send(api)
@@ -45,14 +47,14 @@ async def test_a_signed_delivery_makes_a_run_of_what_the_payload_says(tmp_path: 
         assert "echo refs/heads/main 3" in json.dumps(plan)
 
 
-async def test_a_webhook_also_answers_with_a_slash_at_its_end(tmp_path: Path) -> None:
+async def test_webhook_url_accepts_a_trailing_slash(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await put(api)
         assert (await send(api, name="build/", headers=signed(b"another body")))[0] == 403
         assert (await send(api, name="build/"))[0] == 201
 
 
-async def test_wrong_signatures_and_unknown_webhooks_get_the_same_answer(tmp_path: Path) -> None:
+async def test_wrong_signature_and_unknown_webhook_get_the_same_response(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await put(api)
         body = json.dumps(PUSH).encode()
@@ -60,7 +62,8 @@ async def test_wrong_signatures_and_unknown_webhooks_get_the_same_answer(tmp_pat
         assert (wrong[0], wrong[1]["code"]) == (403, "forbidden")
         for other in (
             await send(api, name="nobody"),
-            await send(api, name="nobody", headers=signed(body, "\0" * 32)),  # what stands in where there is none
+            # The placeholder secret for unknown webhooks.
+            await send(api, name="nobody", headers=signed(body, "\0" * 32)),
             await send(api, name="build?project=other"),
             await send(api, headers={"X-Hub-Signature-256": "sha1=00"}),
             await send(api, headers={"X-Hub-Signature-256": "sha256=" + "\u00e9" * 64}),
@@ -74,7 +77,7 @@ async def test_wrong_signatures_and_unknown_webhooks_get_the_same_answer(tmp_pat
         assert (missing[0], missing[1]["code"]) == (401, "unauthenticated")
         assert await send(api, name="nobody", headers={}) == missing
         token = {"Authorization": api.session.headers["Authorization"]}
-        assert (await send(api, headers=token))[0] == 401  # the token opens the API, not this
+        assert (await send(api, headers=token))[0] == 401  # the token is valid for the API, not for webhooks
         assert await runs(api) == 0
 
 
@@ -95,8 +98,8 @@ async def test_the_secret_of_a_webhook_opens_no_other_route(tmp_path: Path) -> N
             assert (await api.call(method, path, data=body, headers=headers))[0] == 401, path
 
 
-async def test_a_push_at_gitlab_makes_a_run(tmp_path: Path) -> None:
-    """It sends the secret itself, and calls its events otherwise."""
+async def test_gitlab_push_starts_a_run(tmp_path: Path) -> None:
+    """GitLab sends the secret itself instead of a signature, and uses different event names."""
     async with a_master(tmp_path) as api:
         await put(api, events=["push"])
         push = {"X-Gitlab-Token": SECRET, "X-Gitlab-Event": "Push Hook", "Idempotency-Key": "d-1"}
@@ -116,7 +119,7 @@ async def test_a_push_at_gitlab_makes_a_run(tmp_path: Path) -> None:
         assert await runs(api) == 2
 
 
-async def test_a_push_makes_a_run_only_if_it_changes_what_the_webhook_asks_for(tmp_path: Path) -> None:
+async def test_push_starts_a_run_only_if_it_changes_matching_files(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         made = await put(api, changes=["web/", "docs/**/*.md"])
         assert made["changes"] == ["web", "docs/**/*.md"]
@@ -130,14 +133,14 @@ async def test_a_push_makes_a_run_only_if_it_changes_what_the_webhook_asks_for(t
         assert (status, "contains '..'" in refused["detail"]) == (422, True)
 
 
-async def test_a_repeated_delivery_is_answered_with_its_run(tmp_path: Path) -> None:
+async def test_repeated_delivery_returns_the_original_run(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await put(api)
         named = {"X-GitHub-Delivery": "d-1"}
         first = await send(api, **named)
         for again in (await send(api, **named), await send(api, PUSH | {"more": 1}, **named)):
             assert again == (200, first[1] | {"is_new": False})
-        # Two dispatches with the same content, say: they differ in their names alone.
+        # Two deliveries with the same content, such as manual dispatches, differ only in their delivery ids.
         assert (await send(api, **{"X-GitHub-Delivery": "d-2"}))[1]["run"]["number"] == 2
         unnamed = await send(api)
         assert (unnamed[0], await send(api)) == (201, (200, unnamed[1] | {"is_new": False}))
@@ -155,7 +158,7 @@ async def test_concurrent_repeats_of_a_delivery_make_one_run(tmp_path: Path) -> 
         assert await runs(api) == 1
 
 
-async def test_a_repeated_delivery_is_answered_even_if_the_webhook_would_now_refuse_it(tmp_path: Path) -> None:
+async def test_repeated_delivery_returns_its_run_after_a_filter_change(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await put(api)
         first = await send(api)
@@ -170,12 +173,13 @@ async def test_a_timestamped_delivery_is_accepted_once_and_within_its_window(tmp
         first = await send(api, headers=dated(body, now))
         assert first[0] == 201
         assert (await send(api, headers=dated(body, now)))[0] == 200
-        assert (await send(api, headers=dated(body, now - 30)))[0] == 201  # said again later: another one
+        assert (await send(api, headers=dated(body, now - 30)))[0] == 201  # another timestamp makes it another delivery
         for at_s in (now - 90, now + 90):
             status, problem = await send(api, headers=dated(body, at_s))
             assert (status, "more than 60 s off" in problem["detail"]) == (403, True)
         undated = {"X-Hub-Signature-256": dated(body, now)["X-Pistage-Signature-256"]}
-        assert (await send(api, f"{now}.".encode() + body, headers=undated))[0] == 422  # for GitHub's, no object
+        # Replayed in GitHub's scheme, the signed body is not a JSON object.
+        assert (await send(api, f"{now}.".encode() + body, headers=undated))[0] == 422
         assert await runs(api) == 2
 
 
@@ -197,15 +201,13 @@ async def test_only_the_mapped_values_of_a_large_payload_are_used(tmp_path: Path
         assert (status, "values that this webhook uses are too large" in problem["detail"]) == (422, True)
 
 
-async def test_a_webhook_refuses_too_large_bodies_and_cuts_off_endless_ones(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_oversized_body_returns_413(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with a_master(tmp_path) as api:
         await put(api)
         host, port = api.url.removeprefix("http://").split(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(b"POST /hooks/build HTTP/1.1\r\nHost: x\r\nX-Hub-Signature-256: sha256=00\r\n")
-        writer.write(b"Content-Length: 100000000\r\n\r\n")  # and nothing of it: the answer does not wait
+        writer.write(b"Content-Length: 100000000\r\n\r\n")  # no body follows: the response must not wait for it
         async with asyncio.timeout(60):
             assert b"413" in await reader.readline()
         writer.close()
@@ -226,7 +228,7 @@ async def test_an_unsigned_body_is_refused_before_it_is_read(tmp_path: Path) -> 
         writer.close()
 
 
-async def test_large_deliveries_queue_and_slow_ones_are_cut_off(
+async def test_large_deliveries_are_queued_and_slow_senders_disconnected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "WEBHOOKS_AT_ONCE", 2)
@@ -246,11 +248,11 @@ async def test_large_deliveries_queue_and_slow_ones_are_cut_off(
             answers = await asyncio.gather(*(send(api, PUSH | {"n": n}) for n in range(5)))
             assert [status for status, _ in answers] == [201] * 5
             for reader, writer in slow:
-                await reader.read()  # cut off
+                await reader.read()  # the master closes the connection
                 writer.close()
 
 
-async def test_each_of_a_hundred_deliveries_at_once_makes_its_run(tmp_path: Path) -> None:
+async def test_a_hundred_concurrent_deliveries_each_start_a_run(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await put(api)
         answers = await asyncio.gather(*(send(api, PUSH | {"n": n}) for n in range(100)))
@@ -263,7 +265,7 @@ async def test_each_of_a_hundred_deliveries_at_once_makes_its_run(tmp_path: Path
 
 
 @each("body", [b"", b"[1]", b"{", b'{"a": NaN}', b"[" * 100_000, b"payload={}", b"\xff"])
-async def test_a_delivery_that_is_no_json_object_is_refused(api: Api, body: bytes) -> None:
+async def test_body_that_is_not_a_json_object_is_rejected(api: Api, body: bytes) -> None:
     await put(api)
     status, problem = await send(api, body)
     assert (status, problem["detail"]) == (422, "the body is not a JSON object")
@@ -278,7 +280,7 @@ async def test_a_delivery_that_is_no_json_object_is_refused(api: Api, body: byte
         (b'{"a": "\xe9"}', "is not UTF-8"),
     ],
 )
-def test_the_refusal_of_a_payload_names_the_cause(body: bytes, cause: str) -> None:
+def test_invalid_payload_error_names_the_cause(body: bytes, cause: str) -> None:
     delivery = Delivery(proof=Proof(text=b""), name="", event=None, content_type="application/json", body=body)
     with pytest.raises(PistageError) as caught:
         delivery.payload()
@@ -293,7 +295,7 @@ async def test_a_webhook_accepts_githubs_form_encoding(tmp_path: Path) -> None:
         assert (await send(api, body, **form))[0] == 201
         for other in (b"x&" + body, b"payload=%ff", b"payload=1", b"payload", b"\xff", b"&" * 1000, b"{&payload={}"):
             assert (await send(api, other, **form))[0] == 422, other
-        assert (await send(api, json.dumps(PUSH | {"n": 2}).encode(), **form))[0] == 201  # as curl -d has it
+        assert (await send(api, json.dumps(PUSH | {"n": 2}).encode(), **form))[0] == 201  # as `curl -d` sends it
 
 
 async def test_the_delivery_in_the_manual_makes_a_run(tmp_path: Path) -> None:
@@ -301,7 +303,7 @@ async def test_the_delivery_in_the_manual_makes_a_run(tmp_path: Path) -> None:
         pytest.skip("no curl or no openssl here")
     blocks = [text.partition("\n```")[0] for text in manual.TEXT.split("```sh\n")]
     [block] = [block for block in blocks if "openssl dgst" in block]
-    block = block.partition("\npistage ")[0]  # the commands after the request would ask another master
+    block = block.partition("\npistage ")[0]  # the commands after the request would contact another master
     (tmp_path / "secret").write_text(SECRET)
     deploy = "name: Deploy\nimage: busybox\ninputs: {tag: {required: true}, by: {}}\nrun: echo\n"
     inputs = {"tag": "release.tag_name", "by": 'sender.login ?? "nobody"'}
@@ -332,7 +334,7 @@ async def test_all_fields_missing_in_a_payload_are_reported_together(tmp_path: P
         assert "the payload has no head.name, which the input 'ref' needs" in told
 
 
-async def test_a_delivery_that_cannot_run_makes_one_failed_run_and_one_notice(tmp_path: Path) -> None:
+async def test_unrunnable_delivery_creates_one_failed_run_and_notification(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await put(api, definition=f"{BUILD}notify: ops\n", inputs={"ref": "head.name"})
         for _ in range(2):
@@ -354,7 +356,7 @@ async def test_all_inputs_of_a_wrong_type_in_a_delivery_are_reported_together(tm
         assert [one["path"] for one in problem["findings"]] == ["with.ref", "with.count"]
         assert "must be an integer, not the string 'many'" in problem["findings"][1]["message"]
         await put(api, inputs={"ref": "commits[0].count"})
-        assert (await send(api, wrong))[0] == 201  # what made no run is not remembered
+        assert (await send(api, wrong))[0] == 201  # a rejected delivery is not recorded as a duplicate
 
 
 async def test_a_webhook_skips_deliveries_that_do_not_match(tmp_path: Path) -> None:
@@ -374,7 +376,7 @@ async def test_a_webhook_skips_deliveries_that_do_not_match(tmp_path: Path) -> N
         assert await runs(api) == 1
 
 
-async def test_the_runs_of_strangers_say_that_they_are_untrusted(tmp_path: Path) -> None:
+async def test_runs_matching_the_untrusted_condition_are_untrusted(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         shown = await put(api, untrusted={"head.fork": True})
         assert shown["untrusted"] == {"head.fork": [True]}
@@ -437,13 +439,13 @@ async def test_a_payload_can_change_only_the_mapped_inputs(api: Api, tmp_path: P
         assert given == {"PISTAGE_PARAM_REF": evil, "PISTAGE_PARAM_COUNT": "3", "PISTAGE_PARAM_NOTE": evil}
         assert step.script is not None
         quoted = "'" + evil.replace("'", "'\"'\"'") + "'"
-        assert step.script.rstrip() in {f"echo {quoted} 3", f"echo {evil} 3"}  # what needs no quotes has none
+        assert step.script.rstrip() in {f"echo {quoted} 3", f"echo {evil} 3"}  # safe values are not quoted
         assert (assign.task.name, [one.image for one in assign.task.contexts]) == ("main", ["busybox"])
         process = await asyncio.create_subprocess_exec(
             "/bin/sh", "-e", "-c", step.script, stdout=asyncio.subprocess.PIPE, env={}, cwd=tmp_path
         )
         printed, _ = await process.communicate()
-        if "\\" not in evil:  # which a shell's own echo may read
+        if "\\" not in evil:  # the shell's builtin echo may interpret backslashes
             assert (process.returncode, printed.decode()) == (0, f"{evil} 3\n")
 
 
@@ -455,7 +457,8 @@ async def test_the_secret_of_a_webhook_is_shown_only_once(tmp_path: Path, caplog
         status, again = await api.call("PUT", "/api/v1/webhooks/build", json=body)
         assert (status, "secret" in again) == (200, False)
         payload = json.dumps(PUSH).encode()
-        assert (await send(api, headers=signed(payload, made["secret"])))[0] == 201  # it kept its own
+        # The webhook still has its original secret.
+        assert (await send(api, headers=signed(payload, made["secret"])))[0] == 201
         shown = [
             await api.call("GET", path)
             for path in ("/api/v1/webhooks", "/api/v1/webhooks/build", "/api/v1/runs", "/metrics", "/api/v1/cluster")
@@ -499,7 +502,7 @@ async def test_a_webhook_that_could_never_run_is_refused_when_it_is_set(
     assert (await api.call("GET", "/api/v1/webhooks"))[1]["items"] == []
 
 
-async def test_a_webhook_of_an_action_runs_the_newest_and_is_gone_once_removed(tmp_path: Path) -> None:
+async def test_action_webhook_runs_the_newest_version_until_removed(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await api.call("PUT", "/api/v1/actions/Build", data=BUILD.encode())
         await put(api, definition=None, action="Build")
@@ -515,10 +518,10 @@ async def test_a_webhook_of_an_action_runs_the_newest_and_is_gone_once_removed(t
 
 
 @pytest.mark.parametrize("is_upgraded", [True, False])
-async def test_a_delivery_to_any_master_makes_one_run_even_while_the_leader_changes(
+async def test_delivery_to_any_master_starts_one_run_during_a_failover(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_upgraded: bool
 ) -> None:
-    if not is_upgraded:  # and so the leader is handed what came, not what was accepted
+    if not is_upgraded:  # the leader then gets the raw request instead of the accepted delivery
         monkeypatch.setattr(versions, "NEWEST", versions.FIRST)
     async with three_masters(tmp_path) as masters:
         leader = await masters.leader()

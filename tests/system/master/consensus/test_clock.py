@@ -1,4 +1,6 @@
-"""Clocks that are wrong for a while, in simulated time: schedules go on, and recover by themselves."""
+"""Tests of masters whose clocks are temporarily wrong, in simulated time: schedules continue and recover
+automatically.
+"""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -27,7 +29,7 @@ UP_MS = HOUR  # the machines were started an hour before
 
 
 class Machine:
-    """One whose clock is `off_ms` off."""
+    """A simulated machine whose clock is wrong by `off_ms`."""
 
     def __init__(self, group: simulated_masters.Group) -> None:
         self.group, self.off_ms = group, 0
@@ -46,7 +48,7 @@ class Machine:
 
 
 class Master(simulated_masters.Master):
-    """With its own machine, and the real `MasterClock` and `CronTrigger`."""
+    """A simulated master with its own machine, and the real `MasterClock` and `CronTrigger`."""
 
     group: "Group"
 
@@ -68,7 +70,7 @@ class Master(simulated_masters.Master):
         return {name: ClockReading(one.own_base_ms(), 1, now) for name, one in others.items() if name != self.name}
 
     async def serve(self) -> None:
-        """As `master.service` leads."""
+        """Lead in the same way as `master.service`."""
         while True:
             await self.clock.correct_log()
             async with running(self.schedules.serve()):
@@ -77,7 +79,7 @@ class Master(simulated_masters.Master):
     async def plan_unattended(self, submission: Any, project: str) -> tuple[Any, str]:
         return SimpleNamespace(plan=a_plan(name="tick"), secrets={}), submission.text
 
-    # --- what a clock asks of a replica, and what that does with the time -----------------------------------------
+    # --- the parts of the replica interface that the clock uses ---
 
     @property
     def membership(self) -> Any:
@@ -98,7 +100,9 @@ class Master(simulated_masters.Master):
 
 
 class Group(simulated_masters.Group):
-    """Its runs end at once. `is_one`: the first master leads, and has nobody to ask."""
+    """A simulated cluster whose runs finish immediately. With `is_one`, the first master leads and has no peer
+    clocks.
+    """
 
     def __init__(self, directory: Path, *, is_one: bool) -> None:
         self.directory, self.is_one, self.newest_ms = directory, is_one, 0
@@ -131,7 +135,9 @@ class Group(simulated_masters.Group):
         assert self.apply(command).error is None
 
     def runs(self) -> list[tuple[int, int]]:
-        """For which minute since the beginning each is, and in which it was made in truth."""
+        """Return the nominal minute of each run and the minute in which it was really created, both counted from the
+        start.
+        """
         rows = self.db.execute("SELECT nominal, id FROM run ORDER BY rowid").fetchall()
         return [((nominal - BEGIN) // MINUTE, self.made[run_id]) for nominal, run_id in rows]
 
@@ -182,7 +188,7 @@ def test_a_single_master_ignores_a_clock_that_is_wrong_for_two_seconds(
 
 @pytest.mark.parametrize("catch_up", list(CatchUp))
 @pytest.mark.parametrize("off_ms", [HOUR, -HOUR, 400 * 24 * HOUR])
-def test_schedules_recover_after_a_clock_was_wrong_for_long(
+def test_schedules_recover_after_a_clock_was_wrong_for_minutes(
     group_of: Callable[[bool], Group], off_ms: int, catch_up: CatchUp
 ) -> None:
     group = group_of(True)
@@ -198,14 +204,14 @@ def test_schedules_recover_after_a_clock_was_wrong_for_long(
     assert len(runs) <= 18, "one a minute, and one more each time that the clock was set"
 
 
-def test_schedule_times_fired_by_a_clock_ahead_do_not_fire_again(
+def test_occurrences_run_early_by_a_fast_clock_do_not_run_again(
     group_of: Callable[[bool], Group],
 ) -> None:
     group = group_of(True)
     group.put()
     group.lead(0)
     group.machines["m0"].off_ms = 5 * MINUTE
-    group.loop.run_until(130)  # the sixth and the seventh are made now
+    group.loop.run_until(130)  # the runs for minutes 6 and 7 are created early
     group.machines["m0"].off_ms = 0
     group.loop.run_until(601)
     nominal = [one for one, _ in group.runs()]

@@ -1,6 +1,6 @@
-"""What every forge must do: the real Gitea, and the servers that stand for GitHub and GitLab.
+"""Contract tests for every Git provider, against a real Gitea and fake GitHub and GitLab servers.
 
-Each forge is started once, since Gitea takes long to start.
+Each provider is started only once, because Gitea takes long to start.
 """
 
 import asyncio
@@ -32,7 +32,7 @@ def patience(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 FAKES = {"github": FakeGitHub, "github-app": FakeGitHubForApp, "gitlab": FakeGitLab}
-#: For pending, running, success, failure and cancelled.
+#: Each provider's names for pending, running, success, failure and cancelled.
 WORDS = {
     ForgeKind.GITEA: "pending pending success failure error",
     ForgeKind.GITHUB: "pending pending success failure error",
@@ -51,7 +51,7 @@ async def a_site(name: str, directory: Path) -> AsyncIterator[Site]:
 
 
 @pytest.mark.parametrize("name", [pytest.param("gitea", marks=pytest.mark.gitea), *FAKES])
-async def test_a_forge_keeps_the_contract(name: str, tmp_path: Path) -> None:
+async def test_git_provider_fulfills_the_contract(name: str, tmp_path: Path) -> None:
     async with a_site(name, tmp_path / "forge") as site, a_master_of(site, tmp_path) as api:
         forge = (await api.master.context.remotes.load_forge("default", "git")).api
         await refuses_what_is_wrong(site, api)
@@ -103,7 +103,7 @@ async def lists_pull_requests_and_trusts_only_branches(site: Site, forge: ForgeA
     assert await asyncio.to_thread(tree.git, "rev-parse", "FETCH_HEAD") == second.commit
 
     await site.delete_fork("shop/parts")
-    if site.kind is ForgeKind.GITEA:  # it closes that one; but a reader can open one with no fork at all
+    if site.kind is ForgeKind.GITEA:  # Gitea closes that pull request, but a reader can open one without any fork
         as_reader = f"{repository.url}.git".replace("//", f"//bob:{PASSWORD}@")
         await asyncio.to_thread(tree.git, "push", as_reader, f"{second.commit}:refs/for/main/topic")
         expected[1] = (3, second.commit, "", True)

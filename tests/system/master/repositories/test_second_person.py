@@ -1,4 +1,6 @@
-"""At the real Gitea, with a protected `main`: who caused a run never approves it, and somebody else does."""
+"""Tests against a real Gitea with a protected `main` that the user who caused a run cannot approve it, but another user
+can.
+"""
 
 import asyncio
 from dataclasses import dataclass
@@ -30,7 +32,7 @@ class Developer:
     tree: WorkingTree
 
     def push(self, branch: str) -> str:
-        """A new branch with one commit on top of `main`."""
+        """Push a new branch with one commit on top of `main`, and return that commit."""
         url = f"{self.gitea.url}/{PATH}.git".replace("//", f"//{self.name}:{PASSWORD}@")
         self.tree.git("fetch", "-q", url, "main")
         self.tree.git("checkout", "-q", "--detach", "FETCH_HEAD")
@@ -43,7 +45,10 @@ class Developer:
         return int((await self.gitea.call("POST", f"/repos/{PATH}/pulls?sudo={self.name}", pull))["number"])
 
     async def merge(self, number: int, style: str) -> str:
-        """Gitea refuses while it checks the pull request. Returns the new commit of `main`."""
+        """Merge a pull request and return the new commit of `main`.
+
+        Retries, because Gitea refuses while it checks the request.
+        """
         url, login = f"{self.gitea.url}/api/v1/repos/{PATH}/pulls/{number}", f"//{self.name}:{PASSWORD}@"
 
         async def is_merged() -> bool:
@@ -55,7 +60,10 @@ class Developer:
 
 
 async def approve(commit: str, branch: str, refused: list[Developer], other: Api) -> None:
-    """All try as soon as the task waits, which may be before the forge has told who pushed."""
+    """Check that the `refused` users cannot approve the run, and that `other` can.
+
+    All try as soon as the task waits, which may be before the Git provider has reported who pushed.
+    """
 
     async def runs() -> Any:
         return (await other.call("GET", f"/api/v1/runs?commit={commit}&branch={branch}"))[1]["items"]
@@ -70,7 +78,7 @@ async def approve(commit: str, branch: str, refused: list[Developer], other: Api
 
 @pytest.mark.gitea
 @pytest.mark.parametrize("settings", [{}, *nightly.only({"poll_s": 1})], ids=str)
-async def test_who_caused_a_run_never_approves_it(
+async def test_user_who_caused_a_run_cannot_approve_it(
     settings: dict[str, int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     be_patient(monkeypatch)

@@ -1,4 +1,6 @@
-"""The verbs `forge` and `repo add|rm` as a person types them."""
+"""Tests of the `forge`, `repo add` and `repo rm` commands as real processes, against a real master and a fake
+GitHub.
+"""
 
 import os
 from pathlib import Path
@@ -12,7 +14,9 @@ from tests.support.forges.site import TOKEN
 from tests.support.master import fakes
 
 
-async def test_the_verbs_set_up_and_take_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_commands_add_and_remove_providers_and_repositories(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     be_patient(monkeypatch)
     (tmp_path / "cluster.token").write_text(fakes.TOKEN)
     (tmp_path / "bot.token").write_text(f"{TOKEN}\n")

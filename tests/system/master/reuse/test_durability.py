@@ -1,4 +1,7 @@
-"""Hits survive a change of leader, a restore and retention, or become misses: never a success without its files."""
+"""Tests that reusable results survive a leader change, a restore and retention, or else become misses.
+
+A hit must never succeed without its files. The masters are real, and so are most agents.
+"""
 
 import shutil
 from datetime import datetime
@@ -31,7 +34,7 @@ async def stored_bytes(api: Api) -> int:
     return int((await api.call("GET", "/api/v1/projects"))[1]["items"][0]["used"]["stored_bytes"])
 
 
-async def test_a_new_leader_reuses_what_the_old_one_stored(tmp_path: Path) -> None:
+async def test_new_leader_reuses_results_of_the_old_leader(tmp_path: Path) -> None:
     async with three_masters(tmp_path) as masters, a_real_agent(masters.urls, tmp_path):
         old = await masters.leader()
         await until(
@@ -69,7 +72,7 @@ async def test_revoking_an_agent_removes_its_results(tmp_path: Path) -> None:
         assert await results(api) == []
 
 
-async def test_a_restore_keeps_the_files_of_earlier_hits_and_forgets_the_results(tmp_path: Path) -> None:
+async def test_restore_keeps_files_of_earlier_hits_but_discards_results(tmp_path: Path) -> None:
     async with a_master(tmp_path / "master") as api, a_real_agent([api.url], tmp_path):
         await run(api, BUILD)
         hit = await run(api, BUILD)
@@ -80,7 +83,7 @@ async def test_a_restore_keeps_the_files_of_earlier_hits_and_forgets_the_results
         assert [(await run(api, BUILD)).hits for _ in range(2)] == [[], ["main"]]
 
 
-async def test_retention_keeps_what_a_newer_run_reuses_and_counts_it_once(tmp_path: Path) -> None:
+async def test_retention_keeps_results_that_a_newer_run_reuses(tmp_path: Path) -> None:
     async with a_cluster(tmp_path) as api:
         first, once = await run(api, BUILD), await stored_bytes(api)
         second, third = await run(api, BUILD), await run(api, BUILD)
@@ -133,7 +136,7 @@ async def test_a_task_that_loses_an_artifact_before_it_ends_leaves_no_result(tmp
         assert await results(api) == ([] if is_removed else [("main", None)])
 
 
-async def test_an_expiry_that_was_decided_before_a_hit_does_not_remove_its_artifact(tmp_path: Path) -> None:
+async def test_expiry_decided_before_a_hit_does_not_remove_its_artifact(tmp_path: Path) -> None:
     async with a_cluster(tmp_path) as api:
         text = BUILD.replace("{bin: app}", "{bin: {paths: app, keep: 1h}}")
         first = await run(api, text)

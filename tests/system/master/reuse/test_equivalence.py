@@ -1,4 +1,6 @@
-"""A hit cannot be told from a run: file times, failed attempts and logical dates."""
+"""Tests that a reused result is equivalent to running the task, on a real cluster: file times, failed attempts,
+schedule dates.
+"""
 
 import time
 from collections.abc import AsyncIterator
@@ -39,7 +41,7 @@ tasks:
         ("steps: [{run: SCRIPT, may_fail: true}]", "succeeded"),
     ],
 )
-async def test_a_failed_attempt_ends_the_results_for_other_parameters(
+async def test_failed_attempt_invalidates_results_for_other_parameters(
     api: Api, tmp_path: Path, keys: str, state: str
 ) -> None:
     keys = keys.replace("SCRIPT", f"'! rm {tmp_path}/fail-once # $PISTAGE_PARAM_DEPTH'")
@@ -53,7 +55,7 @@ async def test_a_failed_attempt_ends_the_results_for_other_parameters(
     assert (await run(api, text)).hits == ["main", "other"]
 
 
-async def test_each_day_of_a_backfill_and_its_follower_gets_its_date(api: Api, tmp_path: Path) -> None:
+async def test_backfill_and_downstream_runs_get_their_own_dates(api: Api, tmp_path: Path) -> None:
     (script := tmp_path / "load.sh").write_text('echo "$PISTAGE_SCHEDULE_DATE"')
     for text in ("name: Load\nschedule: '0 3 1 1 *'", "name: Report\nafter: Load"):
         status, said = await api.call("POST", "/api/v1/runs", data=f"{text}\nreuse: true\nrun: sh {script}")

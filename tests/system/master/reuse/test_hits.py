@@ -1,4 +1,7 @@
-"""A hit has all that the task left, and needs no agent. Each trap that other tools have fallen into is a test here."""
+"""Tests of reuse hits and misses on a real cluster. A hit has everything that the task produced and needs no agent.
+
+Each known caching pitfall of other tools has a test here.
+"""
 
 import json
 from collections.abc import AsyncIterator
@@ -39,7 +42,7 @@ async def test_a_hit_has_the_outputs_artifacts_reports_and_logs_without_an_agent
         async with a_real_agent([api.url], tmp_path):
             first = await run(api, BUILD)
         blocks = sorted((tmp_path / "master").rglob("files/**/*"))
-        # The task has another position now, and a task that is gone has left its own files there.
+        # The task has a different position in this run than in the run that stored its files.
         second = await run(api, BUILD.replace("tasks:\n", "tasks:\n  idle: {when: failure, run: 'true'}\n"))
         assert (first.miss("build"), second.hits) == ("it has no earlier result", ["build"])
         task, ran = second.tasks["build"], first.tasks["build"]
@@ -56,7 +59,7 @@ async def test_a_hit_has_the_outputs_artifacts_reports_and_logs_without_an_agent
         assert blocks == sorted((tmp_path / "master").rglob("files/**/*")) != []
 
 
-async def test_a_variable_or_a_parameter_is_in_the_key_and_why_names_it(api: Api) -> None:
+async def test_changed_variable_or_parameter_is_a_named_miss(api: Api) -> None:
     await run(api, BUILD)
     production = await run(api, BUILD, **{"with": {"target": "production"}})
     assert await production.file("build/bin/app") == "production\n"
@@ -67,7 +70,7 @@ async def test_a_variable_or_a_parameter_is_in_the_key_and_why_names_it(api: Api
     assert (staging.hits, await staging.file("build/bin/app")) == (["build"], "staging\n")
 
 
-async def test_a_rebuild_with_the_same_bytes_keeps_the_later_hits_and_other_bytes_do_not(api: Api) -> None:
+async def test_later_tasks_hit_only_if_a_rebuild_gives_the_same_bytes(api: Api) -> None:
     text = """\
 name: Chain
 tasks:
@@ -139,7 +142,7 @@ async def test_a_task_leaves_a_result_only_if_it_passes_without_a_retry(api: Api
     assert (await run(api, text)).shown["state"] == "failed"
 
 
-async def test_a_new_value_or_rule_of_a_secret_is_a_miss_and_a_removed_one_a_failure(api: Api) -> None:
+async def test_changed_secret_is_a_miss_and_removed_secret_a_failure(api: Api) -> None:
     text = "name: Sign\nreuse: true\nsecrets: {KEY: key}\nrun: echo ${#KEY}"
     await put(api, "secrets/key", value="the first value")
     await run(api, text)
@@ -183,7 +186,7 @@ async def test_a_secret_input_counts_by_its_value(api: Api) -> None:
     assert [(one.hits, await one.get("logs")) for one in runs] == [([], "11\n"), ([], "12\n"), (["main"], "11\n")]
 
 
-async def test_a_result_expires_and_a_schedule_reads_none(api: Api) -> None:
+async def test_expired_result_or_scheduled_run_is_a_miss(api: Api) -> None:
     brief = "name: Brief\nreuse: {for: 1ms}\nrun: 'true'"
     await run(api, brief)
     assert (await run(api, brief)).miss().endswith("its result has expired (reuse.for)")
@@ -207,7 +210,7 @@ async def test_a_task_that_was_held_or_has_a_mount_leaves_no_result(api: Api, tm
     assert mounted.miss().startswith("it mounts a volume or a host directory")
 
 
-async def test_followers_of_logs_get_those_of_a_later_hit_once(api: Api, tmp_path: Path) -> None:
+async def test_log_followers_get_the_logs_of_a_later_hit_once(api: Api, tmp_path: Path) -> None:
     text = f"""\
 name: Late
 tasks:
@@ -226,7 +229,8 @@ tasks:
     ):
         assert await plain.content.readline() == b"first\n"
         seen = (await stream.content.readuntil(b"first")).decode().rpartition("id: ")[2].split()[0]
-        assert len([one async for one in client.follow_chunks(origin.shown["id"])]) >= 2  # the same, in its own run
+        # The same logs, in their original run.
+        assert len([one async for one in client.follow_chunks(origin.shown["id"])]) >= 2
         (tmp_path / "go").touch()
         assert await plain.read() == b"second\n"
         rest = await stream.content.read()
@@ -241,7 +245,7 @@ tasks:
     ]
 
 
-async def test_reused_logs_shift_no_line_of_a_run_that_goes_on(api: Api, tmp_path: Path) -> None:
+async def test_reused_logs_do_not_shift_the_lines_of_a_running_run(api: Api, tmp_path: Path) -> None:
     text = f"""\
 name: Live
 tasks:
@@ -260,7 +264,7 @@ tasks:
         assert await tail.read() == b"last\nfirst\n"
 
 
-async def test_a_run_that_waits_for_its_group_reuses_what_the_run_before_it_leaves(api: Api, tmp_path: Path) -> None:
+async def test_run_waiting_for_its_group_reuses_the_previous_run(api: Api, tmp_path: Path) -> None:
     text = f"name: One\nconcurrency: 1\nreuse: true\nrun: while ! test -e {tmp_path}/go; do sleep 0.02; done"
     first = await api.submit(text)
     await until(lambda: api.run(first["id"]), 60, is_there=lambda shown: shown["state"] == "running")
@@ -287,7 +291,7 @@ tasks:
     assert [(await api.call("DELETE", one.path))[0] for one in (newer, overtaken)] == [204, 204]
 
 
-async def test_a_task_with_a_step_that_may_fail_leaves_a_result_only_if_none_did(api: Api, tmp_path: Path) -> None:
+async def test_failed_may_fail_step_leaves_no_result(api: Api, tmp_path: Path) -> None:
     text = f"name: May\ntasks:\n  main: {{reuse: true, steps: [{{run: test -e {tmp_path}/up, may_fail: true}}]}}"
     assert (await run(api, text)).shown["state"] == "succeeded"
     (tmp_path / "up").touch()
@@ -303,7 +307,7 @@ async def test_a_failed_step_that_may_fail_removes_an_earlier_success(api: Api, 
     assert (await run(api, text)).miss() == "May#2 passed with the same inputs, but one of its steps failed"
 
 
-async def test_an_untrusted_run_reuses_nothing_of_an_agent_that_would_refuse_it(tmp_path: Path) -> None:
+async def test_untrusted_run_reuses_no_result_of_a_trusted_only_agent(tmp_path: Path) -> None:
     text = "name: Closed\nreuse: true\nqueue_timeout: 1ms\nrun: 'true'"
     async with a_master(tmp_path / "master") as api, a_real_agent([api.url], tmp_path, allow_untrusted=False):
         await run(api, text.replace("1ms", "1m"))

@@ -1,4 +1,6 @@
-"""An image whose name stands for another one now is a miss, in each runtime that knows its images."""
+"""Tests that reuse misses when an image tag points to another image, with real Docker and OCI runtimes and fake
+agents.
+"""
 
 import asyncio
 import subprocess
@@ -69,14 +71,15 @@ async def test_a_tag_that_has_moved_on_the_agent_is_a_miss(tmp_path: Path, image
         ("docker", None, "its agent has not reported whether the images have changed since a#1"),
     ],
 )
-async def test_the_agent_of_a_result_is_asked(
+async def test_agent_of_a_result_is_asked_whether_its_images_changed(
     tmp_path: Path, runtime: str, ids: dict[str, str] | None, said: str
 ) -> None:
     text, passed = "name: a\nimage: alpine\nreuse: true\nrun: make", Result(state=State.SUCCEEDED, exit_code=0)
     async with a_master(tmp_path) as api, an_agent(api, features=tuple(Feature)) as (agent, _):
         await api.submit(text)
         await agent.accept(assign := await agent.receive(wire.Assign))
-        observed = ObservedInputs(images={"alpine": "1", "evicted@sha256:2": "2"})  # a digest cannot move
+        # A digest cannot change, so it is not checked.
+        observed = ObservedInputs(images={"alpine": "1", "evicted@sha256:2": "2"})
         await agent.report(Finished(**key_of(assign), result=passed, observed=observed))
         second = await api.submit(text)
         asked = await agent.receive(wire.AskImages)
@@ -85,7 +88,7 @@ async def test_the_agent_of_a_result_is_asked(
         assert (asked.names, shown["tasks"][0]["reuse"]["reason"]) == (("alpine",), said)
 
 
-async def test_an_older_agent_gets_no_such_task_and_an_unconfirmed_success_leaves_no_result(tmp_path: Path) -> None:
+async def test_reuse_requires_an_agent_that_reports_its_inputs(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, features=tuple(set(Feature) - {Feature.REUSE})):
         made = await api.submit("name: a\nimage: alpine\nreuse: true\nrun: make")
         shown = await until(lambda: api.run(made["id"]), 60, is_there=lambda one: one["tasks"][0]["waiting"])
@@ -96,7 +99,7 @@ async def test_an_older_agent_gets_no_such_task_and_an_unconfirmed_success_leave
         assert ((await api.ended(made["id"]))["state"], await results(api)) == ("succeeded", [])
 
 
-async def test_an_agent_that_takes_no_work_does_not_count_as_gone(tmp_path: Path) -> None:
+async def test_agent_that_accepts_no_work_does_not_count_as_gone(tmp_path: Path) -> None:
     text, passed = "name: a\nimage: alpine\nreuse: true\nrun: make", Result(state=State.SUCCEEDED, exit_code=0)
     async with a_master(tmp_path, lease=600) as api, an_agent(api, features=tuple(Feature)) as (agent, _):
         await api.submit(text)

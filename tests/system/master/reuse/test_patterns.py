@@ -1,4 +1,6 @@
-"""`paths` follows the files of supplying tasks, and a stale pattern fails its task. Real Git makes the commits."""
+"""Tests of `paths` filters with real Git commits: they include the files of supplying tasks, and a stale pattern fails
+its task.
+"""
 
 from pathlib import Path
 
@@ -69,7 +71,7 @@ async def test_a_branch_is_compared_with_its_merge_base(tmp_path: Path, keys: st
         assert any(task["reason"].startswith("'api/*' in") for task in moved.tasks.values())
 
 
-async def test_a_task_that_its_condition_skips_does_not_fail_for_a_stale_pattern(tmp_path: Path) -> None:
+async def test_skipped_task_does_not_fail_for_a_stale_pattern(tmp_path: Path) -> None:
     text = """\
 on: push
 tasks:

@@ -1,4 +1,6 @@
-"""In a repository: a task has only its `paths`, and each ref has its own results. Real Git makes the commits."""
+"""Tests of reuse in a repository with real Git commits: a task sees only its `paths`, and each ref has its own
+results.
+"""
 
 from pathlib import Path
 
@@ -15,7 +17,7 @@ tasks:
 FILES = {"api/a": "a\n", "api/docs/x.md": "", "go.sum": "", "web/w": "w\n", "README": ""}
 
 
-async def test_the_checkout_has_only_the_paths_and_why_names_the_file(tmp_path: Path) -> None:
+async def test_only_files_in_reuse_paths_are_checked_out_and_compared(tmp_path: Path) -> None:
     async with a_site(tmp_path, PARTS) as site:
         first = await site.push(FILES)
         assert await first.get("logs?task=api") == "./api\n./api/a\n./go.sum\na\n"
@@ -31,7 +33,7 @@ async def test_the_checkout_has_only_the_paths_and_why_names_the_file(tmp_path: 
         assert await ends.get("logs?task=web&download=1") != await third.get("logs?task=web&download=1")
 
 
-async def test_a_forgotten_input_fails_and_the_failure_suggests_it(tmp_path: Path) -> None:
+async def test_failure_on_a_file_outside_the_paths_suggests_adding_it(tmp_path: Path) -> None:
     text = PARTS.replace("cat web/w", "cat go.sum").replace("find . -mindepth 1 | sort", "git describe --always")
     text = text.replace("paths: web", "paths: [web, webb]").replace("name: CI", "name: CI\nenv: {GIT_DIR: .git}")
     async with a_site(tmp_path, text) as site:
@@ -41,7 +43,7 @@ async def test_a_forgotten_input_fails_and_the_failure_suggests_it(tmp_path: Pat
         assert any("webb" in note and "selects no file" in note for note in failed.shown["notes"])
 
 
-async def test_a_ref_reads_its_own_results_and_those_of_main_and_writes_only_its_own(tmp_path: Path) -> None:
+async def test_ref_reads_results_of_main_but_writes_only_its_own(tmp_path: Path) -> None:
     async with a_site(tmp_path, PARTS) as site:
         tree, api = site.watched.tree, site.watched.api
         await site.push(FILES)
@@ -66,7 +68,7 @@ async def test_a_ref_reads_its_own_results_and_those_of_main_and_writes_only_its
         assert (await started(api, manual, {"pipeline": "CI", "fresh": True})).hits == []
 
 
-async def test_a_hit_gives_no_ref_what_was_made_with_a_secret_that_it_would_not_get(tmp_path: Path) -> None:
+async def test_hit_does_not_bypass_the_branch_rule_of_a_secret(tmp_path: Path) -> None:
     text = "name: CI\non: {push: true, pull_request: true}\nreuse: {paths: api}\nsecrets: {KEY: key}\nrun: 'true'"
     async with a_site(tmp_path, text) as site:
         await put(
@@ -80,7 +82,7 @@ async def test_a_hit_gives_no_ref_what_was_made_with_a_secret_that_it_would_not_
         assert await results(site.watched.api) == [("main", "refs/heads/main")]
 
 
-async def test_a_hit_counts_as_a_pass_for_paths_and_supplies_the_tasks_that_need_its_files(tmp_path: Path) -> None:
+async def test_hit_counts_as_a_pass_for_path_filters(tmp_path: Path) -> None:
     text = """\
 on: push
 tasks:
@@ -95,7 +97,7 @@ tasks:
         assert third.tasks["api"]["reason"].endswith("since it passed in shop/prices/ci#2")
 
 
-async def test_a_submodule_counts_by_its_commit_and_only_selected_ones_are_fetched(tmp_path: Path) -> None:
+async def test_selected_submodule_counts_by_its_commit(tmp_path: Path) -> None:
     text = "on: push\ncheckout: {submodules: true}\nreuse: {paths: [lib/src]}\nrun: grep -r . ."
     async with a_site(tmp_path, text) as site:
         lib, tree = site.watched.server.repository("lib"), site.watched.tree
@@ -112,7 +114,7 @@ async def test_a_submodule_counts_by_its_commit_and_only_selected_ones_are_fetch
         assert (await site.push({".gitmodules": f"{named}shallow = true\n"})).miss().endswith("the file .gitmodules")
 
 
-async def test_patterns_that_select_nothing_fail_and_a_hit_repeats_the_note_on_one_such(tmp_path: Path) -> None:
+async def test_patterns_that_select_no_file_are_reported(tmp_path: Path) -> None:
     async with a_site(tmp_path, PARTS.replace("paths: web", "paths: wbe").replace("go.sum", "go.smu")) as site:
         for ended in (await site.push(FILES), await site.push()):
             assert "reuse.paths (wbe) select no file" in ended.tasks["web"]["reason"]
@@ -130,7 +132,7 @@ async def test_a_link_to_a_file_outside_the_paths_fails_the_checkout(tmp_path: P
         assert (await site.push({"api/shared": None})).shown["state"] == "succeeded"
 
 
-async def test_a_link_out_of_the_paths_has_the_same_verdict_whether_or_not_its_target_exists(tmp_path: Path) -> None:
+async def test_link_out_of_the_paths_fails_even_without_a_target(tmp_path: Path) -> None:
     async with a_site(tmp_path, PARTS) as site:
         (api := site.watched.tree.directory / "api").mkdir()
         (api / "conf").symlink_to("../conf")

@@ -1,4 +1,4 @@
-"""Backfills in simulated time, under leaders that fail, and what a day of one costs. The oracle is `zoneinfo`."""
+"""Tests of backfills in simulated time, with failing leaders, and of their cost per day. The oracle is `zoneinfo`."""
 
 import asyncio
 import json
@@ -30,13 +30,13 @@ RUN_S = 2.0
 
 
 def due_on(day: date) -> str:
-    """02:30; its first copy if the clocks show it twice, and 03:00 if they skip it."""
+    """Return 02:30 on `day` in Berlin: its first occurrence if the clocks show it twice, and 03:00 if they skip it."""
     shown = datetime.combine(day, time(2, 30), BERLIN).astimezone(UTC).astimezone(BERLIN)
     return (shown if shown.hour == 2 else shown.replace(minute=0)).isoformat()
 
 
 class Master(simulated_masters.Master):
-    """Stands for a replica and a planner, with both real triggers."""
+    """A simulated replica and planner, with the real `CronTrigger` and `BackfillTrigger`."""
 
     def __init__(self, group: simulated_masters.Group) -> None:
         super().__init__(group)
@@ -52,7 +52,7 @@ class Master(simulated_masters.Master):
 
 
 class Group(simulated_masters.Group):
-    """Its runs end after `RUN_S`."""
+    """A simulated cluster whose runs finish after `RUN_S`."""
 
     lives_s, pauses_s, deadliness = (20.0, 200.0), (0.5, 3.0), 0.05
 
@@ -95,7 +95,7 @@ def group_of() -> Iterator[Callable[..., Group]]:
 
 
 @pytest.mark.parametrize("seed", range(nightly.seeds(1, 10)))
-def test_a_year_runs_each_local_day_once_and_in_order_while_leaders_fail(group_of: Any, seed: int) -> None:
+def test_year_of_days_runs_once_in_order_while_leaders_fail(group_of: Any, seed: int) -> None:
     group = group_of(seed)
     wanted = group.backfill(date(2025, 1, 1), 365, parallel=1 + seed % 3)
     record = group.run_backfill()
@@ -106,11 +106,11 @@ def test_a_year_runs_each_local_day_once_and_in_order_while_leaders_fail(group_o
     assert {"2025-03-30T03:00:00+02:00", "2025-10-26T02:30:00+02:00"} <= {script.split()[1] for script in scripts}
     ((script, _, created_at, _),) = [run for run in runs if run[1] == 0]
     assert script == scripts[-1] and 0 <= created_at - NIGHT < 10_000 and runs[-1][2] > created_at
-    assert {run[3] for run in runs} == {"it is over"}  # none took the place of another
+    assert {run[3] for run in runs} == {"it is over"}  # no run was cancelled by another run
     assert (record.state, record.started) == ("finished", 365) and group.counts["leader killed"] >= 2
 
 
-def test_ten_times_the_range_costs_no_more_for_each_day(group_of: Any) -> None:
+def test_cost_per_day_does_not_grow_with_the_range(group_of: Any) -> None:
     def steps_per_day(count: int) -> float:
         group, steps = group_of(0, is_deadly=False), []
         group.start_ms -= 3_600_000  # before the regular time

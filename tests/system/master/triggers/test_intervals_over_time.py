@@ -1,4 +1,7 @@
-"""Over years of edits, the intervals of a schedule never overlap, and every gap is reported and can be backfilled."""
+"""Tests in simulated time that a schedule's intervals never overlap over years of edits.
+
+Every gap must be reported, and it must be possible to backfill it.
+"""
 
 from collections import Counter
 from typing import Any

@@ -1,4 +1,4 @@
-"""The leader's part of notices in simulated time: leaders that fall, proposals that are lost, receivers that fail."""
+"""Tests of the leader's notifier in simulated time, with failing leaders, lost proposals and failing channels."""
 
 import asyncio
 import itertools
@@ -22,19 +22,19 @@ from tests.support.master import simulated_masters
 
 HOUR = 3_600.0
 START_MS = 1_767_225_600_000
-#: How receivers behave, by a word in their URL.
+#: Words in a channel's URL that select how it behaves.
 GOOD, FLAKY, DOWN, GONE, HANGING, ASKING = "good", "flaky", "down", "gone", "hanging", "asking"
 
 
 class World:
-    """All receivers: what they were sent, and what they answered."""
+    """The simulated servers behind all channels, which record the requests that they receive."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self.taken: dict[str, list[bytes]] = defaultdict(list)  # by delivery id
         self.tries: Counter[str] = Counter()
         self.open: Counter[str] = Counter()
-        self.most: Counter[str] = Counter()  # of them at one time
+        self.most: Counter[str] = Counter()  # the peak number of concurrent requests
 
     async def post(self, url: str, body: bytes, headers: Mapping[str, str]) -> PostResult:
         delivery = headers["X-Pistage-Delivery"]
@@ -65,7 +65,7 @@ class World:
 
 
 class Master(simulated_masters.Master):
-    """Stands for a replica, with the real `Notifier`."""
+    """A simulated replica with the real `Notifier`."""
 
     def __init__(self, group: "Group") -> None:
         super().__init__(group)
@@ -73,7 +73,7 @@ class Master(simulated_masters.Master):
 
 
 class Group(simulated_masters.Group):
-    """With receivers, and runs that end."""
+    """A simulated cluster with notification channels, in which tests can finish runs."""
 
     lives_s = (1.0, 3.0, 60.0, 1800.0)
     pauses_s = (0.5, 3.0, 100.0)
@@ -115,9 +115,7 @@ def group_of() -> Iterator[Callable[..., Group]]:
 
 
 @pytest.mark.parametrize("seed", range(nightly.seeds(1, 12)))
-def test_each_notice_is_delivered_or_given_up_under_one_id_whoever_leads(
-    group_of: Callable[..., Group], seed: int
-) -> None:
+def test_each_notification_is_settled_under_one_id_across_failovers(group_of: Callable[..., Group], seed: int) -> None:
     group = group_of(seed)
     words = (GOOD, FLAKY, DOWN, GONE, HANGING, ASKING)
     for word in words:
@@ -150,7 +148,7 @@ def test_each_notice_is_delivered_or_given_up_under_one_id_whoever_leads(
     assert group.counts["proposal lost"] + group.counts["proposal kept"] > 0
 
 
-def test_hanging_receivers_delay_no_other(group_of: Callable[..., Group]) -> None:
+def test_hanging_channels_do_not_delay_others(group_of: Callable[..., Group]) -> None:
     group = group_of(1, is_deadly=False)
     hanging = [f"{HANGING}-{number}" for number in range(3)]
     for word in (GOOD, *hanging):
@@ -164,7 +162,7 @@ def test_hanging_receivers_delay_no_other(group_of: Callable[..., Group]) -> Non
     assert [group.world.most[f"https://{word}.example/"] for word in hanging] == [limits.NOTICES_TO_ONE_AT_ONCE] * 3
 
 
-def test_notices_in_flight_stay_within_the_limits(group_of: Callable[..., Group]) -> None:
+def test_notifications_in_flight_stay_within_the_limits(group_of: Callable[..., Group]) -> None:
     group = group_of(1, is_deadly=False)
     for number in range(8):
         group.put(f"{HANGING}-{number}")
@@ -172,14 +170,14 @@ def test_notices_in_flight_stay_within_the_limits(group_of: Callable[..., Group]
     for _ in range(20):
         group.end_a_run()
     group.loop.run_until(100.0)
-    assert group.world.most["all"] == share_of(limits.NOTICES_AT_ONCE, of_others=0)  # all are of one project
+    assert group.world.most["all"] == share_of(limits.NOTICES_AT_ONCE, of_others=0)  # all belong to one project
 
 
-def test_a_notice_older_than_a_day_is_given_up_unsent(group_of: Callable[..., Group]) -> None:
+def test_notification_older_than_a_day_is_given_up_unsent(group_of: Callable[..., Group]) -> None:
     group = group_of(1, is_deadly=False)
     group.put(GOOD)
     run_id = group.end_a_run()
-    group.loop.run_until(25 * HOUR)  # nobody leads
+    group.loop.run_until(25 * HOUR)  # there is no leader
     group.elect()
     group.loop.run_until(25 * HOUR + 10)
     ((_, _, _, state, _, reason, *_),) = group.rows()
@@ -187,11 +185,11 @@ def test_a_notice_older_than_a_day_is_given_up_unsent(group_of: Callable[..., Gr
     assert group.world.tries[f"{run_id}-1"] == 0
 
 
-def test_a_notice_whose_next_try_is_after_a_day_is_given_up_at_once(group_of: Callable[..., Group]) -> None:
+def test_notification_is_given_up_if_its_next_try_exceeds_a_day(group_of: Callable[..., Group]) -> None:
     group = group_of(1, is_deadly=False)
     group.put(f"{DOWN}-{ASKING}")
     run_id = group.end_a_run()
-    group.loop.run_until(24 * HOUR - 0.5)  # nobody leads
+    group.loop.run_until(24 * HOUR - 0.5)  # there is no leader
     group.elect()
     group.loop.run_until(24 * HOUR + 10)
     ((_, _, _, state, _, reason, *_),) = group.rows()
@@ -219,7 +217,7 @@ def test_waits_between_tries_follow_the_documented_schedule(group_of: Callable[.
     assert all(0.8 * one <= wait <= 1.2 * one + 1.5 for wait, one in zip(waits, promised, strict=True))
 
 
-def test_an_unreadable_notice_is_given_up_and_stops_no_leader(group_of: Callable[..., Group]) -> None:
+def test_unreadable_notification_is_given_up_without_a_crash(group_of: Callable[..., Group]) -> None:
     group = group_of(1, is_deadly=False)
     group.put(GOOD)
     group.put("bad")
@@ -239,7 +237,7 @@ def test_an_unreadable_notice_is_given_up_and_stops_no_leader(group_of: Callable
     assert found == {(run_id, GOOD): ("delivered", "204") for run_id in (*poisoned[1:], fine)}
 
 
-def test_a_bug_while_sending_a_notice_stops_neither_the_leader_nor_other_notices(
+def test_bug_in_one_delivery_does_not_affect_other_notifications(
     group_of: Callable[..., Group], caplog: pytest.LogCaptureFixture
 ) -> None:
     group = group_of(1, is_deadly=False)

@@ -1,4 +1,4 @@
-"""The leader's part of schedules in simulated time: leaders that fall, proposals that are lost, clocks that change."""
+"""Tests of schedules in simulated time, with failing leaders, lost proposals, daylight saving changes and catch-up."""
 
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -25,7 +25,7 @@ from tests.support.master import simulated_masters
 MINUTE = 60_000
 HOUR = 60 * MINUTE
 FRIDAY = instant("2026-11-20T18:00")
-#: Across midnight of the places, on the nights in which their clocks change.
+#: Periods around local midnight on the nights when the clocks of these zones change.
 NIGHTS = [
     ("Europe/Berlin", "2026-10-24T22:00", 8),
     ("America/Sao_Paulo", "2018-11-04T01:00", 6),
@@ -50,7 +50,7 @@ CRONS = [
 
 
 class Master(simulated_masters.Master):
-    """Stands for a replica and a planner, with the real `CronTrigger`."""
+    """A simulated replica and planner, with the real `CronTrigger`."""
 
     def __init__(self, group: simulated_masters.Group) -> None:
         super().__init__(group)
@@ -67,9 +67,9 @@ class Master(simulated_masters.Master):
 
 
 class Group(simulated_masters.Group):
-    """Its runs end after a while."""
+    """A simulated cluster whose runs finish after a random time."""
 
-    concurrency: Concurrency | None = None  # of their definition
+    concurrency: Concurrency | None = None  # the concurrency setting of the planned pipelines
     deadliness = 0.25  # a short night has few proposals, and some must be lost
 
     def after_commit(self) -> None:
@@ -111,7 +111,9 @@ def group_of(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[int, int], G
 
 
 def decided(group: Group, name: str, expected: list[int]) -> Counter[str]:
-    """What became of the times, each of which must have been decided once, and no other."""
+    """Count the outcomes of a schedule's occurrences, asserting that exactly the `expected` times were decided, once
+    each.
+    """
     sql = "SELECT nominal, until, count, outcome, run_id, reason FROM fire WHERE schedule_id = ? ORDER BY nominal"
     rows = group.db.execute(sql, (name,)).fetchall()
     runs = dict(group.db.execute("SELECT nominal, id FROM run WHERE schedule_id = ?", (name,)).fetchall())
@@ -143,7 +145,7 @@ def test_a_minutely_schedule_decides_every_minute(group_of: Callable[[int, int],
     assert decided(group, "without its action", minutes) == {"failed": 3}
 
 
-def test_refused_runs_are_not_recorded_while_a_master_has_the_first_version(
+def test_failed_occurrence_has_no_run_at_command_version_1(
     group_of: Callable[[int, int], Group], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(simulated_masters.Master, "command_version", 1)
@@ -159,7 +161,7 @@ def test_refused_runs_are_not_recorded_while_a_master_has_the_first_version(
 
 @pytest.mark.parametrize("seed", range(nightly.seeds(1, 4)))
 @pytest.mark.parametrize(("zone", "start", "hours"), NIGHTS)
-def test_each_schedule_time_is_decided_once_over_clock_changes_and_new_leaders(
+def test_each_occurrence_is_decided_once_across_dst_and_failovers(
     group_of: Callable[[int, int], Group], zone: str, start: str, hours: int, seed: int
 ) -> None:
     begin = instant(start)
@@ -191,13 +193,13 @@ def test_each_schedule_time_is_decided_once_over_clock_changes_and_new_leaders(
 
 
 class SerialGroup(Group):
-    """Its runs end one at a time, in the order in which the scheduler would start them. Its leaders do not fail."""
+    """A simulated cluster whose leaders do not fail. Its runs finish one at a time, in the scheduler's order."""
 
     def after_commit(self) -> None:
         pass
 
     def lead_after(self, outage_ms: int, *, run_s: float, for_s: float) -> list[int]:
-        """Elect a leader after an outage. Returns the times of the runs that end within `for_s`."""
+        """Elect a leader after an outage, and return the nominal times of the runs that finish within `for_s`."""
         self.loop.run_until(self.loop.now_s + outage_ms / 1000)
         self.elect()
         sql = "SELECT id, nominal FROM run WHERE state = 'queued' ORDER BY created_at, id LIMIT 1"
@@ -218,7 +220,7 @@ def serial() -> Iterator[SerialGroup]:
 
 
 def catching_up(cron: str, *, is_of_0_3: bool = False) -> Schedule:
-    """What is stored for `catch_up: all` alone."""
+    """Return the schedule that is stored for `catch_up: all` without other options, by this version or by 0.3."""
     if is_of_0_3:
         return Schedule(cron=cron, catch_up=CatchUp.ALL, overlap=Overlap.SKIP, limit=100, window_ms=24 * HOUR)
     return parse_schedule({"cron": cron, "catch_up": "all"})
@@ -231,15 +233,13 @@ def test_a_daily_job_catches_up_a_weekend_in_order(serial: SerialGroup, is_of_0_
 
 
 @pytest.mark.parametrize("is_of_0_3", [False, True])
-def test_a_backlog_longer_than_the_queue_runs_in_order_with_the_times_that_come_meanwhile(
-    serial: SerialGroup, is_of_0_3: bool
-) -> None:
+def test_backlog_longer_than_the_queue_runs_in_order(serial: SerialGroup, is_of_0_3: bool) -> None:
     serial.put("load", catching_up("* * * * *", is_of_0_3=is_of_0_3))
     ended = serial.lead_after(250 * MINUTE, run_s=10, for_s=3_330)
     assert ended == [FRIDAY + number * MINUTE for number in range(1, 306)]
 
 
-def test_schedules_that_share_a_concurrency_group_catch_up_in_the_order_of_their_times(serial: SerialGroup) -> None:
+def test_schedules_in_one_concurrency_group_catch_up_in_time_order(serial: SerialGroup) -> None:
     serial.concurrency = Concurrency(group="load")
     serial.put("even", catching_up("0-58/2 * * * *"))
     serial.put("odd", catching_up("1-59/2 * * * *"))

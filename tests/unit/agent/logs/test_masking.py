@@ -111,7 +111,7 @@ def test_the_longest_of_secrets_with_a_common_prefix_is_masked() -> None:
     assert masked(secrets, [b"12345678-9", b"x"]) == b"***-9x"
 
 
-# --- chunk boundaries ---
+# --- chunk boundaries ----------------------------------------------------------------------------------------
 
 NESTED = ["abcabcab", "abcabcabcd", "bcabcabc", "cabcabcabcabcdd"]
 TEXT = b"<abcabcabcabcabcabcd abcabcabcdd cabcabcabcabcd abcabca"

@@ -1,3 +1,5 @@
+"""Tests of separating a command's output from the trailer in which the supervisor reports its exit code."""
+
 import random
 
 from pistage.agent.runtimes.supervisor.trailer import TrailerScanner

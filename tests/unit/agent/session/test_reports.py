@@ -1,3 +1,5 @@
+"""Tests of how an agent batches attempt events into reports and resends them until a master commits them."""
+
 import asyncio
 
 import pytest

@@ -330,7 +330,7 @@ def test_agent_works_the_same_in_pipeline_json(agent: object) -> None:
         assert only_task(text).constraints == (GPU,)
 
 
-# --- all keys together ---
+# --- all keys together -----------------------------------------------------------------------------------------
 
 GRAPH: dict[str, object] = {
     "name": "graph",

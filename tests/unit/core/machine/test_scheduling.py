@@ -43,7 +43,7 @@ def finish(cluster: Cluster, attempt_id: str, result: Result = DONE) -> None:
     cluster.report(c.Finished(at=cluster.now, attempt_id=attempt_id, fence=fence, result=result))
 
 
-# --- concurrency groups and queues ---
+# --- concurrency groups and queues ------------------------------------------------------------------------------------
 
 
 def test_a_run_of_a_full_group_is_not_assigned_until_another_ends(cluster: Cluster) -> None:
@@ -128,7 +128,7 @@ def test_a_queue_runs_no_more_runs_than_its_limit(cluster: Cluster) -> None:
     assert cluster.assign(attempt_id="t2", run_id="r2").error is None
 
 
-# --- co-located tasks ---
+# --- co-located tasks -------------------------------------------------------------------------------------------------
 
 
 def test_colocated_tasks_stay_on_one_agent_while_it_is_up(cluster: Cluster) -> None:
@@ -204,7 +204,7 @@ def test_assignments_in_one_command_are_checked_individually(cluster: Cluster) -
     assert {effect.attempt_id for effect in outcome.effects if hasattr(effect, "attempt_id")} == {"t0", "t1"}
 
 
-# --- queue timeout and priority ---
+# --- queue timeout and priority ---------------------------------------------------------------------------------------
 
 
 def test_a_task_past_its_queue_timeout_fails_with_its_run(cluster: Cluster) -> None:

@@ -134,7 +134,7 @@ def test_a_removed_agent_gets_no_work(desk: Desk) -> None:
     assert desk.places() == {}
 
 
-# --- co-located tasks ---
+# --- co-located tasks -------------------------------------------------------------------------------------------------
 
 
 def test_colocated_tasks_are_placed_on_one_agent(desk: Desk) -> None:
@@ -339,7 +339,7 @@ def test_agent_reservation_ends_when_its_task_is_gone(desk: Desk) -> None:
     assert desk.places() == {"other": "a1"}
 
 
-# --- concurrency groups and queues ---
+# --- concurrency groups and queues ------------------------------------------------------------------------------------
 
 
 def test_a_concurrency_group_never_exceeds_its_limit(desk: Desk) -> None:

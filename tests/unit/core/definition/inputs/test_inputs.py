@@ -259,7 +259,7 @@ def test_without_inputs_every_parameter_is_accepted() -> None:
         assert only_step(text + nothing, x="2", y=[1]).script == "echo 2 [1]"
 
 
-# --- together with `with` ---
+# --- together with `with` ----------------------------------------------------------------------------------------
 
 
 def test_with_values_can_use_inputs_but_cannot_be_overridden() -> None:
@@ -303,7 +303,7 @@ def test_an_optional_input_without_a_value_needs_a_default_in_the_template() -> 
     assert only_step(text.replace(".x }}", ".x | default('none') }}")).script == "echo none"
 
 
-# --- called from another pipeline ---
+# --- called from another pipeline --------------------------------------------------------------------------------
 
 ACTIONS = {"Deploy": DEPLOY}
 USE = "name: Use\nuses:\n  main:\n    - dep: Deploy\n      with: {env: staging%s}\n"
@@ -496,7 +496,7 @@ def test_a_faulty_declaration_has_no_schema() -> None:
     assert caught.value.code is Code.INVALID
 
 
-# --- long names and values ---
+# --- long names and values ---------------------------------------------------------------------------------------
 
 
 def test_messages_stay_short_for_long_names_and_values() -> None:

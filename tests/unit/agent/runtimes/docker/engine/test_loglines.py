@@ -1,3 +1,5 @@
+"""Tests of reassembling long log lines that a container engine's log driver has split into messages."""
+
 import pytest
 
 from pistage.agent.runtimes.docker.engine.loglines import LineReassembler

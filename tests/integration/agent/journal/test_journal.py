@@ -1,3 +1,5 @@
+"""Tests that the agent's journal of attempts survives crashes, torn writes and failing disks, on real files."""
+
 import asyncio
 import os
 from pathlib import Path

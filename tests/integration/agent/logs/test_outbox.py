@@ -1,3 +1,5 @@
+"""Tests of the agent's outbox for step logs, against a fake socket and store: framing, resends, limits and gaps."""
+
 import asyncio
 import math
 from collections.abc import AsyncIterator

@@ -146,7 +146,7 @@ class Group:
         self.after_commit()
 
     def after_commit(self) -> None:
-        """A hook for the rest of the cluster."""
+        """Run after each commit. Subclasses override this to simulate the rest of the cluster."""
 
     def elect(self) -> None:
         if self.leader is not None:

@@ -1,4 +1,4 @@
-"""A user's machine on which the steps of a predefined action run as plain processes, and must leave nothing."""
+"""Runs the steps of a predefined action as plain processes, and checks that they leave nothing behind."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pistage.core.plans.env_vars import environment_of
 from pistage.predefined import predefined_actions
 from tests.support.core.definition.documents import plan_of
 
-#: Names of files that shells and programs take for options, patterns, servers or other files.
+#: File names that shells and programs mistake for options, patterns, hosts or other files.
 ODD_NAMES = ("-", "-x", "a[1] *?{b,c}", "a:b", "@a", 'it\'s "$HOME" é', "a\\nb")
 
 
@@ -28,18 +28,18 @@ class Ended:
 
 
 class Machine:
-    """A workspace, a home and a directory for temporary files. Programs in `bin` come before those of this machine."""
+    """A workspace, a home and a temporary directory. Programs in `bin` take precedence over the host's."""
 
     def __init__(self, directory: Path) -> None:
         self.work, self.home, self.temporary, self.bin = (directory / name for name in ("w", "home", "t m p", "bin"))
         for one in (self.work, self.home, self.temporary, self.bin):
             one.mkdir()
-        node = Path(shutil.which("node") or "/usr/bin/node").parent  # other makers put it elsewhere
+        node = Path(shutil.which("node") or "/usr/bin/node").parent  # some distributions install it elsewhere
         path = f"{self.bin}:/usr/bin:/bin:{node}"
         self.env = {"PATH": path, "HOME": str(self.home), "TMPDIR": str(self.temporary), "LANG": "C.UTF-8"}
 
     def run(self, action: str, **given: object) -> Ended:
-        """Run the steps until one fails. Asserts that the home is as it was, and that no temporary file is left."""
+        """Run the steps until one fails. Assert that the home is unchanged and that no temporary file is left."""
         before = _contents(self.home)
         (task,) = plan_of(predefined_actions()[action], None, given).tasks
         ended = Ended(0, "", "")
@@ -56,7 +56,7 @@ class Machine:
         return ended
 
     def output(self, action: str, **given: object) -> str:
-        """What an action prints that must succeed."""
+        """Run an action that must succeed, and return its output."""
         ended = self.run(action, **given)
         assert ended.code == 0, ended
         return ended.out
@@ -77,7 +77,7 @@ class Machine:
         (self.bin / program).chmod(0o755)
 
     def names(self) -> list[str]:
-        """What the workspace has at its top."""
+        """Return the top-level names in the workspace."""
         return sorted(file.name for file in self.work.iterdir())
 
     def _process(self, words: list[str], env: dict[str, str]) -> subprocess.CompletedProcess[str]:

@@ -1,4 +1,4 @@
-"""A web server that answers as the test says."""
+"""A web server with scripted responses, for tests of predefined actions."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 
 class Site(HTTPServer):
-    """Gives `answer` to all, and keeps the method, path and body of each request. Redirects lead to /page."""
+    """Responds to every request with `answer`, and records its method, path and body. Redirects lead to /page."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.answer = self.page = (200, "ok")
-        self.cuts = 0  # so many answers break off
+        self.cuts = 0  # number of responses to truncate
         self.requests: list[tuple[str, str, str]] = []
 
 

@@ -1,4 +1,4 @@
-"""A group of nodes on a table: messages and writes wait until a test moves them, one by one or all."""
+"""A Raft group that a test steps manually: messages and disk writes wait until the test delivers them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SETTINGS = raft.RaftSettings(heartbeat_ticks=2, election_ticks=10)
 
 
 class Member:
-    """One node with a disk: `term`, `vote` and `disk` are what a crash leaves."""
+    """A node with a simulated disk. `term`, `vote` and `disk` survive a crash."""
 
     def __init__(self, node_id: str, base: raft.Base, settings: raft.RaftSettings) -> None:
         self.id, self.settings = node_id, settings
@@ -54,7 +54,7 @@ class Member:
 
 
 class Group:
-    """`deliver()` runs everything until nothing moves; the finer methods move one thing."""
+    """A manually driven Raft group. `deliver()` runs until it is idle; the other methods take single steps."""
 
     def __init__(self, *names: str, learners: Iterable[str] = (), settings: raft.RaftSettings = SETTINGS) -> None:
         self.config = raft.Membership(voters=names, learners=tuple(learners))
@@ -71,7 +71,7 @@ class Group:
         return self.members[name].node
 
     def join(self, name: str) -> None:
-        """A new, empty node that nobody has told anything."""
+        """Add an empty node that knows nothing about the group."""
         self.members[name] = Member(name, raft.Base(), self.settings)
 
     def step(self, name: str, event: raft.Event) -> list[raft.Action]:
@@ -100,7 +100,7 @@ class Group:
         return actions
 
     def sync(self, name: str, writes: int | None = None) -> None:
-        """The first so many writes become durable; all if not said."""
+        """Make the first `writes` pending writes durable, by default all of them."""
         member = self.members[name]
         for write in member.writes[:writes]:
             member.writes.remove(write)
@@ -112,7 +112,7 @@ class Group:
             self.step(name, raft.Durable(seq=write.seq, term=write.term, last_index=write.last_index))
 
     def crash(self, name: str) -> None:
-        """What was not durable is gone; the node starts again."""
+        """Restart a node, discarding everything that was not durable."""
         self.members[name].start()
 
     def _send(self, message: raft.Message) -> None:
@@ -120,7 +120,7 @@ class Group:
         self.wire.append(message)
 
     def deliver(self) -> None:
-        """Carry messages until none is left; those over a cut link, or that `drop` names, are lost."""
+        """Deliver all messages. Those on a cut link, or selected by `drop`, are lost."""
         for _ in range(100_000):
             if not self.wire:
                 return
@@ -130,16 +130,16 @@ class Group:
         raise AssertionError("the group never comes to rest")
 
     def tick(self, *names: str, times: int = 1) -> None:
-        """Time passes for these (all if none is named), with everything delivered after each tick."""
+        """Tick the named nodes (by default all), delivering all messages after each tick."""
         for _ in range(times):
             for name in names or tuple(self.members):
                 self.step(name, raft.Tick())
             self.deliver()
 
     def elect(self, name: str) -> None:
-        """`name` is the only one whose clock runs until it leads."""
+        """Elect `name` by ticking only its clock until it leads."""
         others = [other for other in self.members if other != name]
-        for other in others:  # nobody is under the lease of a leader that the test has given up
+        for other in others:  # expire the previous leader's lease
             self[other].heard_tick = -1_000
         for _ in range(60):
             self.tick(name)
@@ -148,7 +148,7 @@ class Group:
         raise AssertionError(f"{name} was not elected: it is {self[name].role}")
 
     def elect_without_commit(self, name: str) -> None:
-        """`name` leads, and the slow disks of the others hold their acknowledgements back."""
+        """Elect `name` while the other nodes' slow disks delay their acknowledgements."""
         while self[name].leadership is None:
             for other in self.members:
                 self.sync(other, 1)
@@ -183,7 +183,7 @@ def normal(index: int, term: int, text: str = "") -> raft.Entry:
 
 
 def one(name: str, *, term: int = 1, log: Iterable[int] = (), members: str = "abc", **fields: object) -> raft.Node:
-    """A single node whose log has entries of these terms."""
+    """Build a single node whose log has entries of these terms."""
     entries = tuple(normal(index, of) for index, of in enumerate(log, 1))
     arguments: dict[str, object] = {
         "hard_state": raft.HardState(term=term),

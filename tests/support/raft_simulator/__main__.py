@@ -1,4 +1,6 @@
-"""python -m tests.support.raft_simulator run|replay|shrink|mutants: seeds by hand; --mutant NAME puts that fault in."""
+"""Run the Raft simulator: `python -m tests.support.raft_simulator run|replay|shrink|mutants`. --mutant NAME injects a
+bug.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +54,7 @@ def _shrink(seed: int, events_max: int) -> int:
 
 
 def _table(names: list[str], seeds: int, events_max: int) -> int:
-    """Each mutant in a process of its own: what is imported cannot be taken back."""
+    """Run each mutant in its own process, because imports cannot be undone, and print the results."""
     print(f"{'mutant':32} {'seed':>5}  fell")
     alive = []
     for name in names:

@@ -1,4 +1,4 @@
-"""The invariants, each checked when something happens that could break it (so that a check costs little)."""
+"""The Raft invariants. To keep checks cheap, each runs only on the events that could violate it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Checker:
-    """Sees every step, write, send and apply of every host, and what clients were told."""
+    """Observes every step, write, send and apply of every host, and every response to a client."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -29,9 +29,9 @@ class Checker:
         self.executed: dict[str, int] = {}  # request: index
         self.versions: dict[str, list[tuple[int, str]]] = {}
         self.acknowledged: dict[str, int] = {}
-        self.seen_index = 0  # the newest state that any client was shown
-        self._last: dict[str, tuple[int, int]] = {}  # of each host: term and commit after its last step
-        self.rotten: set[str] = set()  # whose state was ever damaged on purpose
+        self.seen_index = 0  # the newest index that any client has seen
+        self._last: dict[str, tuple[int, int]] = {}  # by host: term and commit index after its last step
+        self.rotten: set[str] = set()  # hosts whose state was deliberately corrupted
         self._newest_applied = 0
         self._must_know: set[str] = set()
 
@@ -120,7 +120,7 @@ class Checker:
         granted = {voter for voter in node.log.config.voters if self.votes.get((voter, node.term)) == host.name}
         if not node.log.config.is_quorum(granted | {host.name}):
             raise Violation("I1", f"{host.name} leads term {node.term} with the votes of {sorted(granted)}")
-        # A late winner of an older term owes nothing to what a newer one has committed.
+        # A delayed winner of an older term need not have the entries that a newer term committed.
         last = bisect_left(self.committed_in, node.term) - 1
         if node.log.base.index <= last and node.log.term_of(last) != self.committed[last]:
             raise Violation("I4", f"{host.name} leads term {node.term} without the committed entry {last}")
@@ -128,7 +128,8 @@ class Checker:
     def _commit(self, host: Host, node: raft.Node, commit: int) -> None:
         log = node.log
         if node.leadership is not None and log.term_at(node.commit) != node.term:
-            # §5.4.2 by its letter: what comes of breaking it (figure 8, I4) takes about a thousand seeds to come about.
+            # Check §5.4.2 directly. The consequence of violating it (figure 8, I4) takes about a thousand seeds to
+            # appear.
             raise Violation("I6", f"{host.name} commits {node.commit} of an older term by counting")
         for index in range(max(commit, log.base.index) + 1, node.commit + 1):
             term = log.term_at(index)
@@ -171,7 +172,7 @@ class Checker:
             raise Violation("I9", f"{host.name}'s log ends at {host.disk.last_index}, not at {persist.last_index}")
 
     def promised(self, host: Host, message: raft.Message) -> None:
-        """A grant or an acknowledgement leaves the host: what it says must be durable there."""
+        """Check that an outgoing vote or acknowledgement is backed by durable state on the host."""
         disk = host.disk
         if isinstance(message, m.AppendResp):
             if disk.hard_state.term <= message.term and disk.last_index < message.match_index:
@@ -211,12 +212,12 @@ class Checker:
             self.world.fleet.applied(host, entry)
 
     def unknown_command(self, host: Host) -> None:
-        """Allowed only to who came after the version was raised."""
+        """Check an unknown command. Only a host that joined after the version was raised may meet one."""
         self.world.count("unknown command")
         if host.name in self._must_know:
             raise Violation("version", f"{host.name} meets a command that it does not know, and was a member before")
 
-    # --- what clients were told ---------------------------------------------------------------------------------------
+    # --- responses to clients -----------------------------------------------------------------------------------------
 
     def write_acknowledged(self, request: str, index: int, floor: int) -> None:
         if request not in self.executed:
@@ -236,7 +237,7 @@ class Checker:
         self.seen_index = max(self.seen_index, index)
 
     def finished(self) -> None:
-        """At the end, healed: every member of the membership in force has the same state, and nothing is lost."""
+        """Check after recovery that all current members have the same state and that nothing is lost."""
         world = self.world
         for host in world.members_within_reach():
             if host.machine.index != len(self.committed) - 1:

@@ -1,4 +1,4 @@
-"""Clients: each does one thing at a time, at whichever master it likes, and repeats what has no answer."""
+"""Simulated clients. Each sends one request at a time to any master, and retries when it gets no response."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ KEYS = ("x", "y", "z")
 
 @dataclass(slots=True)
 class Operation:
-    """One line of a history. `end` is None while, or for ever if, the outcome is unknown."""
+    """One operation of a history. `end` is None while the outcome is unknown, possibly forever."""
 
     key: str
     value: str
@@ -27,7 +27,7 @@ class Operation:
 
 
 class Client:
-    """A write keeps its request id over all attempts; a read that fails is forgotten."""
+    """A client. A write keeps its request id across retries; a failed read is dropped."""
 
     def __init__(self, world: World, name: str) -> None:
         self.world, self.name = world, name
@@ -55,7 +55,7 @@ class Client:
         self.world.at(self.world.rng.randint(1, TICK), self._next)
 
     def restart(self) -> None:
-        """It forgets what it waits for. A write that it had noted is asked for again, as the same request."""
+        """Restart the client. It drops pending waits, and resends a recorded write with the same request id."""
         if self.is_stopped or self.number == 0:
             return
         self.number += 1
@@ -89,7 +89,7 @@ class Client:
 
             host.propose(batch, replied)
         if self.attempt > 30:
-            self._done()  # never known: it may still happen
+            self._done()  # the outcome stays unknown: the write may still happen
         else:
             self.world.at(self.world.rng.randint(2, 12) * TICK, self._write, number)
 

@@ -1,4 +1,4 @@
-"""A master's disk: what is durable, and what a crash leaves of what was on its way there."""
+"""A simulated disk: the durable data, and which pending writes survive a crash."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from tests.support.raft_simulator.machine import Machine
 
 @dataclass(slots=True)
 class Write:
-    """A `Persist` and, where it installs a snapshot, the state that lies ready for it."""
+    """A `Persist` and, if it installs a snapshot, the staged state."""
 
     persist: raft.Persist
     staged: Machine | None = None
 
 
 class Disk:
-    """`raft.db` and the state's last checkpoint. A `Persist` is one transaction: all of it or nothing.
+    """Models `raft.db` and the state's last checkpoint. Each `Persist` is one atomic transaction.
 
-    With `flipped_at` a bit of that entry is not what was written; the chain of checksums shows it at the next start.
+    `flipped_at` marks an entry with a flipped bit, which the checksum chain reveals at the next start.
     """
 
     __slots__ = ("base", "checkpoint", "entries", "flipped_at", "hard_state")
@@ -36,7 +36,7 @@ class Disk:
         return self.entries[-1].index if self.entries else self.base.index
 
     def holds(self, index: int, term: int) -> bool:
-        """Whether this entry is durable here, by itself or in the state that the log begins after."""
+        """Return whether this entry is durable, either in the log or in the snapshot that precedes it."""
         at = index - self.base.index
         return at <= 0 or (at <= len(self.entries) and self.entries[at - 1].term == term)
 

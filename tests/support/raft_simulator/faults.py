@@ -1,4 +1,4 @@
-"""What goes wrong in a seed: how often, drawn once; and the nemesis that does it."""
+"""Fault injection for the Raft simulator: each seed's fault rates, and the nemesis that injects the faults."""
 
 from __future__ import annotations
 
@@ -16,13 +16,16 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Mix:
-    """How likely each fault is; 0 is never. The first group is a chance a message or step, the second a weight."""
+    """The fault rates; 0 disables a fault.
+
+    The first group has probabilities per message or step, the second has weights.
+    """
 
     drop: float = 0.0
     duplicate: float = 0.0
     delay: float = 0.0
     crash_points: float = 0.0
-    strand: float = 0.0  # a leader loses most of the others, or its life, soon after it has won
+    strand: float = 0.0  # a leader is partitioned from the majority, or crashes, soon after its election
 
     crash: float = 0.0
     pause: float = 0.0
@@ -30,14 +33,14 @@ class Mix:
     slow_disk: float = 0.0
     full_disk: float = 0.0
     eio: float = 0.0
-    flip: float = 0.0  # a bit of a log
-    rot: float = 0.0  # a state that is not what the log says
+    flip: float = 0.0  # a flipped bit in a log
+    rot: float = 0.0  # a state that silently diverges from the log
     upgrade: float = 0.0
     client: float = 0.0
     agent: float = 0.0
     replay: float = 0.0
     clock: float = 0.0
-    jump: float = 0.0  # of the wall clock
+    jump: float = 0.0  # a wall clock jump
     membership: float = 0.0
     transfer: float = 0.0
     checkpoint: float = 0.0
@@ -46,11 +49,11 @@ class Mix:
 CHANCES = ("drop", "duplicate", "delay", "crash_points", "strand")
 NEMESIS = tuple(field.name for field in fields(Mix) if field.name not in CHANCES)
 _DONE = "done"
-OFTEN = {"membership", "checkpoint", "cut"}  # of these much is asked and little comes about
+OFTEN = {"membership", "checkpoint", "cut"}  # these are attempted often but seldom take effect
 
 
 def mix_of(rng: Random) -> Mix:
-    """Each fault is absent in about half of the seeds: some bugs hide behind others."""
+    """Draw the fault rates. Each fault is absent in about half of the seeds, because some bugs mask others."""
 
     def maybe(most: float, chance: float = 0.5) -> float:
         return rng.random() * most if rng.random() < chance else 0.0
@@ -67,13 +70,15 @@ def mix_of(rng: Random) -> Mix:
 
 
 class Nemesis:
-    """Its deeds are numbered; those in `skip` are left out, which is how a failing seed is shrunk."""
+    """The fault injector. Its actions are numbered, and those in `skip` are omitted in order to shrink a failing
+    seed.
+    """
 
     def __init__(self, world: World, skip: frozenset[int]) -> None:
         self.world, self.skip = world, skip
         self.rng = Random(f"nemesis of {world.seed}")
         self.deeds: list[str] = []
-        self.in_hand: set[str] = set()  # who is being replaced
+        self.in_hand: set[str] = set()  # hosts that are being replaced
         idle = {"agent"} if world.fleet is None else set()
         self.weights = [0.0 if name in idle else getattr(world.mix, name) for name in NEMESIS]
         if any(self.weights):
@@ -81,7 +86,10 @@ class Nemesis:
             world.at(self.rng.randrange(self.pace), self._act)
 
     def won(self, winner: Host) -> None:
-        """A leader whose entries hardly anybody has is what figure 8 is made of: stop it at once, or a little later."""
+        """Stop a new leader at once or shortly after, while few nodes have its entries.
+
+        This produces figure 8 of the paper.
+        """
         if self.world.is_faulty and self.rng.random() < self.world.mix.strand:
             assert winner.node is not None
             log, commit = winner.node.log, winner.node.commit
@@ -115,7 +123,7 @@ class Nemesis:
             )
 
     def _victim(self, rng: Random) -> Host:
-        """Leaders are worth more."""
+        """Choose a host to disrupt, preferring leaders."""
         hosts = list(self.world.hosts.values())
         leaders = self.world.leaders()
         return rng.choice(leaders if leaders and rng.random() < 0.5 else hosts)
@@ -129,24 +137,24 @@ class Nemesis:
         self._victim(rng).paused_until = self.world.now + rng.randint(2, 40) * TICK
 
     def _cut(self, rng: Random) -> None:
-        """Symmetric, one-way, bridge or flapping."""
+        """Partition the network: symmetric, one-way, bridged or flapping."""
         names = list(self.world.hosts)
         rng.shuffle(names)
         match rng.randrange(5):
             case 0:  # two sides
                 split = rng.randint(1, len(names))
                 links = set(_both(names[:split], names[split:]))
-            case 1:  # one node hears nobody, or is heard by nobody
+            case 1:  # one node cannot receive, or cannot send
                 name = self._victim(rng).name
                 is_discarding = rng.random() < 0.5
                 links = {(other, name) if is_discarding else (name, other) for other in names}
-            case 2:  # two sides that only one node can see
+            case 2:  # two sides, bridged by one node
                 split = len(names) // 2
                 links = set(_both(names[:split], names[split + 1 :]))
-            case 3:  # the leader alone
+            case 3:  # isolate the leader
                 name = self._victim(rng).name
                 links = set(_both([name], [other for other in names if other != name]))
-            case _:  # random links, each direction by itself
+            case _:  # random links, each direction independently
                 links = {(a, b) for a in names for b in names if a != b and rng.random() < 0.4}
         self.world.cut = frozenset(links)
         spells = rng.choice((1, 1, 1, 4))
@@ -169,14 +177,17 @@ class Nemesis:
         self._victim(rng).is_eio_due = True
 
     def _flip(self, rng: Random) -> None:
-        """Found at the next start, which therefore comes soon."""
+        """Flip a bit in a log and restart the host soon, since only a start detects it."""
         victim = self._victim(rng)
         if victim.disk.entries and not victim.is_bad and self.world.can_do_without(victim.name):
             victim.disk.flipped_at = rng.choice(victim.disk.entries).index
             victim.crash(is_power_loss=rng.random() < 0.5)
 
     def _rot(self, rng: Random) -> None:
-        """One at a time: two of five can agree with each other for as long as a third is away."""
+        """Corrupt a host's state.
+
+        Only one at a time, because two of five could agree with each other while a third is down.
+        """
         victim = self._victim(rng)
         is_one = not any(host.machine.is_rotten for host in self.world.hosts.values())
         if is_one and victim.node is not None and not victim.is_bad and self.world.can_do_without(victim.name):
@@ -184,21 +195,21 @@ class Nemesis:
             self.world.checker.rotten.add(victim.name)
 
     def replace(self, victim: Host) -> None:
-        """Somebody has to put another in its place."""
+        """Schedule the replacement of a host."""
         self.in_hand.add(victim.name)
         self.world.at(TICK, self._replace, victim, "")
 
     def _replace(self, victim: Host, successor: str) -> None:
-        """What an operator does: the damaged one is removed, a new one comes as a learner and is promoted."""
+        """Replace a host as an administrator would: remove it, add a new one as a learner and promote that."""
         if successor in self.world.hosts and self.world.hosts[successor].is_bad:
-            successor = _DONE  # another takes its place in turn
+            successor = _DONE  # the successor is itself replaced later
         for host in self.world.leaders():
             assert host.node is not None
             config = host.node.log.config
             if victim.name in config.members:
                 kind, name = raft.ChangeKind.REMOVE, victim.name
             elif successor == _DONE or successor in config.voters or len(config.members) >= 5:
-                successor = _DONE  # a leader that knows less may still come and have to remove it
+                successor = _DONE  # a leader with an older log may still appear and have to remove it
                 self.in_hand.discard(victim.name)
                 continue
             elif successor in config.learners:
@@ -227,7 +238,7 @@ class Nemesis:
             self.world.fleet.trouble(rng)
 
     def _replay(self, rng: Random) -> None:
-        """Messages from any time of the past, in any order."""
+        """Redeliver random old messages in random order."""
         for message in rng.sample(self.world.old, min(len(self.world.old), 30)):
             self.world.at(rng.randint(1, 3 * TICK), self.world.deliver, message)
 
@@ -244,7 +255,7 @@ class Nemesis:
             assert host.node is not None
             config = host.node.log.config
             gone = [name for name in config.members if self.world.hosts[name].is_bad]
-            if gone:  # the operator is at it; nobody else goes meanwhile
+            if gone:  # a replacement is in progress; remove no other host meanwhile
                 continue
             if config.learners and rng.random() < 0.6:
                 kind, name = raft.ChangeKind.PROMOTE, rng.choice(config.learners)

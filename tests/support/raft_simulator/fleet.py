@@ -1,7 +1,7 @@
-"""Agents and dispatch, on the seeds that run the real state machine: what is assigned, run, lost and reported.
+"""Simulated agents and task dispatch, for the seeds that run the real state machine.
 
-The desk is what a leader does for agents, and forgets with its leadership; it is careless on purpose, because what is
-promised (I14, I15) must not depend on its care: it proposes from old views, twice, and to agents that are gone.
+`Desk` models a leader's agent handling, which is lost with its leadership. It is deliberately careless, because I14 and
+I15 must hold regardless: it proposes from stale views, twice, and for agents that are gone.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _OPEN = "SELECT COUNT(*) FROM task WHERE state IN ('pending', 'queued', 'running
 
 
 class Fleet:
-    """All agents, and a desk for each leadership."""
+    """All agents, and a `Desk` for each leadership."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -49,7 +49,7 @@ class Fleet:
         world.at(TICK, self._turn)
 
     def desk_of(self, host: Host) -> Desk | None:
-        """Where agents are served; None on a master that does not lead."""
+        """Return the host's `Desk`, or None if it is not a leader."""
         if host.node is None or host.node.leadership is None:
             return None
         reign = (host.starts, host.node.term)
@@ -69,7 +69,7 @@ class Fleet:
         self.records.applied(host.machine, entry)
 
     def trouble(self, rng: Random) -> None:
-        """An agent crashes, stands still, or is cut off in one direction or both."""
+        """Crash or pause an agent, or partition it in one or both directions."""
         agent, until = rng.choice(self.agents), self.world.now + rng.randint(5, 200) * TICK
         match rng.randrange(4):
             case 0:
@@ -86,20 +86,20 @@ class Fleet:
             agent.paused_until = agent.deaf_until = agent.mute_until = 0
 
     def is_idle(self, host: Host) -> bool:
-        """Whether everything that was submitted has come to an end."""
+        """Return whether all submitted work has finished."""
         assert isinstance(host.machine, SqliteMachine)
         return bool(host.machine.db.execute(_OPEN).fetchone() == (0,))
 
 
 class Desk:
-    """One leadership's sessions with agents; placement and losses."""
+    """One leadership's agent sessions, task placement and failure detection."""
 
     def __init__(self, world: World, host: Host, reign: tuple[int, int]) -> None:
         self.world, self.host, self.reign = world, host, reign
         self.since = world.now
         self.heard: dict[str, int] = {}
-        self.welcomed: dict[str, int] = {}  # agent: its epoch
-        self.in_flight = 0  # proposals that are not applied: each will be, or this leadership ends
+        self.welcomed: dict[str, int] = {}  # epoch by agent
+        self.in_flight = 0  # unapplied proposals; each is applied unless this leadership ends
 
     @property
     def db(self) -> Any:
@@ -107,7 +107,7 @@ class Desk:
         return self.host.machine.db
 
     def turn(self) -> None:
-        """Nobody is judged before he has had a lease's time to be heard here."""
+        """Run one dispatch round. No agent is declared lost before it has had a lease period to contact this leader."""
         rng, at = self.world.rng, self.host.at()
         agents = self.db.execute(_UP).fetchall()
         for agent_id, epoch, _ in agents:
@@ -137,7 +137,7 @@ class Desk:
             self.propose(c.AssignTasks(at=at, assignments=tuple(placed)))
 
     def propose(self, command: c.Command, done: Callable[[Outcome], None] = lambda _: None) -> None:
-        """`done` gets the outcome, if this leader lives to see it; what is too much is left for another turn."""
+        """Propose a command unless too many are in flight. `done` receives the outcome if this leader survives."""
         if self.in_flight >= IN_FLIGHT_MAX:
             return
         self.in_flight += 1
@@ -156,10 +156,10 @@ class Desk:
 
         self.host.propose((pack_command(command),), replied)
 
-    # --- what agents say -----------------------------------------------------------------------------------------
+    # --- messages from agents ------------------------------------------------------------------------------------
 
     def hello(self, agent: Agent, session: int, info: AgentInfo, held: dict[str, int]) -> None:
-        """A session begins: in which epoch, and what of the work it holds is still its own."""
+        """Start a session, and send the agent its epoch and the attempts that it still owns."""
         self.heard[info.id] = self.world.now
 
         def registered(outcome: Outcome) -> None:
@@ -176,7 +176,7 @@ class Desk:
         self.propose(c.RegisterAgent(at=self.host.at(), info=info), registered)
 
     def heartbeat(self, agent: Agent, epoch: int) -> None:
-        """Work that was assigned is sent until it is accepted."""
+        """Handle a heartbeat, and resend assignments until they are accepted."""
         self.heard[agent.id] = self.world.now
         if self.welcomed.get(agent.id) != epoch:
             agent.hear(agent.unknown, epoch)
@@ -186,7 +186,7 @@ class Desk:
                 agent.hear(agent.assigned, epoch, attempt_id, fence)
 
     def report(self, agent: Agent, epoch: int, events: tuple[c.AttemptEvent, ...]) -> None:
-        """Answered once it is committed."""
+        """Handle a report, and acknowledge it once it is committed."""
         if self.welcomed.get(agent.id) != epoch:
             agent.hear(agent.unknown, epoch)
             return
@@ -213,7 +213,7 @@ class _Job:
 
 
 class Agent:
-    """Its journal holds what it has accepted, by attempt, and what of that no master has acknowledged."""
+    """A simulated agent. Its journal has the accepted attempts and their unacknowledged events."""
 
     def __init__(self, world: World, fleet: Fleet, name: str) -> None:
         self.world, self.fleet, self.id = world, fleet, name
@@ -246,7 +246,7 @@ class Agent:
         if self.world.now >= self.paused_until:
             host = self._master()
             if self.epoch is None and self.world.now < self.next_hello:
-                pass  # the answer to the last one may be on its way
+                pass  # the response to the last hello may be in flight
             elif self.epoch is None:
                 self.sessions += 1
                 self.next_hello = self.world.now + 12 * TICK
@@ -276,14 +276,14 @@ class Agent:
 
         self.world.at(self.world.rng.randint(1, 40), arrives, host=host)
 
-    # --- what masters say ------------------------------------------------------------------------------------------
+    # --- messages from masters -------------------------------------------------------------------------------------
 
     def hear(self, what: Callable[..., None], *arguments: Any) -> None:
         if self.world.now >= self.deaf_until and not self._is_lost():
             self.world.at(self.world.rng.randint(1, 40), self._arrives, self.lives, what, arguments)
 
     def _arrives(self, life: int, what: Callable[..., None], arguments: tuple[Any, ...]) -> None:
-        """Paused, it reads its inbox later; restarted, the connection is another one."""
+        """Deliver a message. A paused agent reads it later; a restarted agent has a new connection and misses it."""
         if self.world.now < self.paused_until:
             self.world.at(self.paused_until - self.world.now, self._arrives, life, what, arguments)
         elif life == self.lives:
@@ -291,7 +291,7 @@ class Agent:
 
     def welcome(self, session: int, epoch: int, kept: set[str]) -> None:
         if session != self.sessions or self.epoch is not None:
-            return  # to an older session, whose connection is gone
+            return  # addressed to an older session, whose connection is gone
         self.epoch = epoch
         for attempt_id in [attempt_id for attempt_id in self.journal if attempt_id not in kept]:
             del self.journal[attempt_id]

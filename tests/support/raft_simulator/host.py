@@ -1,4 +1,4 @@
-"""One simulated master: a driver of the core as its guide asks for, on a disk and a network that fail."""
+"""A simulated master: drives the Raft core as its documentation requires, on a faulty disk and network."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from tests.support.raft_simulator.machine import Machine, version_of
 if TYPE_CHECKING:
     from tests.support.raft_simulator.world import World
 
-EPOCH = 1_700_000_000_000  # what clocks show at the start, milliseconds
-TICK = 100  # units of simulated time between two ticks of a good clock
+EPOCH = 1_700_000_000_000  # initial wall clock time, in milliseconds
+TICK = 100  # simulated time units per tick of an accurate clock
 
 
 class Host:
-    """`node` is None while the process is down. Everything but `disk` and `machine` is lost in a crash."""
+    """A simulated master. `node` is None while it is down, and only `disk` and `machine` survive a crash."""
 
     def __init__(self, world: World, name: str, base: raft.Base, version: int) -> None:
         self.world, self.name, self.version = world, name, version
@@ -28,8 +28,8 @@ class Host:
         self.clock_rate = 1.0
         self.slow_until = self.full_until = self.paused_until = 0
         self.is_eio_due = False
-        self.is_condemned = False  # not to be started again: an operator replaces it
-        self.wall_offset = 0  # how wrong its clock is
+        self.is_condemned = False  # never restarted; an administrator replaces it
+        self.wall_offset = 0  # the error of its wall clock
         self._at = self._at_now = 0  # the time last given to a command, and when that was
         self.starts = 0
         self.node: raft.Node | None = None
@@ -41,16 +41,16 @@ class Host:
 
     @property
     def is_bad(self) -> bool:
-        """Whether it is to be replaced, or will be once somebody finds out."""
+        """Return whether the host is due for replacement or has undetected damage."""
         return self.is_condemned or self.machine.is_rotten or self.disk.flipped_at is not None
 
     @property
     def is_blank(self) -> bool:
-        """Whether nothing was ever written here."""
+        """Return whether nothing was ever written on this host."""
         return not self.disk.entries and self.disk.base.index == self.disk.hard_state.term == 0
 
     def configs(self) -> set[raft.Membership]:
-        """Every membership in its log, on the disk or not."""
+        """Return every membership in the host's log, durable or not."""
         entries = list(self.disk.entries)
         found = {self.disk.base.config}
         if self.node is not None:
@@ -85,10 +85,10 @@ class Host:
         self.queue: deque[Write] = deque()
         self.batch: list[Write] = []
         self.held: list[raft.Send] = []
-        self.write_ticks: deque[int] = deque()  # when each write that is not durable was asked for
+        self.write_ticks: deque[int] = deque()  # when each pending write was requested
         self.applies: deque[raft.Entry] = deque()
         self.is_applying = False
-        self.generation = 0  # counts installed snapshots: an apply begun before one is void
+        self.generation = 0  # counts installed snapshots, each of which voids applies in progress
         self.waiters: dict[int, tuple[int, Callable[[int], None]]] = {}
         self.replies: dict[int, Callable[[raft.Reply], None]] = {}
         self.readers: dict[int, Callable[[int], None]] = {}
@@ -97,13 +97,16 @@ class Host:
         self.world.at(self.world.rng.randrange(TICK), self._tick, self.starts)
 
     def condemn(self, why: str) -> None:
-        """Not to be started again."""
+        """Mark the host as never to be restarted, and schedule its replacement."""
         self.is_condemned = True
         self.world.count(why)
         self.world.nemesis.replace(self)
 
     def crash(self, *, is_power_loss: bool = False) -> None:
-        """Any beginning of what the disk was writing may have reached it; with the power goes the state's tail, too."""
+        """Crash the host.
+
+        Any prefix of the pending writes may survive; a power loss also drops the latest state changes.
+        """
         if self.node is None:
             return
         world = self.world
@@ -240,7 +243,7 @@ class Host:
         self.is_applying = False
         if any(version_of(entry) > self.version for entry in self.applies):
             self.world.checker.unknown_command(self)
-            self.crash()  # with nothing of this batch committed; again and again until it is upgraded
+            self.crash()  # nothing of this batch is committed; this repeats until the host is upgraded
             return
         digests = []
         for entry in self.applies:
@@ -258,7 +261,7 @@ class Host:
         self.step(raft.Applied(index=self.machine.index, digests=tuple(digests)))
 
     def checkpoint(self) -> None:
-        """The state as it is becomes durable; the log behind it may go, but for some entries."""
+        """Make the current state durable, and let the log be compacted except for a few entries."""
         if self.node is None:
             return
         self.disk.checkpoint = self.machine.copy()
@@ -278,7 +281,7 @@ class Host:
             self.step(raft.SnapFailed())
             return
         if source.machine.is_rotten:
-            source.condemn("damaged snapshot refused")  # by the hash that is made of it
+            source.condemn("damaged snapshot refused")  # detected by the snapshot's hash
             source.crash()
             self.step(raft.SnapFailed())
             return
@@ -298,7 +301,10 @@ class Host:
         self.step(raft.Propose(token=token, payloads=payloads))
 
     def at(self) -> int:
-        """The time for a command: it never falls, and goes on from the newest there was, however wrong a clock is."""
+        """Return a command timestamp.
+
+        It never decreases and continues from the newest known one, however wrong the clock is.
+        """
         now = self.world.now
         newest = max(self._at + now - self._at_now, self.machine.at)
         self._at, self._at_now = max(EPOCH + now + self.wall_offset, newest), now
@@ -308,7 +314,7 @@ class Host:
         self.waiters[index] = (term, done)
 
     def read(self, served: Callable[[int], None]) -> None:
-        """Calls `served` with the index of the state that answers; never, if it cannot."""
+        """Start a read. `served` is called with the index of the state that serves it, or never if the read fails."""
         token = self.world.new_token()
         self.readers[token] = served
         self.step(raft.Read(token=token))

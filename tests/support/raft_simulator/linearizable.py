@@ -1,7 +1,7 @@
-"""Is there an order of operations that explains a history? After Wing and Gong, with Lowe's memory of what was tried.
+"""A linearizability checker: the algorithm of Wing and Gong, with Lowe's memoization.
 
-The simulator's own oracle knows the order that the log gave and is linear in time; this one knows nothing but what
-clients saw, and so does not share the oracle's mistakes. It is exponential at worst: use it for one key at a time.
+The simulator's own oracle uses the log order and runs in linear time. This checker uses only what clients saw, so it
+does not share the oracle's mistakes. Its worst case is exponential, so check one key at a time.
 """
 
 from __future__ import annotations
@@ -10,11 +10,14 @@ from collections.abc import Sequence
 
 from tests.support.raft_simulator.clients import Operation
 
-STATES_MAX = 20_000  # then nobody knows, and the linear oracle has the word
+STATES_MAX = 20_000  # beyond this, give up and rely on the linear oracle
 
 
 def is_linearizable(history: Sequence[Operation]) -> bool:
-    """Whether one register, first "", could have given this; a write without an end may happen late or never."""
+    """Return whether a register that starts as "" could produce this history.
+
+    An unfinished write may apply later or never.
+    """
     operations = [op for op in history if op.is_write or op.end is not None]
     never = max((op.end or op.start for op in operations), default=0) + 1
     ends = [never if op.end is None else op.end for op in operations]
@@ -25,7 +28,7 @@ def is_linearizable(history: Sequence[Operation]) -> bool:
         done, value = stack.pop()
         if open_reads <= done:
             return True
-        # Nothing may come next that began after something else, still to come, had ended.
+        # An operation cannot come next if it started after another remaining operation had ended.
         first_end = min(ends[n] for n in range(len(operations)) if n not in done)
         for n, op in enumerate(operations):
             if n in done or op.start > first_end or not (op.is_write or op.value == value):

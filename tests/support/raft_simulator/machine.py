@@ -1,7 +1,10 @@
-"""A small state machine: registers, each request carried out once, and a digest of all that was applied.
+"""A small state machine of registers, with exactly-once requests and a digest of all applied entries.
 
-A payload is one of these, in words: `REQUEST KEY VALUE AT`, a write, with `2 ` before it if only masters of version 2
-know it; `~ MASTER VERSION`, what a master knows; `^ VERSION`: from here on commands up to that version may come.
+A payload has one of these forms:
+
+- `REQUEST KEY VALUE AT` is a write. It has the prefix `2 ` if only masters of version 2 support it.
+- `~ MASTER VERSION` announces the version that a master supports.
+- `^ VERSION` allows commands up to that version from here on.
 """
 
 from __future__ import annotations
@@ -17,52 +20,52 @@ _NEW = b"2 "
 
 
 def version_of(entry: raft.Entry) -> int:
-    """What a master must know to apply this."""
+    """Return the version that a master needs to apply this entry."""
     return 2 if entry.payload.startswith(_NEW) else 1
 
 
 def words_of(payload: bytes) -> list[str]:
-    """Without the mark of its version."""
+    """Return the words of a payload without its version prefix."""
     return payload.removeprefix(_NEW).decode().split(" ")
 
 
 def write_of(request: str, key: str, value: str, at: int, version: int = 1) -> bytes:
-    """The payload of a write."""
+    """Build the payload of a write."""
     return (_NEW if version == 2 else b"") + f"{request} {key} {value} {at}".encode()
 
 
 class Machine(Protocol):
-    """What a host applies entries to. `index`, `term` and `config` are part of the state, as a snapshot needs them."""
+    """A host's state machine. `index`, `term` and `config` are part of the state, because a snapshot needs them."""
 
     index: int
     term: int
     config: raft.Membership
     digest: bytes
     at: int  # the newest time in any command
-    version: int  # of the commands that may come
-    is_rotten: bool  # the simulator has damaged it, and nobody was told
+    version: int  # the highest allowed command version
+    is_rotten: bool  # the simulator has silently corrupted the state
 
     @property
     def known(self) -> Mapping[str, int]:
-        """The version that each master has said it knows."""
+        """Return the version that each master has announced."""
 
     def apply(self, entry: raft.Entry) -> bool:
-        """Take the next entry; tells whether its request was carried out now, for the first time."""
+        """Apply the next entry, and return whether its request was executed for the first time."""
 
     def value(self, key: str) -> str: ...
 
     def rot(self) -> None:
-        """From here on the state is not what the log says."""
+        """Corrupt the state so that it diverges from the log."""
 
     def copy(self) -> Self:
-        """What a crash, or another master, can be given: later applies do not change it."""
+        """Return a copy that later applies do not change, for crash recovery or for another master."""
 
 
 MachineFactory = Callable[[raft.Membership], Machine]
 
 
 class Registers:
-    """Keys and their values."""
+    """A key-value state machine."""
 
     __slots__ = ("at", "config", "digest", "index", "is_rotten", "known", "requests", "term", "values", "version")
 

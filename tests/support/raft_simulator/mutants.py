@@ -1,6 +1,6 @@
-"""Faults on purpose, each known from somebody's Raft: the simulator must find every one of them.
+"""Mutants: deliberate bugs known from other Raft implementations. The Raft simulator must detect each one.
 
-It imports nothing of ours but `mutating`, because it has to come first.
+This module must be loaded before the code that it mutates, so it imports only `mutating`.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ STATE = "pistage.core.machine."
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """A line or two of the source, replaced."""
+    """A bug, defined as a replacement of one or two source lines."""
 
     name: str
     bug: str
     edits: tuple[Edit, ...]
 
     def install(self) -> None:
-        """From here on this process has the fault; RuntimeError if its modules are imported already."""
+        """Inject the bug into this process. Raise RuntimeError if its modules are already imported."""
         install(self.edits)
 
 
@@ -438,7 +438,7 @@ MUTANTS = (
     ),
 )
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
-#: Seeds that showed those which the first few do not: tried first, and for nothing once the program has changed enough.
+#: Seeds that detected mutants which the first few seeds miss. They are tried first, but go stale as the code changes.
 SHOWN_BY: dict[str, int] = {
     "log-compared-by-length": 33,
     "no-check-quorum": 26,

@@ -1,6 +1,6 @@
-"""Importing a module with some of its lines replaced: the shipped code has no hook for it, and needs none.
+"""An import hook that replaces source lines of a module, so that the shipped code needs no hooks for mutants.
 
-This file imports nothing of ours, because it has to come first.
+This module must be loaded first, so it imports nothing from Pistage.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from types import CodeType, ModuleType
 
 from tests.support.paths import ROOT
 
-Edit = tuple[str, str, str]  # module, what stands there once, what stands there instead
+Edit = tuple[str, str, str]  # module, source text that occurs once, replacement
 
 
 def install(edits: Sequence[Edit]) -> None:
-    """From here on this process imports the mutant."""
+    """Apply the edits to this process's future imports."""
     loaded = [module for module, _, _ in edits if module in sys.modules]
     if loaded:
         raise RuntimeError(f"too late: {loaded} are imported already")
@@ -54,7 +54,7 @@ class _Finder(importlib.abc.MetaPathFinder):
 
 
 def mutated(source: str, edits: Sequence[tuple[str, str]]) -> str:
-    """The source with each line replaced; ValueError if one does not stand there exactly once."""
+    """Return the source with the edits applied. Raise ValueError unless each original occurs exactly once."""
     for old, new in edits:
         if source.count(old) != 1:
             raise ValueError(f"stands there {source.count(old)} times: {old!r}")
@@ -63,5 +63,5 @@ def mutated(source: str, edits: Sequence[tuple[str, str]]) -> str:
 
 
 def source_of(module: str) -> Path:
-    """The file of a module, without importing it."""
+    """Return the file of a module without importing it."""
     return ROOT.joinpath(*module.split(".")).with_suffix(".py")

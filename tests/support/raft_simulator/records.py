@@ -1,4 +1,4 @@
-"""I14 and I15, read from the replicated tables themselves each time an entry is first applied anywhere."""
+"""Checks the task invariants I14 and I15 in the replicated tables, whenever an entry is first applied on any host."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _ASSIGNED = "SELECT state, attempt_id FROM task WHERE run_id = ? AND position = 
 
 
 class Records:
-    """Remembers how each attempt ended, and who was told so."""
+    """Records how each attempt ended, and which results were acknowledged."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -73,7 +73,7 @@ class Records:
                 raise Violation("I14", f"attempt {attempt_id} ended {self.ended[attempt_id]} and then {how}")
 
     def acknowledged(self, event: c.Finished) -> None:
-        """An agent is told that its result is taken: it must be the one in the tables."""
+        """Check that a result acknowledged to an agent matches the one in the tables."""
         state, exit_code, _, fence = self.ended.get(event.attempt_id, ("nowhere", None, 0, 0))
         if (state, exit_code, fence) != (event.result.state, event.result.exit_code, event.fence):
             raise Violation("I14", f"{event.attempt_id} is acknowledged as {event.result.state} and stands as {state}")

@@ -1,4 +1,4 @@
-"""Many seeds: run, report what was reached, and shrink one that failed."""
+"""Runs seeds of the Raft simulator, reports their coverage and shrinks a failing seed."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from tests.support.raft_simulator.sqlite_machine import SqliteMachine
 from tests.support.raft_simulator.violation import Violation
 from tests.support.raft_simulator.world import World
 
-HISTORY_OPERATIONS_MAX = 200  # of one key: the search must not take longer than the run
+HISTORY_OPERATIONS_MAX = 200  # per key, so that the search takes no longer than the simulation
 
 
 @dataclass(slots=True)
 class Failure:
-    """What fell in which seed, and the one command that shows it again."""
+    """A failed seed, its violated invariant and the command that reproduces it."""
 
     seed: int
     events_max: int
@@ -33,7 +33,7 @@ class Failure:
 
 @dataclass(slots=True)
 class Report:
-    """Idle seeds do not count: what was reached does."""
+    """The result of several seeds. It reports coverage, because a seed in which nothing happens proves nothing."""
 
     seeds: int = 0
     events: int = 0
@@ -47,7 +47,7 @@ class Report:
 
 
 def run(seeds: Iterable[int], events_max: int, *, failures_max: int = 1) -> Report:
-    """Run seeds until so many have failed."""
+    """Run seeds until `failures_max` have failed."""
     report = Report()
     for seed in seeds:
         world = world_of(seed)
@@ -65,13 +65,13 @@ def run(seeds: Iterable[int], events_max: int, *, failures_max: int = 1) -> Repo
 def world_of(
     seed: int, mix: Mix | None = None, skip: frozenset[int] = frozenset(), *, is_traced: bool = False
 ) -> World:
-    """One seed in ten runs the real state machine."""
+    """Create the world of a seed. One seed in ten runs the real state machine."""
     machine = SqliteMachine if seed % 10 == 9 else Registers
     return World(seed, mix=mix, skip=skip, machine=machine, is_traced=is_traced)
 
 
 def failure_of(world: World, events_max: int) -> Failure | None:
-    """Run one world to its end; whatever the core raises is a failure, too."""
+    """Run one world and return its failure, if any. An exception from the Raft core also counts."""
     try:
         world.run(events_max)
         for key in KEYS:
@@ -97,12 +97,12 @@ def _compare_tables(world: World) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Shrunk:
-    """The least that still fails."""
+    """The smallest scenario that still fails."""
 
     failure: Failure
     mix: Mix
     skip: frozenset[int]
-    deeds: tuple[str, ...]  # of the nemesis, that are left
+    deeds: tuple[str, ...]  # the remaining nemesis actions
     events_max: int
 
     def __str__(self) -> str:
@@ -113,7 +113,7 @@ class Shrunk:
 
 
 def shrink(seed: int, events_max: int) -> Shrunk:
-    """Leave out chances, deeds of the nemesis and events, as long as the same invariant falls."""
+    """Remove fault rates, nemesis actions and events for as long as the same invariant is violated."""
     world = world_of(seed)
     failure = failure_of(world, events_max)
     if failure is None:
@@ -140,7 +140,7 @@ def shrink(seed: int, events_max: int) -> Shrunk:
 
 
 def _fewest(count: int, still_fails: Callable[[frozenset[int]], bool]) -> frozenset[int]:
-    """Which of so many deeds can be left out, halves first (delta debugging)."""
+    """Return the nemesis actions that can be omitted, trying halves first (delta debugging)."""
     skip: frozenset[int] = frozenset()
     size = count
     while size > 1:

@@ -1,4 +1,4 @@
-"""Layer B: the real state machine on SQLite under the simulator; serialize() and deserialize() are its crashes."""
+"""Runs the real SQLite state machine in the Raft simulator. `serialize()` and `deserialize()` model crashes."""
 
 from __future__ import annotations
 
@@ -24,11 +24,14 @@ _RETRY = Retry(
 
 
 class SqliteMachine:
-    """A write submits a run named `key` whose document is `value`: a register of runs. Packed commands come as such."""
+    """The real state machine as a register: a write submits a run named `key` with the source `value`.
+
+    Packed commands apply as is.
+    """
 
     def __init__(self, config: raft.Membership, image: bytes | None = None) -> None:
         self.db = open_database()
-        self.outcomes: dict[int, machine.Outcome] = {}  # of the newest entries, for who proposed them
+        self.outcomes: dict[int, machine.Outcome] = {}  # outcomes of the newest entries, for their proposers
         self.is_rotten = False
         if image is not None:
             self.db.deserialize(image)
@@ -82,7 +85,7 @@ class SqliteMachine:
         return twin
 
     def contents(self) -> str:
-        """A hash of every row of every table: what a chain of digests cannot see."""
+        """Hash every row of every table, to find differences that the digest chain cannot."""
         return sha256("\n".join(self.db.iterdump()).encode()).hexdigest()
 
     def _load(self) -> None:
@@ -93,8 +96,8 @@ class SqliteMachine:
 
 
 def commands_in(entry: raft.Entry) -> list[c.Command]:
-    """What one payload does: a command as it is, or what stands for the words of a client."""
-    if entry.payload[0] >= 0x80:  # a map of msgpack, and no text
+    """Return the commands of a payload: the packed command itself, or the translation of a client's request."""
+    if entry.payload[0] >= 0x80:  # a msgpack map rather than text
         return [unpack_command(entry.payload)]
     words = words_of(entry.payload)
     if words[0] == KNOWS:
@@ -106,7 +109,7 @@ def commands_in(entry: raft.Entry) -> list[c.Command]:
 
 
 def _submission(index: int, request: str, key: str, value: str, at: int) -> list[c.Command]:
-    """A run that is made once, and an action that gets a version."""
+    """Return commands that create a run once and add a version to an action."""
     body = sha256(value.encode()).hexdigest()
     return [
         c.SubmitRun(

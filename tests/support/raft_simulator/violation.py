@@ -1,10 +1,10 @@
-"""What is raised when an invariant falls."""
+"""The exception that the simulators raise for a violated invariant."""
 
 from __future__ import annotations
 
 
 class Violation(AssertionError):  # noqa: N818 - it is the word for it
-    """`invariant` is its number in the list of `tests.support.raft_simulator`, or a word."""
+    """A violated invariant. `invariant` is its name, or its number in `tests.support.raft_simulator`."""
 
     def __init__(self, invariant: str, what: str) -> None:
         super().__init__(f"{invariant}: {what}")

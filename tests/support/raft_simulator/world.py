@@ -1,4 +1,4 @@
-"""One seed: a heap of what happens next, one source of chance, hosts, links, clients and a nemesis."""
+"""The simulation of one seed: an event heap, a random generator, hosts, links, clients and a nemesis."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ CALM_TICKS = 25
 
 
 def settings_of(rng: Random) -> raft.RaftSettings:
-    """Small numbers: what is rare with a large one happens in every seed."""
+    """Draw small Raft limits, so that situations that are rare with large ones occur in every seed."""
     election_ticks = rng.choice((3, 4, 6))
     return raft.RaftSettings(
         heartbeat_ticks=rng.choice((1, election_ticks // 3)),
@@ -36,7 +36,9 @@ def settings_of(rng: Random) -> raft.RaftSettings:
 
 
 class World:
-    """`run()` lets `events_max` events happen under faults, heals everything, and asks for progress."""
+    """One simulation. `run()` executes `events_max` events under faults, repairs everything and then requires
+    progress.
+    """
 
     def __init__(
         self,
@@ -82,12 +84,12 @@ class World:
     # --- time ----------------------------------------------------------------------------------------------------
 
     def at(self, wait: int, call: Callable[..., None], *arguments: Any, host: Host | None = None) -> None:
-        """Later; what is for a host that is paused then happens when it goes on."""
+        """Schedule a call. If its host is paused at that time, the call waits until the host resumes."""
         self._pushed += 1
         heapq.heappush(self._heap, (self.now + wait, self._pushed, host, call, arguments))
 
     def moment(self) -> int:
-        """A time for histories: no two are equal."""
+        """Return a unique timestamp for histories."""
         self._moments += 1
         return self._moments
 
@@ -115,7 +117,10 @@ class World:
         return [(host.name, host.node.term, host.node.commit, host.machine.index) for host in running if host.node]
 
     def run(self, events_max: int) -> None:
-        """Violation: an invariant fell; any other exception of the core is a bug as well."""
+        """Run the simulation.
+
+        Raise `Violation` for a violated invariant; any other exception from the core is also a bug.
+        """
         while self.events < events_max:
             self._run_one()
         self.heal()
@@ -156,37 +161,38 @@ class World:
     # --- hosts -----------------------------------------------------------------------------------------------------
 
     def new_host(self) -> str:
-        """An empty node under a name that was never used, or that nobody has told anything yet."""
+        """Return the name of an empty node: a new one, or the last one if it is still blank."""
         last = self.hosts[f"m{len(self.hosts)}"]
         if last.name not in self.founders.voters and last.is_blank:
             return last.name
         name = f"m{len(self.hosts) + 1}"
-        is_old = self.is_mixed and self.is_faulty and self.rng.random() < 0.5  # also when it is too late for it
+        # Even if the cluster has already moved past that version.
+        is_old = self.is_mixed and self.is_faulty and self.rng.random() < 0.5
         self.hosts[name] = Host(self, name, raft.Base(), 1 if is_old else 2)
         return name
 
     def members(self) -> list[Host]:
-        """Those of the newest committed membership."""
+        """Return the hosts in the newest committed membership."""
         newest = max(self.hosts.values(), key=lambda host: host.machine.index)
         return [self.hosts[name] for name in newest.machine.config.members]
 
     def members_within_reach(self) -> list[Host]:
-        """The members but the one that stays deaf to the end."""
+        """Return the members, except the one that stays unable to receive."""
         return [host for host in self.members() if host.name != self.deaf]
 
     def leaders(self) -> list[Host]:
-        """Those who think that they lead."""
+        """Return the hosts that consider themselves leader."""
         hosts = list(self.hosts.values())
         return [host for host in hosts if host.node is not None and host.node.leadership is not None]
 
     def can_do_without(self, name: str) -> bool:
-        """Whether, if this one never answers again, a majority is left of every membership that any log holds."""
+        """Return whether every membership in any log retains a majority if this host never responds again."""
         gone = {host.name for host in self.hosts.values() if host.is_bad} | {name}
         configs = {config for host in self.hosts.values() for config in host.configs()}
         return all(config.is_quorum(set(config.voters) - gone) for config in configs if config.voters)
 
     def _tell_versions(self) -> None:
-        """Leaders propose what masters know, and the newer version once all members know it."""
+        """Let leaders propose each master's supported version, and the newer version once all members support it."""
         for host in self.leaders():
             assert host.node is not None
             members, machine = host.node.log.config.members, host.machine
@@ -199,7 +205,7 @@ class World:
         self.at(8 * TICK, self._tell_versions)
 
     def heal(self) -> None:
-        """All faults end but, in some seeds, one: a member of at least three, the leader, hears nobody."""
+        """End all faults. In some seeds with at least three members, the leader stays unable to receive."""
         self.is_faulty = False
         for host in self.hosts.values():
             host.slow_until = host.full_until = host.paused_until = 0
@@ -212,9 +218,9 @@ class World:
         self.cut = frozenset((name, self.deaf) for name in self.hosts if self.deaf)
 
     def _await_progress(self) -> None:
-        """One leader, a fresh write through it, equal states, all work done, whoever is damaged replaced; and it stays.
+        """Require a stable leader, a new write, equal states, all work finished and all damaged hosts replaced.
 
-        There is time for a log that is sent entry by entry to a new member.
+        The time limit allows for sending a log to a new member entry by entry.
         """
         for client in self.clients:
             client.is_stopped = True
@@ -223,7 +229,7 @@ class World:
         self._is_written = False
         self._ask_for_a_write()
         self._settle(HEAL_TICKS)
-        self._run_for(CALM_TICKS)  # a deaf leader may have got the write through before it noticed
+        self._run_for(CALM_TICKS)  # a leader that cannot receive may have completed the write before it noticed
         elections = self.counts["election won"]
         self._run_for(CALM_TICKS)
         if self.counts["election won"] > elections:

@@ -43,20 +43,20 @@ class FakeProvider:
         self.behave()
 
     def behave(self) -> None:
-        """Make no mistake from now on."""
+        """Reset the provider to correct behavior."""
         self.user: dict[str, Any] = {"sub": "1", "preferred_username": "ada", "groups": ["shop"]}
         self.claims: dict[str, Any] = {}
         self.wants_post = False  # the client is registered for client_secret_post
         self.metadata: dict[str, Any] = {}
-        self.answers: dict[str, Handler] = {}  # by path, in place of its own
+        self.answers: dict[str, Handler] = {}  # handlers that replace the default ones, by path
         self.sign: Callable[[dict[str, Any]], str] = self.signed
 
     def settings(self, **more: Any) -> dict[str, Any]:
-        """`sso` of a master."""
+        """Return a master's `sso` settings for this provider."""
         return {"issuer": self.issuer, "client_id": CLIENT_ID, "client_secret_file": self.secret_file} | more
 
     def rotate(self, kid: str) -> None:
-        """Sign with a new key, and publish that alone."""
+        """Sign with a new key, and publish only that key."""
         self.key, self.kid = ec.generate_private_key(ec.SECP256R1()), kid
         self.keys = [jwt.algorithms.ECAlgorithm.to_jwk(self.key.public_key(), as_dict=True) | {"kid": kid}]
 

@@ -22,7 +22,7 @@ async def a_master_for(provider: FakeProvider, directory: Path, **sso: Any) -> A
 
 
 async def log_in(browser: Api) -> tuple[int, Any]:
-    """Through the provider: the session, or the refusal."""
+    """Log in through the provider, and return the status with the session or the rejection."""
     return await browser.call("GET", "/api/v1/sso/login?next=/api/v1/session")
 
 
@@ -33,7 +33,7 @@ async def redirect_of(browser: Api, url: str) -> str:
 
 
 async def callback_of(browser: Api, page: str = "/api/v1/session") -> str:
-    """Begin a login; returns the path and the query to which the provider sends the browser back."""
+    """Start a login, and return the path and query to which the provider redirects the browser."""
     back = await redirect_of(browser, await redirect_of(browser, f"{browser.url}/api/v1/sso/login?next={page}"))
     return back[back.index("/api/v1/sso/callback") :]
 

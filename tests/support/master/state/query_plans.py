@@ -1,4 +1,4 @@
-"""SQLite's plans for the queries of a master."""
+"""Collects SQLite's query plans for a master's queries."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.databases import open_database
 
 
 class Explained(Snapshot):
-    """Gathers SQLite's plan for each query instead of a view of anything."""
+    """A `Snapshot` that collects SQLite's plan for each query instead of reading data."""
 
     def __init__(self) -> None:
         self.db = open_database()

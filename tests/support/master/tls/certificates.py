@@ -1,4 +1,4 @@
-"""The certificates of a cluster."""
+"""Builds a master's TLS certificates from a cluster key."""
 
 from pathlib import Path
 

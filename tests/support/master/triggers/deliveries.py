@@ -1,4 +1,4 @@
-"""A webhook, and signed deliveries to it."""
+"""Helpers that create a webhook trigger and send signed deliveries to it."""
 
 import hashlib
 import hmac
@@ -25,7 +25,7 @@ PUSH = {"head": {"ref": "refs/heads/main"}, "commits": [{"count": 3}], "sender":
 
 
 def signed(body: bytes, secret: str = SECRET) -> dict[str, str]:
-    """As GitHub signs."""
+    """Return a signature header in GitHub's format."""
     return {"X-Hub-Signature-256": "sha256=" + hmac.new(secret.encode(), body, hashlib.sha256).hexdigest()}
 
 
@@ -39,7 +39,7 @@ async def put(api: Api, name: str = "build", **said: Any) -> dict[str, Any]:
 async def send(
     api: Api, payload: Any = PUSH, *, name: str = "build", headers: Mapping[str, str] | None = None, **more: str
 ) -> tuple[int, Any]:
-    """Without the token, as a stranger would."""
+    """Send a delivery without an API token, as an external sender would."""
     body = payload if isinstance(payload, bytes) else json.dumps(payload).encode()
     given = {"Authorization": "", "Content-Type": "application/json"}
     given |= dict(signed(body) if headers is None else headers) | more

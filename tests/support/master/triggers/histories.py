@@ -42,7 +42,7 @@ PLANS = {name: replace(a_plan(), name=name) for name in ("Extract", "Load")}
 
 @dataclass
 class Load:
-    """One scheduled run as its steps saw it. It is complete once its follower has succeeded too."""
+    """One scheduled run as its steps saw it. It is complete once its downstream run has succeeded too."""
 
     day: date
     since: int
@@ -69,7 +69,7 @@ def merged(intervals: list[tuple[int, int]]) -> list[tuple[int, int]]:
 
 @dataclass
 class Oracle:
-    """Knows every run, by its interval, and judges what Pistage reports."""
+    """Records every run by its interval, and checks what Pistage reports."""
 
     loads: dict[tuple[int, int], Load] = field(default_factory=dict)
 
@@ -102,7 +102,7 @@ class Oracle:
 
 
 class Master(simulated_masters.Master):
-    """Takes the place of a replica and a planner for the real triggers."""
+    """A fake replica and planner for the real triggers."""
 
     def __init__(self, group: simulated_masters.Group) -> None:
         super().__init__(group)
@@ -122,13 +122,17 @@ class Master(simulated_masters.Master):
 
 
 class History(simulated_masters.Group):
-    """One schedule, `Extract`, with the follower `Load`. Odd seeds define it in a repository's file."""
+    """A history of the schedule `Extract` and its downstream pipeline `Load`.
+
+    Odd seeds define it in a repository's file.
+    """
 
     lives_s, pauses_s, deadliness = (20.0 * DAY_S, 90.0 * DAY_S), (0.5, 3.0, 3.0, 3_600.0, 3.0 * DAY_S), 0.005
 
     def __init__(self, seed: int, *, is_daily: bool) -> None:
         super().__init__(Master, seed, START_MS)
-        self.loop._clock_resolution = 1e-6  # type: ignore[attr-defined]  # a float of years has no nanoseconds
+        # A float that spans years cannot resolve nanoseconds.
+        self.loop._clock_resolution = 1e-6  # type: ignore[attr-defined]
         self.oracle, self.reached, self.is_daily = Oracle(), Counter[str](), is_daily
         self.failure_rate, self.file, self.seen, self.parallel = 0.03, 0, 0, 1
         self.load_of: dict[str, Load] = {}
@@ -160,12 +164,12 @@ class History(simulated_masters.Group):
 
     @property
     def row(self) -> tuple[str, str, int, int]:
-        """The schedule's id, name, fence and last past time."""
+        """Return the schedule's id, name, fence and last past time."""
         sql = "SELECT id, name, fence, IIF(is_enabled, MIN(decided_until, ?1), ?1) FROM schedule"
         return self.db.execute(sql, (self.now_ms(),)).fetchone()  # type: ignore[no-any-return]
 
     def after_commit(self) -> None:
-        """Show new runs to the oracle, and let them end a little later."""
+        """Report new runs to the oracle, and finish them a little later."""
         sql = "SELECT rowid, id, plan, json_extract(started_by, '$.run_id') FROM run WHERE rowid > ? ORDER BY rowid"
         for number, run_id, text, followed in self.db.execute(sql, (self.seen,)).fetchall():
             self.seen, time = number, codec.from_json(Plan, text).scheduled
@@ -233,7 +237,7 @@ class History(simulated_masters.Group):
                 self.rng.choice([self.edit, self.backfill, self.check])()
 
     def restore(self) -> None:
-        """Stop the leader, and go on days later as a restore does."""
+        """Stop the leader, and continue days later as after a restore."""
         self.halt()
         self.loop.run_until(self.loop.now_s + self.rng.uniform(0, 3 * DAY_S))
         self.halt()

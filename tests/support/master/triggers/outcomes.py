@@ -1,4 +1,4 @@
-"""Makes triggers fire, and waits for what became of them."""
+"""Helpers that make triggers start runs and wait for the outcomes."""
 
 import asyncio
 from collections.abc import Callable
@@ -17,7 +17,7 @@ async def run_one(api: Api, agent: FakeAgent, text: str = BUILD, *, exit_code: i
 
 
 async def see_through(agent: FakeAgent, *, exit_code: int = 0) -> str:
-    """Do the next task that comes; the id of its run."""
+    """Execute the next assigned task, and return its run's id."""
     assign = await agent.receive(wire.Assign)
     await agent.accept(assign)
     await agent.finish(assign, exit_code=exit_code)
@@ -25,7 +25,7 @@ async def see_through(agent: FakeAgent, *, exit_code: int = 0) -> str:
 
 
 async def shown(api: Api, name: str, is_wanted: Callable[[Any], bool]) -> dict[str, Any]:
-    """What became of the latest, once that is so."""
+    """Wait until `is_wanted` accepts the latest outcome of an `after` rule, and return it."""
     async with asyncio.timeout(60):
         while True:
             _, after = await api.call("GET", f"/api/v1/afters/{name}")
@@ -42,7 +42,10 @@ async def fires(api: Api, name: str) -> list[dict[str, Any]]:
 async def until_fired(
     api: Api, name: str, is_enough: Callable[[list[dict[str, Any]]], bool] = bool
 ) -> list[dict[str, Any]]:
-    """What became of its times, the first one first, once that is enough; they are told of once a second at most."""
+    """Wait until `is_enough` accepts a schedule's occurrences, and return them oldest first.
+
+    They update at most once a second.
+    """
     async with asyncio.timeout(60):
         while not (found := await fires(api, name)) or not is_enough(found):  # noqa: ASYNC110
             await asyncio.sleep(0.02)

@@ -1,4 +1,4 @@
-"""Decodes what a receiver got with OpenTelemetry's own protocol definitions."""
+"""Decodes the traces that a fake collector received, using OpenTelemetry's own protocol definitions."""
 
 import base64
 import json
@@ -16,7 +16,7 @@ from tests.support.master.fakes import Api
 
 @dataclass
 class Tree:
-    """A span and those below it."""
+    """A span with its child spans."""
 
     span: Span
     children: list["Tree"] = field(default_factory=list)
@@ -35,7 +35,7 @@ class Tree:
 
     @property
     def result(self) -> str:
-        """The result, and the type of the error if there is one."""
+        """Return the span's result, followed by the error type if there is one."""
         (result,) = (value for key, value in self.about.items() if key.endswith(".result"))
         assert (self.span.status.code == self.span.status.STATUS_CODE_ERROR) == ("error.type" in self.about)
         return f"{result} {self.about.get('error.type', '')}".strip()
@@ -47,13 +47,13 @@ class Tree:
 
 @lru_cache(maxsize=64)
 def spans_in(body: bytes) -> list[Span]:
-    """Unknown fields are errors."""
+    """Parse the spans of an OTLP request. Unknown fields are errors."""
     request = ParseDict(json.loads(body, object_hook=_as_protobuf_json), ExportTraceServiceRequest())
     return [span for resource in request.resource_spans for scope in resource.scope_spans for span in scope.spans]
 
 
 def _as_protobuf_json(fields: dict[str, Any]) -> dict[str, Any]:
-    """OTLP differs from Protobuf's JSON: ids are in hex, keys only in camel case, and enums only numbers."""
+    """Convert OTLP JSON to Protobuf JSON. OTLP has hex ids, only camel-case keys and only numeric enums."""
     assert not any("_" in key for key in fields)
     assert all(isinstance(fields.get(key, 0), int) for key in ("kind", "code"))
     for key, size in {"traceId": 16, "spanId": 8, "parentSpanId": 8}.items():
@@ -65,7 +65,7 @@ def _as_protobuf_json(fields: dict[str, Any]) -> dict[str, Any]:
 
 
 def traces_of(collector: FakeReceiver) -> dict[str, Tree]:
-    """By the id of the run. A span may be repeated."""
+    """Return the received traces by run id, tolerating repeated spans."""
     trees = {(span.trace_id, span.span_id): Tree(span) for got in collector.got for span in spans_in(got.body)}
     for tree in trees.values():
         if parent := trees.get((tree.span.trace_id, tree.span.parent_span_id)):
@@ -80,7 +80,7 @@ async def trace_of(collector: FakeReceiver, run_id: str) -> Tree:
 
 
 async def a_cancelled_run(api: Api) -> str:
-    """A run with two spans that ends without an agent."""
+    """Submit and cancel a run, which produces two spans without an agent."""
     run_id = (await api.submit())["id"]
     status, said = await api.call("POST", f"/api/v1/runs/{run_id}/cancel")
     assert status < 300, said

@@ -1,34 +1,36 @@
-"""A simulator of fleets: the real `Dispatch`, `Losses`, scheduler and state machine, and agents that go wrong.
+"""The scheduler simulator: the real scheduler and state machine with a fleet of failing agents, in simulated time.
 
-A seed is a world: masters of which one leads, a few to thousands of agents, people who submit, cancel, retry and
-drain, and a mix of faults. The log is taken as given, because `tests.support.raft_simulator`
-is about it: commands are applied
-in one order, some time after they were proposed, and what a deposed leader had on its way may be lost. Time is
-simulated: everything runs on an event loop whose clock jumps to the next thing that happens, so a seed is a bug report:
-`python -m tests.support.scheduler_simulator --seeds SEED` replays it, and `--mutant NAME` plants a known bug first.
+A seed defines a world: masters with one leader, a few to thousands of agents, users who submit, cancel, retry and
+drain, and a mix of faults. Consensus is assumed, because `tests.support.raft_simulator` covers it: commands are applied
+in one order after a delay, and a deposed leader's pending commands may be lost. The event loop's clock jumps to the
+next event, so a seed is a complete bug report. `python -m tests.support.scheduler_simulator --seeds SEED` replays it,
+and `--mutant NAME` injects a known bug first.
 
-**Real**: `Dispatch`, `Losses`, the queries of `reads`, `decide`, `Explainer`, `machine`, the agent's `Reports`,
-messages.
-**Modelled after what it stands for**: the replica (`cluster`), the sessions (`desk`), links, and the agent with its
-journal, its lease and its engine (`agents`), each as careful as the real one, and no more.
+`Dispatch`, `Losses`, the state queries, `decide`, `Explainer`, `machine`, the agent's `Reports` and the messages are
+real. The replica (`cluster`), the sessions (`desk`), the links, and the agent with its journal, lease and engine
+(`agents`) are models, each exactly as careful as the real component.
 
-**Faults**: machines that crash with and without their disks, agents that crash while their containers run on,
-machines that stand still, partitions of one or many agents in one direction or both, connections that break with
-answers in them, clocks that run a tenth wrong, agents that leave in order, come back as others, never come back;
-leaders that crash, are cut off without knowing it, hand over, or commit slowly.
+Faults:
 
-| | | |
-|---|---|---|
-| I14 | one live attempt and one success a task, a result that was taken stays | `Checker._check_run`, `acknowledged` |
-| I15 | nothing is assigned to, or lives on, a lost agent or an old epoch | `Checker._assigned`, `_nothing_lives_on` |
-| room | no agent has more reserved than it offers, nor runs more than that | `Checker._assigned`, `Ground` |
-| fit | labels, runtimes, gangs | `Checker._assigned` |
-| limits | of concurrency groups and queues | `Checker._begun`, `_submitted` |
-| overlap | a task runs once at a time; its plan, or an outage beyond the promise, may allow more | `Ground` |
-| view | the leader's view is the one that a new leader would make, and decides the same | `Views` |
-| idle | nothing waits that could be placed, and each obstacle that is named is one | `Views` |
-| stuck | once all is healed every run ends, but for those that no agent could take | `World.settle` |
-| fairness, ageing | shares of equal owners; the longest wait of low priority | `fairness` |
+- Machines pause, or crash with or without losing their disks; their clocks drift by up to 10%.
+- Agents crash while their containers keep running, leave gracefully, return as different machines or never return.
+- One or many agents are partitioned in one or both directions; connections break with responses in flight.
+- Leaders crash, are partitioned without noticing, hand over, or commit slowly.
 
-I16 (a slot of a schedule fires once) is not checked: nothing fires schedules yet.
+Invariants, and where they are checked:
+
+    I14       one live attempt and one success per task; results stay      Checker._check_run, acknowledged
+    I15       no attempt is on a lost agent or an old epoch                Checker._assigned, _nothing_lives_on
+    room      no agent reserves or runs more than its capacity             Checker._assigned, Ground
+    fit       labels, runtimes and co-location are respected               Checker._assigned
+    limits    concurrency group and queue limits are respected             Checker._begun, _submitted
+    overlap   a task never runs twice at once, unless its plan allows it   Ground
+              or an outage exceeds the guarantee
+    view      a new leader would build the same view and decide the same   Views
+    idle      no placeable task waits, and each reported obstacle is real  Views
+    stuck     after recovery every run finishes, if an agent can run it    World._settle
+    fairness  equal owners get equal shares                                fairness
+    ageing    the wait of a low-priority task is bounded                   fairness
+
+I16 (each scheduled time starts one run) is not checked, because this simulator runs no schedules.
 """

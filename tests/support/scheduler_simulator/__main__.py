@@ -1,6 +1,6 @@
-"""Run the seeds of --seeds FIRST[:END]. With --mutant NAME, plant that bug first.
+"""Run the scheduler simulator on --seeds FIRST[:END]. With --mutant NAME, inject that bug first.
 
-With `mutants [NAME...]` each known fault in a process of its own: which seed shows it, and what falls.
+`mutants [NAME...]` runs each mutant in its own process and prints the seed that detects it and the violated invariant.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ def main() -> int:
         chosen = [mutants.BY_NAME[name] for name in options.mutants[1:] or mutants.BY_NAME]
         return mutants.print_table("tests.support.scheduler_simulator", chosen, options.seeds)
     if options.mutant:
-        mutants.BY_NAME[options.mutant].install()  # before anything imports the program
-    logging.disable(logging.CRITICAL)  # of the program under test, which has reason for many
+        mutants.BY_NAME[options.mutant].install()  # before anything imports Pistage
+    logging.disable(logging.CRITICAL)  # the faults make the code under test log many errors
     return _run(options)
 
 

@@ -1,4 +1,4 @@
-"""Agents: a machine, the process on it that talks to masters, its journal and lease, and what goes wrong with them."""
+"""Simulated agents: the machine, the agent process, its journal and lease, and their failures."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _BEATS_MISSED_MAX = 3
 
 
 class Agent:
-    """`life` is of the process: what was to happen in an earlier one does not."""
+    """A simulated agent. `life` counts its process starts; calls scheduled in an earlier life are dropped."""
 
     def __init__(self, world: World, info: AgentInfo) -> None:
         self.world, self.id, self.info = world, info.id, info
@@ -36,7 +36,7 @@ class Agent:
         self.life = 0
         self.is_running = self.is_gone = self.is_leaving = False
         self.paused_until = self.cut_in_until = self.cut_out_until = 0.0
-        self.lease_from = -1.0  # none was given yet
+        self.lease_from = -1.0  # no lease yet
         self._link: Link | None = None
         self._pump: asyncio.Task[None] | None = None
         self._hello_s = self._frame_s = 0.0
@@ -47,7 +47,10 @@ class Agent:
     # --- time -------------------------------------------------------------------------------------------------------
 
     def after(self, wait_s: float, call: Call, *arguments: Any) -> None:
-        """By the clock of this machine, if its process lives then; later, if it stands still."""
+        """Schedule a call by this machine's clock.
+
+        It is dropped if the process dies, and delayed if the machine is paused.
+        """
         self.world.at(wait_s / self.rate, self._call, self.life, call, arguments)
 
     def _call(self, life: int, call: Call, arguments: tuple[Any, ...]) -> None:
@@ -71,7 +74,7 @@ class Agent:
 
     @property
     def is_blind(self) -> bool:
-        """Whether no process here could stop anything now."""
+        """Return whether the agent is currently unable to stop anything."""
         return not self.is_running or self.is_paused
 
     @property
@@ -80,12 +83,13 @@ class Agent:
 
     @property
     def is_lease_over(self) -> bool:
-        return self.world.now_s >= self.lease_ends_s - 0.3  # so late an outage can come that nothing can be stopped
+        # An outage this close to expiry leaves no time to stop anything.
+        return self.world.now_s >= self.lease_ends_s - 0.3
 
     # --- the process ------------------------------------------------------------------------------------------------
 
     def boot(self) -> None:
-        """A process begins: it reads the journal and looks for a master."""
+        """Start the agent process, which reads its journal and connects to a master."""
         self.life += 1
         self.is_running, self.is_leaving = True, False
         self.info = replace(self.info, incarnation=f"{self.id}.{self.life}")
@@ -100,7 +104,7 @@ class Agent:
         self.after(self.world.rng.uniform(0.0, 1.0), self._dial)
 
     def die(self, *, is_said: bool = True) -> None:
-        """The process ends; containers do not."""
+        """Kill the agent process. Its containers keep running."""
         self.life += 1
         self.is_running = False
         self._hang_up(is_said=is_said)
@@ -110,7 +114,7 @@ class Agent:
         self.works.clear()
 
     def crash(self, *, keeps_journal: bool) -> None:
-        """The machine fails: nothing runs on, and nobody is told."""
+        """Crash the machine: everything stops, and no master is notified."""
         self.die(is_said=False)
         for execution in list(self.world.ground.of_agent.get(self.id, ())):
             execution.kill()
@@ -120,7 +124,7 @@ class Agent:
             self.journal.clear()
 
     def pause(self, wait_s: float) -> None:
-        """The machine stands still, and what it runs."""
+        """Pause the machine, including its containers."""
         self.paused_until = self.world.now_s + wait_s
         for execution in self.world.ground.of_agent.get(self.id, ()):
             execution.stand_still()
@@ -137,7 +141,7 @@ class Agent:
         self.pump()
 
     def excuse(self) -> None:
-        """Its lease ended while nobody here could act: what runs here may overlap with what was begun elsewhere."""
+        """Allow this agent's executions to overlap with others, because its lease expired while it could not act."""
         for execution in self.world.ground.of_agent.get(self.id, ()):
             execution.is_excused = True
             self.world.count("execution beyond the promise")
@@ -147,7 +151,7 @@ class Agent:
             link.pump()
 
     def leave(self, *, waits_s: float) -> None:
-        """SIGTERM: see through what there is, for so long, and take no more."""
+        """Simulate SIGTERM: accept no more work, and let running attempts finish for up to `waits_s`."""
         if not self.is_running or self.is_leaving:
             return
         self.world.count("leaving")
@@ -181,7 +185,7 @@ class Agent:
         world = self.world
         master = world.rng.choice(world.cluster.masters)
         if not master.is_leading and world.cluster.leader is not None and world.rng.random() < 0.9:
-            master = world.cluster.leader  # it says who leads
+            master = world.cluster.leader  # the master redirects to the leader
         if not master.is_leading or self._link is not None:
             self._dial_later()
             return
@@ -280,7 +284,7 @@ class Agent:
     # --- the lease --------------------------------------------------------------------------------------------------
 
     def _renew(self, sent_s: float) -> None:
-        """What a lease that ended meanwhile demands is done first."""
+        """Renew the lease, after first handling an expiry that occurred meanwhile."""
         self.look_at_the_lease()
         self.lease_from = max(self.lease_from, sent_s)
         self._arm_the_lease()
@@ -293,7 +297,7 @@ class Agent:
             self.look_at_the_lease()
 
     def look_at_the_lease(self) -> None:
-        """If it is over, what must not run twice ends before the masters give it to another."""
+        """Stop, if the lease has expired, the attempts that must not run twice, before the masters reassign them."""
         if not self.is_running or self.lease_from < 0 or self.world.now_s < self.lease_ends_s - 1e-6:
             return
         for record in list(self.journal.values()):
@@ -305,7 +309,7 @@ class Agent:
             late_s = self.world.now_s - self.lease_ends_s
             # An eighth of the lease for the stop signals, and as much again for the kill.
             grace_s = max(0.0, self.world.lease_s / 8 - late_s) + self.world.rng.uniform(0.0, self.world.lease_s / 8)
-            work.stop = None  # what was ordered before may take longer
+            work.stop = None  # an earlier stop order may allow more time
             work.order_stop(lost("no master answered in time"), grace_s=grace_s)
 
     # --- attempts ---------------------------------------------------------------------------------------------------
@@ -349,6 +353,6 @@ class Agent:
                 self._abandon(work)
 
     def forget(self, work: Work) -> None:
-        """A master has its end, or wants nothing of it."""
+        """Discard an attempt whose result a master has acknowledged or no longer wants."""
         if self.works.pop(work.id, None) is not None:
             del self.journal[work.id]

@@ -1,4 +1,7 @@
-"""What must hold of the tables, looked at each time a command was applied, where that command can have changed it."""
+"""The invariants of the state tables.
+
+After each applied command, it checks the parts that the command could have changed.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +81,7 @@ WHERE run_id = ? AND name IN (
   SELECT value FROM task AS late, json_each(late.needs) WHERE late.run_id = ? AND late.position = ?)
 ORDER BY position
 """
-# Whoever cancels one task ends it at once, and with it the wait for what it needs.
+# Cancelling a single task finishes it at once, without waiting for its dependencies.
 _ORDER = """
 SELECT name, state, CASE WHEN state = 'cancelled' AND cancel_reason IS NOT NULL THEN '[]' ELSE needs END, position = ?
 FROM task WHERE run_id = ?
@@ -93,7 +96,7 @@ _REFUSALS_MAX = 20
 
 
 class Checker:
-    """Remembers how each attempt and each run ended."""
+    """Checks the state tables, and records how each attempt and run ended."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -102,8 +105,8 @@ class Checker:
         self.runs: dict[str, str] = {}
         self.resolved: set[tuple[str, int]] = set()
         self._sizes: dict[str, Capacity] = {}
-        self.resized: dict[str, int] = {}  # since which entry an agent offers more or less than before
-        self._refusals: dict[tuple[str, int], int] = {}  # of a task, since it had a place
+        self.resized: dict[str, int] = {}  # log index of each agent's last capacity change
+        self._refusals: dict[tuple[str, int], int] = {}  # rejected assignments per task since its last placement
 
     @property
     def _db(self) -> sqlite3.Connection:
@@ -136,7 +139,7 @@ class Checker:
                 self._begun(change.run_id)
 
     def acknowledged(self, event: c.Finished) -> None:
-        """An agent is told that its result is taken: it must be the one in the tables."""
+        """Check that a result acknowledged to an agent matches the one in the tables."""
         ended = self.ended.get(event.attempt_id)
         told = (event.result.state, event.result.exit_code, event.result.failure)
         if ended is None or ended[:3] != told or ended[4] != event.fence:
@@ -152,7 +155,7 @@ class Checker:
                 self._assigned(one, command.at)
 
     def _refused(self, one: c.Assignment, reason: str) -> None:
-        """The state may have moved on once or twice: not again and again."""
+        """Count a rejected assignment. A stale view explains one or two rejections of a task, but not repeated ones."""
         task = (one.run_id, one.position)
         self._refusals[task] = self._refusals.get(task, 0) + 1
         if self._refusals[task] > _REFUSALS_MAX:
@@ -185,7 +188,9 @@ class Checker:
     # --- values -----------------------------------------------------------------------------------------------------
 
     def _resolved(self, command: c.ResolveTasks, refused: list[list[object]]) -> None:
-        """Each task once, with what the attempts left whose results count; each leg once, and none is missing."""
+        """Check that each task is resolved once, from the outputs that count, and that each matrix job exists exactly
+        once.
+        """
         for one in command.resolutions:
             if [one.run_id, one.position] in refused:
                 self.world.count("resolution refused")
@@ -216,14 +221,14 @@ class Checker:
         self.world.count("leg", len(made))
 
     def _check_legs(self, run_id: str) -> None:
-        """No more run than may, and a matrix ends with the last of them."""
+        """Check that a matrix respects its parallelism limit and finishes with its last job."""
         for position, state, most, at_once, is_open in self._db.execute(_MATRICES, (run_id,)).fetchall():
             if at_once > most:
                 raise Violation("legs", f"{at_once} legs of task {position} of {run_id} run, and {most} may")
             if is_open and state in _TERMINAL:
                 raise Violation("legs", f"task {position} of {run_id} is {state}, and not all of its legs have ended")
 
-    # --- I15, room and fit ------------------------------------------------------------------------------------------
+    # --- I15, capacity and constraints ------------------------------------------------------------------------------
 
     def _nothing_lives_on(self, agent_id: str) -> None:
         if (live := self._db.execute(_LIVE_ON, (agent_id,)).fetchone()) is not None:
@@ -258,11 +263,11 @@ class Checker:
             self.world.count("gang moved", earlier is not None and earlier[0] != one.agent_id)
 
     def _check_turn(self, one: c.Assignment, told: str) -> None:
-        """It comes after all that it needs; and in a cancelled run it cleans up, in its time."""
+        """Check that a task starts after all its dependencies and, in a cancelled run, only as timely cleanup."""
         rows = self._db.execute(_ORDER, (one.position, one.run_id)).fetchall()
         states, needs = {row[0]: row[1] for row in rows}, {row[0]: json.loads(row[2]) for row in rows}
         above = [need for row in rows if row[3] for need in needs[row[0]]]
-        for name in above:  # it grows
+        for name in above:  # the list grows during the loop
             above += [need for need in needs[name] if need not in above]
         if early := [name for name in above if states[name] not in _TERMINAL]:
             raise Violation("order", f"{told} begins before {early} have ended")
@@ -275,7 +280,7 @@ class Checker:
     # --- limits -----------------------------------------------------------------------------------------------------
 
     def _begun(self, run_id: str) -> None:
-        """A run begins to run: with it there are no more of its group and its queue than may be."""
+        """Check that a starting run stays within the limits of its concurrency group and queue."""
         group, limit, queue = self._db.execute(_RUN, (run_id,)).fetchone()
         if group is not None:
             self._compare("concurrency", group, limit)
@@ -284,7 +289,9 @@ class Checker:
             self._compare("queue", queue, row[0])
 
     def _submitted(self, asked: Concurrency, run_id: str) -> None:
-        """A group that takes no more than may run at one time has no more; and makes room only for as many."""
+        """Check that a concurrency group that does not queue stays within its limit, and cancels no more runs than
+        needed.
+        """
         if asked.overflow is Overflow.QUEUE:
             return
         rows = self._db.execute(_ACTIVE, (f"default/{asked.group}",)).fetchall()
@@ -305,7 +312,9 @@ class Checker:
 
 
 def is_fit(tasks: Iterable[Task], info: dict[str, object]) -> bool:
-    """Whether an agent may take these, told from what they ask and what it says of itself, and from no Demand."""
+    """Return whether an agent may run these tasks, judged from their requirements and its metadata, without using
+    `Demand`.
+    """
     labels: dict[str, str] = info["labels"]  # type: ignore[assignment]
     runs_images = "docker" in info["runtimes"] or info["ignores_images"]  # type: ignore[operator]
     return all(

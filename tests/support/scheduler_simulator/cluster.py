@@ -1,4 +1,4 @@
-"""Masters that agree: one log, applied in order to the real state machine; one of them leads, or none for a while."""
+"""Simulated masters without Raft: one log applied in order to the real state machine, with at most one leader."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ EPOCH_MS = 1_700_000_000_000
 
 @dataclass(slots=True)
 class Entry:
-    """A command in the log, and who waits for its outcome."""
+    """A command in the log, with the future for its outcome."""
 
     command: c.Command
     due_s: float
@@ -39,14 +39,14 @@ class Entry:
 
 
 class Cluster:
-    """The log and the state. What is in the log is committed when its time comes, unless its leader falls before."""
+    """The log and the state. An entry commits after a delay, unless its leader fails first."""
 
     def __init__(self, world: World, masters: int) -> None:
         self.world = world
         self.db = open_database(cached_statements=512)
         self.db.execute("BEGIN")
         machine.create_tables(self.db)
-        #: In some worlds the masters are being upgraded: until the faults end, they hold to the commands of version 1.
+        #: Some worlds simulate an upgrade: until the faults end, the masters use only version 1 commands.
         self.is_being_upgraded = world.seed % 4 == 1
         meta.put(self.db, {"command_version": str(1 if self.is_being_upgraded else versions.NEWEST)})
         self.db.execute("COMMIT")
@@ -61,7 +61,7 @@ class Cluster:
     # --- the log -------------------------------------------------------------------------------------------------
 
     def append(self, master: Master, command: c.Command) -> asyncio.Future[Outcome]:
-        """The outcome comes once it is committed."""
+        """Append a command, and return a future that resolves when it is committed."""
         last = self.log[-1].due_s if self.log else 0.0
         wait_s = self.world.rng.expovariate(1 / self.world.mix.commit_s)
         entry = Entry(command, max(last, self.world.now_s + wait_s), master, self.world.loop.create_future())
@@ -91,7 +91,7 @@ class Cluster:
                     listener(outcome)
 
     def stall(self, wait_s: float) -> None:
-        """Nothing is committed for so long: disks are slow, or the majority is away."""
+        """Suspend commits for a while, as with slow disks or a missing majority."""
 
         def go_on() -> None:
             self.is_stalled = False
@@ -105,20 +105,22 @@ class Cluster:
     # --- leaders -------------------------------------------------------------------------------------------------
 
     def elect(self, master: Master) -> None:
-        """It leads; its state has all that was committed before."""
-        while self.log:  # what an earlier leader had placed in the logs of a majority
+        """Make a master the leader, with all earlier commits in its state."""
+        while self.log:  # entries that an earlier leader had replicated to a majority
             entry, self.is_stalled = self.log[0], False
             self._commit(entry)
         if master.is_cut_off:
             master.find_out(master.led_in)
-            self.world.at(0.05, self.elect, master)  # once what it did as the leader that it was has ended
+            self.world.at(0.05, self.elect, master)  # retry after its previous leadership has ended
             return
         self.term += 1
         self.leader = master
         master.lead()
 
     def depose(self, *, how: str) -> None:
-        """The leader crashes, is cut off and leads on in its own eyes, or hands over; part of its log is lost."""
+        """Make the leader crash, hand over, or get partitioned while believing that it leads. Part of its log is
+        lost.
+        """
         world, old = self.world, self.leader
         if old is None:
             return
@@ -150,14 +152,14 @@ async def _at_once(work: Callable[..., Any], *given: Any) -> Any:
 
 
 class Master:
-    """Stands for the replica of one master, and has what it runs while it leads."""
+    """A fake replica of one master, with the services that it runs as leader."""
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         world = cluster.world
         self.cluster, self.world, self.name = cluster, world, name
         ahead_ms = world.rng.choice((0, 0, world.rng.randint(-3_000, 3_000)))
         self._clock = LogClock(lambda: world.now_ms() + ahead_ms, lambda: world.now_s)
-        self.frozen: tuple[sqlite3.Connection, int] | None = None  # the state it had when it was cut off, and its time
+        self.frozen: tuple[sqlite3.Connection, int] | None = None  # its state and time when it was partitioned
         self.is_cut_off = self.is_leading = False
         self.led_in = 0
         self.listeners: list[Callable[[Outcome], None]] = []
@@ -184,13 +186,13 @@ class Master:
         self.sessions.close()
 
     def find_out(self, term: int) -> None:
-        """Reached again, it hears that another leads, unless it heard of that before."""
+        """Let a reconnected master learn of the new leader, unless it already has."""
         if self.is_cut_off and term == self.led_in:
             self.step_down()
             self.is_cut_off, self.frozen = False, None
 
     def freeze(self) -> None:
-        """Cut off: no news, and no heartbeat is answered; but it does not know that."""
+        """Partition the master without its knowledge: it gets no updates and answers no heartbeats."""
         twin = open_database()
         twin.deserialize(self.cluster.db.serialize())
         self.is_cut_off, self.frozen = True, (twin, self.cluster.at)
@@ -199,7 +201,7 @@ class Master:
         if not service.cancelled() and (error := service.exception()) is not None:
             self.world.loop.fail(error)
 
-    # --- what Dispatch and Losses ask of a replica ------------------------------------------------------------------
+    # --- the replica interface for Dispatch and Losses --------------------------------------------------------------
 
     def on_applied(self, listener: Callable[[Outcome], None]) -> None:
         self.listeners.append(listener)
@@ -213,7 +215,7 @@ class Master:
 
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[Snapshot]:
-        """Sometimes read slowly, while the state moves on."""
+        """Yield a snapshot, which is sometimes read slowly while the state changes."""
         world = self.world
         db = self.cluster.db if self.frozen is None else self.frozen[0]
         if world.is_stormy and world.rng.random() < world.mix.slow_read:
@@ -258,7 +260,7 @@ class Master:
 
 
 class Snapshot:
-    """Rows of the state, read at once or with others in between."""
+    """A snapshot of the state, optionally pausing between reads."""
 
     def __init__(self, db: sqlite3.Connection, pause: Callable[[], Any] | None = None) -> None:
         self._cursor = db.cursor()
@@ -283,7 +285,7 @@ class Snapshot:
 
 
 class Logs:
-    """Output is no part of this."""
+    """A stub log store. Logs are not simulated."""
 
     async def end(self, *run_ids: str) -> None:
         pass

@@ -1,7 +1,7 @@
-"""Sessions as one master has them: what `pistage.master.agents.sessions` does, over links without sockets.
+"""A model of `pistage.master.agents.sessions`: one master's agent sessions, over simulated links.
 
-It keeps to that file in what counts: a session begins once the agent's coming is committed, nothing that is decided
-from then on is missed, reports are recorded one after the other, and a heartbeat is answered only while it leads.
+It preserves the essential behavior: a session starts once the agent's registration is committed, no later decision is
+missed, reports are recorded in order, and only a leader answers heartbeats.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _CONFIRM_S = 0.1
 
 @dataclass(slots=True, eq=False)
 class Session:
-    """One agent, connected. Until it is welcomed, what is said to it waits."""
+    """One connected agent. Messages to it are queued until it has been welcomed."""
 
     agent_id: str
     link: Link
@@ -51,7 +51,7 @@ class Sessions:
         self._last_heard: dict[str, float] = {}
         self._listening_since = 0.0
         self._links: dict[Link, None] = {}
-        self.greeting = 0  # sessions that have begun, and of which nobody was told
+        self.greeting = 0  # started sessions that have not been announced yet
         self._heard: dict[Session, int] = {}  # heartbeats that wait for a round of messages
         self._on_change: Callable[[], None] = lambda: None
 
@@ -98,7 +98,7 @@ class Sessions:
         self._links[link] = None
 
     def received(self, link: Link, message: wire.ToMaster) -> None:
-        """A message of the agent's; the first one is its hello."""
+        """Handle a message from an agent. The first one is its hello."""
         session = link.session
         if isinstance(message, wire.Hello):
             self._last_heard[message.info.id] = self._world.now_s
@@ -124,7 +124,7 @@ class Sessions:
                 self._hang_up(link)
 
     def lost(self, link: Link) -> None:
-        """The connection is gone."""
+        """Handle a lost connection."""
         self._links.pop(link, None)
         if link.session is not None:
             self._forget(link.session)
@@ -158,7 +158,7 @@ class Sessions:
         session = Session(info.id, link, int(str(outcome.value["epoch"])), hello.is_leaving)
         if older := self._sessions.pop(info.id, None):
             self._hang_up(older.link)
-        self._sessions[info.id] = link.session = session  # from here on nothing that is decided is missed
+        self._sessions[info.id] = link.session = session  # from here on, no decision is missed
         self.greeting += 1
         try:
             await self._welcome(session, hello.held)
@@ -209,7 +209,7 @@ class Sessions:
             await self._master.propose(c.RecordEvents(at=wire.now_ms(), events=tuple(ends)))
 
     async def _record(self, session: Session) -> None:
-        """One report after the other; it is answered once it is committed."""
+        """Record a session's reports in order, acknowledging each once it is committed."""
         while session.reports and session.link.is_open_here:
             report = session.reports.popleft()
             own, foreign = [], []

@@ -1,4 +1,4 @@
-"""Fairness and ageing: worlds without faults in which more waits than there is room for, and what that does to whom."""
+"""Fairness and priority aging scenarios: fault-free worlds with more waiting tasks than capacity."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.scheduler_simulator.faults import FAULTS, Mix
 from tests.support.scheduler_simulator.world import World
 
 OWNERS = ("ann", "bob", "cy")
-BACKLOG = 200  # runs of each owner, of one task each
+BACKLOG = 200  # single-task runs per owner
 _LIVE = """
 SELECT run.owner, COUNT(*) FROM attempt JOIN run ON run.id = attempt.run_id
 WHERE attempt.state IN ('queued', 'running') GROUP BY run.owner
@@ -24,7 +24,7 @@ SELECT MIN(attempt.assigned_at), run.created_at FROM attempt JOIN run ON run.id 
 
 
 def calm(work_s: float) -> Mix:
-    """Nothing goes wrong, and nobody does anything."""
+    """Return a mix without faults or user activity."""
     return Mix(
         commit_s=0.01,
         delay_s=0.005,
@@ -40,7 +40,7 @@ def calm(work_s: float) -> Mix:
 
 
 class Crowd(World):
-    """Equal agents, and as many equal tasks of each owner as they can do in a long time."""
+    """A world of identical agents, with a long backlog of identical tasks for each owner."""
 
     def __init__(self, seed: int, *, agents: int, slots: int, work_s: float) -> None:
         super().__init__(seed, agents=0, mix=calm(work_s))
@@ -54,14 +54,14 @@ class Crowd(World):
                 )
 
     def submit(self, owner: str, count: int, *, priority: int = 0) -> None:
-        """So many runs of one task."""
+        """Submit `count` single-task runs."""
         runs = tuple(c.NewRun(run_id=self.new_id(), plan=0) for _ in range(count))
         plan = replace(a_plan(a_task()), priority=priority)
         self.go(self.insist(c.SubmitRuns(at=0, project="default", owner=owner, plans=(plan,), runs=runs, source="")))
 
 
 def widest_gap(seed: int) -> tuple[int, int]:
-    """By how many places the owners are apart at the most while all of them have tasks that wait; and looks at that."""
+    """Return the largest difference in slots between owners while all have waiting tasks, and the number of samples."""
     rng = Random(seed)
     world = Crowd(seed, agents=rng.choice((1, 3, 6)), slots=rng.choice((3, 4, 8)), work_s=5.0)
     widest = looks = 0
@@ -83,7 +83,7 @@ def widest_gap(seed: int) -> tuple[int, int]:
 
 
 def wait_of_the_least(seed: int, priority: int) -> float:
-    """Seconds that one task of priority 0 waits behind as many as there can be of a higher one."""
+    """Return how many seconds a task of priority 0 waits behind an unlimited supply of higher-priority tasks."""
     world = Crowd(seed, agents=1, slots=2, work_s=4.0)
     with world.doors():
         try:

@@ -1,4 +1,4 @@
-"""What goes wrong in a seed: how much of it, drawn once, and the nemesis that does it."""
+"""Fault injection for the scheduler simulator: each seed's fault rates, and the nemesis that injects the faults."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Mix:
-    """Chances and paces of one world."""
+    """The probabilities and rates of one world."""
 
-    commit_s: float  # from a proposal to its commit, on average
-    delay_s: float  # of a message to or from an agent
+    commit_s: float  # mean time from proposal to commit
+    delay_s: float  # delay of a message to or from an agent
     slow_read: float
-    clocks: float  # how many agents have clocks that run wrong
+    clocks: float  # fraction of agents with drifting clocks
     work_s: float
     failure: float
-    deeds_per_s: float  # of people
+    deeds_per_s: float  # user actions per second
     operator: float
     faults_per_s: float
     weights: dict[str, float]
@@ -35,7 +35,7 @@ FAULTS = (*AGENT_FAULTS, "join", "many", "leader", "stall")
 
 
 def mix_of(rng: Random, agents: int) -> Mix:
-    """Each fault is absent in a third of the seeds: some bugs hide behind others."""
+    """Draw the rates. Each fault is absent in a third of the seeds, because some bugs mask others."""
     return Mix(
         commit_s=rng.choice((0.002, 0.01, 0.05, 0.3)),
         delay_s=rng.choice((0.001, 0.01, 0.1)),
@@ -51,7 +51,7 @@ def mix_of(rng: Random, agents: int) -> Mix:
 
 
 class Nemesis:
-    """Does one thing after the other, for as long as the storm lasts."""
+    """Injects one fault after another during the fault phase (the "storm")."""
 
     def __init__(self, world: World) -> None:
         self.world, self.rng = world, world.rng
@@ -74,7 +74,7 @@ class Nemesis:
                 self.world.cluster.depose(how=self.rng.choice(("crash", "cut off", "cut off", "hand over")))
             case "stall":
                 self.world.cluster.stall(self.rng.uniform(0.2, 8.0))
-                for agent in self.rng.sample(there, min(2, len(there))):  # in the middle of it, and not noticed
+                for agent in self.rng.sample(there, min(2, len(there))):  # these crash unnoticed in the meantime
                     if agent.is_running:
                         agent.crash(keeps_journal=True)
                         self.world.at(0.1, self.world.boot, agent, agent.life)
@@ -88,7 +88,7 @@ class Nemesis:
         self._later()
 
     def _outage_s(self) -> float:
-        """Short, long, or just as long as it takes to be declared lost."""
+        """Choose an outage that is short, long, or close to the time after which an agent is declared lost."""
         patience_s = failure_detector.patience_s(self.world.lease_s)
         return self.rng.choice(
             (self.rng.uniform(0.5, 20), patience_s + self.rng.uniform(-2.0, 2.0), self.rng.uniform(30, 120))
@@ -115,7 +115,10 @@ class Nemesis:
                 self._back(agent, wait_s + 30.0)
 
     def _back(self, agent: Agent, wait_s: float) -> None:
-        """One in four is gone for good; another one in four comes back as another machine of that name."""
+        """Bring an agent back.
+
+        One in four never returns, and one in four returns as a different machine with the same name.
+        """
         lot = self.rng.random()
         if lot < 0.25:
             self.world.count("gone for good")

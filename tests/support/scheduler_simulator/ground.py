@@ -1,4 +1,4 @@
-"""The ground: what really runs, where and when, whatever anybody believes of it."""
+"""The ground truth: which tasks really run, where and when, regardless of what masters and agents believe."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ _TASK = "SELECT position FROM task WHERE run_id = ? AND name = ?"
 
 
 class Execution:
-    """The containers of one attempt: they outlive the agent's process, not its machine."""
+    """The containers of one attempt. They outlive the agent process, but not its machine."""
 
     def __init__(self, world: World, agent: Agent, assign: wire.Assign, task: TaskId) -> None:
         self.world, self.agent, self.assign, self.task = world, agent, assign, task
-        self.work: Work | None = None  # who watches it, in the agent's process
+        self.work: Work | None = None  # its watcher in the agent process
         self.is_over = False
         self.is_excused = assign.task.on_partition is OnPartition.CONTINUE
-        self.result: Result | None = None  # of its own; None while it runs, or if it was killed
+        self.result: Result | None = None  # None while it runs, or if it was killed
         self._left_s = world.rng.expovariate(1 / world.mix.work_s)
         self._turn = 0
         self.go_on()
 
     @property
     def is_guarded(self) -> bool:
-        """Whether it must end before its task runs elsewhere."""
+        """Return whether the execution must end before its task runs elsewhere."""
         return not self.is_excused and not (self.agent.is_blind and self.agent.is_lease_over)
 
     def stand_still(self) -> None:
@@ -61,7 +61,7 @@ class Execution:
 
 
 def _chance(world: World, assign: wire.Assign) -> Result:
-    """A task that is too small for its memory runs out of it; otherwise most go well."""
+    """Draw a result. A task with too little memory runs out of it; most others succeed."""
     rng, had = world.rng, assign.task.resources.memory_bytes
     if assign.task.retry.memory is not None and had and rng.random() < 0.5:
         return Result(state=State.FAILED, failure=FailureClass.OOM, exit_code=137, reason="out of memory")
@@ -72,7 +72,7 @@ def _chance(world: World, assign: wire.Assign) -> Result:
 
 
 class Ground:
-    """Every execution there is, and the checks that need to know of all of them."""
+    """All executions, and the checks that span them."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -81,7 +81,7 @@ class Ground:
         self.of_attempt: dict[str, Execution] = {}
 
     def begin(self, agent: Agent, assign: wire.Assign) -> Execution:
-        """Start the containers of an attempt. Violation if its task runs elsewhere, or there is no room."""
+        """Start an attempt's containers. Raise `Violation` if its task runs elsewhere or the agent lacks capacity."""
         row = self.world.cluster.db.execute(_TASK, (assign.run_id, assign.task.name)).fetchone()
         execution = Execution(self.world, agent, assign, (assign.run_id, row[0]))
         for other in self.of_task.get(execution.task, ()):
@@ -110,7 +110,7 @@ class Ground:
         self.world.count("overlap that was allowed")
 
     def _check_room(self, agent: Agent, executions: list[Execution]) -> None:
-        """Nothing may be more than the agent has, but for what was declared lost, or assigned when it had more."""
+        """Check an agent's capacity, except for attempts that were declared lost or assigned before it shrank."""
         live = [one for one in executions if self._is_live(one)]
         if any(one.assign.fence < self.world.checker.resized.get(agent.id, 0) for one in live):
             return

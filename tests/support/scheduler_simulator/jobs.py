@@ -1,4 +1,6 @@
-"""Jobs: plans of every kind, and the people who submit, cancel, retry, reprioritise, and change queues and agents."""
+"""The workload: random plans, and users who submit, cancel, retry and reprioritize runs and change queues and
+agents.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,7 @@ _BACKOFF = Backoff(initial_s=0.5, factor=2.0, max_s=8.0, jitter=0.3)
 
 
 def an_agent(rng: Random, name: str) -> AgentInfo:
-    """Small or large, with or without labels and GPUs; a few run no images."""
+    """Generate an agent of random size, labels and GPUs. A few cannot run images."""
     room = Capacity(
         cpus_milli=rng.choice((2_000, 4_000, 8_000)),
         memory_bytes=rng.choice((2, 4, 8)) * GIB,
@@ -66,7 +68,7 @@ def an_agent(rng: Random, name: str) -> AgentInfo:
 
 
 def a_giant(name: str) -> AgentInfo:
-    """An agent that any task fits on, so that in the end nothing waits for room alone."""
+    """Return an agent large enough for any task, so that at the end no task waits for capacity alone."""
     room = Capacity(cpus_milli=64_000, memory_bytes=64 * GIB, gpus=8, slots=64)
     return AgentInfo(
         id=name,
@@ -81,7 +83,10 @@ def a_giant(name: str) -> AgentInfo:
 
 
 def a_job(rng: Random, *, has_values: bool = True) -> Plan:
-    """A plan of one to six tasks. With `has_values` some hand on values, which masters of version 1 do not know."""
+    """Generate a plan of one to six tasks.
+
+    With `has_values`, some pass outputs, which version 1 masters do not support.
+    """
     gang = "g" if rng.random() < 0.25 else None
     tasks: list[Task] = []
     for number in range(rng.choice((1, 1, 2, 3, 4, 6))):
@@ -131,14 +136,14 @@ def _a_task(rng: Random, name: str, needs: tuple[str, ...], gang: str | None) ->
 
 
 def _with_values(task: Task) -> Task:
-    """It leaves a value, and gets those of all that it needs."""
+    """Make the task write an output and read the outputs of all its dependencies."""
     template = " ".join(f"{{{{ .needs.{need}.outputs.x | default('-') }}}}" for need in task.needs)
     late = LateValue(kind=LateKind.ENV, at="1", name="VALUES", text=LateText(template=template))
     return replace(task, outputs=(Output(name="x"),), late=(late,) if task.needs else ())
 
 
 def _with_legs(rng: Random, task: Task) -> Task:
-    """It is done for each of a few values, some of which are known only when another task has ended."""
+    """Give the task a small matrix, whose values sometimes depend on another task's output."""
     lists, late = [("n", json.dumps([str(number) for number in range(rng.choice((0, 1, 3, 6)))]))], task.late
     if task.needs and rng.random() < 0.5:
         template = f"{{{{ [.needs.{task.needs[0]}.outputs.x | default('-'), 'b'] }}}}"
@@ -160,7 +165,7 @@ def _constraints(rng: Random) -> list[Constraint]:
 
 
 class People:
-    """They do one thing after the other, for as long as the storm lasts."""
+    """Simulated users, who act one after another during the fault phase."""
 
     def __init__(self, world: World) -> None:
         self.world, self.rng = world, world.rng
@@ -215,10 +220,10 @@ class People:
         return self.rng.choice(rows) if rows else None
 
     def _meddle(self) -> c.Command | None:
-        """With a run that is there."""
+        """Return a random command for an existing run."""
         match self.rng.randrange(4):
             case 0 if row := self._some("SELECT id, cancel_reason FROM run WHERE state IN ('queued', 'running')"):
-                is_final = row[1] is not None or self.rng.random() < 0.1  # who asks again means it
+                is_final = row[1] is not None or self.rng.random() < 0.1  # a second cancellation is final
                 return c.CancelRun(at=0, run_id=row[0], owner="o", reason="unwanted", is_final=is_final)
             case 1 if row := self._some(
                 "SELECT run_id, name FROM task WHERE state IN ('queued', 'running', 'pending')"
@@ -232,7 +237,7 @@ class People:
         return None
 
     def _kept(self, run_id: str) -> tuple[str, ...]:
-        """What `retry --failed` keeps."""
+        """Return the tasks that `retry --failed` keeps."""
         rows = self.world.cluster.db.execute(_ENDED, (run_id,)).fetchall()
         tasks = [
             RetryCandidate(
@@ -273,7 +278,7 @@ class People:
 
     def _remove(self, agent_id: str) -> c.Command:
         is_forced = self.rng.random() < 0.3
-        if is_forced:  # what runs there is given up while it runs: whoever does that is told so
+        if is_forced:  # a forced removal abandons running tasks, as the user is warned
             for execution in self.world.ground.of_agent.get(agent_id, ()):
                 execution.is_excused = True
         return c.RemoveAgent(at=0, agent_id=agent_id, is_forced=is_forced)

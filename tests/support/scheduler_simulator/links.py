@@ -1,4 +1,4 @@
-"""A connection between an agent and a master: in order, whole, slow, and held up while a direction is cut."""
+"""Simulated agent connections. Messages arrive whole, in order and delayed, and are held while a direction is cut."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Pipe:
-    """One direction. What is held up flows on when `pump` is called."""
+    """One direction of a connection. `pump` releases held messages."""
 
     __slots__ = ("_deliver", "_is_armed", "_is_held", "_last_s", "_queue", "_world", "is_closed")
 
@@ -48,7 +48,7 @@ _END = object()
 
 
 class Link:
-    """A connection of one life of an agent. Either end may know of its end before the other."""
+    """A connection of one agent process. Either side may notice its closing before the other."""
 
     def __init__(self, world: World, agent: Agent, master: Master) -> None:
         self.world, self.agent, self.master = world, agent, master
@@ -68,12 +68,12 @@ class Link:
             self._down.send(message)
 
     def pump(self) -> None:
-        """A cut is healed."""
+        """Resume delivery after a partition heals."""
         self._up.pump()
         self._down.pump()
 
     def close_by_agent(self, *, is_said: bool = True) -> None:
-        """Its process ends it, or is gone; where the whole machine is gone nobody says so."""
+        """Close the connection from the agent's side. If the whole machine is gone, the master is not notified."""
         if self.is_open_there:
             self.is_open_there = False
             self._down.is_closed = True
@@ -88,7 +88,7 @@ class Link:
             self._forget()
 
     def break_off(self) -> None:
-        """What is under way in both directions is lost."""
+        """Break the connection, losing the messages in flight in both directions."""
         self._up.is_closed = self._down.is_closed = True
         self.world.at(self.world.rng.uniform(0.0, 2.0), self._ended_here)
         self.world.at(self.world.rng.uniform(0.0, 2.0), self._ended_there)

@@ -1,4 +1,4 @@
-"""An event loop in simulated time: where nothing is left to do now, the clock jumps to what comes next."""
+"""An asyncio event loop in simulated time. Whenever it is idle, the clock jumps to the next timer."""
 
 from __future__ import annotations
 
@@ -10,14 +10,17 @@ _EVENTS_IN_A_MOMENT_MAX = 20_000
 
 
 class SimLoop(asyncio.BaseEventLoop):
-    """Runs real coroutines. The first exception that nobody caught stops it, and is raised by `run_until`."""
+    """An event loop for real coroutines in simulated time.
+
+    The first uncaught exception stops it, and `run_until` raises it.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self.now_s = 0.0
         self.events = 0
         self._events_in_moment = 0
-        self._selector = self  # BaseEventLoop asks it how long to wait
+        self._selector = self  # `BaseEventLoop` waits through its selector
         self._clock_resolution = 1e-9
         self._error: BaseException | None = None
         self._is_reached: Callable[[], bool] = lambda: False
@@ -27,14 +30,14 @@ class SimLoop(asyncio.BaseEventLoop):
         return self.now_s
 
     def fail(self, error: BaseException) -> None:
-        """Stop; only the first counts."""
-        while isinstance(error, BaseExceptionGroup):  # of a task group: the first says what fell
+        """Stop the loop with an error. Only the first error is retained."""
+        while isinstance(error, BaseExceptionGroup):  # from a task group, whose first exception is the cause
             error = error.exceptions[0]
         self._error = self._error or error
         self.stop()
 
     def run_until(self, at_s: float, is_reached: Callable[[], bool] = lambda: False) -> None:
-        """Let happen what happens until then, or until that is so."""
+        """Run until the time `at_s`, or until `is_reached` returns true."""
         self._is_reached = is_reached
         timer = self.call_at(at_s, self.stop)
         self.run_forever()
@@ -43,7 +46,7 @@ class SimLoop(asyncio.BaseEventLoop):
             raise self._error
 
     def finish(self) -> None:
-        """Cancel what is left, and close."""
+        """Cancel the remaining tasks and close the loop."""
         self._is_reached = lambda: False
         for task in asyncio.all_tasks(self):
             task.cancel()
@@ -64,7 +67,7 @@ class SimLoop(asyncio.BaseEventLoop):
             raise AssertionError("something turns round and round, and time stands still")
         if timeout > 0:
             self._events_in_moment = 0
-            self.now_s = max(self.now_s, self._scheduled[0]._when)  # exactly: a sum could fall short of it
+            self.now_s = max(self.now_s, self._scheduled[0]._when)  # assign exactly, since a float sum could fall short
             if self._is_reached():
                 self.stop()
         return ()

@@ -1,8 +1,8 @@
-"""Faults on purpose in scheduling and in the state machine: the simulator must find every one of them.
+"""Mutants: deliberate bugs in the scheduler and the state machine. The scheduler simulator must detect each one.
 
-It imports nothing of ours but `mutating`, because it has to come first. Faults that show only where much comes together
-are left to the tests of their own: a gang that does not look for more memory when one of it needs it
-(`tests/unit/core/scheduler/test_gangs.py`), a place that runs keep open for each other (`test_refusals.py`).
+This module must be loaded before the code that it mutates, so it imports only `mutating`. Bugs that need many
+coincidences have their own tests instead: co-located tasks that do not get more memory when one of them needs it
+(`tests/unit/core/scheduler/test_gangs.py`), and a slot that runs hold open for each other (`test_refusals.py`).
 """
 
 from __future__ import annotations
@@ -19,19 +19,21 @@ STATE = "pistage.core.machine."
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """A line or two of the source, replaced."""
+    """A bug, defined as a replacement of one or two source lines."""
 
     name: str
     bug: str
     edits: tuple[Edit, ...]
 
     def install(self) -> None:
-        """From here on this process has the fault; RuntimeError if its modules are imported already."""
+        """Inject the bug into this process. Raise RuntimeError if its modules are already imported."""
         install(self.edits)
 
 
 def print_table(simulator: str, chosen: list[Mutant], seeds: str) -> int:
-    """Each mutant in a process of its own: what is imported cannot be taken back. Returns the exit code."""
+    """Run each mutant in its own process, because imports cannot be undone. Print the results and return the exit
+    code.
+    """
     print(f"{'mutant':36} {'seed':>5}  fell")
     alive = []
     for name, bug in ((one.name, one.bug) for one in chosen):
@@ -187,7 +189,7 @@ MUTANTS = (
     ),
 )
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}
-#: Seeds that showed those which the first few do not: tried first, and for nothing once the program has changed enough.
+#: Seeds that detected mutants which the first few seeds miss. They are tried first, but go stale as the code changes.
 SHOWN_BY: dict[str, int] = {
     "refused-room-is-not-given-back": 11,
     "the-drained-take-work": 11,

@@ -1,6 +1,6 @@
-"""Returns, recalls and one-task agents: the state machine, the view and the queries under a seeded series of events.
+"""A seeded model of returned and recalled assignments and one-task agents, on the real state machine, view and queries.
 
-There are no links and no leases. The checks use the model's own record of what its agents were given and did.
+It has no links or leases. Its checks use the model's own record of what each agent received and did.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ REFUSED = Result(state=State.FAILED, failure=FailureClass.REFUSED, reason="not h
 _LEGS = tuple(c.Leg(label=one, matrix=f'{{"v": "{one}"}}') for one in "xyz")
 _MATRIX = Matrix(lists=(("v", '["x", "y", "z"]'),), max_parallel=2)
 
-Unit = tuple[str, str]  # a run, and a gang or the attempt of a task without one
+Unit = tuple[str, str]  # a run, and a group of co-located tasks or a single task's attempt
 
 
 @dataclass
@@ -46,7 +46,7 @@ class Held:
 
 
 class PlacementModel(Cluster):
-    """A leader with its agents. A failed check is an AssertionError."""
+    """A leader with its agents. A failed check raises AssertionError."""
 
     def __init__(self, seed: int = 0) -> None:
         super().__init__()
@@ -55,7 +55,7 @@ class PlacementModel(Cluster):
         self.up: dict[str, int] = {}  # agent -> epoch
         self.once: dict[str, Unit | None] = {}  # what each one-task agent was given
         self.held: dict[str, Held] = {}
-        self.volumes: dict[Unit, tuple[str, int]] = {}  # the agent and epoch on which a task has filled them
+        self.volumes: dict[Unit, tuple[str, int]] = {}  # the agent and epoch on which a task has filled the volumes
         self.decided: list[Placement] = []
         self.apply(c.RaiseVersion(command_version=versions.NEWEST))
         self.apply(c.InviteAgents(digest="i", owner="o", age_ms=10**12, agents_max=1000, token="t", is_once=True))
@@ -88,7 +88,10 @@ class PlacementModel(Cluster):
         self.held = {one.id: one for one in self.held.values() if one.agent_id != agent_id}
 
     def schedule(self) -> list[Held]:
-        """Commit what was decided, and then all that can be placed now. The view proposes nothing that is refused."""
+        """Commit the pending placements, then everything else that can be placed.
+
+        No proposal of the view may be rejected.
+        """
         begun = self._commit()
         while True:
             decision = decide(self.view, self.now)
@@ -167,7 +170,9 @@ class PlacementModel(Cluster):
         return True
 
     async def play(self, events: int) -> None:
-        """So many events, and then a calm in which all work must end and all used one-task agents must go."""
+        """Run random events, then a quiet phase in which all work must finish and all used one-task agents must be
+        removed.
+        """
         kinds = (self._of_runs, self._of_agents, self._of_leader, self._of_attempts)
         for event in self.rng.choices(kinds, (1, 2, 4, 8), k=events):
             self.now += self.rng.choice((1, 500, 6_000))
@@ -259,7 +264,10 @@ class PlacementModel(Cluster):
 
 
 def _facts(view: View, queued: list[tuple[str, int]]) -> object:
-    """Without `ready_at`: only the leader that saw a return lets the task pause for its gang."""
+    """Return a view's comparable state.
+
+    It omits `ready_at`, since only the leader that saw a return delays a co-located task.
+    """
     tasks = [entry.task for one in queued if (entry := view.entry(one))]
     agents = {name: (one.is_up, one.once, one.used) for name, one in view.fleet.agents.items()}
     return len(view), [(replace(task, ready_at=0), view.gang_agent(task)) for task in tasks], agents, view.gates.groups

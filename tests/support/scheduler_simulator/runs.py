@@ -1,4 +1,4 @@
-"""Many seeds: run, and report what was reached."""
+"""Runs seeds of the scheduler simulator and reports their coverage."""
 
 from __future__ import annotations
 
@@ -12,13 +12,16 @@ from tests.support.scheduler_simulator.world import World
 
 
 def storm_of(seed: int) -> float:
-    """Seconds of faults: in some worlds so long that agents are kept free for those who wait."""
+    """Return the duration of the fault phase in seconds.
+
+    Some are long enough for agents to be reserved for waiting tasks.
+    """
     return 700.0 if seed % 6 == 5 else 240.0
 
 
 @dataclass(slots=True)
 class Failure:
-    """What fell in which seed, and the one command that shows it again."""
+    """A failed seed, its violated invariant and the command that reproduces it."""
 
     seed: int
     invariant: str
@@ -34,7 +37,7 @@ class Failure:
 
 @dataclass(slots=True)
 class Report:
-    """Idle seeds do not count: what was reached does."""
+    """The result of several seeds. It reports coverage, because a seed in which nothing happens proves nothing."""
 
     seeds: int = 0
     events: int = 0
@@ -51,7 +54,7 @@ class Report:
 def run(
     seeds: Iterable[int], *, storm_s: float | None = None, agents: int | None = None, failures_max: int = 1
 ) -> Report:
-    """Run seeds until so many have failed."""
+    """Run seeds until the maximum number of failures is reached."""
     report = Report()
     for seed in seeds:
         world = World(seed, agents=agents)
@@ -68,7 +71,7 @@ def run(
 
 
 def failure_of(world: World, storm_s: float, agents: int | None = None) -> Failure | None:
-    """Run one world to its end; whatever the program raises is a failure, too."""
+    """Run one world and return its failure, if any. An exception from Pistage also counts."""
     try:
         world.run(storm_s)
     except Violation as violation:

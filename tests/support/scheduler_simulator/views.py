@@ -1,4 +1,6 @@
-"""The leader's view against the tables: it is what a new leader would make of them, and nothing waits for nothing."""
+"""Checks the leader's scheduler view: it must equal a view rebuilt from the tables, and no task may wait without a
+reason.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +25,8 @@ if TYPE_CHECKING:
     from tests.support.scheduler_simulator.world import World
 
 _LOOK_EVERY_S = 2.0
-_PAIRS_IN_A_LOOK = 200  # of a task and an agent; where there are more, it is looked less often
-_WAITING_MAX = 400  # a look at more is too slow to be had often
+_PAIRS_IN_A_LOOK = 200  # task-agent pairs per check; with more, checks are less frequent
+_WAITING_MAX = 400  # checking more tasks is too slow to do often
 _AGENTS = """
 SELECT agent.id, agent.state, agent.is_draining, agent.info, agent.cpus_milli, agent.memory_bytes, agent.gpus,
   agent.slots, COALESCE(SUM(task.cpus_milli), 0), COALESCE(SUM(task.memory_bytes), 0), COALESCE(SUM(task.gpus), 0),
@@ -48,14 +50,14 @@ WHERE attempt.run_id = ? AND task.gang = ? ORDER BY attempt.fence DESC, attempt.
 
 
 class Views:
-    """Stands between a Dispatch and `decide`, and looks at what goes in and comes out."""
+    """Wraps the scheduler's `decide` function, and checks its inputs and results."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self._next_look_s = 0.0
 
     def decide(self, view: View, now: int, **given: int) -> Decision:
-        """What `decide` says, once it has been checked."""
+        """Call the real `decide`, and check its result."""
         before = set(view.fleet.kept)
         decision = self._checked(view, now, **given)
         self.world.count("agent kept free", len(view.fleet.kept.keys() - before))
@@ -72,10 +74,9 @@ class Views:
         self._next_look_s = self.world.now_s + _LOOK_EVERY_S * max(1.0, pairs / _PAIRS_IN_A_LOOK)
         cold = self._cold(view, master, now)
         self._compare(view, cold)
-        # Who begins to keep an agent for a task looks at what was blocked before.
+        # A leader that starts reserving an agent for a task reconsiders the blocked tasks.
         is_comparable = now < view.keeping_due
-        # In which order they come whose time has just come, and when their bands count as served, a new leader does not
-        # know.
+        # A new leader cannot know the order of tasks that have just become due, or when their bands count as served.
         is_exact = not view._later or view._later[0][0] > now
         decision = really_decide(view, now, **given)
         other = really_decide(cold, now, **given)
@@ -89,7 +90,7 @@ class Views:
         return decision
 
     def _master_of(self, view: View) -> Master | None:
-        """The leader whose view that is, if it knows all that was committed, and who is connected."""
+        """Return the leader that owns this view, if it is up to date with all commits and connections."""
         leader = self.world.cluster.leader
         is_its_own = leader is not None and leader.dispatch._view is view
         knows_all = is_its_own and not (
@@ -108,7 +109,7 @@ class Views:
         known = {key: cold.bands[key] for key in view.bands if key in cold.bands}
         for key, band in known.items():
             band.served_at = view.bands[key].served_at
-        cold.bands = known | cold.bands  # in its order, for ties
+        cold.bands = known | cold.bands  # preserve the order, which breaks ties
         for task, agent_id in view.fleet.kept.items():
             cold.fleet.keep(task, cold.fleet.agents[agent_id])
         cold.keeping_due = view.keeping_due
@@ -131,7 +132,7 @@ class Views:
 
 
 def _all(generator: AsyncIterator[list[Change]]) -> list[Change]:
-    """What an asynchronous generator that never waits has to give."""
+    """Collect the items of an async generator that never waits."""
     found: list[Change] = []
     while True:
         try:
@@ -158,7 +159,10 @@ def _agents(view: View) -> dict[str, Any]:
 
 
 def _projects(view: View) -> dict[str, Any]:
-    """A view makes the record of a project when it first needs one, which a running run alone does not."""
+    """Return a view's projects in comparable form.
+
+    A view creates project records lazily, and a running run alone needs none.
+    """
     return {
         name: (project.used, project.stored_bytes, view.gates.projects.get(name))
         for name, project in (dict.fromkeys(view.gates.projects, ProjectLoad()) | view.fleet.projects).items()
@@ -186,7 +190,9 @@ def _only(these: dict[Any, Any], others: dict[Any, Any]) -> dict[Any, Any]:
 
 
 class Look:
-    """At all that waits, from the tables and who is connected: nothing of the scheduler's own is believed."""
+    """A check of all waiting tasks that uses only the tables and the connections, and trusts none of the scheduler's
+    data.
+    """
 
     def __init__(self, world: World, view: View, now: int) -> None:
         self.world, self.view, self.now = world, view, now
@@ -205,7 +211,7 @@ class Look:
         self.explainer = Explainer(view, now)
 
     def check(self) -> None:
-        """Violation if a task waits that could be placed, or if what is said of it is not so."""
+        """Raise `Violation` if a waiting task could be placed, or if its explanation is wrong."""
         for run_id, position, ready_at, gang, spec, *run in self.db.execute(_WAITING).fetchall():
             told = self.explainer.explain((run_id, position))
             if told is None:

@@ -1,4 +1,4 @@
-"""Work: one attempt in an agent's process, from its place in the journal to the end that a master has acknowledged."""
+"""One attempt in a simulated agent process, from its journal entry until a master acknowledges its result."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ if TYPE_CHECKING:
     from tests.support.scheduler_simulator.agents import Agent
 
 
-_CLEANS = 0.3  # of what is cancelled, this part cleans up
+_CLEANS = 0.3  # fraction of cancelled attempts that run cleanup
 
 
 @dataclass(slots=True)
 class Record:
-    """What stands in the journal of an attempt."""
+    """The journal entry of an attempt."""
 
     assign: wire.Assign
     events: list[c.AttemptEvent] = field(default_factory=list)
@@ -32,7 +32,7 @@ class Record:
 
 
 class Work:
-    """Lives as long as the process; what it must not forget stands in its record."""
+    """The in-memory state of an attempt, which is lost with the process. Durable state is in its `Record`."""
 
     def __init__(self, agent: Agent, record: Record) -> None:
         self.agent, self.record = agent, record
@@ -64,11 +64,14 @@ class Work:
 
     @property
     def may_run_on(self) -> bool:
-        """Whether it may run although no master is heard of."""
+        """Return whether the attempt may keep running without contact to a master."""
         return self.record.assign.task.on_partition is OnPartition.CONTINUE
 
     def order_stop(self, result: Result, *, grace_s: float, cleanup_s: float = 0.0) -> None:
-        """Stop signal, grace, kill, then what cleans up; the first order counts, a later one can end the cleaning."""
+        """Send the stop signal, kill after the grace period, then clean up.
+
+        The first order wins, but a later one can end the cleanup.
+        """
         is_again, rng = self.stop is not None, self.agent.world.rng
         if self.is_done or (is_again and (cleanup_s or not self.is_cleaning)):
             return
@@ -81,18 +84,18 @@ class Work:
             self.agent.after(0.0, self._killed)
 
     def abandon(self) -> None:
-        """The masters want nothing of it any more."""
+        """Stop an attempt that the masters have given up."""
         self.is_abandoned = True
         self.order_stop(lost("given up"), grace_s=2.0)
 
     def noticed(self) -> None:
-        """Its containers have ended by themselves, or with their machine."""
+        """Handle containers that exited by themselves or with their machine."""
         self.agent.after(0.05 * self.agent.world.rng.random(), self._ended)
 
     def _start(self) -> None:
         if self.stop is not None or self.record.is_over:
             return
-        self.agent.look_at_the_lease()  # before anything is begun
+        self.agent.look_at_the_lease()  # before anything is started
         if self.stop is not None:
             return
         assign = self.record.assign
@@ -106,7 +109,7 @@ class Work:
         self._ended()
 
     def _ended(self) -> None:
-        """An end of its own is the truth, whatever was ordered meanwhile."""
+        """Report the end of the attempt. Its own result takes precedence over any stop order."""
         if self.record.is_over or self.is_done:
             return
         own = None if self.execution is None else self.execution.result

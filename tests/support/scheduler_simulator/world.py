@@ -1,4 +1,4 @@
-"""One seed: a loop in simulated time, one source of chance, masters, agents, people and a nemesis."""
+"""The simulation of one seed: a simulated-time loop, a random generator, masters, agents, users and a nemesis."""
 
 from __future__ import annotations
 
@@ -29,11 +29,14 @@ from tests.support.scheduler_simulator.views import Views
 _OPEN = "SELECT COUNT(*) FROM run WHERE state IN ('pending', 'queued', 'running')"
 _WAITING = "SELECT run_id, position FROM task WHERE state = 'queued'"
 _LOOK_EVERY_S = 60.0
-_SETTLE_S = 400.0  # in which nothing ends: longer than any task, clean-up, patience, and wait before a retry
+_SETTLE_S = 400.0  # time without progress: longer than any task, cleanup, agent timeout and retry delay
 
 
 class World:
-    """`run()` lets the storm last for so long, heals everything, and asks for an end to all work."""
+    """One simulation.
+
+    `run()` injects faults for a while (the "storm"), repairs everything and requires all work to finish.
+    """
 
     def __init__(self, seed: int, *, agents: int | None = None, mix: Mix | None = None) -> None:
         self.seed, self.rng = seed, Random(seed)
@@ -67,7 +70,7 @@ class World:
         self.loop.call_at(self.now_s + max(0.0, wait_s), call, *arguments)
 
     def go(self, work: Coroutine[Any, Any, None]) -> None:
-        """To the end, or to that of the world; what it raises is a failure of the world."""
+        """Run a coroutine until it or the world ends. An exception fails the world."""
         self.loop.create_task(work).add_done_callback(
             lambda task: None if task.cancelled() or not task.exception() else self.loop.fail(task.exception())  # type: ignore[arg-type]
         )
@@ -84,7 +87,7 @@ class World:
 
     @contextmanager
     def doors(self) -> Iterator[None]:
-        """While it runs, the clock and the ids of the program are those of the world, and `decide` is watched."""
+        """Patch Pistage's clock and id generator with the world's, and wrap `decide` with checks, during the block."""
         before = wire.now_ms, wire.new_id, scheduler.decide
         wire.now_ms, wire.new_id, scheduler.decide = self.now_ms, self.new_id, self.views.decide  # type: ignore[assignment]
         try:
@@ -100,14 +103,17 @@ class World:
         return agent
 
     def boot(self, agent: Agent, life: int | None = None) -> None:
-        """Start its process again, unless something else did."""
+        """Restart an agent's process, unless it has already been restarted."""
         if not agent.is_gone and not agent.is_running and life in (None, agent.life):
             agent.boot()
 
     # --- the course of it -------------------------------------------------------------------------------------------
 
     def run(self, storm_s: float) -> None:
-        """Violation: something fell; any other exception of the program is a bug as well."""
+        """Run the simulation.
+
+        Raise `Violation` for a violated invariant; any other exception from Pistage is also a bug.
+        """
         with self.doors():
             try:
                 People(self)
@@ -123,7 +129,7 @@ class World:
         self.cluster.db.close()
 
     def heal(self) -> None:
-        """No more faults; who is not gone for good comes back, and two agents come that can take anything."""
+        """End all faults, bring back the agents that are not gone for good, and add two that can run any task."""
         self.is_stormy = False
         for agent in list(self.agents.values()):
             agent.cut_in_until = agent.cut_out_until = 0.0
@@ -135,7 +141,7 @@ class World:
         self.go(self._undo())
 
     async def _undo(self) -> None:
-        """What people have set is taken back, as soon as there is a leader."""
+        """Revert the users' settings as soon as there is a leader."""
         rows = self.cluster.db.execute("SELECT id FROM agent WHERE is_draining").fetchall()
         commands: list[c.Command] = [c.SetAgentDrain(at=0, agent_id=row[0], is_draining=False) for row in rows]
         commands.append(c.RaiseVersion(at=0, command_version=versions.NEWEST))
@@ -143,7 +149,7 @@ class World:
             await self.insist(command)
 
     async def insist(self, command: c.Command) -> None:
-        """Propose until it is done."""
+        """Propose a command until it is applied."""
         for _ in range(100):
             if self.cluster.leader is not None:
                 try:
@@ -155,7 +161,7 @@ class World:
             await asyncio.sleep(0.5)
 
     def _settle(self) -> None:
-        """Every run ends, but for those with a task that no agent here could ever take: they are cancelled, and end."""
+        """Wait until all runs finish. Runs with a task that no agent could ever run are cancelled first."""
         until, ended = self.now_s + _SETTLE_S, 0
         while self.now_s < until:
             self.loop.run_until(self.now_s + _LOOK_EVERY_S, self._is_quiet)

@@ -1,4 +1,4 @@
-"""A root directory with the files that an agent reads to learn about its machine."""
+"""Builds a fake root directory with the system files from which an agent detects its machine's properties."""
 
 from collections.abc import Mapping
 from pathlib import Path

@@ -23,7 +23,7 @@ _ABOUT = {"project": "default", "owner": "cluster"}
 
 
 class SimTriggers:
-    """For a repository with at most one schedule. Each round uses new triggers, as after an election."""
+    """The triggers of a repository with at most one schedule. Each round uses new instances, as after an election."""
 
     def __init__(self, leader: Leader) -> None:
         self._leader: Any = leader

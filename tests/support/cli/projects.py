@@ -1,4 +1,7 @@
-"""Small projects, each with a GitHub workflow and two tests. The test `adds` fails once `a + b` becomes `a - b`."""
+"""Small sample projects for `init` and import tests, each with a GitHub workflow and two tests.
+
+The test `adds` fails once `a + b` becomes `a - b`.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -212,7 +212,7 @@ class SpareApiServer:
         await self.cluster.script("kill", f"api{self.number}")
 
     async def restart(self) -> None:
-        """Kill it if it runs, start it, and return once it is ready."""
+        """Kill the server if it is running, start it and wait until it is ready."""
         await self.kill()
         await self.cluster.script("api", str(self.number))
 

@@ -51,7 +51,7 @@ class ObservedRun:
 
     @property
     def group(self) -> str:
-        """Its concurrency group. Untrusted runs have groups of their own, which are not checked."""
+        """Return the run's concurrency group. Untrusted runs have separate groups, which are not checked."""
         return "" if self.is_untrusted else self.request.pipeline.group.replace("{{ .git.ref }}", self.ref)
 
     def reference(self, *, is_dated: bool = True, has_skips: bool = True) -> ReferenceRun:
@@ -81,7 +81,10 @@ class ReusableResult:
 
 
 class PipelineOracle(Oracle):
-    """Trusts Pistage for which runs exist, which of them are untrusted, and which tasks were cancelled."""
+    """The oracle for generated pipelines.
+
+    It trusts Pistage only for which runs exist or are untrusted, and which tasks were cancelled.
+    """
 
     def __init__(self, forge: SimForge) -> None:
         super().__init__(forge)

@@ -1,4 +1,4 @@
-"""Which keys of the product's key table the generator writes, and which of them it writes together.
+"""Tracks which pipeline file keys, and which pairs of keys, the generator covers.
 
 A new key must be generated, or be added to `LEFT_OUT` with a reason.
 """

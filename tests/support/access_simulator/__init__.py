@@ -1,8 +1,8 @@
 """The access simulator: seeded random API calls by every role, each checked against the threat model.
 
 The master, its API and Git are real; GitHub (`forge`) and the agent (`cluster`) are fakes. Every script has a number
-and every secret value is unique, so the `oracle` can derive from the ground `truth` which code received what, without
-asking Pistage. An invariant is named after the violated condition of the threat model (`table`), or is one of these:
+and every secret value is unique, so the `oracle` can derive from `ground_truth` which code received what, without
+asking Pistage. An invariant is named after the violated condition in `threat_model`, or is one of these:
 
     role        a call succeeds only for a role in the table. No response has a secret; none to a visitor a script
     legitimate  work that meets every condition gets its run, its approval, its secrets and its identity token

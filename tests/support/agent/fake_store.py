@@ -1,4 +1,4 @@
-"""A fake of the master's log store, as an agent sees it. `test_fake_store` compares it with the real store."""
+"""A fake of the master's log store, as an agent sees it. `test_fake_log_store` compares it with the real store."""
 
 import asyncio
 from collections import defaultdict

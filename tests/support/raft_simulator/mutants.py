@@ -1,6 +1,6 @@
 """Mutants: deliberate bugs known from other Raft implementations. The Raft simulator must detect each one.
 
-This module must be loaded before the code that it mutates, so it imports only `mutating`.
+This module must be loaded before the code that it mutates, so it imports only `import_hook`.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ next event, so a seed is a complete bug report. `python -m tests.support.schedul
 and `--mutant NAME` injects a known bug first.
 
 `Dispatch`, `Losses`, the state queries, `decide`, `Explainer`, `machine`, the agent's `Reports` and the messages are
-real. The replica (`cluster`), the sessions (`desk`), the links, and the agent with its journal, lease and engine
+real. The replica (`cluster`), the `sessions`, the links, and the agent with its journal, lease and engine
 (`agents`) are models, each exactly as careful as the real component.
 
 Faults:

@@ -1,8 +1,9 @@
 """Mutants: deliberate bugs in the scheduler and the state machine. The scheduler simulator must detect each one.
 
-This module must be loaded before the code that it mutates, so it imports only `mutating`. Bugs that need many
+This module must be loaded before the code that it mutates, so it imports only `import_hook`. Bugs that need many
 coincidences have their own tests instead: co-located tasks that do not get more memory when one of them needs it
-(`tests/unit/core/scheduler/test_gangs.py`), and a slot that runs hold open for each other (`test_refusals.py`).
+(`tests/unit/core/scheduler/test_gangs.py`), and a slot that runs hold open for each other
+(`test_rejected_placements.py`).
 """
 
 from __future__ import annotations

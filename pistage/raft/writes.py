@@ -29,7 +29,10 @@ class Writes:
 
     @property
     def newest_in_flight(self) -> int | None:
-        """Return the `seq` of the latest in-flight write, or None if everything is durable."""
+        """Return the `seq` of the latest in-flight write, or None if everything is durable.
+
+        A message that depends on durable state, such as a vote, must wait for this write.
+        """
         return self._in_flight[-1].seq if self._in_flight else None
 
     def issue(self, last_index: int, tick: int) -> int:

@@ -2,7 +2,8 @@
 
 Examples are the lines and fields of a configuration file, and the password in a URL. A part is masked unless its field
 name and its form show that it is harmless, like `kind: Config` or a server address. The value of a `password` field is
-always masked, and so is a random-looking value under any name.
+masked whatever its form, and so is a random-looking value under any name. Parts that are shorter than
+`limits.MASK_CHARS_MIN` are never masked.
 """
 
 from __future__ import annotations
@@ -102,7 +103,7 @@ def _of_document(text: str, key: _Key, depth: int) -> set[str] | None:
     """Return the sensitive parts of a JSON or YAML mapping or list, or None if `text` is neither."""
     if not re.search(r"^\s*[\[{-]|:\s", text):
         return None
-    import yaml  # noqa: PLC0415 - most secrets are no documents
+    import yaml  # noqa: PLC0415 - most secrets are not documents
 
     try:  # JSON may be indented by tabs, which YAML does not allow
         documents = list(yaml.load_all(re.sub(r"(?m)^\t+", " ", text), yaml.BaseLoader))

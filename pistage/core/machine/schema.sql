@@ -100,7 +100,7 @@ CREATE TABLE login (
   made_at INTEGER NOT NULL,
   used_at INTEGER NOT NULL, -- may lag by some minutes
   ends_at INTEGER NOT NULL, -- expiry time, extended by use
-  is_invited INTEGER NOT NULL DEFAULT 0 -- 1: started from a user's invitation, and no password is set yet
+  is_invited INTEGER NOT NULL DEFAULT 0 -- 1: started from an invitation, and has not set a password yet
 ) WITHOUT ROWID;
 CREATE INDEX login_by_use ON login (used_at, digest);
 
@@ -752,7 +752,7 @@ CREATE TABLE webhook (
   known_by TEXT, -- JSON list of users other than the owner who have seen the secret
   spec TEXT NOT NULL, -- JSON of the Webhook
   action TEXT, -- the registered action to run instead of `source`
-  secret TEXT NOT NULL, -- not hashed, because checking a signature needs the secret; '' if it is encrypted in `secret`
+  secret TEXT NOT NULL, -- not hashed, because checking a signature needs the secret; '' if it is in the `secret` table
   source TEXT NOT NULL
 );
 CREATE UNIQUE INDEX webhook_by_name ON webhook (project, name);

@@ -249,7 +249,8 @@ class Replica:
     def is_cut_off(self, for_s: float) -> bool:
         """Return whether this master's state may be stale because it has no contact with a leader.
 
-        That is the case after `for_s` seconds without contact, or if there was none since startup.
+        That is the case after `for_s` seconds without contact, or if there was none since startup. It is never the case
+        for the only voter, because no other master can make changes.
         """
         return not self.is_alone and self._driver.leaderless_s > for_s
 

@@ -70,7 +70,7 @@ async def secrets_for(
     - `forbidden` if a secret is not allowed for this run, step or agent.
     """
     row = await attempt_queries.requesting_attempt(snapshot, request, agent_id)
-    # For example, after its owner was removed.
+    # A cancelled task may have no cleanup time left, for example after the run's owner was removed.
     if row["cleanup_until"] is not None and row["cleanup_until"] <= wire.now_ms():
         raise PistageError(Code.STALE_FENCE, "this task was cancelled, and has no time left for cleanup")
     values: dict[str, str] = {}

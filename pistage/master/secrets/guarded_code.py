@@ -1,6 +1,7 @@
 """Restricts bound secrets and identity tokens to code that an admin has accepted.
 
-A task gets neither if it can be influenced by a version of a registered action that no admin accepted.
+If a version of a registered action that no admin accepted can influence a task, the task gets no secret that is bound
+to a repository or an action. It also gets no identity token that names a repository or an action.
 """
 
 from __future__ import annotations

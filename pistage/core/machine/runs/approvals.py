@@ -101,7 +101,8 @@ def _lacks_another(
 ) -> bool:
     """Return whether this approval is only the first of two required ones.
 
-    With two approvers, at least one is not the unknown initiator. Both must therefore approve the same inputs.
+    A strict project requires two if an initiator of the run is unknown, since at least one of them is not that
+    initiator. It is not known which one, so both must approve the same inputs.
     """
     if tx.at < review.starters.awaited_until:
         raise PistageError(Code.CONFLICT, "the forge has not told yet who pushed", hint="try again in a few seconds")

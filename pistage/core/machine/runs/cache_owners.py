@@ -51,7 +51,10 @@ OWNER_OF_TASK: Final = f"{_OWNER} WHERE task.run_id = ? AND task.position = ?"
 
 
 class CacheOwner(Frozen):
-    """The scope of a cache. Only tasks with equal owners share caches.
+    """The scope in which a task stores its caches.
+
+    A task can read more than its own scope: an untrusted run also reads the trusted caches, and any ref also reads
+    those of the default branch.
 
     `action` is the SHA-256 of the registered action that the run executes, or those of the actions that request
     secrets. If an approval or an unaccepted action isolates the task, `action` is a digest that also covers those.

@@ -1,6 +1,6 @@
 """Marks a run as debugged before a user gets a debug shell in it.
 
-Retries and downstream runs inherit the mark, and no command removes it.
+Downstream runs inherit the mark, and so do retries that take over anything from the run. No command removes it.
 """
 
 from __future__ import annotations

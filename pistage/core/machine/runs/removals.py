@@ -46,7 +46,10 @@ _ROWS = (
 
 
 def remove(tx: Transaction, command: c.RemoveRuns) -> dict[str, object]:
-    """Delete runs. Under `refused`, the result has a reason and a hint for each run that was not deleted."""
+    """Delete runs. Under `refused`, the result has a reason and a hint for each run that was not deleted.
+
+    These hints are part of the result that masters compare, so their wording must not change.
+    """
     tx.db.execute("DELETE FROM removed_run WHERE at < ?", (tx.at - REMOVALS_KNOWN_MS,))
     refused: dict[str, tuple[str, str]] = {}
     for one in command.removals:

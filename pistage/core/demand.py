@@ -196,7 +196,7 @@ def _demand(task: Task, gang: Iterable[Task], of_run: set[Feature]) -> Demand:
     )
 
 
-def _features_of(task: Task) -> Iterator[Feature]:  # noqa: PLR0912 - one branch a feature
+def _features_of(task: Task) -> Iterator[Feature]:  # noqa: PLR0912 - one branch per feature
     if task.shares_workspace:
         yield Feature.WORKSPACE
     if any(one.shm_bytes for one in task.contexts) or max(versions_in(task.services), default=1) > 1:

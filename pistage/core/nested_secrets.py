@@ -25,8 +25,8 @@ def with_inner_secrets(variables: Mapping[str, str], *, is_plugin: bool) -> Mapp
     if not inner:
         return variables
     from pistage.core.definition.readers.plugin_settings import PREFIX  # noqa: PLC0415 - most agents never need the language
-    from pistage.core.definition.templates.values import Fuel, setting_of, text_of  # noqa: PLC0415 - the same
-    from pistage.core.values.parameters import loads  # noqa: PLC0415 - the same
+    from pistage.core.definition.templates.values import Fuel, setting_of, text_of  # noqa: PLC0415 - as above
+    from pistage.core.values.parameters import loads  # noqa: PLC0415 - as above
 
     made = {name: value for name, value in variables.items() if INSIDE not in name}
     for name in inner.keys() & made.keys():  # a parameter that is too long has no variable

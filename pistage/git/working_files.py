@@ -73,7 +73,7 @@ def working_files(top: Path, listed: TreeListing) -> Iterator[WorkingFile]:
             continue
         mode, staged = (top / path).lstat().st_mode, listed.modes.get(path)
         if stat.S_ISLNK(mode):
-            yield WorkingFile(path, LINK, os.readlink(os.fsencode(top / path)))  # noqa: PTH115 - as it is written
+            yield WorkingFile(path, LINK, os.readlink(os.fsencode(top / path)))  # noqa: PTH115 - exact target
         elif stat.S_ISREG(mode) and staged == LINK and not listed.has_links:
             yield WorkingFile(path, LINK, (top / path).read_bytes())
         elif stat.S_ISREG(mode):

@@ -199,7 +199,7 @@ class Master:
             self._cluster_keys = read_cluster_keys(key_file)
         self.url = bootstrap.advertised_url(self._settings)
         if self._settings.tls != "off":
-            from pistage.master.tls.certificates import MasterCertificates  # noqa: PLC0415 - takes long to import
+            from pistage.master.tls.certificates import MasterCertificates  # noqa: PLC0415 - slow to import
 
             self._certificates = await asyncio.to_thread(MasterCertificates, self._settings, self.url)
         async with AsyncExitStack() as stack:

@@ -23,7 +23,7 @@ class Node(NodeState):
     at every start.
     """
 
-    def step(self, event: e.Event) -> list[a.Action]:  # noqa: PLR0912 - one arm an event
+    def step(self, event: e.Event) -> list[a.Action]:  # noqa: PLR0912 - one branch per event
         """Process one event and return the resulting actions. After a `Fatal`, all events are ignored."""
         if self._fatal is not None:
             return []

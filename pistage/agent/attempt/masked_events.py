@@ -13,7 +13,7 @@ from pistage.core.attempt_events import AttemptEvent
 from pistage.value import replace
 
 
-def masked(event: AttemptEvent, masks: Masks) -> AttemptEvent:  # noqa: PLR0911 - one arm an event
+def masked(event: AttemptEvent, masks: Masks) -> AttemptEvent:  # noqa: PLR0911 - one branch per event
     """Return the event with secrets masked in its strings.
 
     Task outputs are not masked, because an output that contains a secret has already been rejected.

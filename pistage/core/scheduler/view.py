@@ -118,7 +118,7 @@ class View:
 
     # --- state changes and placements -----------------------------------------------------------------------------
 
-    def take(self, change: ch.Change, now: int) -> None:  # noqa: PLR0912 - one arm a change
+    def take(self, change: ch.Change, now: int) -> None:  # noqa: PLR0912 - one branch per change
         """Apply a state change. Changes must arrive in the order of the Raft log, exactly once each."""
         self._now = max(self._now, now)
         match change:

@@ -113,7 +113,7 @@ def hash_of(password: str) -> str:
 
     This call blocks. On the event loop, use `Passwords.hash`.
     """
-    from cryptography.hazmat.primitives.kdf.argon2 import Argon2id  # noqa: PLC0415 - takes long to import
+    from cryptography.hazmat.primitives.kdf.argon2 import Argon2id  # noqa: PLC0415 - slow to import
 
     salt = os.urandom(_SALT_BYTES)
     argon = Argon2id(salt=salt, length=_HASH_BYTES, iterations=_ITERATIONS, lanes=1, memory_cost=_MEMORY_KIB)
@@ -125,7 +125,7 @@ def verify_password(password: str, stored: str | None) -> bool:
 
     This call blocks; on the event loop, use `Passwords.check`.
     """
-    from cryptography.exceptions import InvalidKey  # noqa: PLC0415 - takes long to import
+    from cryptography.exceptions import InvalidKey  # noqa: PLC0415 - slow to import
     from cryptography.hazmat.primitives.kdf.argon2 import Argon2id  # noqa: PLC0415
 
     try:

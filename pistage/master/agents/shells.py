@@ -146,7 +146,7 @@ async def relay_frames(person: ShellConnection, far: ShellConnection) -> ShellFr
             await far.send(await receive(person))
 
     async def raise_when_idle() -> None:
-        while (left_s := active_at + limits.SHELL_IDLE_S - time.monotonic()) > 0:  # noqa: ASYNC110 - it is moved on
+        while (left_s := active_at + limits.SHELL_IDLE_S - time.monotonic()) > 0:  # noqa: ASYNC110 - the deadline moves
             await asyncio.sleep(left_s)
         message = f"the shell has ended: it had no input or output for {limits.SHELL_IDLE_S / 60:g} minutes"
         raise PistageError(Code.TIMEOUT, message, hint="open another")

@@ -158,7 +158,7 @@ def printable(text: str) -> str:
     return text if len(text) <= TEXT_CHARS_MAX else text[: TEXT_CHARS_MAX - 1] + "…"
 
 
-def _details_of_kind(command: c.Command) -> Details:  # noqa: PLR0911 - one arm a kind
+def _details_of_kind(command: c.Command) -> Details:  # noqa: PLR0911 - one branch per kind
     match command:
         case c.SubmitRuns(runs=[first, *_]):
             return {"run": first.run_id, "runs": len(command.runs)}

@@ -148,7 +148,7 @@ class _AuditedRequest(Mutable, kw_only=False):
         """Return the request's audit log entry for a command. On a public route, the user is taken from the command."""
         return self._entry(details_of(command), None if CALLER in self.request else self._actor_of(command))
 
-    def _actor_of(self, command: c.Command) -> tuple[str, str]:  # noqa: PLR0911 - one arm a command
+    def _actor_of(self, command: c.Command) -> tuple[str, str]:  # noqa: PLR0911 - one branch per command
         match command:
             case c.LogIn(owner=owner, digest=digest):
                 return owner, _session(digest)

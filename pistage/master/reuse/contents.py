@@ -95,7 +95,7 @@ class ContentDigests:
                 files = await asyncio.to_thread(list, tree.working_files(Path(top, prefix), listed))
                 found |= await asyncio.to_thread(_digests_of, top, prefix, files, patterns)
                 linked = (prefix + one.path for one in files if one.mode == tree.SUBMODULE and has_submodules)
-                prefixes += [f"{path}/" for path in linked if Path(top, path, ".git").exists()]  # noqa: ASYNC240 - few
+                prefixes += [f"{path}/" for path in linked if Path(top, path, ".git").exists()]  # noqa: ASYNC240 - rare
         except OSError as error:
             raise PistageError(Code.UNAVAILABLE, f"a file cannot be read: {error.strerror}") from None
         return found

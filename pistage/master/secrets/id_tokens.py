@@ -82,7 +82,7 @@ class IdTokenSigner:
                 "the masters are not configured to issue identity tokens",
                 hint="set cluster_key_file, and issuer to the https:// URL at which the audience reaches them",
             )
-        import jwt  # noqa: PLC0415 - takes long to import
+        import jwt  # noqa: PLC0415 - slow to import
 
         name, key = self._signing_key()
         times = {"iat": now_s, "nbf": now_s - 60, "exp": now_s + VALID_S}
@@ -133,7 +133,7 @@ class IdTokenSigner:
 
     @cached_property
     def _signers(self) -> Mapping[str, EllipticCurvePrivateKey]:
-        from pistage.master.secrets.derived_keys import signing_key  # noqa: PLC0415 - takes long to import
+        from pistage.master.secrets.derived_keys import signing_key  # noqa: PLC0415 - slow to import
 
         return {key.derive("id token name", 8).hex(): signing_key(key, "id tokens") for key in self._keys}
 

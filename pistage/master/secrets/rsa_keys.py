@@ -83,7 +83,7 @@ class RsaKeys:
 
 
 def _generated() -> bytes:
-    from cryptography.hazmat.primitives import serialization as s  # noqa: PLC0415 - takes long to import
+    from cryptography.hazmat.primitives import serialization as s  # noqa: PLC0415 - slow to import
     from cryptography.hazmat.primitives.asymmetric import rsa  # noqa: PLC0415
 
     key = rsa.generate_private_key(public_exponent=65537, key_size=_BITS)

@@ -134,7 +134,7 @@ class IdentityProvider:
         If no cached key signed it, the keys are fetched again, since the provider may have rotated them (section
         10.1.1).
         """
-        from pistage.master.sso import id_token  # noqa: PLC0415 - takes long to import
+        from pistage.master.sso import id_token  # noqa: PLC0415 - slow to import
 
         settings, began_s = self.settings, time.monotonic()
         for oldest_s in (began_s - _KEPT_S, began_s):

@@ -11,7 +11,7 @@ from pistage.client.proxies import proxy_for
 from pistage.errors import Code, PistageError
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.web.server import PortTls, listening
-from tests.support.client_networks import each_network, on_each_network  # noqa: F401 - the fixture of that mark
+from tests.support.client_networks import each_network, on_each_network  # noqa: F401 - the fixture of this mark
 from tests.support.fake_proxy import a_proxy
 from tests.support.master.tls.certificates import certificates
 

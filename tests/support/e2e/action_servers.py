@@ -261,7 +261,7 @@ def _serve_mail() -> str:
     from aiosmtpd.smtp import AuthResult, Envelope, LoginPassword
 
     class Keeper:
-        async def handle_DATA(self, _server: Any, _session: Any, envelope: Envelope) -> str:  # noqa: N802 - its name there
+        async def handle_DATA(self, _server: Any, _session: Any, envelope: Envelope) -> str:  # noqa: N802 - aiosmtpd API
             content = (envelope.content or b"").decode()
             _received.append({"path": "mail", "to": envelope.rcpt_tos, "body": content})
             return "250 kept"

@@ -128,7 +128,7 @@ class Host:
 
     # --- the driver ---------------------------------------------------------------------------------------------
 
-    def step(self, event: raft.Event) -> None:  # noqa: PLR0912 - one arm an action
+    def step(self, event: raft.Event) -> None:  # noqa: PLR0912 - one branch per action
         if self.node is None:
             return
         actions = self.node.step(event)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-class Violation(AssertionError):  # noqa: N818 - it is the word for it
+class Violation(AssertionError):  # noqa: N818 - the usual term
     """A violated invariant. `invariant` is its name, or its number in `tests.support.raft_simulator`."""
 
     def __init__(self, invariant: str, what: str) -> None:

@@ -204,7 +204,7 @@ async def late_results(api: Api, agent_id: str, runs: list[dict[str, Any]]) -> s
         return set((await ghost.report(*events)).refused)
 
 
-class foreign_containers:  # noqa: N801 - used as a context manager is
+class foreign_containers:  # noqa: N801 - used as a context manager
     """A context manager that starts unrelated containers with labels similar to Pistage's, and returns their IDs."""
 
     def __init__(self, docker: EngineClient, fleet: Fleet) -> None:

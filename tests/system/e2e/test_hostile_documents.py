@@ -36,7 +36,7 @@ def a_document(name: str) -> str:
 
 
 async def test_user_supplied_names_never_become_paths(tmp_path: Path) -> None:
-    outside = set(os.listdir("/tmp"))  # noqa: PTH208 - names are what is compared
+    outside = set(os.listdir("/tmp"))  # noqa: PTH208 - only names are compared
     async with a_cluster(tmp_path, "sandbox", agent_flags=("--ignore-images",)) as (_, api):
         accepted = 0
         for name in HOSTILE:

@@ -43,7 +43,7 @@ def test_there_are_enough_mutants_with_unique_names() -> None:
 def test_unmatched_edit_or_mutating_an_imported_module_fails() -> None:
     with pytest.raises(ValueError, match="stands there 0 times"):
         mutating.mutated("x = 1", [("y", "z")])
-    import pistage.raft.election  # noqa: F401 - as any test does that uses the core
+    import pistage.raft.election  # noqa: F401 - like any test that uses the core
 
     with pytest.raises(RuntimeError, match="too late"):
         mutants.BY_NAME["vote-before-durable"].install()

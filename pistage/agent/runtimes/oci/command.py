@@ -88,7 +88,7 @@ class OciCommand:
             spools = [stack.enter_context(closing(self._spool(one, at))) for one, at in reader.offsets.items()]
             may_print = link is not None
             while True:
-                while any([await spool.has_fed(reader, sink) for spool in spools]):  # noqa: ASYNC110 - no wait
+                while any([await spool.has_fed(reader, sink) for spool in spools]):  # noqa: ASYNC110 - no sleep
                     await asyncio.sleep(0)  # yield to the event loop, in case the sink never blocks
                 if reader.exit is not None:
                     return reader.exit

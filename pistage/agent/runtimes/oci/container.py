@@ -75,7 +75,7 @@ class OciContainer:
     def _write_bundle(self, wish: OciContainerOptions, specification: str) -> None:
         for name in ("root", "upper", "work"):
             make_directory(self.bundle / name)
-        program = make_directory(self.home, 0o1777) / os.path.basename(supervisor.PATH)  # noqa: PTH119 - not of here
+        program = make_directory(self.home, 0o1777) / os.path.basename(supervisor.PATH)  # noqa: PTH119 - a plain string
         program.write_bytes(supervisor.of_this_machine().read_bytes())
         program.chmod(0o755)
         for number, descriptor in enumerate(one.descriptor for one in wish.mounts if one.descriptor is not None):

@@ -121,7 +121,7 @@ class WorkflowContexts(Mutable):
             raise NotConvertedError(_why_not(name))
         return found
 
-    def _in_job(self, scope: ExpressionScope, path: Sequence[str]) -> Term | None:  # noqa: PLR0911 - one a context
+    def _in_job(self, scope: ExpressionScope, path: Sequence[str]) -> Term | None:  # noqa: PLR0911 - one per context
         match path:
             case ("secrets", name) if name != "github_token" and re.fullmatch(r"[\w-]+", name, re.ASCII):
                 return scope.secret(name)

@@ -310,7 +310,7 @@ class _Planner:
 
     def _list_changes(self, documents: Mapping[MapNode, OtherTool], report: DocumentReport) -> None:
         """Report all the changes needed to port pipelines written for other tools."""
-        from pistage.core.definition.importers.porting import draft_of  # noqa: PLC0415 - definitions do not need it
+        from pistage.core.definition.importers.porting import draft_of  # noqa: PLC0415 - pipeline files do not need it
 
         self.renderer.is_strict = self.library.is_strict = False
         self.lint_report.findings_max = PORTING_FINDINGS_MAX

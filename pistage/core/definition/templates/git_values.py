@@ -163,7 +163,7 @@ def _printed_by(tree: nodes.Node) -> Iterator[tuple[str, ...]]:
     """Yield the paths of all values that can appear in the result of an expression."""
     from jinja2 import nodes  # noqa: PLC0415 - see `unknown_git_fields`
 
-    from pistage.core.definition.templates.expressions import is_path, paths_of  # noqa: PLC0415 - the same
+    from pistage.core.definition.templates.expressions import is_path, paths_of  # noqa: PLC0415 - as above
 
     match tree:
         case nodes.Compare() | nodes.Test() | nodes.Not():

@@ -89,7 +89,7 @@ class GitHubApi:
         self._app: GitHubApp | None = None
         self._by_owner: defaultdict[str, ForgeHttp] = defaultdict(self._http.with_own_limit)
         if forge.app_id:
-            from pistage.master.repositories.forges import github_app  # noqa: PLC0415 - takes long to import
+            from pistage.master.repositories.forges import github_app  # noqa: PLC0415 - slow to import
 
             self._app = github_app.GitHubApp(self._http, forge.app_id, credentials.app_key)
 

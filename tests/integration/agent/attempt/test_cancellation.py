@@ -29,7 +29,7 @@ async def test_stop_that_coincides_with_a_deadline_cancels_all_scopes() -> None:
         others = [group.create_task(stopped_in(brake)) for _ in range(5)]
         await asyncio.sleep(0)
         loop.call_at(loop.time() + 0.03, brake.request, STOP)
-        time.sleep(0.1)  # noqa: ASYNC251 - the loop stands still until both are due
+        time.sleep(0.1)  # noqa: ASYNC251 - blocks the loop until both are due
     assert [other.result() for other in others] == [STOP] * 5
     assert timed.done()
 

@@ -77,7 +77,7 @@ async def test_secret_files_are_removed_during_a_hold(tmp_path: Path) -> None:
     await attempt.begin()
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         group.create_task(attempt.taken_up().run())
-        while not attempt.runner.is_held:  # noqa: ASYNC110 - it has no event for that
+        while not attempt.runner.is_held:  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(0)
         assert attempt.forgotten == ["1"]
         attempt.machine.codes.clear()
@@ -95,7 +95,7 @@ async def test_shell_waits_for_secrets_after_an_agent_restart(tmp_path: Path) ->
     await attempt.begin()
     async with asyncio.timeout(60):
         async with running(attempt.taken_up().run()):
-            while not attempt.runner.is_held:  # noqa: ASYNC110 - it has no event for that
+            while not attempt.runner.is_held:  # noqa: ASYNC110 - no event to wait for
                 await asyncio.sleep(0)
         asked = OpenShell(shell_id=new_id(), attempt_id=attempt.assign.attempt_id, step="1", by="ada")
         with pytest.raises(PistageError, match=f"it would have had {VALUES['one']}"):

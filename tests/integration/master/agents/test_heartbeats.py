@@ -110,7 +110,7 @@ async def test_leadership_is_confirmed_while_applying_entries_lags(tmp_path: Pat
         async with asyncio.TaskGroup() as group:
             proposed = group.create_task(replica.propose(FoundCluster(at=1, cluster_id="c")))
             async with asyncio.timeout(60):
-                while replica.node.commit == replica.applied_index:  # noqa: ASYNC110 - the core has no event
+                while replica.node.commit == replica.applied_index:  # noqa: ASYNC110 - no event to wait for
                     await asyncio.sleep(0.01)
                 await replica.confirm_leadership()
             assert not proposed.done()

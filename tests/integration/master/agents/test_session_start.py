@@ -32,7 +32,7 @@ async def test_a_cancellation_during_the_welcome_comes_after_the_assignment(
             found = await load_assignments(snapshot, attempt_ids, url_of_run, **more)
             await api.call("POST", f"/api/v1/runs/{run['id']}/cancel")
             async with asyncio.timeout(60):
-                while sessions._sessions[agent.id].outgoing.empty():  # noqa: ASYNC110 - a queue is not to be taken from
+                while sessions._sessions[agent.id].outgoing.empty():  # noqa: ASYNC110 - must not consume the queue
                     await asyncio.sleep(0)
             return found
 

@@ -207,7 +207,7 @@ async def test_master_renews_all_leases_after_it_was_stalled(tmp_path: Path) -> 
             run = await api.submit()
             assign = await agent.receive(wire.Assign)
             await agent.accept(assign)
-        time.sleep(2.5)  # noqa: ASYNC251 - the standstill itself, longer than the lease
+        time.sleep(2.5)  # noqa: ASYNC251 - blocks for longer than the lease
         await asyncio.sleep(0.5)  # enough time to declare the agent lost; there is no event to wait for
         held = (wire.HeldAttempt(attempt_id=assign.attempt_id, run_id=run["id"], fence=assign.fence),)
         async with an_agent(api, agent.id, held=held) as (_, welcome):

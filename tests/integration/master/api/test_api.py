@@ -161,7 +161,7 @@ async def test_unchanged_run_returns_304(tmp_path: Path) -> None:
         run = await api.submit()
         path = f"{api.url}/api/v1/runs/{run['id']}"
         async with asyncio.timeout(60):
-            while not (await api.run(run["id"]))["tasks"][0]["waiting"]:  # noqa: ASYNC110 - the API has no event of it
+            while not (await api.run(run["id"]))["tasks"][0]["waiting"]:  # noqa: ASYNC110 - no event to wait for
                 await asyncio.sleep(0.01)
         async with api.session.get(path) as response:
             etag = response.headers["ETag"]

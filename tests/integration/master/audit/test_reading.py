@@ -101,5 +101,5 @@ async def test_old_rows_are_removed_in_batches(api: Api) -> None:
 async def test_leader_removes_rows_after_the_retention_period(tmp_path: Path) -> None:
     async with a_master(tmp_path, audit_kept="1s") as api, asyncio.timeout(120):
         await record(api)
-        while await rows_of(api):  # noqa: ASYNC110 - nothing tells of it
+        while await rows_of(api):  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(0.05)

@@ -192,7 +192,7 @@ async def test_replica_recovers_from_a_full_disk_without_data_loss(
             with monkeypatch.context() as full:
                 full.setattr(RaftLog, "write", refuse)
                 group.create_task(propose_in_vain())
-                while replica.is_serving:  # noqa: ASYNC110 - reads until the disk has said so
+                while replica.is_serving:  # noqa: ASYNC110 - polls until the write is durable
                     await asyncio.sleep(0)
                 with pytest.raises(PistageError) as refusal:
                     await replica.propose(a_run("r3"))

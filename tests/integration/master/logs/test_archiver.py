@@ -244,7 +244,7 @@ async def test_damaged_file_does_not_block_stubs_for_other_runs(tmp_path: Path, 
     async with a_master(data_dir, archive=url) as api, an_agent(api) as (agent, _):
         runs = [await a_run(api, agent) for _ in range(3)]
         await until(lambda: stored(tmp_path) == [".sealed"] * 3 + ["index"] * 3)
-    damaged = next(run_id for run_id in os.listdir(data_dir / "logs") if run_id != "term")  # noqa: PTH208 - the first one that it meets
+    damaged = next(run_id for run_id in os.listdir(data_dir / "logs") if run_id != "term")  # noqa: PTH208 - in directory order
     [path] = (data_dir / "logs" / damaged).glob("*.sealed")
     path.write_bytes(path.read_bytes()[:-5])
     async with a_master(data_dir, archive=url, archive_after="1ms"):

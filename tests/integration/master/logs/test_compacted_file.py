@@ -102,7 +102,7 @@ def test_interrupted_compaction_leaves_no_file(tmp_path: Path) -> None:
         compacted_file.write(
             tmp_path / "s", plain_files(tmp_path / "plain", {("1", 1): b"x"}), codec=Codec.ZLIB, between=enough
         )
-    assert os.listdir(tmp_path) == ["plain"]  # noqa: PTH208 - two names, no paths
+    assert os.listdir(tmp_path) == ["plain"]  # noqa: PTH208 - strings, not paths
 
 
 def test_incompressible_blocks_are_stored_uncompressed(tmp_path: Path) -> None:
@@ -197,7 +197,7 @@ def test_expanding_restores_the_plain_files(tmp_path: Path) -> None:
     assert {file.name: file.read_bytes() for file in (tmp_path / "attempt").iterdir()} == {
         f"{step}.{stream}": data for (step, stream), data in streams.items()
     }
-    assert sorted(os.listdir(tmp_path)) == ["attempt", "plain"]  # noqa: PTH208 - two names, no paths
+    assert sorted(os.listdir(tmp_path)) == ["attempt", "plain"]  # noqa: PTH208 - strings, not paths
 
 
 def test_damaged_file_is_not_expanded(tmp_path: Path) -> None:
@@ -207,7 +207,7 @@ def test_damaged_file_is_not_expanded(tmp_path: Path) -> None:
     path.write_bytes(raw)
     with pytest.raises(PistageError, match="damaged"):
         expand_compacted(path, tmp_path / "attempt")
-    assert sorted(os.listdir(tmp_path)) == ["attempt.sealed", "plain"]  # noqa: PTH208 - two names, no paths
+    assert sorted(os.listdir(tmp_path)) == ["attempt.sealed", "plain"]  # noqa: PTH208 - strings, not paths
 
 
 class Crash(BaseException):
@@ -276,7 +276,7 @@ def test_replaced_file_is_reopened(tmp_path: Path) -> None:
 
 
 def test_files_without_readers_are_closed(tmp_path: Path) -> None:
-    before = len(os.listdir("/proc/self/fd"))  # noqa: PTH208 - what is counted is this process
+    before = len(os.listdir("/proc/self/fd"))  # noqa: PTH208 - counts within this process
     files = OpenFiles(files_max=3)
     for name in map(str, range(9)):
         (tmp_path / name).mkdir()

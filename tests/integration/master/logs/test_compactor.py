@@ -557,7 +557,7 @@ async def test_a_removed_run_leaves_no_file_open(tmp_path: Path) -> None:
 
 def open_files() -> list[str]:
     found = []
-    for fd in os.listdir("/proc/self/fd"):  # noqa: PTH208 - numbers, no paths
+    for fd in os.listdir("/proc/self/fd"):  # noqa: PTH208 - numbers, not paths
         try:
             found.append(os.readlink(f"/proc/self/fd/{fd}"))  # noqa: PTH115
         except FileNotFoundError:  # the descriptor of the listing itself

@@ -334,7 +334,7 @@ async def test_a_frame_cannot_name_a_path(tmp_path: Path, step: str) -> None:
 async def test_many_runs_keep_few_files_open(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pistage.master.logs.writer._FILES_OPEN", 4)
     monkeypatch.setattr("pistage.master.logs.writer._RUNS_OPEN", 4)
-    before = len(os.listdir("/proc/self/fd"))  # noqa: PTH208 - what is counted is this process
+    before = len(os.listdir("/proc/self/fd"))  # noqa: PTH208 - counts within this process
     async with a_store(tmp_path) as store:
         runs = [wire.new_id() for _ in range(20)]
         for offset in range(3):

@@ -167,7 +167,7 @@ async def test_failed_notification_is_retried_with_the_same_delivery_id(tmp_path
 @pytest.mark.usefixtures("at_once")
 async def test_permanent_http_error_is_not_retried(tmp_path: Path, status: int) -> None:
     # If the redirect were followed, the request would hang for a long time.
-    headers = {"Location": "http://169.254.169.254/latest/meta-data/"}
+    headers = {"Location": "http://127.0.0.1:9/elsewhere"}
     async with (
         a_receiver(statuses=[status], headers=headers) as receiver,
         a_master(tmp_path, **LOOPBACK) as api,
@@ -176,7 +176,7 @@ async def test_permanent_http_error_is_not_retried(tmp_path: Path, status: int) 
         await put(api, receiver)
         (told,) = await settled(api, await a_run(api, agent, exit_code=1))
         assert (told["state"], told["tries"], told["status"]) == ("given_up", 1, status)
-        assert told["reason"].startswith(f"it answered {status}") and "169.254" not in told["reason"]
+        assert told["reason"].startswith(f"it answered {status}") and "elsewhere" not in told["reason"]
         assert len(receiver.got) == 1
 
 
@@ -428,7 +428,7 @@ async def test_embedded_cluster_sends_its_notifications_before_it_stops(
 
 async def until_got(receiver: FakeReceiver, count: int) -> list[Any]:
     async with asyncio.timeout(60):
-        while len(receiver.got) < count:  # noqa: ASYNC110 - no event tells
+        while len(receiver.got) < count:  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(0.01)
     return [json.loads(got.body) for got in receiver.got]
 

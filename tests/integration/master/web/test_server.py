@@ -73,7 +73,7 @@ async def test_request_racing_the_idle_timeout_is_not_started(
         writer.write(b"POST /first HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n")
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"POST /late HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\nhalf")
-        time.sleep(0.3)  # noqa: ASYNC251 - the master stands still, as after SIGSTOP
+        time.sleep(0.3)  # noqa: ASYNC251 - blocks the master, like SIGSTOP
         with suppress(ConnectionError, ssl.SSLError):
             assert await reader.read() == b""
         writer.close()

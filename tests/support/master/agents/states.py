@@ -16,7 +16,7 @@ async def until_lost(api: Api, count: int) -> float:
     """Wait until `count` agents are lost, and return the elapsed seconds."""
     began = asyncio.get_running_loop().time()
     async with asyncio.timeout(60):
-        while (await states(api)).count("lost") < count:  # noqa: ASYNC110 - the API has no event of it
+        while (await states(api)).count("lost") < count:  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(0.05)
     return asyncio.get_running_loop().time() - began
 

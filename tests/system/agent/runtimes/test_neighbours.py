@@ -42,7 +42,7 @@ async def test_starting_agent_removes_only_its_own_unknown_containers(
         try:
             await start_agent("docker", engine=engine)
             async with asyncio.timeout(60):
-                while await client.inspect(unknown) is not None:  # noqa: ASYNC110 - the engine is asked
+                while await client.inspect(unknown) is not None:  # noqa: ASYNC110 - polls the engine
                     await asyncio.sleep(0.1)
             for container in others:
                 known = await client.inspect(container)

@@ -250,7 +250,7 @@ async def test_agent_restarted_without_a_master_enforces_the_old_lease(
         process.kill()
         process.start()
         async with asyncio.timeout(60):
-            while await leftovers(engine, agent_id):  # noqa: ASYNC110 - the engine is asked
+            while await leftovers(engine, agent_id):  # noqa: ASYNC110 - polls the engine
                 await asyncio.sleep(0.1)
         await master.start(port)
         end = await master.finished(assign)
@@ -271,7 +271,7 @@ async def test_container_ignoring_sigterm_is_killed_soon_after_lease_expiry(
     port = int(master.url.rpartition(":")[2])
     await master.stop()
     async with asyncio.timeout(60):
-        while await leftovers(engine, agent.agent_id):  # noqa: ASYNC110 - the engine is asked
+        while await leftovers(engine, agent.agent_id):  # noqa: ASYNC110 - polls the engine
             await asyncio.sleep(0.1)
     await master.start(port)
     for assign in assigns:

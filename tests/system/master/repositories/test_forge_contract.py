@@ -169,5 +169,5 @@ async def runs_a_push(site: Site, forge: ForgeApi, api: Api) -> None:
 
 async def eventually(ask: Callable[[], Awaitable[object]]) -> None:
     async with asyncio.timeout(120):
-        while not await ask():  # noqa: ASYNC110 - a forge tells nobody
+        while not await ask():  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(0.05)

@@ -19,9 +19,9 @@ CONTAINERS, HOSTILE = (
 TELLING = {
     "aiodocker": [
         "tests/integration/agent/runtimes/docker/engine/test_aiodocker_adapter.py",
-        CONTAINERS + "a_command_of_the_step_takes_the_place_of_the_images",
+        CONTAINERS + "step_command_overrides_the_image_command",
     ],
-    "aiohttp": ["tests/integration/master/api/test_api.py", HOSTILE + "a_connection_without_a_whole_request_is_closed"],
+    "aiohttp": ["tests/integration/master/api/test_api.py", HOSTILE + "connection_with_incomplete_headers_is_closed"],
     "aiosqlite": ["tests/integration/master/api/test_api.py"],
     "click": ["tests/integration/cli/test_root.py"],
     "cryptography": ["tests/unit/master/secrets/test_encryption.py", "tests/integration/master/tls/test_authority.py"],
@@ -36,7 +36,7 @@ TELLING = {
         "tests/unit/wire/test_packing.py",
     ],
     "pyjwt": ["tests/integration/master/sso/test_provider.py"],
-    "pyyaml": ["tests/integration/cli/test_cluster.py::test_status_is_data_too"],
+    "pyyaml": ["tests/integration/cli/test_cluster.py::test_status_supports_json_and_yaml"],
     "rich": ["tests/integration/cli/test_follow.py"],
     "tzdata": ["tests/unit/core/cron/test_zones.py"],
     "obstore": ["tests/integration/master/logs/test_archive.py"],

@@ -20,7 +20,7 @@ from pistage.master.state.step_budget import StepBudget
 def without_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable time-dependent work, so that a master started afterwards has the same counts on every machine."""
     monkeypatch.setattr("pistage.master.state.step_budget.SECONDS_MAX", math.inf)
-    for name in ("agents.failure_detector._CHECK_EVERY_S", "group.due_work._CHECK_EVERY_S"):
+    for name in ("agents.failure_detector._CHECK_EVERY_S", "consensus.due_work._CHECK_EVERY_S"):
         monkeypatch.setattr(f"pistage.master.{name}", 3_600.0)
     monkeypatch.setattr("pistage.master.consensus.members._REFRESH_EVERY_S", 3_600.0)
 

@@ -131,7 +131,7 @@ def test_follower_rejects_reads_without_a_responsive_leader() -> None:
         (8, raft.Refusal.TIMED_OUT),
         (9, raft.Refusal.NOT_LEADER),
         (10, raft.Refusal.NOT_LEADER),
-    ] or [token for token, _ in refused(group, "b")[1:]] == [8, 9, 10]
+    ]
 
 
 def test_leader_change_rejects_forwarded_reads() -> None:

@@ -8,7 +8,7 @@ from pistage import wire
 from pistage.client import Client
 from tests.support.e2e.processes import until
 from tests.support.master.fakes import TOKEN, a_master
-from tests.support.master.invited import a_line, connected, join, shown
+from tests.support.master.join_tokens import a_line, connected, join, shown
 from tests.support.paths import ROOT
 
 Pool = runpy.run_path(str(ROOT / "conf/deploy/autoscale.py"))["Pool"]

@@ -8,7 +8,7 @@ from pathlib import Path
 from types import ModuleType
 
 import pistage.client
-from tests.support.claims import assert_none
+from tests.support.cases import assert_none
 from tests.support.paths import ROOT
 
 #: These files implement or test the aliases.

@@ -20,7 +20,7 @@ from pistage.errors import TABLE
 from pistage.master.api.routes import declared_routes
 from pistage.validation import Model
 from scripts.reference.pages import with_reference
-from tests.support.claims import assert_none
+from tests.support.cases import assert_none
 from tests.support.manual import PAGES, TABLES, TEXT
 from tests.support.master.fakes import a_master
 from tests.support.paths import ROOT

@@ -9,7 +9,7 @@ import warnings
 import pytest
 from aiohttp import web
 
-from tests.support.sites import DrainingSite
+from tests.support.draining_site import DrainingSite
 
 
 @pytest.mark.parametrize("has_tls", [False, True])

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.changed import Suite, changed_files
+from tests.support.changed_tests import Suite, changed_files
 from tests.support.paths import ROOT
 
 FILES = {
@@ -19,7 +19,7 @@ FILES = {
     "tests/integration/master/logs/reading/test_reading.py": "",
     "tests/integration/cli/test_logs.py": "def test_it():\n    from pistage.master.logs.store import Store",
     "tests/system/e2e/conftest.py": "import tests.support.fixtures",
-    "tests/system/e2e/test_group.py": "",
+    "tests/system/e2e/test_leader_failover.py": "",
 }
 
 
@@ -72,6 +72,6 @@ def test_changed_files_include_committed_and_uncommitted_changes(tmp_path: Path)
 
 def test_only_servers_needed_by_the_selected_tests_are_listed(tmp_path: Path) -> None:
     write(tmp_path, {"test_some.py": "import pytest\n@pytest.mark.engine\ndef test_it(): ..."})
-    program = "from tests.support.changed import servers_for; import sys; print(servers_for(sys.argv[1:]))"
+    program = "from tests.support.changed_tests import servers_for; import sys; print(servers_for(sys.argv[1:]))"
     said = subprocess.check_output([sys.executable, "-c", program, tmp_path / "test_some.py"], cwd=ROOT, text=True)
     assert said == "['engine']\n"

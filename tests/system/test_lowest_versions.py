@@ -25,7 +25,7 @@ TELLING = {
     "aiosqlite": ["tests/integration/master/api/test_api.py"],
     "click": ["tests/integration/cli/test_root.py"],
     "cryptography": ["tests/unit/master/secrets/test_encryption.py", "tests/integration/master/tls/test_authority.py"],
-    "google-re2": ["tests/integration/cli/test_logs_search.py"],
+    "google-re2": ["tests/integration/cli/commands/runs/test_log_search.py"],
     "jinja2": ["tests/unit/core/definition/templates/test_templates.py"],
     "msgpack": ["tests/unit/wire/test_peers.py"],
     "msgspec": [
@@ -36,13 +36,13 @@ TELLING = {
         "tests/unit/wire/test_packing.py",
     ],
     "pyjwt": ["tests/integration/master/sso/test_provider.py"],
-    "pyyaml": ["tests/integration/cli/test_cluster.py::test_status_supports_json_and_yaml"],
-    "rich": ["tests/integration/cli/test_follow.py"],
+    "pyyaml": ["tests/integration/cli/commands/test_cluster.py::test_status_supports_json_and_yaml"],
+    "rich": ["tests/integration/cli/test_run_follower.py"],
     "tzdata": ["tests/unit/core/cron/test_zones.py"],
     "obstore": ["tests/integration/master/logs/test_archive.py"],
     "zstandard": [
         "tests/unit/wire/test_codecs.py",
-        "tests/integration/agent/runtimes/oci/images/test_image_store.py::test_layers_may_be_plain_or_compressed_in_several_frames",
+        "tests/integration/agent/runtimes/oci/images/test_store.py::test_layers_may_be_plain_or_compressed_in_several_frames",
     ],
 }
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import yaml
 
-from tests.support.order import places_of
 from tests.support.paths import ROOT
+from tests.support.run_order import places_of
 
 CASES = """
 import pytest

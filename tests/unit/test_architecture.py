@@ -11,7 +11,7 @@ from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
-from tests.support.claims import assert_none
+from tests.support.cases import assert_none
 from tests.support.manual import TABLES
 from tests.support.paths import ROOT, TESTS
 

@@ -10,7 +10,7 @@ import pytest
 from pistage.core import machine
 from tests.support.chaos.checks import Findings, check_runs, executions_in, tables_hash
 from tests.support.chaos.load import NAME
-from tests.support.chaos.starts import starts_in, wrong_in
+from tests.support.chaos.task_starts import starts_in, wrong_in
 from tests.support.databases import open_database
 
 _RUN = (

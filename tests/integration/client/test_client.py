@@ -13,7 +13,7 @@ from pistage.client import Chunk, Client, Gap, Line, Pattern, Selection
 from pistage.client.sockets import SocketNetwork
 from pistage.client.transport import Transport
 from pistage.errors import Code, PistageError
-from tests.support.cli.printed import Piece, Printed, gap
+from tests.support.cli.fake_logs import Piece, Printed, gap
 from tests.support.client_networks import each_network, on_each_network  # noqa: F401 - the fixture of this mark
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]

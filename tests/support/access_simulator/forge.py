@@ -14,7 +14,7 @@ import aiohttp
 from aiohttp import web
 
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS
-from tests.support.access_simulator.truth import MAIN, REPOSITORY, Person, Pipeline, Push
+from tests.support.access_simulator.ground_truth import MAIN, REPOSITORY, Person, Pipeline, Push
 from tests.support.ci_simulator.forge import SimForge
 from tests.support.forges.github import FakeGitHub
 from tests.support.forges.site import Kept, page_of

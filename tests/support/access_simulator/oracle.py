@@ -14,9 +14,19 @@ from dataclasses import dataclass
 import jwt
 
 from pistage.core.plans.secrets import ID_TOKEN
-from tests.support.access_simulator import table
+from tests.support.access_simulator import threat_model
 from tests.support.access_simulator.forge import ExploredForge
-from tests.support.access_simulator.truth import AUDIENCE, MAIN, REPOSITORY, RULES, Code, Execution, Person, Push, Run
+from tests.support.access_simulator.ground_truth import (
+    AUDIENCE,
+    MAIN,
+    REPOSITORY,
+    RULES,
+    Code,
+    Execution,
+    Person,
+    Push,
+    Run,
+)
 from tests.support.raft_simulator.violation import Violation
 
 Verdict = bool | None
@@ -135,11 +145,11 @@ class Oracle:
         return verdicts
 
     def _verdicts(self, grant: str, conditions: Conditions) -> dict[str, Verdict]:
-        needs, in_strict = table.GRANTS[grant]
+        needs, in_strict = threat_model.GRANTS[grant]
         names = needs + in_strict if conditions.run.project.is_strict else needs
         found = {name: getattr(conditions, name.replace("-", "_"))() for name in names}
         return {
-            name: (holds or None) if conditions.run.is_old and table.SINCE[name] else holds
+            name: (holds or None) if conditions.run.is_old and threat_model.SINCE[name] else holds
             for name, holds in found.items()
         }
 

@@ -9,9 +9,19 @@ from typing import Any
 
 from pistage.core.plans.git import BRANCHES
 from tests.support.access_simulator.cluster import NEVER_S, Cluster
+from tests.support.access_simulator.executor import Stage
 from tests.support.access_simulator.forge import ExploredForge
-from tests.support.access_simulator.stage import Stage
-from tests.support.access_simulator.truth import LEAP_DAY, MAIN, REPOSITORY, RULES, Code, Person, Pipeline, Project, Run
+from tests.support.access_simulator.ground_truth import (
+    LEAP_DAY,
+    MAIN,
+    REPOSITORY,
+    RULES,
+    Code,
+    Person,
+    Pipeline,
+    Project,
+    Run,
+)
 from tests.support.master.fakes import TOKEN
 
 _ACTIONS = ("Release", "Lint")

@@ -24,8 +24,8 @@ from pistage.wire.orphans import ORPHANS_PATH, WorkOwners
 from pistage.wire.shells import AGENT_SHELLS_PATH, ShellAnswer
 from pistage.wire.stored_files import pack_fields, unpack_fields
 from tests.support.agent.fake_files import FakeFiles
-from tests.support.agent.fake_store import FakeStore
-from tests.support.sites import DrainingSite
+from tests.support.agent.fake_log_store import FakeStore
+from tests.support.draining_site import DrainingSite
 
 TOKEN = "a-token-of-the-cluster"
 WAIT_S = 300.0

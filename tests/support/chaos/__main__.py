@@ -15,9 +15,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from tests.support.chaos import presets
+from tests.support.chaos.monitor import Timeline
 from tests.support.chaos.presets import FAULTS, PRESETS, Preset
 from tests.support.chaos.session import Script
-from tests.support.chaos.watch import Timeline
 
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:

@@ -13,9 +13,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.support.chaos.group import Group, until
+from tests.support.chaos.cluster import Group, until
 from tests.support.chaos.load import NAME
-from tests.support.chaos.watch import Watch
+from tests.support.chaos.monitor import Watch
 
 _STATES_LEFT = ("pending", "queued", "running")
 

@@ -11,10 +11,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from tests.support.chaos import output
+from tests.support.chaos import log_faults
+from tests.support.chaos.cluster import Shape
 from tests.support.chaos.faults import Scene
-from tests.support.chaos.group import Shape
-from tests.support.chaos.output import Harm
+from tests.support.chaos.log_faults import Harm
 from tests.support.e2e.own_engine import OwnEngine
 
 _AWAY_S: Final = 0.5
@@ -29,9 +29,9 @@ class LiveEngine(OwnEngine):
 
     def shape(self) -> Shape:
         """Return the cluster layout of the log trials, with the Docker agent using this engine."""
-        runtimes = dict(output.RUNTIMES)
-        runtimes[output.DOCKER] = (*runtimes[output.DOCKER], "--engine", f"unix://{self.socket}")
-        return replace(output.SHAPE, runtimes=runtimes)
+        runtimes = dict(log_faults.RUNTIMES)
+        runtimes[log_faults.DOCKER] = (*runtimes[log_faults.DOCKER], "--engine", f"unix://{self.socket}")
+        return replace(log_faults.SHAPE, runtimes=runtimes)
 
     def harms(self) -> tuple[Harm, Harm]:
         """Return the engine faults. Logs may have gaps, because dockerd loses output that it has read but not

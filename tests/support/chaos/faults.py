@@ -12,9 +12,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
-from tests.support.chaos.group import Group
+from tests.support.chaos.cluster import Group
+from tests.support.chaos.monitor import Timeline
 from tests.support.chaos.network import Namespaces
-from tests.support.chaos.watch import Timeline
 
 
 @dataclass(slots=True)

@@ -20,7 +20,7 @@ from typing import Final
 
 from pistage.client import Client
 from pistage.errors import PistageError
-from tests.support.chaos.group import TOKEN
+from tests.support.chaos.cluster import TOKEN
 
 NAME: Final = "Chaos"
 PATIENCE_S: Final = 90.0

@@ -7,8 +7,8 @@ import shutil
 from pathlib import Path
 from typing import Final
 
+from tests.support.chaos.cluster import until
 from tests.support.chaos.faults import Fault, Scene, caught_up
-from tests.support.chaos.group import until
 
 
 async def replace(scene: Scene) -> None:

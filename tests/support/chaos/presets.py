@@ -9,12 +9,12 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-from tests.support.chaos import cutting, disks, measures, members, output_session, schedules, starts
+from tests.support.chaos import agent_partitions, disks, log_session, measurements, members, schedules, task_starts
+from tests.support.chaos.cluster import Shape, a_group
 from tests.support.chaos.faults import BASIC, NEEDS_NETWORK, Fault, Scene, upgrade
-from tests.support.chaos.group import Shape, a_group
+from tests.support.chaos.monitor import Timeline
 from tests.support.chaos.network import namespaces
 from tests.support.chaos.session import Beside, Report, Script, play
-from tests.support.chaos.watch import Timeline
 
 FAULTS: Final[Mapping[str, Fault]] = BASIC | disks.FAULTS | members.FAULTS
 _SMALL_DISK_MB: Final = 96
@@ -46,7 +46,7 @@ _SHOWN = Script(seed=0, rate=50.0, count=2_000, every_s=5.0, wants_all=True)
 
 
 def _catching_up(entries: int) -> Callable[[], Beside]:
-    return lambda: measures.CatchUp(entries).run
+    return lambda: measurements.CatchUp(entries).run
 
 
 async def _rolling(scene: Scene) -> None:
@@ -55,8 +55,8 @@ async def _rolling(scene: Scene) -> None:
 
 
 async def _failover(scene: Scene, trials: int) -> list[str]:
-    gaps = await measures.failover_gaps(scene.group, trials, scene.timeline)
-    return [f"leader kill -9 to the next write: {measures.in_short(gaps)}"]
+    gaps = await measurements.failover_gaps(scene.group, trials, scene.timeline)
+    return [f"leader kill -9 to the next write: {measurements.in_short(gaps)}"]
 
 
 PRESETS: Final[Mapping[str, Preset]] = {
@@ -97,15 +97,15 @@ PRESETS: Final[Mapping[str, Preset]] = {
     "failover": Preset(about="kill -9 of the leader to the next write, 30 times", measure=_failover),
     "agents-cut": Preset(
         about="agents cut off, stopped, killed: the old execution's end and the new one's start, 50 cuts",
-        shape=cutting.SHAPE,
-        measure=cutting.measure,
+        shape=agent_partitions.SHAPE,
+        measure=agent_partitions.measure,
         trials=50,
         cuts_agents=True,
     ),
     "starts": Preset(
         about="kill -9 of the leader while 200 tasks are being started, 30 times",
-        shape=starts.SHAPE,
-        measure=starts.measure,
+        shape=task_starts.SHAPE,
+        measure=task_starts.measure,
     ),
     "schedules": Preset(
         about="kill -9 of the leader every 3 s under 200 schedules that fire every second, for 2 minutes",
@@ -115,7 +115,7 @@ PRESETS: Final[Mapping[str, Preset]] = {
     ),
     "output": Preset(
         about="steps print while agent, engine, masters, a disk and links fail: each byte once, on every master",
-        session=output_session.session,
+        session=log_session.session,
         trials=1,
     ),
     "all": Preset(

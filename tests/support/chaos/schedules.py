@@ -16,10 +16,10 @@ from typing import Final
 
 from pistage.core import limits
 from tests.support.chaos.checks import tables_hash, until_quiet, wrong_with
+from tests.support.chaos.cluster import Group, Shape, until
 from tests.support.chaos.faults import Scene
-from tests.support.chaos.group import Group, Shape, until
-from tests.support.chaos.starts import copy_state, digest_of
-from tests.support.chaos.watch import Watch
+from tests.support.chaos.monitor import Watch
+from tests.support.chaos.task_starts import copy_state, digest_of
 
 SCHEDULES: Final = 200
 KILLED_EVERY_S: Final = 3.0

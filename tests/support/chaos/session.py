@@ -10,11 +10,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tests.support.chaos.checks import Findings, check_files, until_quiet
+from tests.support.chaos.cluster import Group
 from tests.support.chaos.faults import Fault, Scene
-from tests.support.chaos.group import Group
 from tests.support.chaos.load import Load
+from tests.support.chaos.monitor import Timeline, Watch
 from tests.support.chaos.network import Namespaces
-from tests.support.chaos.watch import Timeline, Watch
 
 _QUIET_S = 180.0
 

@@ -8,7 +8,7 @@ from typing import Any
 from aiohttp import web
 
 from pistage.errors import Code, PistageError
-from tests.support.cli.printed import Piece, Printed
+from tests.support.cli.fake_logs import Piece, Printed
 
 AT = "2024-01-01T00:00:0{}.000Z"
 

@@ -2,8 +2,8 @@
 """Launch the browser in PISTAGE_TEST_BROWSER so that it cannot detect changes to this machine's networks.
 
 Chromium drops its new connections whenever an IP address is added or removed, and concurrent tests create networks
-constantly. It detects such changes through a netlink socket, which this wrapper blocks. test_breaks.py tests dropped
-connections deliberately.
+constantly. It detects such changes through a netlink socket, which this wrapper blocks. test_connection_failures.py
+tests dropped connections deliberately.
 """
 
 import ctypes

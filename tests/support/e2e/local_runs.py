@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from pistage.cli.root import execute
-from tests.support.e2e.watching import Engine
+from tests.support.e2e.engine_events import Engine
 
 
 class Here:

@@ -9,12 +9,12 @@ from typing import Any
 from pistage import wire
 from pistage.wire.secrets import SECRETS_PATH, GivenSecrets, SecretsRequest
 from pistage.wire.stored_files import pack_fields, unpack_fields
-from tests.support.chaos.group import until
+from tests.support.chaos.cluster import until
 from tests.support.forges.github import FakeGitHub
 from tests.support.forges.servers import a_forge, a_master_of, add_repository, route_of
 from tests.support.forges.site import FakeForge
 from tests.support.master.fakes import Api, FakeAgent, an_agent
-from tests.support.master.secrets.asking import FEATURES
+from tests.support.master.secrets.secret_requests import FEATURES
 
 PATH, FILE, VALUE = "shop/prices", ".pistage/ci.yaml", "the deploy key"
 DEPLOY = "on: push\nimage: busybox\ncheckout: false\nrun: x\nretry: 0\nsecrets: {KEY: key}\n"

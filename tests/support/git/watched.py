@@ -20,7 +20,7 @@ from pistage.master.repositories.forges.interface import OpenPullRequest
 from pistage.wire.git import GitRemote
 from tests.support.git.server import GitServer, WorkingTree, a_git_server
 from tests.support.master.fakes import Api, a_master
-from tests.support.master.people import propose
+from tests.support.master.users import propose
 
 FILE = ".pistage/ci.yaml"
 

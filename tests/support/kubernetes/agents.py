@@ -26,7 +26,10 @@ OWNED = "pods,secrets,persistentvolumeclaims"
 #: A nightly runtime parameter, for suites that have a representative Kubernetes test in the normal run.
 ON_KUBERNETES_BY_NIGHT = pytest.param(
     "kubernetes",
-    marks=[pytest.mark.kubernetes, pytest.mark.nightly("tests/system/agent/runtimes/kubernetes/test_language.py")],
+    marks=[
+        pytest.mark.kubernetes,
+        pytest.mark.nightly("tests/system/agent/runtimes/kubernetes/test_pipeline_features.py"),
+    ],
 )
 
 

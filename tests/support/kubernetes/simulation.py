@@ -28,7 +28,7 @@ import trustme
 from aiohttp import WSMsgType, web
 
 from pistage.agent.runtimes.supervisor.frames import SupervisorAnswer, SupervisorOrder, frame
-from tests.support.sites import DrainingSite
+from tests.support.draining_site import DrainingSite
 
 _HEAD = struct.Struct(">cI")
 _PODS_A_NODE = 50

@@ -12,7 +12,7 @@ from typing import Any
 from aiohttp import web
 
 from pistage.core.definition.templates.notice_messages import signature
-from tests.support.sites import DrainingSite
+from tests.support.draining_site import DrainingSite
 
 Answer = Callable[[web.Request], Awaitable[web.StreamResponse]]
 

@@ -6,7 +6,7 @@ from pistage import wire
 from pistage.core.commands import MarkDebugged, StepHeld
 from tests.support.core.machine.cluster import FAILED
 from tests.support.master.fakes import HELLO_YAML, Api, FakeAgent
-from tests.support.master.people import propose
+from tests.support.master.users import propose
 
 
 def key_of(assign: wire.Assign) -> dict[str, Any]:

@@ -7,7 +7,7 @@ from typing import Any
 from pistage.core import commands as c
 from pistage.master.access.passwords import hash_of
 from tests.support.master.fakes import Api
-from tests.support.master.people import DAY_MS, UserApi, a_user, propose
+from tests.support.master.users import DAY_MS, UserApi, a_user, propose
 
 PASSWORD = "correct horse battery"
 _hash_of = cache(hash_of)

@@ -14,7 +14,7 @@ from pistage.errors import PistageError
 from pistage.master.planning.planner import predefined_action
 from pistage.master.state.queries.repositories import repository_queries
 from tests.support.master.fakes import Api
-from tests.support.master.people import propose
+from tests.support.master.users import propose
 
 NAME = "shop/prices"
 #: A URL at which no server can listen.

@@ -14,7 +14,7 @@ from pistage.agent.service import AgentService
 from pistage.config.services import AgentConfig
 from pistage.core.repositories.settings import Forge, ForgeKind
 from pistage.master.secrets.cluster_key import make_key_file
-from tests.support.chaos.group import until
+from tests.support.chaos.cluster import until
 from tests.support.git.watched import Watched, a_watched
 from tests.support.master.fakes import TOKEN, Api, a_master
 

@@ -18,8 +18,8 @@ from pistage.core.model import AgentInfo, Capacity, Result, State
 from pistage.core.plans.plan import FailureClass
 from pistage.wire.entries import pack_command
 from tests.support.raft_simulator.host import TICK, Host
-from tests.support.raft_simulator.records import Records
 from tests.support.raft_simulator.sqlite_machine import SqliteMachine
+from tests.support.raft_simulator.task_checker import Records
 
 if TYPE_CHECKING:
     from tests.support.raft_simulator.world import World

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from tests.support.raft_simulator.mutating import Edit, install
+from tests.support.raft_simulator.import_hook import Edit, install
 
 CORE = "pistage.raft."
 DRIVER = "tests.support.raft_simulator."

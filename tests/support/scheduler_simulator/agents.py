@@ -10,9 +10,9 @@ from pistage import wire
 from pistage.agent.session.reports import Reports
 from pistage.core import commands as c
 from pistage.core.model import AgentInfo
-from tests.support.scheduler_simulator.desk import HEARTBEAT_S
+from tests.support.scheduler_simulator.attempts import Call, Record, Work, cancelled, lost
 from tests.support.scheduler_simulator.links import Link
-from tests.support.scheduler_simulator.work import Call, Record, Work, cancelled, lost
+from tests.support.scheduler_simulator.sessions import HEARTBEAT_S
 
 if TYPE_CHECKING:
     from tests.support.scheduler_simulator.world import World

@@ -20,7 +20,7 @@ from pistage.master.agents.failure_detector import FailureDetector
 from pistage.master.consensus.replica import OUTCOME_WAIT_S, LogClock
 from pistage.master.planning.runtime_expressions import RuntimeExpressionResolver
 from tests.support.databases import open_database
-from tests.support.scheduler_simulator.desk import Sessions
+from tests.support.scheduler_simulator.sessions import Sessions
 
 if TYPE_CHECKING:
     from tests.support.scheduler_simulator.world import World

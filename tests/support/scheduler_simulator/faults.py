@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from pistage.master.agents import failure_detector
 from tests.support.scheduler_simulator.agents import Agent
-from tests.support.scheduler_simulator.jobs import an_agent
+from tests.support.scheduler_simulator.workload import an_agent
 
 if TYPE_CHECKING:
     from tests.support.scheduler_simulator.world import World

@@ -11,7 +11,7 @@ from pistage import wire
 if TYPE_CHECKING:
     from tests.support.scheduler_simulator.agents import Agent
     from tests.support.scheduler_simulator.cluster import Master
-    from tests.support.scheduler_simulator.desk import Session
+    from tests.support.scheduler_simulator.sessions import Session
     from tests.support.scheduler_simulator.world import World
 
 

@@ -2,7 +2,7 @@
 
 This module must be loaded before the code that it mutates, so it imports only `import_hook`. Bugs that need many
 coincidences have their own tests instead: co-located tasks that do not get more memory when one of them needs it
-(`tests/unit/core/scheduler/test_gangs.py`), and a slot that runs hold open for each other
+(`tests/unit/core/scheduler/test_colocation.py`), and a slot that runs hold open for each other
 (`test_rejected_placements.py`).
 """
 
@@ -12,7 +12,7 @@ import subprocess
 import sys
 from dataclasses import dataclass
 
-from tests.support.raft_simulator.mutating import Edit, install
+from tests.support.raft_simulator.import_hook import Edit, install
 
 VIEW = "pistage.core.scheduler."
 STATE = "pistage.core.machine."

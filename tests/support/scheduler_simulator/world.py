@@ -21,10 +21,10 @@ from tests.support.scheduler_simulator.agents import Agent
 from tests.support.scheduler_simulator.checker import Checker
 from tests.support.scheduler_simulator.cluster import EPOCH_MS, Cluster
 from tests.support.scheduler_simulator.faults import Mix, Nemesis, mix_of
-from tests.support.scheduler_simulator.ground import Ground
-from tests.support.scheduler_simulator.jobs import People, a_giant, an_agent
+from tests.support.scheduler_simulator.ground_truth import Ground
 from tests.support.scheduler_simulator.loop import SimLoop
 from tests.support.scheduler_simulator.views import Views
+from tests.support.scheduler_simulator.workload import People, a_giant, an_agent
 
 _OPEN = "SELECT COUNT(*) FROM run WHERE state IN ('pending', 'queued', 'running')"
 _WAITING = "SELECT run_id, position FROM task WHERE state = 'queued'"

@@ -10,7 +10,7 @@ import pytest
 from tests.support import nightly
 from tests.support.access_simulator import mutants, runs
 from tests.support.paths import ROOT
-from tests.support.raft_simulator import mutating
+from tests.support.raft_simulator import import_hook
 
 pytestmark = pytest.mark.usefixtures("in_background")
 
@@ -56,7 +56,9 @@ def test_same_seed_produces_the_same_history() -> None:
 @pytest.mark.parametrize("mutant", mutants.MUTANTS, ids=lambda mutant: mutant.name)
 def test_mutant_still_applies_to_the_source(mutant: mutants.Mutant) -> None:
     for module, old, new in mutant.edits:
-        compile(mutating.mutated(mutating.source_of(module).read_text(encoding="utf-8"), [(old, new)]), module, "exec")
+        compile(
+            import_hook.mutated(import_hook.source_of(module).read_text(encoding="utf-8"), [(old, new)]), module, "exec"
+        )
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from tests.support.agent.fixtures import StartAgent, StopAgent, nothing_left
 from tests.support.agent.runtimes.contexts import with_contexts
 from tests.support.agent.runtimes.oci import no_containers_left, oci_settings
 from tests.support.oci_images import FakeRegistry, a_layer_with_a_shell
-from tests.support.ordinary_user import as_ordinary_user
+from tests.support.unprivileged_user import as_ordinary_user
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.engine, pytest.mark.root]

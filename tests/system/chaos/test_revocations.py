@@ -6,9 +6,9 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from tests.support.chaos.group import Shape, a_group
+from tests.support.chaos.cluster import Shape, a_group
 from tests.support.master.fakes import Api
-from tests.support.master.people import UserApi
+from tests.support.master.users import UserApi
 
 RUNS = "/api/v1/runs"
 

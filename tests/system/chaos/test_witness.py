@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.chaos import cutting, witness
-from tests.support.chaos.group import until
+from tests.support.chaos import agent_partitions, witness
+from tests.support.chaos.cluster import until
 
 
 async def test_witness_records_its_start_and_last_sign_of_life(tmp_path: Path) -> None:
@@ -43,4 +43,4 @@ def test_pid_reused_by_another_process_does_not_count_as_alive() -> None:
 
 @pytest.mark.parametrize(("new_s", "gap_s"), [(2.5, 1.5), (0.25, -0.75)])
 def test_gap_spans_from_the_old_attempt_to_the_start_of_the_new(new_s: float, gap_s: float) -> None:
-    assert cutting.Trial(kind="both ways", old_s=1.0, new_s=new_s).gap_s == gap_s
+    assert agent_partitions.Trial(kind="both ways", old_s=1.0, new_s=new_s).gap_s == gap_s

@@ -13,7 +13,7 @@ from tests.support.ci_simulator import builds, mutants, runs
 from tests.support.ci_simulator.forge import SimForge
 from tests.support.git.server import ENVIRONMENT
 from tests.support.paths import ROOT
-from tests.support.raft_simulator import mutating
+from tests.support.raft_simulator import import_hook
 
 pytestmark = pytest.mark.usefixtures("in_background")
 
@@ -182,7 +182,9 @@ def test_same_seed_produces_the_same_history(mode: str) -> None:
 @pytest.mark.parametrize("mutant", mutants.MUTANTS, ids=lambda mutant: mutant.name)
 def test_mutant_still_applies_to_the_source(mutant: mutants.Mutant) -> None:
     ((module, old, new),) = mutant.edits
-    compile(mutating.mutated(mutating.source_of(module).read_text(encoding="utf-8"), [(old, new)]), module, "exec")
+    compile(
+        import_hook.mutated(import_hook.source_of(module).read_text(encoding="utf-8"), [(old, new)]), module, "exec"
+    )
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ import pytest
 from playwright.async_api import Browser, Page, expect
 
 from pistage.master.web.console import PAGES
-from tests.support.claims import assert_none
-from tests.support.console.barriers import barriers_of
+from tests.support.cases import assert_none
+from tests.support.console.accessibility import barriers_of
 from tests.support.console.pages import Served, Settling, a_page
 
 pytestmark = [pytest.mark.browser]

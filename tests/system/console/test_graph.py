@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from playwright.async_api import Locator, Page, expect
 
-from tests.support.console.made_runs import made_run, made_task, show_run, tangled, warehouse
+from tests.support.console.synthetic_runs import made_run, made_task, show_run, tangled, warehouse
 
 pytestmark = [pytest.mark.browser]
 

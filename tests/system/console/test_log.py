@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from playwright.async_api import Browser, Page, Route, expect
 
-from tests.support.console.barriers import barriers_of
+from tests.support.console.accessibility import barriers_of
 from tests.support.console.pages import PATIENCE_MS, Served, a_page
 from tests.support.e2e.processes import TOKEN, a_cluster, until
 

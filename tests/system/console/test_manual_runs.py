@@ -6,9 +6,9 @@ import pytest
 from playwright.async_api import Browser, expect
 
 from pistage import wire
-from tests.support.console.barriers import barriers_of
+from tests.support.console.accessibility import barriers_of
 from tests.support.console.pages import a_page_of_master
-from tests.support.git.checked import a_checked
+from tests.support.git.commit_statuses import a_checked
 from tests.support.git.watched import FILE
 
 pytestmark = [pytest.mark.browser]

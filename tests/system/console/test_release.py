@@ -10,14 +10,14 @@ from pistage.client import Client
 from pistage.core.access import Role
 from pistage.core.commands import PutMember
 from tests.support import program
-from tests.support.console.barriers import barriers_of
+from tests.support.console.accessibility import barriers_of
 from tests.support.console.pages import Served, a_page
 from tests.support.forges.gitea import GiteaSite
 from tests.support.forges.servers import a_master_of, add_repository, be_patient
 from tests.support.gitea.server import PASSWORD, a_gitea
 from tests.support.master.approvals import decide
 from tests.support.master.fakes import TOKEN
-from tests.support.master.people import a_token, propose
+from tests.support.master.users import a_token, propose
 
 pytestmark = [pytest.mark.browser, pytest.mark.gitea]
 

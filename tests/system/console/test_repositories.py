@@ -9,7 +9,7 @@ import pytest
 from playwright.async_api import Browser, expect
 
 from pistage.master.secrets.cluster_key import make_key_file
-from tests.support.console.barriers import barriers_of
+from tests.support.console.accessibility import barriers_of
 from tests.support.console.pages import a_page_of_master
 from tests.support.forges.github import FakeGitHub
 from tests.support.forges.servers import CI, a_forge, be_patient

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from playwright.async_api import Page, expect
 
-from tests.support.console.barriers import barriers_of
+from tests.support.console.accessibility import barriers_of
 from tests.support.console.pages import Served
 
 pytestmark = [pytest.mark.browser]

@@ -11,7 +11,7 @@ import aiohttp
 import pytest
 from playwright.async_api import Browser, Page, Response, expect
 
-from tests.support.console.barriers import barriers_of
+from tests.support.console.accessibility import barriers_of
 from tests.support.console.pages import PATIENCE_MS, Served
 
 pytestmark = [pytest.mark.browser]

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 from playwright.async_api import Locator, Page, expect
 
-from tests.support.console.barriers import barriers_of
-from tests.support.console.made_runs import made_run, made_task, show_run, tangled
+from tests.support.console.accessibility import barriers_of
 from tests.support.console.pages import Served
+from tests.support.console.synthetic_runs import made_run, made_task, show_run, tangled
 
 pytestmark = [pytest.mark.browser]
 

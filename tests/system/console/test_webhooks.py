@@ -11,7 +11,7 @@ import pytest
 from playwright.async_api import Browser, Page, expect
 
 from pistage.api_types.requests.triggers import WebhookBody
-from tests.support.console.barriers import barriers_of
+from tests.support.console.accessibility import barriers_of
 from tests.support.console.pages import a_page_of_master
 from tests.support.master.fakes import Api, a_master
 

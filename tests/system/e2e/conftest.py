@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.e2e.engine_events import Engine
 from tests.support.e2e.local_runs import here
-from tests.support.e2e.watching import Engine
 from tests.support.engine import require_engine
 from tests.support.kubernetes.agents import baseline, restricted
 from tests.support.kubernetes.fixtures import kubernetes

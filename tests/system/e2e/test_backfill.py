@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from tests.support.chaos.group import Shape, a_group, until
+from tests.support.chaos.cluster import Shape, a_group, until
 
 PATH = "/api/v1/schedules/Orders"
 BERLIN = ZoneInfo("Europe/Berlin")

@@ -11,9 +11,9 @@ import pytest
 
 from tests.support import nightly
 from tests.support.agent.runtimes.oci import leaving_nothing, oci_flags
+from tests.support.e2e.engine_events import Engine
 from tests.support.e2e.processes import Processes, a_cluster, ended, has_agent, output_of, until
 from tests.support.e2e.progress import attempts_of, nothing_left
-from tests.support.e2e.watching import Engine
 from tests.support.master.fakes import Api
 
 pytestmark = [pytest.mark.engine]

@@ -10,10 +10,10 @@ import pytest
 
 from tests.support import program
 from tests.support.agent.runtimes.oci import no_containers_left, oci_settings
+from tests.support.e2e.engine_events import Engine
 from tests.support.e2e.processes import a_cluster, until
-from tests.support.e2e.secure_masters import SecureMasters
 from tests.support.e2e.terminals import in_a_terminal, said
-from tests.support.e2e.watching import Engine
+from tests.support.e2e.tls_masters import SecureMasters
 from tests.support.kubernetes.agents import flags_in
 from tests.support.kubernetes.cluster import Namespace
 

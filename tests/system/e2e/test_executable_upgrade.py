@@ -13,7 +13,7 @@ from pistage import __version__
 from pistage.client import Client
 from pistage.errors import PistageError
 from tests.support.e2e.processes import TOKEN, until
-from tests.support.e2e.secure_masters import SecureMasters
+from tests.support.e2e.tls_masters import SecureMasters
 from tests.support.executable import directory_for_programs, require_executable
 from tests.support.paths import ROOT
 

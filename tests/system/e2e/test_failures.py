@@ -18,10 +18,10 @@ import pytest
 
 from tests.support import nightly
 from tests.support.e2e.counting import let_go
+from tests.support.e2e.engine_events import Engine
 from tests.support.e2e.fleets import the_engine
 from tests.support.e2e.processes import a_cluster, ended, output_of, until
 from tests.support.e2e.progress import nothing_left, printed
-from tests.support.e2e.watching import Engine
 from tests.support.master.fakes import Api
 from tests.support.paths import ROOT
 from tests.support.small_disks import a_small_disk

@@ -15,7 +15,7 @@ import pytest
 
 from pistage.master.secrets.cluster_key import make_key_file
 from tests.support import nightly
-from tests.support.claims import assert_none
+from tests.support.cases import assert_none
 from tests.support.e2e.fleets import a_fleet, connected
 from tests.support.e2e.processes import ended, output_of
 from tests.support.engine import require_engine

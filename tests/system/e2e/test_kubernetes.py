@@ -159,7 +159,7 @@ async def test_task_on_a_failed_node_is_retried_without_overlap(kubernetes: Clus
             await namespace.until("pods", lambda found: not found)
 
 
-@pytest.mark.nightly("tests/system/agent/runtimes/kubernetes/test_promises.py")
+@pytest.mark.nightly("tests/system/agent/runtimes/kubernetes/test_fault_tolerance.py")
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
 async def test_pod_of_a_lost_agent_stops_before_the_task_is_reassigned(
     kubernetes: Cluster, tmp_path: Path, fault: signal.Signals

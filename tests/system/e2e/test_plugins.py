@@ -12,8 +12,8 @@ from collections.abc import AsyncIterator
 import aiohttp
 import pytest
 
+from tests.support.e2e.engine_events import Engine
 from tests.support.e2e.local_runs import Here
-from tests.support.e2e.watching import Engine
 
 pytestmark = [pytest.mark.engine]
 

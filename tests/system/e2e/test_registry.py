@@ -11,9 +11,9 @@ import pytest
 
 from pistage.master.secrets.cluster_key import make_key_file
 from tests.support.agent.runtimes.registries import PASSWORD, USER, a_registry, with_passwords
+from tests.support.e2e.engine_events import Engine
 from tests.support.e2e.processes import a_cluster, ended
 from tests.support.e2e.progress import nothing_left
-from tests.support.e2e.watching import Engine
 from tests.support.live_files import contents_in
 
 pytestmark = [pytest.mark.engine]

@@ -10,7 +10,7 @@ import pytest
 
 from pistage.master.secrets.cluster_key import make_key_file
 from tests.support import program
-from tests.support.chaos.group import Group, Shape, a_group, until
+from tests.support.chaos.cluster import Group, Shape, a_group, until
 from tests.support.git.server import WorkingTree
 from tests.support.gitea.server import ADMINISTRATOR, PASSWORD, Gitea, a_gitea
 

@@ -13,10 +13,10 @@ from aiohttp import web
 
 from pistage.agent.runtimes.docker.engine.client import Engine
 from tests.support import nightly
+from tests.support.draining_site import DrainingSite
 from tests.support.e2e.processes import Processes, a_cluster
 from tests.support.e2e.script_packages import write_both
 from tests.support.engine import remove_packages, require_engine
-from tests.support.sites import DrainingSite
 
 PYTHON = "import greeting, sys\nprint(greeting.greet(sys.argv[1]))\n"
 NODE = 'console.log(require("greeting").greet(process.argv[2]))\n'

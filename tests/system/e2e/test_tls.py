@@ -15,7 +15,7 @@ from pistage.master.secrets.cluster_key import make_key_file, read_cluster_keys
 from pistage.master.tls.certificates import read_authorities
 from tests.support.e2e.masters import LOAD_PAUSE_S
 from tests.support.e2e.processes import TOKEN, until
-from tests.support.e2e.secure_masters import SecureMasters
+from tests.support.e2e.tls_masters import SecureMasters
 
 WITH_FILES = """
 name: With files

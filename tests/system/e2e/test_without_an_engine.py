@@ -18,10 +18,10 @@ from pistage.agent.runtimes.oci.namespace_holders import NamespaceHolder
 from tests.support.agent.runtimes.registries import a_registry
 from tests.support.engine import require_engine
 from tests.support.image_archives import Pusher, push_archive
+from tests.support.isolated_machine import OUTSIDE, a_machine_with
 from tests.support.live_files import files_in
-from tests.support.ordinary_user import as_ordinary_user
-from tests.support.own_machine import OUTSIDE, a_machine_with
 from tests.support.program import PISTAGE
+from tests.support.unprivileged_user import as_ordinary_user
 
 pytestmark = [pytest.mark.engine]
 

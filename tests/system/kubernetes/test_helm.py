@@ -260,7 +260,7 @@ async def test_a_release_elects_a_leader_and_runs_a_task_with_a_secret(release: 
         assert await output_of(client, sealed) == b"19\n"
 
 
-@pytest.mark.nightly("tests/system/e2e/test_group.py")
+@pytest.mark.nightly("tests/system/e2e/test_leader_failover.py")
 async def test_release_loses_nothing_in_an_upgrade_or_a_disk_loss(release: Release, tmp_path: Path) -> None:
     namespace = release.namespace
     tasks = Namespace(namespace.cluster, f"{namespace.name}-tasks", namespace.kubeconfig)

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support import nightly
 from tests.support.paths import ROOT
-from tests.support.raft_simulator import mutants, mutating
+from tests.support.raft_simulator import import_hook, mutants
 
 pytestmark = pytest.mark.usefixtures("in_background")
 
@@ -30,9 +30,9 @@ def sim(*arguments: str) -> str:
 @pytest.mark.parametrize("mutant", mutants.MUTANTS, ids=lambda mutant: mutant.name)
 def test_mutant_still_applies_to_the_source(mutant: mutants.Mutant) -> None:
     for module in {module for module, _, _ in mutant.edits}:
-        source = mutating.source_of(module).read_text(encoding="utf-8")
+        source = import_hook.source_of(module).read_text(encoding="utf-8")
         edits = [(old, new) for name, old, new in mutant.edits if name == module]
-        compile(mutating.mutated(source, edits), module, "exec")
+        compile(import_hook.mutated(source, edits), module, "exec")
 
 
 def test_there_are_enough_mutants_with_unique_names() -> None:
@@ -42,7 +42,7 @@ def test_there_are_enough_mutants_with_unique_names() -> None:
 
 def test_unmatched_edit_or_mutating_an_imported_module_fails() -> None:
     with pytest.raises(ValueError, match="stands there 0 times"):
-        mutating.mutated("x = 1", [("y", "z")])
+        import_hook.mutated("x = 1", [("y", "z")])
     import pistage.raft.election  # noqa: F401 - like any test that uses the core
 
     with pytest.raises(RuntimeError, match="too late"):

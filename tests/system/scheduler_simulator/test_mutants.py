@@ -7,7 +7,7 @@ import pytest
 
 from tests.support import nightly
 from tests.support.paths import ROOT
-from tests.support.raft_simulator import mutating
+from tests.support.raft_simulator import import_hook
 from tests.support.scheduler_simulator import mutants
 
 pytestmark = pytest.mark.usefixtures("in_background")
@@ -29,9 +29,9 @@ def fleet(*arguments: str) -> str:
 @pytest.mark.parametrize("mutant", mutants.MUTANTS, ids=lambda mutant: mutant.name)
 def test_mutant_still_applies_to_the_source(mutant: mutants.Mutant) -> None:
     for module in {module for module, _, _ in mutant.edits}:
-        source = mutating.source_of(module).read_text(encoding="utf-8")
+        source = import_hook.source_of(module).read_text(encoding="utf-8")
         edits = [(old, new) for name, old, new in mutant.edits if name == module]
-        compile(mutating.mutated(source, edits), module, "exec")
+        compile(import_hook.mutated(source, edits), module, "exec")
 
 
 def test_there_are_enough_mutants_with_unique_names() -> None:

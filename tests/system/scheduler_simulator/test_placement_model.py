@@ -18,7 +18,7 @@ from pistage.core.scheduler import decide, demand
 from pistage.master.state.queries import placement_queries, scheduler_queries
 from tests.support.core.machine.cluster import DONE, FAILED
 from tests.support.core.plans import a_plan, a_task, retrying
-from tests.support.raft_simulator.mutating import mutated
+from tests.support.raft_simulator.import_hook import mutated
 from tests.support.scheduler_simulator.placement_model import PlacementModel
 
 HOUR_MS = 3_600_000

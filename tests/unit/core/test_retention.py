@@ -7,7 +7,7 @@ import pytest
 
 from pistage.core import limits
 from pistage.core.retention import DROPS_MAX, EndedRun, RetainedTotals, Retention, RetentionDecision, decide
-from tests.support.claims import each
+from tests.support.cases import each
 
 DAY_MS = 86_400_000
 NOW = 1_000 * DAY_MS

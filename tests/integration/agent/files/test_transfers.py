@@ -27,8 +27,8 @@ from pistage.wire import new_id
 from pistage.wire.bundles import BundleEntry, block_of
 from pistage.wire.stored_files import CacheRequest, UploadRequest
 from tests.support.agent.fake_files import FakeFiles
+from tests.support.draining_site import DrainingSite
 from tests.support.master.fakes import TOKEN, a_master
-from tests.support.sites import DrainingSite
 
 ALL = Selection(["."])
 

@@ -10,7 +10,7 @@ import pytest
 from pistage.agent.logs.outbox import Outbox, OutputRefusedError, StreamKey
 from pistage.core import limits
 from pistage.wire import GapReason, OutputAck, OutputFrame, OutputGap, OutputRefused
-from tests.support.agent.fake_store import FakeStore, kept_by
+from tests.support.agent.fake_log_store import FakeStore, kept_by
 
 KEY = StreamKey("attempt", "1", 1)
 OTHER = StreamKey("attempt", "1", 2)

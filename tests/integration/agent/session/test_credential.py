@@ -12,8 +12,8 @@ from pistage.agent.session.credential import join_cluster
 from pistage.config.services import AgentConfig
 from pistage.errors import PistageError
 from pistage.wire.invitations import JOIN_PATH, Invitation, parse_join_token
+from tests.support.draining_site import DrainingSite
 from tests.support.master.fakes import a_master
-from tests.support.sites import DrainingSite
 
 
 @asynccontextmanager

@@ -1,6 +1,6 @@
 """Tests of the pipeline that `pistage init` generates from the files of a project.
 
-tests/system/cli/local/test_projects.py runs these pipelines with real toolchains.
+tests/system/cli/local/test_real_toolchains.py runs these pipelines with real toolchains.
 """
 
 import json

@@ -15,7 +15,7 @@ from pistage.master.state.database import Reader
 from pistage.master.web import http
 from tests.support.master.api.browsers import SESSION, a_browser, log_in
 from tests.support.master.fakes import TOKEN, Api, a_master
-from tests.support.master.people import a_project, a_token, a_user, propose
+from tests.support.master.users import a_project, a_token, a_user, propose
 
 RUNS = "/api/v1/runs"
 HELLO = b"run: echo hello"

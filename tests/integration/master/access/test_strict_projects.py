@@ -24,11 +24,11 @@ from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.state.queries.repositories import repository_queries
 from tests.support.git.server import GitServer, a_git_server
 from tests.support.master.fakes import TOKEN, Api, FakeAgent, a_master, an_agent
-from tests.support.master.invited import a_line, connected, join, shown
-from tests.support.master.people import a_project, a_user, propose
+from tests.support.master.join_tokens import a_line, connected, join, shown
 from tests.support.master.repositories import NAME, a_push, a_repository, a_run_of
-from tests.support.master.secrets.asking import FEATURES, asked
+from tests.support.master.secrets.secret_requests import FEATURES, asked
 from tests.support.master.shells import at_work
+from tests.support.master.users import a_project, a_user, propose
 
 DEPLOY = "name: CI\nimage: busybox\nrun: x\nretry: 0\nsecrets: {KEY: key}\n"
 GIVEN = {"key": "the deploy key"}

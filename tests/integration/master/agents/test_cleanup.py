@@ -12,7 +12,7 @@ from pistage.core import limits
 from pistage.wire.invitations import JOIN_PATH, PROOF, digest_of, parse_join_token, proof_of
 from tests.support.master.api.chains import failed_chain, retry, work
 from tests.support.master.fakes import TOKEN, Api, a_master, an_agent
-from tests.support.master.logs.retained import a_run, has_output, keep
+from tests.support.master.logs.retention import a_run, has_output, keep
 from tests.support.waiting import until
 
 

@@ -18,7 +18,7 @@ from pistage.wire.stored_files import CacheRequest, pack_fields, unpack_digests
 from tests.support.master.agents.states import until_adopted
 from tests.support.master.fakes import Api, FakeAgent, a_master
 from tests.support.master.files.bundles import a_run_with, put, store_bundle
-from tests.support.master.invited import a_line, connected, join, shown
+from tests.support.master.join_tokens import a_line, connected, join, shown
 
 PIN = b"pin=4711"
 CACHED = "name: Cached\nimage: busybox\nuses: {t: {steps: [{run: x, cache: {key: k, paths: [c]}}]}}\n"

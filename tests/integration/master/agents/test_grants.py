@@ -14,7 +14,7 @@ from pistage.wire.invitations import digest_of, parse_join_token
 from tests.support.master.agents.states import until_adopted
 from tests.support.master.api.browsers import SESSION, a_browser, log_in
 from tests.support.master.fakes import TOKEN, Api, FakeAgent, a_master, an_info
-from tests.support.master.invited import INVITATIONS, a_line, connected, join, shown
+from tests.support.master.join_tokens import INVITATIONS, a_line, connected, join, shown
 
 FOUND = {"os": "linux", "arch": "arm64", "runtime": "host", "gpu": "true", "gpu_vendor": "amd"}
 

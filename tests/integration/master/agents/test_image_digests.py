@@ -12,7 +12,7 @@ from pistage.core.attempt_events import Finished, ImageResolved
 from pistage.core.model import Capacity, Feature, Result, State
 from pistage.core.plans.plan import FailureClass
 from pistage.core.plans.reuse import ObservedInputs
-from tests.support.chaos.group import until
+from tests.support.chaos.cluster import until
 from tests.support.master.fakes import FakeAgent, a_master, an_agent
 from tests.support.master.holds import key_of
 

@@ -15,7 +15,7 @@ from pistage.config.services import AgentConfig
 from tests.support.e2e.fleets import agents_of, attempts_of
 from tests.support.master.backup.clusters import restore, save_snapshot
 from tests.support.master.fakes import TOKEN, a_master, an_agent
-from tests.support.master.invited import a_line, connected, join, shown
+from tests.support.master.join_tokens import a_line, connected, join, shown
 
 GANG = """
 name: Gang

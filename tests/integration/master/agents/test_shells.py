@@ -13,9 +13,9 @@ from pistage.master.tls.certificates import read_authorities
 from tests.support.agent.shells import read_until
 from tests.support.fake_proxy import a_proxy
 from tests.support.master.fakes import TOKEN, Api, a_master
-from tests.support.master.people import a_cookie, a_user
 from tests.support.master.shells import WAITS, at_work
 from tests.support.master.three_masters import three_masters
+from tests.support.master.users import a_cookie, a_user
 from tests.support.waiting import until
 
 LASTS = ("sh", "-c", "sleep 1000 & echo $! begun; wait")

@@ -17,7 +17,7 @@ from pistage.core.definition.keys.json_schema import definition_schema
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.service import Master
-from tests.support.claims import each
+from tests.support.cases import each
 from tests.support.master.fakes import HELLO_YAML, Api, a_master, an_agent
 
 PAIR_YAML = """

@@ -9,7 +9,7 @@ from typing import get_type_hints
 from pistage.master.api.routes import ROUTE_CLASSES, declared_routes
 from pistage.master.sso.provider import IdentityProvider
 from pistage.master.web.permissions import Permission
-from tests.support.claims import assert_none
+from tests.support.cases import assert_none
 from tests.support.master.fakes import a_master
 
 

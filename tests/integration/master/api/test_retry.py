@@ -13,7 +13,7 @@ import pytest
 from pistage import wire
 from pistage.client import Client, Selection
 from pistage.master.state.queries import task_queries
-from tests.support.claims import each
+from tests.support.cases import each
 from tests.support.master.api.chains import CHAIN, failed_chain, retry, work
 from tests.support.master.fakes import TOKEN, Api, a_master, an_agent
 from tests.support.master.state.query_plans import Explained

@@ -12,8 +12,8 @@ from pistage.master.state.queries.access.audit_queries import AuditFilter
 from tests.support import program
 from tests.support.master.audit import rows_of, said
 from tests.support.master.fakes import TOKEN, Api, a_master
-from tests.support.master.people import a_project, a_token, a_user, propose
 from tests.support.master.state.query_plans import Explained
+from tests.support.master.users import a_project, a_token, a_user, propose
 
 
 async def record(api: Api, count: int = 1, **fields: object) -> None:

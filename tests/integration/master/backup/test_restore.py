@@ -32,7 +32,7 @@ from tests.support.master.backup.clusters import (
     until_archived,
 )
 from tests.support.master.fakes import HELLO_YAML, TOKEN, a_master, an_agent
-from tests.support.master.people import UserApi, a_user
+from tests.support.master.users import UserApi, a_user
 from tests.support.paths import RELEASED
 from tests.support.ports import free_port
 from tests.support.waiting import until

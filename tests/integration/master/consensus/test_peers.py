@@ -23,9 +23,9 @@ from pistage.master.tls.certificates import read_authorities
 from pistage.raft.messages import Vote
 from pistage.wire import clock
 from pistage.wire.peers import PeerHello, pack_hello, pack_peer_message, unpack_hello
+from tests.support.draining_site import DrainingSite
 from tests.support.master.consensus.replicas import eventually
 from tests.support.master.fakes import a_master
-from tests.support.sites import DrainingSite
 
 NO_HOSTS = ["http://host..lan:8470", f"http://{'a' * 64}.lan:8470", "http://[::", "http://h:99999", "nothing", ""]
 

@@ -28,8 +28,8 @@ from pistage.master.logs.run_index import RECORD_BYTES
 from pistage.wire import Codec
 from pistage.wire.log_replication import Copy, pack_copy_question, unpack_copy_question
 from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
-from tests.support.master.logs.retained import keep
-from tests.support.master.stored_output import a_store, bytes_in
+from tests.support.master.logs.retention import keep
+from tests.support.master.stored_logs import a_store, bytes_in
 from tests.support.master.three_masters import three_masters
 from tests.support.waiting import until
 

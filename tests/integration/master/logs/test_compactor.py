@@ -40,7 +40,7 @@ from pistage.wire.log_replication import CopyAnswer, CopyQuestion, Fetch, Fit, R
 from tests.support.databases import open_database
 from tests.support.master.fakes import FakeAgent, a_master, an_agent
 from tests.support.master.logs import replicas
-from tests.support.master.stored_output import a_store, bytes_in
+from tests.support.master.stored_logs import a_store, bytes_in
 from tests.support.master.three_masters import three_masters
 from tests.support.waiting import until
 

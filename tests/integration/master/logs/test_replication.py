@@ -38,7 +38,7 @@ from tests.support.master.logs.replicas import (
     put,
     put_once,
 )
-from tests.support.master.stored_output import records_in
+from tests.support.master.stored_logs import records_in
 from tests.support.waiting import until
 
 

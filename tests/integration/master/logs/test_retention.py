@@ -19,7 +19,7 @@ from pistage.wire.log_replication import Copy
 from tests.support.master.api.chains import failed_chain, retry, work
 from tests.support.master.fakes import TOKEN, Api, a_master, an_agent
 from tests.support.master.logs.replicas import SHORT_WAITS, a_group, put
-from tests.support.master.logs.retained import a_run, has_output, keep
+from tests.support.master.logs.retention import a_run, has_output, keep
 from tests.support.master.state.query_plans import Explained
 from tests.support.master.three_masters import three_masters
 from tests.support.waiting import until

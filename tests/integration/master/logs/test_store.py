@@ -25,7 +25,7 @@ from pistage.master.logs.run_index import RECORD_BYTES, FrameRecord
 from pistage.master.logs.store import OutputStore
 from pistage.master.logs.writer import AppendResult
 from pistage.wire import GapReason
-from tests.support.master.stored_output import a_store, blocks_in, bytes_in, records_in
+from tests.support.master.stored_logs import a_store, blocks_in, bytes_in, records_in
 from tests.support.waiting import until
 
 RUN, ATTEMPT = wire.new_id(), wire.new_id()

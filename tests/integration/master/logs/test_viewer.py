@@ -10,7 +10,7 @@ import pytest
 
 from pistage.master.api.logs import search_hits
 from pistage.master.api.logs.download import attachment
-from tests.support.master import printed
+from tests.support.master import expected_logs
 from tests.support.master.logs.frames import JSON, a_run, frame, objects
 from tests.support.master.logs.selections import printed_runs, some_selection
 
@@ -43,7 +43,7 @@ async def test_line_found_by_time_has_its_line_number(tmp_path: Path) -> None:
 
 async def test_hits_are_the_numbers_of_the_lines_that_a_search_finds(tmp_path: Path) -> None:
     chance = random.Random(7)
-    async with printed_runs(tmp_path, printed.some_frames(chance, 60)) as (api, [run], _):
+    async with printed_runs(tmp_path, expected_logs.some_frames(chance, 60)) as (api, [run], _):
         for text in ("a", "e", "no such text", ""):
             wanted = some_selection(chance) | {"grep": text}
             query = "&".join(f"{key}={value}" for key, value in wanted.items())

@@ -19,9 +19,9 @@ from pistage.master.triggers import schedules as cron
 from tests.support.core.definition.commits import EXAMPLE, a_commit
 from tests.support.git.watched import FILE, a_watched
 from tests.support.master.fakes import Api, a_master
-from tests.support.master.people import propose
 from tests.support.master.repositories import NAME, a_push, a_repository
 from tests.support.master.triggers.outcomes import until_fired
+from tests.support.master.users import propose
 
 NIGHT = "schedule: '30 2 * * *'\nimage: i\nrun: x\n"
 OWN = f"{NAME}/night"

@@ -6,7 +6,7 @@ from pistage import wire
 from pistage.core.model import Feature
 from tests.support.git.watched import FILE, a_watched
 from tests.support.master.fakes import FakeAgent, an_agent
-from tests.support.master.people import a_user
+from tests.support.master.users import a_user
 
 PATH = "/api/v1/schedules/shop%2Fprices%2Fci"
 TEXT = """

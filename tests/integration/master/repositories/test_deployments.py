@@ -28,11 +28,11 @@ from pistage.master.repositories import deployer
 from pistage.master.repositories.mirror import MasterMirror
 from pistage.master.web import http
 from pistage.wire.git import GitRemote
-from tests.support.chaos.group import until
+from tests.support.chaos.cluster import until
 from tests.support.git.watched import Watched, a_watched
 from tests.support.master.fakes import HELLO_YAML, TOKEN, FakeAgent, a_master, an_agent
-from tests.support.master.people import propose
 from tests.support.master.repositories import NOWHERE
+from tests.support.master.users import propose
 
 HEAD = "on: {push: true, tag: true}\nimage: alpine\ntasks:\n"
 GATED = HEAD + "  ship: {deploys: production, approve: true, run: ./deploy}\n"

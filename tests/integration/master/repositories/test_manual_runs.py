@@ -21,13 +21,13 @@ from pistage.core.repositories.settings import Repository
 from pistage.errors import Code, PistageError
 from pistage.master.repositories import watch
 from pistage.master.repositories.mirror import MasterMirror
-from tests.support.git.checked import a_checked
+from tests.support.git.commit_statuses import a_checked
 from tests.support.git.watched import FILE, Watched, a_watched
 from tests.support.master.audit import rows_of
 from tests.support.master.fakes import TOKEN, Api, an_agent
 from tests.support.master.files.caches import swap_cache
-from tests.support.master.people import a_user, propose
 from tests.support.master.repositories import a_push
+from tests.support.master.users import a_user, propose
 
 ROUTE = "/api/v1/repositories/shop%2Fprices"
 HEAD = "name: Release\nimage: alpine\ninputs: {note: {default: ''}, count: {type: integer, default: 1}}\n"

@@ -16,11 +16,11 @@ from pistage.core import limits
 from pistage.core.plans.git import GitEvent
 from pistage.core.repositories.settings import ForkRule, Repository
 from pistage.errors import Code, PistageError
-from tests.support.chaos.group import until
+from tests.support.chaos.cluster import until
 from tests.support.git.server import a_git_server
 from tests.support.git.watched import FILE, a_file, a_watched
 from tests.support.master.fakes import Api, a_master
-from tests.support.master.people import propose
+from tests.support.master.users import propose
 
 HOSTILE = "'; rm -rf / # {{ x }} $(id)\n\nÜber \x1b[31m"
 

@@ -10,9 +10,9 @@ from typing import Any
 from pistage.core import commands as c
 from pistage.core.changes import QueueSettings
 from pistage.core.repositories.settings import ForgeKind, ForkRule, Repository
-from tests.support.git.checked import Checked, a_checked
+from tests.support.git.commit_statuses import Checked, a_checked
 from tests.support.git.watched import FILE, a_file
-from tests.support.master.people import propose
+from tests.support.master.users import propose
 
 ACTION = "name: Migrate Billing\nimage: alpine\ninputs: {host: {enum: [db7], default: db7}}\nrun: x\n"
 

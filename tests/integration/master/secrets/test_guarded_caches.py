@@ -13,7 +13,7 @@ from pistage.core.model import Feature
 from tests.support.master.approvals import decide, waiting
 from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
 from tests.support.master.files.caches import swap_cache
-from tests.support.master.people import a_user
+from tests.support.master.users import a_user
 
 STEP = "{run: x, cache: {paths: [tools], key: k}}"
 PLAIN = f"name: CI\nimage: busybox\nuses:\n  main: {{steps: [{STEP}]}}\n"

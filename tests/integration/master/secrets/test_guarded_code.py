@@ -20,10 +20,10 @@ from pistage.wire.secrets import SECRETS_PATH, GivenSecrets, SecretsRequest
 from pistage.wire.stored_files import pack_fields, unpack_fields
 from tests.support.master.approvals import decide, waiting
 from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
-from tests.support.master.people import UserApi, a_token, a_user
 from tests.support.master.repositories import NAME, a_push, a_repository, a_run_of
-from tests.support.master.secrets.asking import FEATURES, RELEASE
+from tests.support.master.secrets.secret_requests import FEATURES, RELEASE
 from tests.support.master.triggers.deliveries import put, send
+from tests.support.master.users import UserApi, a_token, a_user
 
 VALUE = "the deploy key"
 LINT = "name: Lint\nimage: busybox\nrun: x\n"

@@ -19,7 +19,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.secrets.cluster_key import ClusterKey, make_key_file, replace_key
 from pistage.master.secrets.id_tokens import DISCOVERY_PATH, KEYS_PATH, VALID_S, IdTokenSigner
 from tests.support.master.fakes import Api, a_master, an_agent
-from tests.support.master.secrets.asking import FEATURES, asked
+from tests.support.master.secrets.secret_requests import FEATURES, asked
 
 DEPLOY = """\
 name: Deploy

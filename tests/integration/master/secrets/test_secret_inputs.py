@@ -25,7 +25,7 @@ from pistage.wire import Assign
 from tests.support.e2e.processes import until
 from tests.support.live_files import contents_in
 from tests.support.master.fakes import Api, a_master, an_agent
-from tests.support.master.secrets.asking import asked
+from tests.support.master.secrets.secret_requests import asked
 
 VALUE = "hunter2hunter2"
 DEPLOY = "name: Deploy\nimage: i\ninputs: {token: {secret: true}}\nrun: deploy\n"

@@ -16,9 +16,9 @@ from tests.support.master.approvals import decide, waiting
 from tests.support.master.audit import rows_of
 from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
 from tests.support.master.holds import a_held_run, key_of
-from tests.support.master.people import a_user
 from tests.support.master.repositories import NAME, a_push, a_repository, a_run_of
-from tests.support.master.secrets.asking import FEATURES, asked
+from tests.support.master.secrets.secret_requests import FEATURES, asked
+from tests.support.master.users import a_user
 
 PLAIN = {"steps": [{"run": "x"}]}
 BOUND = {"steps": [{"run": "x"}, {"run": "y", "secrets": {"KEY": "bound"}}]}

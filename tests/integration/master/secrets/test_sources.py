@@ -16,7 +16,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.secrets.sources import SecretSources
 from tests.support.master.fakes import a_master, an_agent
-from tests.support.master.secrets.asking import FEATURES, RELEASE, asked
+from tests.support.master.secrets.secret_requests import FEATURES, RELEASE, asked
 from tests.support.master.secrets.vaults import StandInVault
 
 VALUE = "correct horse battery staple"

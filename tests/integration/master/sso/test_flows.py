@@ -16,7 +16,7 @@ from pistage.core.commands import LogIn, SyncSsoUser
 from pistage.errors import PistageError
 from pistage.master import service
 from pistage.master.sso import flows
-from tests.support.claims import each
+from tests.support.cases import each
 from tests.support.master.api.browsers import SESSION, a_browser
 from tests.support.master.fakes import TOKEN, Api, a_master
 from tests.support.master.sso.fake_provider import FakeProvider

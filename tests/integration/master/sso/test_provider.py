@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from pistage.errors import Code, PistageError
 from pistage.master.sso import documents
 from pistage.master.sso import provider as requests
-from tests.support.claims import each
+from tests.support.cases import each
 from tests.support.master.api.browsers import SESSION, a_browser
 from tests.support.master.fakes import Api
 from tests.support.master.sso.fake_provider import CLIENT_ID, CLIENT_SECRET, DISCOVERY, FakeProvider, a_provider

@@ -11,9 +11,9 @@ from pistage.core.access import Role, UserKind
 from tests.support import program
 from tests.support.master.api.browsers import SESSION, a_browser
 from tests.support.master.fakes import TOKEN, Api
-from tests.support.master.people import a_token, a_user, propose
 from tests.support.master.sso.fake_provider import FakeProvider
 from tests.support.master.sso.logins import a_master_for, log_in, roles_in
+from tests.support.master.users import a_token, a_user, propose
 
 
 async def log_in_as(provider: FakeProvider, browser: Api, **claims: Any) -> dict[str, Any]:

@@ -22,9 +22,9 @@ from pistage.master.triggers.backfills import BackfillTrigger
 from tests.support.master.api.chains import retry
 from tests.support.master.audit import rows_of
 from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
-from tests.support.master.people import a_user, propose
 from tests.support.master.repositories import NAME, a_push, a_repository, a_run_of
 from tests.support.master.triggers.outcomes import until_fired
+from tests.support.master.users import a_user, propose
 
 PATH = "/api/v1/schedules/Orders"
 # The schedule is paused, so its regular runs cannot interfere with a test.

@@ -10,7 +10,7 @@ import pytest
 
 from pistage import wire
 from pistage.core import limits
-from tests.support.claims import each
+from tests.support.cases import each
 from tests.support.core.definition.documents import seed
 from tests.support.master.api.chains import work
 from tests.support.master.fakes import Api, a_master, an_agent

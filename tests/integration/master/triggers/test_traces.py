@@ -26,8 +26,8 @@ from pistage.master.traces import exporter, otlp
 from pistage.master.traces.otlp import ExportResult, OtlpEndpoint, TraceSpan
 from pistage.wire.trace_ids import traceparent_of
 from tests.support import nightly
-from tests.support.chaos.group import until
-from tests.support.claims import each
+from tests.support.cases import each
+from tests.support.chaos.cluster import until
 from tests.support.git.watched import a_watched
 from tests.support.master.backup.clusters import context_of, restore, save_snapshot
 from tests.support.master.fake_receiver import FakeReceiver, a_receiver

@@ -23,7 +23,7 @@ from pistage.core.plans.env_vars import environment_of
 from pistage.errors import PistageError
 from pistage.master.api.triggers.webhook_delivery import Delivery, Proof
 from tests.support import manual
-from tests.support.claims import each
+from tests.support.cases import each
 from tests.support.e2e.processes import until
 from tests.support.master.fakes import Api, a_master, an_agent
 from tests.support.master.three_masters import three_masters

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS
+from tests.support.access_simulator.ground_truth import Execution, Run
 from tests.support.access_simulator.oracle import Conditions, Oracle
-from tests.support.access_simulator.truth import Execution, Run
 from tests.support.raft_simulator.violation import Violation
 
 

@@ -13,8 +13,8 @@ from typing import Any
 from pistage.core.plans.git import BRANCHES, TAGS
 from tests.support.access_simulator.cluster import Cluster
 from tests.support.access_simulator.forge import ExploredForge
-from tests.support.access_simulator.reuse.stage import ReuseStage
-from tests.support.access_simulator.truth import MAIN, REPOSITORY, RULES, Code, Person, Pipeline, Project, Run
+from tests.support.access_simulator.ground_truth import MAIN, REPOSITORY, RULES, Code, Person, Pipeline, Project, Run
+from tests.support.access_simulator.reuse.executor import ReuseStage
 from tests.support.access_simulator.world import World
 
 Event = Callable[[], Awaitable[None]]

@@ -18,7 +18,7 @@ from tests.support.agent.agent_process import AgentProcess, agent_process, flags
 from tests.support.agent.fake_master import FakeMaster
 from tests.support.agent.fixtures import StartAgent, nothing_left
 from tests.support.oci_images import engine_images
-from tests.support.ordinary_user import as_ordinary_user
+from tests.support.unprivileged_user import as_ordinary_user
 from tests.support.waiting import until
 
 #: A fixture parameter. The Docker engine only supplies the images.

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from pistage import wire
+from tests.support.master.expected_logs import BEGIN
 from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
-from tests.support.master.printed import BEGIN
 
 JSON = {"Accept": "application/x-ndjson"}
 

@@ -5,15 +5,15 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from tests.support.master import printed
+from tests.support.master import expected_logs
+from tests.support.master.expected_logs import TASKS, Frame, Run, Wanted
 from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
-from tests.support.master.printed import TASKS, Frame, Run, Wanted
 
 
 @asynccontextmanager
 async def printed_runs(directory: Path, *runs: Sequence[Frame]) -> AsyncIterator[tuple[Api, list[Run], FakeAgent]]:
     async with a_master(directory) as api, an_agent(api) as (agent, _):
-        yield api, [await printed.a_printed_run(api, agent, frames) for frames in runs], agent
+        yield api, [await expected_logs.a_printed_run(api, agent, frames) for frames in runs], agent
 
 
 def some_selection(chance: random.Random) -> Wanted:

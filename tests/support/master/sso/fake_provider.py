@@ -20,8 +20,8 @@ from aiohttp.typedefs import Handler
 from cryptography.hazmat.primitives.asymmetric import ec
 from yarl import URL
 
+from tests.support.draining_site import DrainingSite
 from tests.support.ports import free_port
-from tests.support.sites import DrainingSite
 
 CLIENT_ID = "pistage"
 CLIENT_SECRET = "a secret: of+tests"  # contains characters that Basic authentication must escape

@@ -22,8 +22,8 @@ from pistage.core.plans.plan import FailureClass
 from pistage.errors import PistageError
 from pistage.wire import Codec, GapReason
 from tests.support.agent.agent_process import AgentProcess, agent_process
+from tests.support.agent.fake_log_store import FakeStore, kept_by
 from tests.support.agent.fake_master import FakeMaster, script, task
-from tests.support.agent.fake_store import FakeStore, kept_by
 from tests.support.agent.fixtures import StartAgent, nothing_left
 
 SECRET = "a-secret-of-the-cluster"

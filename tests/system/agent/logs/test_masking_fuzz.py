@@ -6,7 +6,7 @@ import pytest
 
 from pistage.agent.logs.encodings import encodings_of
 from tests.support import nightly
-from tests.support.agent.masked import cut, masked, oracle
+from tests.support.agent.masking import cut, masked, oracle
 
 
 @pytest.mark.parametrize("seed", range(nightly.seeds(20, 60)))

@@ -17,7 +17,7 @@ from tests.support.agent.runtimes.oci import (
     ON_OCI_BY_NIGHT,
     an_oci_agent,
 )
-from tests.support.claims import each
+from tests.support.cases import each
 from tests.support.kubernetes.agents import ON_KUBERNETES_BY_NIGHT, settings_in
 
 

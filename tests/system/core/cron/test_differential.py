@@ -11,7 +11,7 @@ from pistage.core.cron import CronError, next_after, parse_cron, times_between, 
 from pistage.core.cron.expressions import YEAR_LAST
 from tests.support import nightly
 from tests.support.core.cron.clocks import instant
-from tests.support.core.cron.naive import changes, invented, walk
+from tests.support.core.cron.reference_cron import changes, invented, walk
 
 #: Time zones and years. The first four are unusual: a half-hour shift, a shift during Ramadan, a shift at midnight, and
 #: a skipped day.

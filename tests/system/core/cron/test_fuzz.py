@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 from pistage.core.cron import Cron, CronError, next_after, parse_cron, zone_named
 from pistage.core.cron.local_times import days_in
 from tests.support import nightly
-from tests.support.core.cron.naive import invented
+from tests.support.core.cron.reference_cron import invented
 
 TEXT_S_MAX = 10.0  # CPU time of this process; anything slower counts as a hang
 ZONES = ["UTC", "Europe/Berlin", "Australia/Lord_Howe", "Pacific/Apia", "America/Sao_Paulo"]

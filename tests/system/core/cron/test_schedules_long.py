@@ -5,7 +5,7 @@ import random
 import pytest
 
 from pistage.core.cron import CatchUp, Schedule, Timer, schedules, times_between
-from tests.support.claims import each
+from tests.support.cases import each
 from tests.support.core.cron.clocks import instant
 
 MINUTE = 60_000

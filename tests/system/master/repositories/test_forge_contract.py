@@ -15,7 +15,7 @@ from pistage.core.repositories.settings import ForgeKind
 from pistage.core.repositories.statuses import CommitStatus, StatusState
 from pistage.errors import Code, PistageError
 from pistage.master.repositories.forges.interface import ForgeApi
-from tests.support.chaos.group import until
+from tests.support.chaos.cluster import until
 from tests.support.forges.gitea import GiteaSite
 from tests.support.forges.github import FakeGitHub, FakeGitHubForApp
 from tests.support.forges.gitlab import FakeGitLab

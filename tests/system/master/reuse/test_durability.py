@@ -14,13 +14,13 @@ from pistage.core.commands import ArtifactKey, ArtifactStored, Finished, RemoveA
 from pistage.core.model import Feature, Result, State
 from pistage.core.plans.reuse import ObservedInputs
 from pistage.master.state.layout import MasterPath
-from tests.support.chaos.group import until
+from tests.support.chaos.cluster import until
 from tests.support.master.backup.clusters import back_up, context_of, restore
 from tests.support.master.fakes import Api, a_master, an_agent
 from tests.support.master.holds import key_of
-from tests.support.master.people import propose
 from tests.support.master.reuse import Ended, a_cluster, a_real_agent, put, results, run
 from tests.support.master.three_masters import three_masters
+from tests.support.master.users import propose
 
 BUILD = "name: Build\nreuse: true\nartifacts: {bin: app}\nrun: echo built | tee app"
 WHOLE = ("built\n", "built\n")

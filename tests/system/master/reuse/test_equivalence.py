@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.chaos.group import until
+from tests.support.chaos.cluster import until
 from tests.support.master.fakes import Api
 from tests.support.master.reuse import Ended, a_cluster, results, run
 

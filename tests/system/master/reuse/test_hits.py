@@ -11,7 +11,7 @@ import pytest
 
 from pistage.client import Client, all_items
 from pistage.master.secrets.cluster_key import make_key_file
-from tests.support.chaos.group import until
+from tests.support.chaos.cluster import until
 from tests.support.master.fakes import TOKEN, Api, a_master
 from tests.support.master.reuse import Ended, a_cluster, a_real_agent, put, results, run, started
 

@@ -14,7 +14,7 @@ from pistage.core.commands import Finished
 from pistage.core.model import Feature, Result, State
 from pistage.core.plans.reuse import ObservedInputs
 from tests.support.agent.runtimes.oci import oci_settings
-from tests.support.chaos.group import until
+from tests.support.chaos.cluster import until
 from tests.support.engine import require_engine
 from tests.support.master.fakes import Api, a_master, an_agent
 from tests.support.master.holds import key_of

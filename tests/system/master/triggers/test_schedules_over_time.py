@@ -18,7 +18,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.triggers.schedules import CronTrigger
 from tests.support import nightly
 from tests.support.core.cron.clocks import instant
-from tests.support.core.cron.naive import walk
+from tests.support.core.cron.reference_cron import walk
 from tests.support.core.plans import a_plan
 from tests.support.master import simulated_masters
 

@@ -13,7 +13,7 @@ import pytest
 
 from pistage.agent.logs.masking import Masker, Masks
 from pistage.core.values.text import end_of, truncate_end
-from tests.support.agent.masked import SECRET, cut, masked, oracle
+from tests.support.agent.masking import SECRET, cut, masked, oracle
 
 KEY = "-----BEGIN KEY-----\r\nMIIEvQIBADANBgkq\nhkiG9w0B/+AQEF==\nx\n-----END KEY-----\n"
 

@@ -9,7 +9,7 @@ import pytest
 
 from pistage.core.cron import last_between, next_after, parse_cron, times_between, zone_named
 from tests.support.core.cron.clocks import firings, instant, local
-from tests.support.core.cron.naive import invented
+from tests.support.core.cron.reference_cron import invented
 
 BERLIN, NEW_YORK, LORD_HOWE = "Europe/Berlin", "America/New_York", "Australia/Lord_Howe"
 

@@ -8,7 +8,7 @@ from pistage.core import demand
 from pistage.core.definition import lint
 from pistage.core.model import Feature
 from pistage.core.plans.env_files import variables_in
-from tests.support.claims import each
+from tests.support.cases import each
 from tests.support.core.definition.documents import plan_of
 
 

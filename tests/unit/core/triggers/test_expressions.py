@@ -8,7 +8,7 @@ import pytest
 from pistage.core import limits
 from pistage.core.triggers.expressions import ExpressionError, PathResult, find, parse_expression
 from pistage.core.values.json_writer import dumps
-from tests.support.claims import each
+from tests.support.cases import each
 from tests.support.core.triggers.payloads import PAYLOAD
 
 ABSENT = PathResult(is_absent=True)

@@ -16,7 +16,7 @@ from pistage.core.triggers.webhooks import (
     skips_as_deletion,
 )
 from pistage.errors import Code, PistageError
-from tests.support.claims import each
+from tests.support.cases import each
 
 
 @pytest.mark.parametrize(

@@ -16,8 +16,8 @@ from pistage.client.network import BrokenError
 from tests.support.cli.fake_master import FakeMaster, Pistage
 from tests.support.cli.served_master import Served, Verb
 from tests.support.master.fakes import HELLO_YAML, TOKEN
-from tests.support.master.people import a_cookie, a_project, a_token, a_user
 from tests.support.master.triggers import deliveries
+from tests.support.master.users import a_cookie, a_project, a_token, a_user
 
 
 def test_user_is_invited_given_a_role_and_removed(served: Served, verb: Verb) -> None:

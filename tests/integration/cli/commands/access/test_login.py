@@ -26,7 +26,7 @@ from tests.support.cli.fake_master import Pistage
 from tests.support.master.api.browsers import a_browser, log_in
 from tests.support.master.fakes import Api, a_master
 from tests.support.master.passwords import PASSWORD, a_person, an_invitation
-from tests.support.master.people import a_project, a_user
+from tests.support.master.users import a_project, a_user
 
 ONE = SavedLogin(["https://one-a", "https://one-b"], "AUTHORITY", "ada", "1", "token-of-one")
 TWO = SavedLogin(["https://two"], "", "ada", "2", "token-of-two")

@@ -9,8 +9,8 @@ from pistage.cli.commands.runs import logs
 from pistage.cli.screen.progress import RunProgress
 from pistage.client import Source
 from pistage.errors import Code, PistageError
+from tests.support.cli.fake_logs import Piece, gap
 from tests.support.cli.fake_master import FakeMaster, Pistage, step, task
-from tests.support.cli.printed import Piece, gap
 
 BINARY = bytes(range(256)) * 300 + b"\x1b[31mno newline at the end"
 

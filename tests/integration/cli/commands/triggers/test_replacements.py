@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tests.support.cli.served_master import Said, Served, Verb
-from tests.support.master.people import a_user
+from tests.support.master.users import a_user
 
 SALES = "name: Sales\nschedule: '15 4 1 1 *'\nwith: {day: ''}\nimage: busybox\nrun: echo {{ .day | q }}\n"
 QUESTION = "[y/N]"

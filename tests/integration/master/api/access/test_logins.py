@@ -14,7 +14,7 @@ import pytest
 
 from pistage.core import limits
 from pistage.core.commands import RefreshLogins, versions
-from tests.support.claims import each
+from tests.support.cases import each
 from tests.support.master.api.browsers import SESSION, a_browser, log_in
 from tests.support.master.fakes import HELLO_YAML, TOKEN, Api, a_master
 from tests.support.master.three_masters import Masters, three_masters

@@ -17,8 +17,8 @@ from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.state.database import connect_reader
 from tests.support.core.plans import a_plan, a_task
 from tests.support.master.fakes import HELLO_YAML, TOKEN, Api, a_master, an_agent
-from tests.support.master.invited import INVITATIONS, a_line, connected, join, shown
-from tests.support.master.people import a_token, a_user, propose
+from tests.support.master.join_tokens import INVITATIONS, a_line, connected, join, shown
+from tests.support.master.users import a_token, a_user, propose
 
 PROJECTS = "/api/v1/projects"
 WEB = {"project": "web"}

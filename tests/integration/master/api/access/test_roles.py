@@ -17,11 +17,11 @@ from pistage.master.api.declaration import By, Route
 from pistage.master.api.routes import served
 from pistage.master.web.console import console_routes
 from pistage.master.web.credentials import credential_of
-from tests.support.access_simulator import table
-from tests.support.claims import assert_none
+from tests.support.access_simulator import threat_model
+from tests.support.cases import assert_none
 from tests.support.master.fakes import TOKEN, Api, a_master
-from tests.support.master.invited import a_line, join
-from tests.support.master.people import a_cookie, a_project, a_token, a_user, propose
+from tests.support.master.join_tokens import a_line, join
+from tests.support.master.users import a_cookie, a_project, a_token, a_user, propose
 
 #: The response to each caller (row) for each kind of route (column); `in` means that access is allowed. Guests use the
 #: public project `open`, all other callers use `shop`.
@@ -121,7 +121,9 @@ def kinds_of_routes() -> dict[str, str]:
 
     Includes the console's pages and files; HEAD is treated like GET.
     """
-    return {name_of(method, path): "anybody" for method, path, _ in console_routes()} | dict(table.LOWEST_CALLERS)
+    return {name_of(method, path): "anybody" for method, path, _ in console_routes()} | dict(
+        threat_model.LOWEST_CALLERS
+    )
 
 
 def name_of(method: str, path: str) -> str:

@@ -9,8 +9,8 @@ from typing import Any
 from pistage.core.access import UserKind
 from tests.support.master.api.browsers import SESSION, a_browser, log_in
 from tests.support.master.fakes import TOKEN, Api, a_master, an_agent
-from tests.support.master.invited import a_line, join
-from tests.support.master.people import DAY_MS, UserApi, a_project, a_token, a_user
+from tests.support.master.join_tokens import a_line, join
+from tests.support.master.users import DAY_MS, UserApi, a_project, a_token, a_user
 
 TOKENS = "/api/v1/tokens"
 

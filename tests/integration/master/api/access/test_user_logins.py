@@ -19,8 +19,8 @@ from tests.support.master.api.browsers import SESSION, a_browser, log_in
 from tests.support.master.audit import rows_of, said, until_refusals
 from tests.support.master.fakes import TOKEN, Api, a_master
 from tests.support.master.passwords import PASSWORD, a_person, an_invitation
-from tests.support.master.people import UserApi, a_project, a_token, a_user, propose
 from tests.support.master.three_masters import three_masters
+from tests.support.master.users import UserApi, a_project, a_token, a_user, propose
 from tests.support.waiting import until
 
 DEVICE = "/api/v1/device-logins"

@@ -10,8 +10,8 @@ from pistage.core.access import Role, UserKind
 from pistage.core.commands import SyncSsoUser
 from tests.support.master.api.browsers import SESSION, a_browser, log_in
 from tests.support.master.fakes import Api, a_master
-from tests.support.master.invited import INVITATIONS, a_line, join
-from tests.support.master.people import a_project, a_token, a_user, propose
+from tests.support.master.join_tokens import INVITATIONS, a_line, join
+from tests.support.master.users import a_project, a_token, a_user, propose
 
 USERS, MEMBERS = "/api/v1/users", "/api/v1/members"
 

@@ -27,11 +27,11 @@ from tests.support import nightly
 from tests.support.master.backup.clusters import a_build, back_up, context_of, restore
 from tests.support.master.costs import without_clocks
 from tests.support.master.fakes import HELLO_YAML, Api, a_master, an_agent
-from tests.support.master.invited import a_line, connected, join, shown
-from tests.support.master.people import a_user
+from tests.support.master.join_tokens import a_line, connected, join, shown
 from tests.support.master.repositories import NOWHERE
 from tests.support.master.reuse import a_real_agent
 from tests.support.master.three_masters import three_masters
+from tests.support.master.users import a_user
 from tests.support.prometheus import check_metrics, samples_in
 from tests.support.waiting import until
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from pistage.core.definition.readers import storage
 from pistage.master.api.cluster import queues
-from tests.support.claims import each
+from tests.support.cases import each
 from tests.support.master.fakes import Api, a_master, an_agent
 
 NIGHTLY = "name: Night\nimage: busybox\nrun: echo\nqueue: nightly\npriority: 7\n"

@@ -22,11 +22,11 @@ from tests.support.forges.servers import CI, a_forge, route_of
 from tests.support.master.api.browsers import a_browser
 from tests.support.master.approvals import waiting
 from tests.support.master.audit import assert_changes_have_rows
-from tests.support.master.exchanges import CheckedApi, Exchanges
 from tests.support.master.fake_receiver import a_receiver
 from tests.support.master.fakes import HELLO_YAML, TOKEN, Api, FakeAgent, a_master, an_agent
 from tests.support.master.files.bundles import a_run_with, store_bundle
 from tests.support.master.holds import a_held_run
+from tests.support.master.openapi_checks import CheckedApi, Exchanges
 from tests.support.master.passwords import PASSWORD, a_person, an_invitation
 from tests.support.master.repositories import a_pull_request, a_push, a_repository, a_run_of
 from tests.support.master.sso.fake_provider import a_provider

@@ -23,8 +23,8 @@ from tests.support.forges.site import READER, TOKEN
 from tests.support.git.server import a_git_server
 from tests.support.master import fakes
 from tests.support.master.fakes import Api, a_master
-from tests.support.master.people import a_project, a_user
 from tests.support.master.three_masters import three_masters
+from tests.support.master.users import a_project, a_user
 
 PATH = "shop/prices"
 ROUTE = route_of(PATH)

@@ -22,9 +22,9 @@ from pistage.master.api.repositories.badges import badge_image
 from pistage.master.state.queries.repositories import repository_queries
 from tests.support.master.fakes import HELLO_YAML, Api, a_master, an_agent
 from tests.support.master.holds import mark_debugged
-from tests.support.master.people import a_project, propose
 from tests.support.master.repositories import NAME, a_pull_request, a_push, a_repository, a_run_of
-from tests.support.master.secrets.asking import FEATURES
+from tests.support.master.secrets.secret_requests import FEATURES
+from tests.support.master.users import a_project, propose
 
 PRICES = "/api/v1/repositories/shop%2Fprices"
 NEXT = "c" * 40

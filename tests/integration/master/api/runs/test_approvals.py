@@ -19,10 +19,10 @@ from tests.support.master.approvals import decide, waiting
 from tests.support.master.fake_receiver import a_receiver
 from tests.support.master.fakes import HELLO_YAML, Api, a_master, an_agent
 from tests.support.master.files.bundles import store_bundle
-from tests.support.master.people import UserApi, a_project, a_token, a_user
 from tests.support.master.repositories import a_pull_request, a_push, a_repository, a_run_of
-from tests.support.master.secrets.asking import FEATURES, RELEASE, asked
+from tests.support.master.secrets.secret_requests import FEATURES, RELEASE, asked
 from tests.support.master.three_masters import three_masters
+from tests.support.master.users import UserApi, a_project, a_token, a_user
 from tests.support.waiting import until
 
 GATED = HELLO_YAML + "approve: true\n"

@@ -17,7 +17,7 @@ from tests.support.core.machine.cluster import FAILED
 from tests.support.master.api.chains import retry, work
 from tests.support.master.fakes import HELLO_YAML, Api, a_master, an_agent
 from tests.support.master.holds import a_held_run, hold, key_of, resume
-from tests.support.master.people import a_user
+from tests.support.master.users import a_user
 
 NEW = {"features": tuple(Feature)}
 RETRIED = "name: Twice\nimage: busybox\nretry: {limit: 1, backoff: {initial: 10ms}}\nuses: {main: {run: x}}\n"

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from pistage.core import limits
-from tests.support.claims import each
+from tests.support.cases import each
 from tests.support.master.fakes import Api, a_master
 
 RUBY = {"ruby": {"image": "ruby:3", "endings": [".rb"]}, "python": {"image": "mine:1"}}

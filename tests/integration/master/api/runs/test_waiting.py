@@ -15,8 +15,8 @@ from pistage.core import commands as c
 from tests.support.core.machine.cluster import DONE, FAILED
 from tests.support.master.approvals import decide, waiting
 from tests.support.master.fakes import Api, a_master, an_agent
-from tests.support.master.people import a_project
-from tests.support.master.secrets.asking import FEATURES
+from tests.support.master.secrets.secret_requests import FEATURES
+from tests.support.master.users import a_project
 
 SHIP = "name: Ship\nimage: busybox\ntasks:\n  test: {run: x}\n  deploy: {needs: test, approve: true, run: y}\n"
 

@@ -14,11 +14,11 @@ from pistage.master.api.logs.streaming import SLICE_BYTES
 from pistage.master.logs.reading import search
 from pistage.master.state.timestamps import rfc3339
 from tests.support import nightly
-from tests.support.master import printed
+from tests.support.master import expected_logs
+from tests.support.master.expected_logs import BEGIN, TASKS, ExpectedLine, Frame, Run, Wanted
 from tests.support.master.fakes import Api
 from tests.support.master.logs.frames import JSON
 from tests.support.master.logs.selections import printed_runs, some_selection
-from tests.support.master.printed import BEGIN, TASKS, ExpectedLine, Frame, Run, Wanted
 
 BYTES = {"Accept": "application/octet-stream"}
 
@@ -56,11 +56,11 @@ def seen_piece(piece: dict[str, Any]) -> tuple[Any, ...]:
     common = (piece["number"], piece["task"], piece["step"], piece["stream"], piece["offset"])
     if piece["kind"] == "gap":
         return (*common, piece["reason"], piece["missing"])
-    return (*common, printed.bytes_of(piece))
+    return (*common, expected_logs.bytes_of(piece))
 
 
 def expected_piece(frame: Frame) -> tuple[Any, ...]:
-    common = (frame.number, frame.task, frame.step, printed.STREAMS[frame.stream], frame.offset)
+    common = (frame.number, frame.task, frame.step, expected_logs.STREAMS[frame.stream], frame.offset)
     return (*common, frame.reason, frame.missing or None) if frame.reason else (*common, frame.data)
 
 
@@ -74,14 +74,14 @@ def expected_line(told: ExpectedLine) -> tuple[Any, ...]:
     if told.is_gap:
         return expected_piece(told.frame)
     frame, text = told.frame, told.data.decode("utf-8", "replace")
-    return told.count, frame.task, frame.step, printed.STREAMS[frame.stream], text, told.is_open
+    return told.count, frame.task, frame.step, expected_logs.STREAMS[frame.stream], text, told.is_open
 
 
 @pytest.mark.parametrize("seed", range(nightly.seeds(1, 6)))
 async def test_random_queries_match_a_full_scan(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     # An index block has 1,024 records, so one run has no block and the other has a few.
-    runs = [printed.some_frames(chance, chance.choice([1, 40])), printed.some_frames(chance, 2_500)]
+    runs = [expected_logs.some_frames(chance, chance.choice([1, 40])), expected_logs.some_frames(chance, 2_500)]
     async with printed_runs(tmp_path, *runs) as (api, made, _):
         for _ in range(150):
             await ask_at_random(api, chance.choice(made), chance)
@@ -95,25 +95,25 @@ async def ask_at_random(api: Api, run: Run, chance: random.Random) -> None:
     match chance.randrange(5):
         case 0:
             wanted |= some_place(chance, size)
-            assert await get(api, run_id, wanted, BYTES) == printed.raw(frames, wanted), wanted
+            assert await get(api, run_id, wanted, BYTES) == expected_logs.raw(frames, wanted), wanted
         case 1:
             wanted |= {"by": "line"} | some_place(chance, newlines)
             wanted |= {"offset": abs(wanted.get("offset", 0))}
             for time in ("since", "until"):
                 wanted.pop(time, None)
-            assert await get(api, run_id, wanted, BYTES) == printed.raw(frames, wanted), wanted
+            assert await get(api, run_id, wanted, BYTES) == expected_logs.raw(frames, wanted), wanted
         case 2:
             wanted |= some_place(chance, len(frames)) | ({"order": "time"} if chance.random() < 0.3 else {})
             found = [seen_piece(piece) for piece in await get_json(api, run_id, wanted)]
-            assert found == [expected_piece(frame) for frame in printed.pieces(frames, wanted)], wanted
+            assert found == [expected_piece(frame) for frame in expected_logs.pieces(frames, wanted)], wanted
         case 3:
             wanted |= {"by": "line"} | some_place(chance, newlines)
             found = [seen_line(line) for line in await get_json(api, run_id, wanted)]
-            assert found == [expected_line(told) for told in printed.lines(run, wanted)], wanted
+            assert found == [expected_line(told) for told in expected_logs.lines(run, wanted)], wanted
         case 4:
             wanted |= {"by": "line", "timestamps": "1"} | some_place(chance, newlines)
             shown = (await get(api, run_id, wanted, {})).decode()
-            assert shown == printed.text(printed.lines(run, wanted), stamp), wanted
+            assert shown == expected_logs.text(expected_logs.lines(run, wanted), stamp), wanted
 
 
 async def test_large_chunk_is_converted_to_text_in_slices(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -158,7 +158,7 @@ async def test_a_search_finds_the_same_lines_as_a_full_scan(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     chance = random.Random(seed)
-    runs = [printed.some_frames(chance, 40), printed.some_frames(chance, 2_500)]
+    runs = [expected_logs.some_frames(chance, 40), expected_logs.some_frames(chance, 2_500)]
     if seed % 2:  # small limits put chunk, task and batch boundaries everywhere
         monkeypatch.setattr(search, "_CHUNK_BYTES", 700)
         monkeypatch.setattr(search, "_AT_ONCE_BYTES", 64 * 300)
@@ -174,7 +174,7 @@ async def test_a_search_finds_the_same_lines_as_a_full_scan(
             if ignores_case and not re.fullmatch(r"[ -\[\]-~]*", text):
                 continue  # uppercasing would change an escape such as \a, and byte patterns cannot fold É
             found = [seen_line(line) for line in await get_json(api, run.id, wanted)]
-            told = printed.lines(run, wanted, has_line=matcher(wanted))
+            told = expected_logs.lines(run, wanted, has_line=matcher(wanted))
             assert found == [expected_line(one) for one in told], wanted
 
 

@@ -30,7 +30,7 @@ from tests.support.agent.runtimes.oci import (
     an_oci_process,
 )
 from tests.support.agent.shells import read_until
-from tests.support.claims import each
+from tests.support.cases import each
 from tests.support.kubernetes.agents import all_deleted, settings_in
 
 Start = Callable[[], Awaitable[AgentService]]

@@ -25,7 +25,7 @@ from tests.support.agent.fixtures import StartAgent, StopAgent, nothing_left
 from tests.support.agent.runtimes.moving_tags import MovingTag, a_moving_tag
 from tests.support.agent.runtimes.oci import leaving_nothing, oci_settings
 from tests.support.agent.runtimes.registries import PASSWORD, USER, a_registry, with_passwords
-from tests.support.chaos.group import until
+from tests.support.chaos.cluster import until
 from tests.support.image_archives import CONFIG, LAYER, Pusher
 from tests.support.master.fakes import Api, a_master
 from tests.support.master.reuse import Ended, a_real_agent, put, run

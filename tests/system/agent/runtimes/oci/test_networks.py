@@ -1,6 +1,6 @@
 """Tests of container networking on the `oci` runtime, with real network namespaces in an isolated environment.
 
-The assertions are in `tests.support.agent.runtimes.network_stories`.
+The assertions are in `tests.support.agent.runtimes.network_scenarios`.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ import pytest
 
 from pistage.agent.runtimes.oci.namespace_holders import NamespaceHolder
 from pistage.agent.runtimes.oci.tools import find_tool
+from tests.support.isolated_machine import on_own_machine
 from tests.support.live_files import files_in
-from tests.support.ordinary_user import as_ordinary_user
-from tests.support.own_machine import on_own_machine
 from tests.support.paths import ROOT
+from tests.support.unprivileged_user import as_ordinary_user
 
 pytestmark = pytest.mark.skipif(
     not all(map(find_tool, ("slirp4netns", "newuidmap", "busybox"))), reason="needs `scripts/engine install`"
@@ -33,7 +33,7 @@ def home(tmp_path: Path) -> Iterator[Path]:
 
 
 def went_wrong(story: str, home: Path, user: Sequence[str] = ()) -> str:
-    program = [sys.executable, "-m", "tests.support.agent.runtimes.network_stories", story, str(home)]
+    program = [sys.executable, "-m", "tests.support.agent.runtimes.network_scenarios", story, str(home)]
     words = [*on_own_machine(home.parent), *user, *program]
     ended = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
     return f"{ended.returncode}: {ended.stderr}" if ended.returncode else ""

@@ -16,7 +16,7 @@ import pytest
 from pistage.agent.runtimes.oci.namespace_holders import NamespaceHolder, holder_command
 from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.tools import ToolError
-from tests.support.ordinary_user import FIRST_SUBORDINATE_ID, USER, as_ordinary_user
+from tests.support.unprivileged_user import FIRST_SUBORDINATE_ID, USER, as_ordinary_user
 
 AGENT = """
 import asyncio, json, sys

@@ -18,7 +18,7 @@ from pistage.wire import Cancel, Release, ShellTerminal, new_id
 from tests.support.agent.fake_master import FakeMaster, script, task
 from tests.support.agent.fixtures import StartAgent
 from tests.support.agent.runtimes.contexts import with_contexts
-from tests.support.claims import each
+from tests.support.cases import each
 from tests.support.waiting import until
 
 

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from pistage.core.definition import lint
-from tests.support.core.definition.ports import PORTS
+from tests.support.core.definition.ported_files import PORTS
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -14,7 +14,7 @@ from pistage.core.plans.git import BRANCHES, TAGS, GitEvent, GitFacts
 from pistage.core.plans.resolved_tasks import with_runtime_values
 from pistage.core.repositories.commits import Commit
 from pistage.predefined import predefined_actions
-from tests.support.core.definition.ports import MAIN, PORTS, TAG, Port
+from tests.support.core.definition.ported_files import MAIN, PORTS, TAG, Port
 
 each_port = pytest.mark.parametrize("port", PORTS.values(), ids=list(PORTS))
 

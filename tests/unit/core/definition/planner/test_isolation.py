@@ -1,6 +1,6 @@
 """Tests of action isolation: an action can use secrets bound to it only if it shares nothing with its caller."""
 
-from tests.support.claims import each
+from tests.support.cases import each
 from tests.support.core.definition.documents import plan_of
 
 KEY = "secrets: {KEY: key}"

@@ -1,0 +1,272 @@
+"""Commit statuses of runs with deployments, against a real Git server and a fake Git provider.
+
+The check is green while a deployment waits for approval, but only if the other tasks have passed.
+"""
+
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import pytest
+
+from pistage import wire
+from pistage.core import limits
+from pistage.core.repositories.settings import ForgeKind
+from pistage.core.repositories.statuses import StatusState
+from tests.support.chaos.cluster import until
+from tests.support.git.commit_statuses import Checked, a_checked
+from tests.support.master.approvals import waiting
+
+SHIP = """\
+on: push
+image: alpine
+tasks:
+  test: {run: test}
+  ship: {needs: test, deploys: production, approve: true, run: ship}
+  smoke: {needs: ship, run: smoke}
+"""
+DEPLOY = "Deploy to production: Pistage/ci"
+GREEN = "success #{} succeeded, not counting its deployment"
+
+
+@pytest.fixture(autouse=True)
+def nobody_waits_for_pushers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 0)
+
+
+async def run_next(ci: Checked, name: str, exit_code: int = 0) -> None:
+    await ci.agent.accept(assign := await ci.agent.receive(wire.Assign))
+    assert assign.task.name == name
+    await ci.agent.finish(assign, exit_code=exit_code)
+    await ci.agent.send(wire.AgentHeartbeat(number=0))
+
+
+async def asked(ci: Checked, number: int) -> None:
+    await waiting(ci.watched.api, (await ci.on_run("GET", number))["id"])
+
+
+async def push(ci: Checked, number: int, *names: str) -> None:
+    """Push a commit, let the tasks in `names` pass, and wait until the run requests an approval."""
+    ci.watched.tree.commit({"change": str(number)})
+    await ci.watched.look()
+    for name in names:
+        await run_next(ci, name)
+    await asked(ci, number)
+
+
+async def becomes(ci: Checked, start: str, context: str = "Pistage/ci", commit: str = "HEAD") -> None:
+    await until(lambda: ci.status(commit, context), 30, is_there=lambda said: said.startswith(start))
+
+
+def was_green(ci: Checked) -> bool:
+    return any(one.state is StatusState.SUCCESS and one.context == "Pistage/ci" for one in ci.watched.forge.statuses)
+
+
+async def test_check_stays_green_during_approval_and_deployment(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP) as ci:
+        await push(ci, 1, "test")
+        await becomes(ci, "pending #1 is waiting for approval", DEPLOY)
+        assert (await ci.status(), (await ci.head())["summary"]) == (GREEN.format(1), "succeeded")
+        before = len(ci.watched.forge.statuses)
+        await ci.on_run("POST", 1, "/approve", task="ship")
+        assert await ci.work() == ["ship", "smoke"]
+        assert (await ci.status()).startswith("success #1 succeeded in")
+        assert await ci.status(context=DEPLOY) == "success #1 was deployed"
+        assert [one.state for one in ci.watched.forge.statuses[before:] if one.context != DEPLOY] == ["success"]
+
+
+@pytest.mark.parametrize(
+    "end",
+    [lambda ci: ci.on_run("POST", 1, "/approve", task="ship", reject=True), lambda ci: ci.on_run("POST", 1, "/cancel")],
+)
+async def test_cancelled_deployment_leaves_the_branch_green(
+    tmp_path: Path, end: Callable[[Checked], Awaitable[object]]
+) -> None:
+    async with a_checked(tmp_path, SHIP) as ci:
+        await push(ci, 1, "test")
+        await end(ci)
+        assert (await ci.status(), (await ci.head())["summary"]) == (GREEN.format(1), "succeeded")
+        assert (await ci.status(context=DEPLOY)).startswith("cancelled #1")
+        [home] = (await ci.watched.api.call("GET", "/api/v1/statistics"))[1]["items"]
+        assert (home["runs"][0]["state"], home["runs"][0]["is_undeployed"], home["success_rate"]) == (
+            "cancelled",
+            True,
+            1,
+        )
+        await ci.on_run("DELETE", 1)
+        assert await ci.watched.rows("SELECT 1 FROM commit_status") == []
+
+
+async def test_superseded_commit_stays_green(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP.replace("run: ", "paths: [src], run: ")) as ci:
+        await push(ci, 1, "test")
+        await push(ci, 2)
+        await becomes(ci, GREEN.format(2))
+        await ci.on_run("POST", 2, "/approve", task="ship")
+        assert await ci.work() == ["ship", "smoke"]
+        await becomes(ci, "cancelled #1 was cancelled: superseded", DEPLOY, "HEAD~")
+        assert await ci.status("HEAD~") == GREEN.format(1)
+
+
+@pytest.mark.parametrize("failing", ["ship", "smoke"])
+async def test_failure_after_approval_fails_the_check_until_the_task_passes(tmp_path: Path, failing: str) -> None:
+    async with a_checked(tmp_path, SHIP) as ci:
+        await push(ci, 1, "test")
+        await ci.on_run("POST", 1, "/approve", task="ship")
+        await ci.work(fails=[failing])
+        assert (await ci.status()).startswith(f"failure #1 failed: task '{failing}'")
+        ci.watched.forge.statuses.clear()
+        for number in (2, 3):
+            await ci.on_run("POST", number - 1, "/retry")
+            await run_next(ci, "test")
+            await asked(ci, number)
+            await becomes(ci, f"pending #{number} is waiting for approval")
+            assert (await ci.head())["summary"] == "running"
+            await ci.on_run("POST", number, "/approve", task="ship", reject=True)
+            assert not (await ci.status()).startswith("success")
+            assert (await ci.head())["summary"] != "succeeded"
+        assert not was_green(ci)
+        await ci.on_run("POST", 3, "/retry", failed=True)
+        await asked(ci, 4)
+        await ci.on_run("POST", 4, "/approve", task="ship")
+        await ci.work()
+        assert (await ci.status()).startswith("success #4")
+
+
+async def test_removing_a_failed_deployment_run_does_not_make_it_green(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP) as ci:
+        await push(ci, 1, "test")
+        await ci.on_run("POST", 1, "/approve", task="ship", reject=True)
+        await ci.on_run("POST", 1, "/retry")
+        await run_next(ci, "test")
+        await asked(ci, 2)
+        await ci.on_run("POST", 2, "/approve", task="ship")
+        await ci.work(fails=["ship"])
+        await ci.status()
+        await ci.on_run("DELETE", 2)
+        ci.watched.forge.statuses.clear()
+        await ci.on_run("POST", 1, "/retry", failed=True)
+        await becomes(ci, "pending #3 is waiting for approval")
+        assert not was_green(ci)
+
+
+@pytest.mark.parametrize(
+    "tasks",
+    [
+        "test: {run: x}\n  ship: {needs: test, approve: true, run: x}",
+        "test: {run: x}\n  ship: {needs: test, deploys: production, approve: true, run: x}\n"
+        "  ask: {approve: true, run: x}",
+        "test: {when: .git.tag, run: x}\n  ship: {deploys: production, approve: true, run: x}\n"
+        "  tell: {needs: ship, when: always, run: x}",
+    ],
+    ids=["no-deployment", "plain-approval", "nothing-else"],
+)
+async def test_check_is_not_green_with_plain_approvals_or_without_tests(tmp_path: Path, tasks: str) -> None:
+    async with a_checked(tmp_path, f"on: push\nimage: alpine\ntasks:\n  {tasks}\n") as ci:
+        await push(ci, 1, *(() if "when: .git.tag" in tasks else ["test"]))
+        await until(lambda: ci.on_run("GET", 1), 30, is_there=lambda run: "ship" in run["awaits_approval"])
+        await becomes(ci, "pending #1 is waiting for approval")
+        await ci.on_run("POST", 1, "/approve", task="ship", reject=True)
+        await ci.work()
+        assert not (await ci.status()).startswith("success")
+        assert not was_green(ci)
+        assert (await ci.head())["summary"] != "succeeded"
+
+
+async def test_failed_or_debugged_test_fails_the_check_during_approval(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP.replace("needs: test, ", "")) as ci:
+        await push(ci, 1)
+        await ci.work(fails=["test"])
+        await becomes(ci, "failure #1 failed: task 'test'")
+        await push(ci, 2)
+        await ci.work(has_shell=True)
+        await becomes(ci, "failure Debugged in a shell: #2 does not count")
+        assert not was_green(ci)
+
+
+async def test_deployment_refused_by_a_rule_fails_the_check(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP.replace("approve: true", "approve: true, may_fail: true")) as ci:
+        rule = {"repositories": ["shop/prices"], "branches": ["release"]}
+        assert (await ci.watched.api.call("PUT", "/api/v1/environments/production", json=rule))[0] < 300
+        assert await ci.push({"a": "1"}) == ["test"]
+        assert (await ci.status()).startswith("failure #1 failed: task 'ship'")
+        assert (await ci.status(context=DEPLOY)).startswith("failure")
+        assert not was_green(ci)
+
+
+async def test_cancelling_a_forbidden_deployment_does_not_make_it_green(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP) as ci:
+        rule = {"repositories": ["shop/prices"], "branches": ["release"]}
+        assert (await ci.watched.api.call("PUT", "/api/v1/environments/production", json=rule))[0] < 300
+        ci.watched.tree.commit({"a": "1"})
+        await ci.watched.look()
+        await ci.on_run("POST", 1, "/cancel?task=ship")
+        assert await ci.work() == ["test"]
+        assert (await ci.status()).startswith("cancelled #1")
+        assert not was_green(ci)
+
+
+async def test_failed_matrix_job_after_deployment_revokes_the_green_check(tmp_path: Path) -> None:
+    text = SHIP.replace("run: smoke", "run: smoke, retry: 0, fail_fast: false, matrix: {n: [1, 2]}, max_parallel: 1")
+    async with a_checked(tmp_path, text) as ci:
+        await push(ci, 1, "test")
+        await becomes(ci, GREEN.format(1))
+        await ci.on_run("POST", 1, "/approve", task="ship")
+        await run_next(ci, "ship")
+        await run_next(ci, "smoke:1", exit_code=1)
+        await becomes(ci, "running #1")
+
+
+async def test_rollback_does_not_make_an_untested_commit_green(tmp_path: Path) -> None:
+    text = SHIP.replace("approve: true, ", "").replace("needs: ship", "needs: other")
+    async with a_checked(tmp_path, text + "  other: {needs: ship, deploys: other, run: other}\n") as ci:
+        ci.watched.tree.commit({"a": "1"})
+        await ci.watched.look()
+        await ci.on_run("POST", 1, "/cancel?task=other")
+        assert await ci.work() == ["ship", "test"]
+        await ci.push({"a": "2"})
+        for number, commit, state in ((1, "HEAD~", "failure #3"), (2, "HEAD", "success #4")):
+            to = {"to": (await ci.on_run("GET", number))["id"]}
+            assert (await ci.watched.api.call("POST", "/api/v1/environments/production/rollback", json=to))[0] == 201
+            assert await ci.work() == ["ship"]
+            assert (await ci.status(commit)).startswith(state)
+
+
+async def test_a_deployment_without_approval_is_part_of_the_check(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP.replace("approve: true, ", "")) as ci:
+        await ci.push({"a": "1"}, fails=["smoke"])
+        assert (await ci.status()).startswith("failure")
+        assert await ci.status(context=DEPLOY) == "success #1 was deployed"
+        assert not was_green(ci)
+
+
+async def test_gitlab_gets_no_deployment_status_that_blocks_the_pipeline(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP, kind=ForgeKind.GITLAB) as ci:
+        await push(ci, 1, "test")
+        await becomes(ci, GREEN.format(1))
+        await ci.on_run("POST", 1, "/approve", task="ship", reject=True)
+        await push(ci, 2, "test")
+        await ci.on_run("POST", 2, "/approve", task="ship")
+        await ci.work()
+        await ci.status()
+        told = [one.description for one in ci.watched.forge.statuses if one.context == DEPLOY]
+        assert told == ["#2 was deployed"]
+
+
+async def test_failed_job_of_a_deploying_matrix_fails_the_check(tmp_path: Path) -> None:
+    async with a_checked(tmp_path, SHIP.replace("approve: true", "approve: true, matrix: {zone: [a, b]}")) as ci:
+        await push(ci, 1, "test")
+        await becomes(ci, GREEN.format(1))
+        await ci.on_run("POST", 1, "/approve", task="ship")
+        await ci.work(fails=["ship:b"])
+        assert (await ci.status()).startswith("failure #1 failed")
+        assert (await ci.status(context=DEPLOY)).startswith("failure #1 failed")
+
+
+async def test_rollback_does_not_hide_another_failed_deployment(tmp_path: Path) -> None:
+    text = SHIP.replace("approve: true, ", "") + "  other: {needs: test, deploys: other, run: other}\n"
+    async with a_checked(tmp_path, text) as ci:
+        await ci.push({"a": "1"}, fails=["other"])
+        await ci.push({"a": "2"})
+        assert (await ci.watched.api.call("POST", "/api/v1/environments/production/rollback"))[0] == 201
+        assert "other" not in await ci.work()
+        assert await ci.status("HEAD~") == "failure #3 failed: task 'other' has not passed in an earlier run"

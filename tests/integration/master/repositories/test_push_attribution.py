@@ -1,0 +1,272 @@
+"""Two-person approval, with a fake GitHub or GitLab: a user who caused a run cannot approve it, regardless of how and
+when the masters learn who that was.
+"""
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import web
+
+from pistage.core import commands as c
+from pistage.core import limits
+from pistage.core.access import Role, UserKind
+from pistage.core.plans.git import PULL_REQUESTS
+from pistage.core.repositories.pushes import ForgeAccount, Push
+from pistage.errors import PistageError
+from tests.support.chaos.cluster import until
+from tests.support.forges.deploys import DEPLOY, FILE, PATH, VALUE, Deploys, some_deploys
+from tests.support.forges.github import FakeGitHub, FakeGitHubForApp
+from tests.support.forges.gitlab import FakeGitLab
+from tests.support.forges.servers import add_repository, be_patient, route_of
+from tests.support.forges.site import FakeForge, Moved
+from tests.support.master.approvals import decide, waiting
+from tests.support.master.fakes import Api, a_master
+from tests.support.master.users import a_user, propose
+
+GATED = DEPLOY + "approve: {inputs: {ticket: {}}}\n"
+NIGHT = GATED.replace("on: push", "schedule: '0 3 1 1 *'")
+
+
+@pytest.fixture(autouse=True)
+def patience(monkeypatch: pytest.MonkeyPatch) -> None:
+    be_patient(monkeypatch)
+
+
+async def people(api: Api) -> list[Api]:
+    return [await a_user(api, name, default="editor") for name in ("ada", "bob", "cy", "dan")]
+
+
+async def answers(run_id: str, *asked: Api) -> list[int]:
+    await waiting(asked[0], run_id)
+    return [(await decide(who, run_id))[0] for who in asked]
+
+
+async def untold(ci: Deploys, by: str) -> tuple[str, Moved]:
+    """Push a commit that appears in no webhook delivery and not in the provider's push history.
+
+    Return the run's ID and the push.
+    """
+    ci.forge.delivers = False
+    commit = await ci.push(by=by)
+    moved, ci.forge.delivers = ci.forge.repositories[PATH].history.pop(), True
+    return (await ci.run_of(commit))["id"], moved
+
+
+@pytest.mark.parametrize("kind", [FakeGitHub, FakeGitHubForApp, FakeGitLab])
+async def test_poll_finds_all_pushers_of_the_branch_and_no_others(tmp_path: Path, kind: type[FakeForge]) -> None:
+    async with some_deploys(tmp_path, kind, GATED, is_polled=True) as ci:
+        ada, bob, cy, _ = await people(ci.api)
+        await ci.push(by="ada")
+        commit = await ci.push(by="bob")
+        await ci.push("side", by="cy")
+        run = await ci.run_of(commit)
+        assert (run["git"]["sender"], (await waiting(ada, run["id"]))["unknown_starter"]) == ("bob", "")
+        assert await answers(run["id"], ada, bob, cy) == [403, 403, 200]
+        assert await answers((await ci.run_of(await ci.push(by="cy")))["id"], cy, ada) == [403, 200]
+
+
+async def test_pusher_of_a_commit_without_a_run_cannot_approve_the_next(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, cy, dan = await people(ci.api)
+        await ci.push(by="ada", files={FILE: GATED.replace("on: push", "on: tag")})
+        await ci.look()
+        run_id = (await ci.run_of(await ci.push(by="bob", files={FILE: GATED})))["id"]
+        assert await answers(run_id, ada, bob) == [403, 403]
+        await decide(dan, run_id, reject=True)
+        _, again = await cy.call("POST", f"/api/v1/runs/{run_id}/retry", json={})
+        assert await answers(again["id"], ada, bob, cy, dan) == [403, 403, 403, 200]
+
+
+@pytest.mark.parametrize(("merger", "for_author"), [("bob", 200), ("ada", 403), ("stranger", 403), ("robot", 403)])
+async def test_pull_request_author_can_approve_only_if_another_user_merged(
+    tmp_path: Path, merger: str, for_author: int
+) -> None:
+    async def merged(request: web.Request) -> web.Response | None:
+        pull = {"base": {"ref": "main"}, "merge_commit_sha": commit, "user": {"login": "ada", "id": 7}}
+        closed = [pull | {"merged_at": "2026-01-01T00:00:00Z"}, pull | {"user": {"login": "cy"}}]
+        return web.json_response(closed) if request.query.get("state") == "closed" else None
+
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, cy, _ = await people(ci.api)
+        await a_user(ci.api, "robot", kind=UserKind.SERVICE)
+        run = await ci.run_of(commit := await ci.push(by=merger))
+        ci.forge.interfere = merged
+        if merger == "bob":
+            assert await answers(run["id"], bob) == [403]
+        assert await answers(run["id"], ada) == [for_author]
+        assert (await decide(cy, run["id"]))[0] == (200 if for_author == 403 else 409)
+
+
+async def test_author_can_approve_if_the_merge_is_reported_before_its_push(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, _, _ = await people(ci.api)
+        run_id, moved = await untold(ci, "bob")
+        commit = (await ada.call("GET", f"/api/v1/runs/{run_id}"))[1]["git"]["commit"]
+        await waiting(ada, run_id)
+        pull = {"number": 1, "base": {"ref": "main"}, "merge_commit_sha": commit, "merged_at": "2026-01-01T00:00:00Z"}
+        payload = {"action": "closed", "pull_request": pull | {"user": {"login": "ada"}, "merged_by": {"login": "bob"}}}
+        [config] = (hook["config"] for hook in ci.forge.repositories[PATH].hooks.values())
+        await ci.forge.deliver(config["url"], payload, {"X-GitHub-Event": "pull_request"}, config["secret"])
+        await ci.look()
+        ci.forge.repositories[PATH].history.append(moved)
+        assert await answers(run_id, bob, ada) == [403, 200]
+
+
+async def test_author_and_pushers_cannot_approve_a_pull_request_run(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=GATED.replace("on: push", "on: pull_request")) as ci:
+        ada, bob, cy, _ = await people(ci.api)
+        await ci.run_of((await ci.forge.open_pull_request(PATH, "topic"))[1])
+        run = await ci.run_of(await ci.push("topic", by="ada"))
+        assert (await waiting(ada, run["id"]))["unknown_starter"] == ""
+        assert await answers(run["id"], ada, bob, cy) == [403, 403, 200]
+
+
+async def test_author_and_merger_cannot_approve_a_merge_queue_push(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, cy, _ = await people(ci.api)
+        run = await ci.run_of(commit := await ci.push(by="github-merge-queue[bot]"))
+        pull = {"number": 1, "base": {"ref": "main"}, "merge_commit_sha": commit, "merged_by": None}
+        merged = {"merged_at": "2026-01-01T00:00:00Z", "user": {"login": "ada"}, "merged_by": {"login": "bob"}}
+        [config] = (hook["config"] for hook in ci.forge.repositories[PATH].hooks.values())
+        for one in (pull | merged, pull | {"merged_at": None, "user": {"login": "cy"}}):
+            payload = {"action": "closed", "pull_request": one}
+            await ci.forge.deliver(config["url"], payload, {"X-GitHub-Event": "pull_request"}, config["secret"])
+        assert await answers(run["id"], ada, bob, cy) == [403, 403, 200]
+
+
+async def test_author_of_a_preexisting_pull_request_is_known(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=GATED.replace("on: push", "on: pull_request")) as ci:
+        ada, *_ = await people(ci.api)
+        await ci.api.call("DELETE", route_of(PATH))
+        _, before = await ci.forge.open_pull_request(PATH, "topic")
+        await add_repository(ci.api, PATH, poll_s=3600)
+        async with ci.api.master.context.replica.reader.single() as snapshot:
+            ci.id = await snapshot.value("SELECT id FROM repository")
+        await ci.look()
+        pushed = Push(ref=f"{PULL_REQUESTS}1", after=await ci.push("topic"), account=ForgeAccount(login="ada"))
+        delivered = (pushed, replace(pushed, ref="refs/heads/topic", before=before))
+        await propose(ci.api, c.NotePushes(repository_id=ci.id, pushes=delivered))
+        assert (await waiting(ada, (await ci.run_of(pushed.after))["id"]))["unknown_starter"] == ""
+
+
+async def test_matching_login_with_another_account_id_is_an_unknown_pusher(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, *_ = await people(ci.api)
+        await propose(ci.api, c.LinkAccount(user="bob", provider=ci.forge.url, account_id="7", login="bob"))
+        run_id = (await ci.run_of(await ci.push(by="bob")))["id"]
+        assert "which user has the account bob" in (await waiting(ada, run_id))["unknown_starter"]
+        assert await answers(run_id, bob) == [403]
+        await propose(ci.api, c.LinkAccount(user="bob", provider=ci.forge.url, login="bob"))
+        assert (await waiting(ada, (await ci.run_of(await ci.push(by="bob")))["id"]))["unknown_starter"] == ""
+
+
+async def test_approval_waits_for_a_delayed_delivery(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 3_600_000)
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, *_ = await people(ci.api)
+        run_id, moved = await untold(ci, "ada")
+        assert (await waiting(ada, run_id))["unknown_starter"] == "it is not known who pushed"
+        early = c.DecideApproval(run_id=run_id, task="main", owner="ada", role_max=Role.ADMIN, is_approved=True)
+        with pytest.raises(PistageError, match="has not told yet"):
+            await propose(ci.api, early)
+        (own, _), _ = await asyncio.gather(
+            decide(ada, run_id), ci.forge.tell(ci.forge.repositories[PATH], "push", moved)
+        )
+        card = await waiting(ada, run_id)
+        assert (own, card["pushed_by"], card["unknown_starter"], card["may_approve"]) == (403, "ada", "", False)
+        assert await answers(run_id, bob) == [200]
+
+
+async def test_secret_is_denied_if_the_approver_turns_out_to_be_the_pusher(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "PUSHER_WAIT_MS", 0)
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, *_ = await people(ci.api)
+        await ci.set_secret(approved_by=["role:runner"])
+        run_id, moved = await untold(ci, "ada")
+        assert (await waiting(ada, run_id))["demands"] == {"key": ["role:runner"]}
+        assert await answers(run_id, ada) == [200]
+        [row] = (await ci.api.call("GET", "/api/v1/audit?action=runs.approve"))[1]["items"]
+        assert row["details"]["unknown_starter"] == "it is not known who pushed"
+        await ci.forge.tell(ci.forge.repositories[PATH], "push", moved)
+        assert "excluding users who started the run, and ada gave it" in await ci.given()
+
+
+async def test_unlinked_pusher_requires_two_approvers_in_a_strict_project(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, *_ = await people(ci.api)
+        await propose(ci.api, c.PutProject(name="default", is_strict=True, owner="cluster"))
+        run_id = (await ci.run_of(await ci.push(by="lovelace")))["id"]
+        assert await answers(run_id, ada, ada) == [200, 200]
+        card = await waiting(bob, run_id)
+        assert "account lovelace at the forge, so it takes two approvers, and ada is the first" in card["reason"]
+        assert (await decide(bob, run_id, **{"with": {"ticket": "another"}}))[0] == 409
+        assert (await answers(run_id, bob), await ci.given()) == ([200], VALUE)
+
+        account_id = str(ci.forge.repositories[PATH].history[-1].account_id)
+        await propose(ci.api, c.LinkAccount(user="ada", provider=ci.forge.url, account_id=account_id))
+        run_id = (await ci.run_of(await ci.push(by="lovelace")))["id"]
+        assert (await answers(run_id, ada, bob), await ci.given()) == ([403, 200], VALUE)
+
+
+async def test_renamed_user_keeps_their_identity_as_pusher_and_approver(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, *_ = await people(ci.api)
+        await propose(ci.api, c.PutProject(name="default", is_strict=True, owner="cluster"))
+        run_id = (await ci.run_of(await ci.push(by="stranger")))["id"]
+        assert await answers(run_id, ada) == [200]
+        await propose(ci.api, c.RenameUser(name="ada", new_name="lovelace"))
+        assert await answers(run_id, ada) == [200]
+        assert (await waiting(bob, run_id))["first_approver"] == "lovelace"
+        assert (await answers(run_id, bob), await ci.given()) == ([200], VALUE)
+        run_id = (await ci.run_of(await ci.push(by="ada")))["id"]
+        assert await answers(run_id, ada, bob) == [403, 200]
+
+
+async def test_pusher_is_unknown_when_a_branch_returns_to_a_known_commit(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, *_ = await people(ci.api)
+        first = await ci.run_of(commit := await ci.push(by="bob"))
+        await ci.run_of(await ci.push(by="bob"))
+        await asyncio.to_thread(ci.forge.repositories[PATH].tree.git, "update-ref", "refs/heads/main", commit)
+        again = await ci.run_of(commit)
+        assert [bool((await waiting(ada, run["id"]))["unknown_starter"]) for run in (first, again)] == [False, True]
+
+
+async def test_pushers_and_starter_cannot_approve_a_file_schedule_run(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, text=GATED) as ci:
+        ada, bob, cy, dan = await people(ci.api)
+        await ci.run_of(await ci.push(by="ada", files={".pistage/night.yaml": NIGHT}))
+        await ci.run_of(await ci.push(by="bob"))
+        _, run = await cy.call("POST", "/api/v1/schedules/shop%2Fprices%2Fnight/run")
+        assert (await waiting(dan, run["id"]))["unknown_starter"] == ""
+        assert await answers(run["id"], ada, bob, cy, dan) == [403, 403, 403, 200]
+
+
+async def test_schedule_creator_cannot_approve_its_manual_run(tmp_path: Path) -> None:
+    async with a_master(tmp_path) as api:
+        ada, bob, cy, _ = await people(api)
+        text = "name: Night\nimage: busybox\nrun: x\napprove: true\nschedule: '0 3 1 1 *'\n"
+        assert (await ada.call("POST", "/api/v1/runs", data=text))[0] == 201
+        _, run = await bob.call("POST", "/api/v1/schedules/Night/run")
+        assert await answers(run["id"], ada, bob, cy) == [403, 403, 200]
+
+
+async def test_downstream_run_learns_of_a_pusher_that_is_reported_later(tmp_path: Path) -> None:
+    async def later() -> Any:
+        return (await ci.api.call("GET", "/api/v1/runs?name=Later"))[1]["items"]
+
+    async with some_deploys(tmp_path) as ci:
+        ada, bob, cy, _ = await people(ci.api)
+        text = f"name: Later\nimage: busybox\nrun: x\napprove: true\nafter: {PATH}/ci\n"
+        assert (await bob.call("POST", "/api/v1/runs", data=text))[0] == 201
+        _, moved = await untold(ci, "ada")
+        await ci.given()
+        [run] = await until(later, 120)
+        assert (await waiting(ada, run["id"]))["unknown_starter"]
+        ci.forge.repositories[PATH].history.append(moved)
+        assert await answers(run["id"], ada, bob, cy) == [403, 403, 200]

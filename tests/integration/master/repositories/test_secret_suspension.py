@@ -1,0 +1,170 @@
+"""Bound secrets follow the identity of a repository or branch, not its name: they are suspended when a name may have
+been reused.
+
+Uses a fake GitHub or GitLab.
+"""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+
+from pistage.core import commands as c
+from pistage.errors import PistageError
+from pistage.master.state.queries.repositories import repository_queries
+from tests.support.chaos.cluster import until
+from tests.support.forges.deploys import PATH, RULE, VALUE, Deploys, some_deploys
+from tests.support.forges.github import FakeGitHub
+from tests.support.forges.gitlab import FakeGitLab
+from tests.support.forges.servers import be_patient, route_of
+from tests.support.forges.site import FakeForge
+from tests.support.master.users import a_user, propose
+
+AT_FORGE = {"forge": "git", "path": PATH, "poll_s": 3600}
+
+
+@pytest.fixture(autouse=True)
+def patience(monkeypatch: pytest.MonkeyPatch) -> None:
+    be_patient(monkeypatch)
+
+
+async def suspended(ci: Deploys) -> list[str]:
+    """Return the reasons for suspension, after checking that the secret and the repository show the same ones."""
+    [secret] = (await ci.api.call("GET", "/api/v1/secrets"))[1]["items"]
+    assert secret["suspended"] == (await ci.shown())["suspended"]
+    return [one["reason"] for one in secret["suspended"]]
+
+
+async def retry(ci: Deploys, run_id: str) -> str:
+    async def is_made() -> bool:
+        return (await ci.api.call("POST", f"/api/v1/runs/{run_id}/retry", json={}))[0] == 201
+
+    await until(is_made, 120)
+    return await ci.given()
+
+
+async def down(_: web.Request) -> web.Response:
+    return web.Response(status=503)
+
+
+async def test_replaced_repository_gets_no_secrets_until_bound_again(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, is_polled=True) as ci:
+        run = await ci.run_of(await ci.push())
+        assert (await ci.given(), await suspended(ci)) == (VALUE, [])
+        ci.forge.repositories[PATH].id += 100
+        await ci.push()
+        with pytest.raises(PistageError, match="another repository is at this address"):
+            await ci.look()
+        assert len((await ci.api.call("GET", "/api/v1/runs"))[1]["items"]) == 1
+        assert await suspended(ci) == ["another repository has its address"]
+        assert "another repository has the address" in await retry(ci, run["id"])
+        assert (await ci.api.call("PUT", route_of(PATH), json=AT_FORGE))[0] == 409
+
+        _, added = await ci.api.call("PUT", route_of(PATH), json=AT_FORGE | {"move": True})
+        assert "a different repository" in added["warnings"][-1]
+        async with ci.api.master.context.replica.reader.single() as snapshot:
+            ci.id = await snapshot.value("SELECT id FROM repository")
+        assert await suspended(ci) == ["it was removed and added again"]
+        assert "removed and added again" in await ci.deploy()
+        await ci.set_secret(**RULE)
+        assert (await ci.deploy(), await suspended(ci)) == (VALUE, [])
+
+
+async def test_missing_provider_id_is_filled_in_at_the_next_poll(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path, is_polled=True) as ci:
+        async with ci.api.master.context.replica.reader.single() as snapshot:
+            known = await repository_queries.named(snapshot, "default", PATH)
+        about = {"id": "", "project": "default", "owner": "cluster", "name": PATH, "repository": known.settings}
+        await propose(ci.api, c.PutRepository(**about, is_move=True))  # clears the provider's ID
+        assert await ci.deploy() == VALUE
+        assert (await ci.shown())["forge_id"] == known.forge_id == str(ci.forge.repositories[PATH].id)
+
+
+@pytest.mark.parametrize("is_other", [False, True])
+async def test_secrets_need_a_signed_delivery_during_an_api_outage(tmp_path: Path, is_other: bool) -> None:
+    async def given_in_outage() -> str:
+        await ci.push()
+        with pytest.raises(PistageError, match="503"):
+            await ci.look()
+        return await ci.given()
+
+    async with some_deploys(tmp_path) as ci:
+        ci.forge.interfere = down
+        assert await given_in_outage() == VALUE
+        ci.forge.delivers = False
+        assert "has not confirmed" in await given_in_outage()
+        ci.forge.repositories[PATH].id += is_other
+        ci.forge.interfere = None
+        await asyncio.gather(ci.look(), return_exceptions=True)
+        ci.forge.repositories[PATH].id -= is_other
+        assert (await ci.deploy() == VALUE) is not is_other
+        assert await suspended(ci) == ["commits of another repository were taken for its own"] * is_other
+
+
+@pytest.mark.parametrize("kind", [FakeGitHub, FakeGitLab])
+@pytest.mark.parametrize("is_polled", [False, True])
+async def test_recreated_branch_gets_no_secrets_until_an_admin_renews_them(
+    tmp_path: Path, kind: type[FakeForge], is_polled: bool
+) -> None:
+    async with some_deploys(tmp_path, kind, is_polled=is_polled) as ci:
+        rule = {"repositories": [PATH], "branches": ["live"]}
+        await ci.set_secret(**rule)
+        assert await ci.deploy("live") == VALUE
+        await ci.forge.delete_branch(PATH, "live")
+        foreign = await ci.run_of(await ci.push("live"))
+        assert "is suspended, since branch live was deleted or renamed" in await ci.given()
+        [row] = (await ci.api.call("GET", "/api/v1/audit?action=secrets.suspend"))[1]["items"]
+        assert row["details"]["reason"] == "branch live was deleted or renamed"
+
+        await ci.set_secret(await a_user(ci.api, "eve", default="editor"), value=VALUE, **rule)
+        await ci.set_secret(value=VALUE)
+        assert await suspended(ci) == ["branch live was deleted or renamed"]
+        await ci.set_secret(repositories=[PATH])
+        assert (await ci.deploy("live"), await suspended(ci)) == (VALUE, [])
+        rows = (await ci.api.call("GET", "/api/v1/audit?action=secrets.set"))[1]["items"]
+        assert sum(f"after.suspension {ci.id} live.renewed_at" in row["details"] for row in rows) == 1
+        assert "older than its renewal" in await retry(ci, foreign["id"])
+
+
+async def test_branch_delivery_also_verifies_its_pull_request(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path) as ci:
+        await ci.set_secret(branches=["topic"])
+        await ci.run_of((await ci.forge.open_pull_request(PATH, "topic"))[1])
+        assert await ci.given() == VALUE
+        ci.forge.interfere = down
+        await ci.push("topic")
+        with pytest.raises(PistageError, match="503"):
+            await ci.look()
+        assert await ci.given() == VALUE
+
+
+async def test_missed_branch_deletion_is_detected_before_the_next_run(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path) as ci:
+        await ci.set_secret(branches=["live"])
+        assert await ci.deploy("live") == VALUE
+        await ci.look()  # reads the push history once more
+        ci.forge.delivers = False
+        await ci.forge.delete_branch(PATH, "live")
+        ci.forge.delivers = True
+        await ci.push("live")
+        assert "is suspended" in await ci.given()
+
+
+async def test_branch_pattern_is_not_suspended_by_a_deletion(tmp_path: Path) -> None:
+    async with some_deploys(tmp_path) as ci:
+        await ci.set_secret(branches=["main", "release/*"])
+        assert await ci.deploy("release/1") == VALUE
+        await ci.forge.delete_branch(PATH, "release/1")
+        assert ([await ci.deploy(one) for one in ("release/1", "main")], await suspended(ci)) == ([VALUE] * 2, [])
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+async def test_unknown_new_default_branch_counts_as_a_rename(tmp_path: Path, is_known: bool) -> None:
+    async with some_deploys(tmp_path, is_polled=True) as ci:
+        await ci.push("trunk")
+        if is_known:
+            await ci.look()
+        await asyncio.to_thread(ci.forge.repositories[PATH].tree.git, "symbolic-ref", "HEAD", "refs/heads/trunk")
+        await ci.look()
+        assert await suspended(ci) == ([] if is_known else ["branch main was deleted or renamed"])

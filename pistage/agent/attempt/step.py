@@ -29,6 +29,7 @@ from pistage.core.nested_secrets import with_inner_secrets
 from pistage.core.plans.compat import script_of
 from pistage.core.plans.plan import Block, Context, FailureClass, Node, Step, When
 from pistage.core.usage import StepUsage
+from pistage.core.wording import actor_name
 from pistage.value import replace
 from pistage.wire import now_ms
 
@@ -272,7 +273,7 @@ class StepRunner:
         while hold is not None and (end := await self.holds.wait(hold)).outcome is HoldOutcome.RESUMED:
             with suppress(StoppedError):  # the stop is handled when the command starts
                 async with self._brake.scope(cases=cases):
-                    await output.say(f"--- pistage: resumed by {end.by}, try {hold.tries + 1} ---")
+                    await output.say(f"--- pistage: resumed by {actor_name(end.by)}, try {hold.tries + 1} ---")
             began = now_ms()
             failure = await self._bring_edits(step, hold, output, cases)
             bounds = StopConditions(self._deadline(step, since=end.at + now_ms() - began), cases)

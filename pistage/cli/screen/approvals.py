@@ -7,6 +7,7 @@ from typing import Any
 
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.screen.commits import COMMIT_CHARS
+from pistage.core.wording import actor_name
 
 
 def request_lines(asked: Mapping[str, Any]) -> list[str]:
@@ -29,12 +30,13 @@ def approval_lines(approval: Mapping[str, Any] | None) -> Iterator[str]:
     if unknown := approval.get("unknown_starter"):
         yield f"starter: {terminal.one_line(unknown)}"
     if first := approval.get("first_approver"):
-        yield terminal.one_line(f"first approved by {first}")
+        yield terminal.one_line(f"first approved by {actor_name(first)}")
     if approval["state"] == "waiting":
         left_s = -(stdio.elapsed_s({"started_at": approval["until"]}) or 0.0)
         yield terminal.one_line(f"to continue, within {stdio.duration(max(0.0, left_s))}: {approval['command']}")
     elif approval["decided_by"]:
-        yield verdict(approval["state"], f"{approval['decided_by']} at {approval['decided_at']}", approval["comment"])
+        user = actor_name(approval["decided_by"])
+        yield verdict(approval["state"], f"{user} at {approval['decided_at']}", approval["comment"])
     for name, text in approval["inputs"].items():
         yield terminal.one_line(f"with {name} = {text}")
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from pistage.cli.screen import stdio, terminal
+from pistage.core.wording import actor_name
 
 #: Printed after the message from `absent_agent`.
 AGENT_RECONNECT_NOTE: Final = "the attempt is lost unless the agent reconnects before its lease expires"
@@ -17,13 +18,6 @@ _OUTCOMES: Final = {
     "drained": "the hold ended because the agent is draining or stopping",
     "stopped": "the hold ended with the attempt",
 }
-#: Display names for the reserved identities of `core.access`, which would read as user names.
-_IDENTITIES: Final = {"cluster": "a user with the cluster token", "local": "a local user"}
-
-
-def actor_name(name: str) -> str:
-    """Return a user's name for display, or a description if the caller had no user account."""
-    return _IDENTITIES.get(name, name)
 
 
 def command_lines(title: str, task: str, server_hint: str = "") -> list[str]:

@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING
 
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.screen.approvals import verdict
-from pistage.cli.screen.holds import actor_name, outcome_text
+from pistage.cli.screen.holds import outcome_text
 from pistage.cli.screen.log_lines import gap_marker
 from pistage.cli.screen.progress import format_state, format_waiting, shortened
+from pistage.core.wording import actor_name
 
 if TYPE_CHECKING:
     from pistage.cli.screen.progress import RunProgress

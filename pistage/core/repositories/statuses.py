@@ -18,6 +18,7 @@ from pistage.core.plans.git import BRANCHES, GitEvent, GitFacts
 from pistage.core.repositories.approval_gates import CheckedTask, check_without_gates
 from pistage.core.repositories.ref_rules import ref_text
 from pistage.core.values.lines import short_line
+from pistage.core.wording import displayed
 from pistage.value import Frozen, replace
 
 TESTS_NAMED_MAX: Final = 3
@@ -218,7 +219,7 @@ def _standing(run: RunStatusInputs) -> tuple[StatusState, str]:
     if run.state is State.SUCCEEDED:
         how = "had nothing to do" if run.seconds is None else f"succeeded in {_duration(run.seconds)}"
         return StatusState.SUCCESS, f"#{run.number} {run.success or how}"
-    said = _for_strangers(run.reason) if run.is_untrusted else " ".join(run.reason.split())
+    said = _for_strangers(run.reason) if run.is_untrusted else " ".join(displayed(run.reason).split())
     if run.state is State.CANCELLED:
         return StatusState.CANCELLED, f"#{run.number} was cancelled: {said}".removesuffix(": ")
     return StatusState.FAILURE, f"#{run.number} failed: {_failed_tests(run)}{said}"

@@ -21,6 +21,7 @@ from pistage.background import running
 from pistage.core import limits
 from pistage.core.commands import AuditEntry, Command, RecordAudit, TurnBack, versions
 from pistage.core.machine import Outcome
+from pistage.core.wording import displayed_error
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.driver import Driver, PeerTransport, RaftTiming
 from pistage.master.consensus.pending import PendingRequests, Proposal, outcome_unknown, refusal_of
@@ -327,7 +328,7 @@ class Replica:
         except TimeoutError:
             raise outcome_unknown() from None
         if outcome.error is not None:
-            raise outcome.error
+            raise displayed_error(outcome.error)
         if witness and audited:
             witness.applied(outcome.index)
         return outcome

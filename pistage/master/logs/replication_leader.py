@@ -465,4 +465,4 @@ _Found = Mapping[str, Extent]
 
 def not_leader_error() -> PistageError:
     """Return the error for a master that is not, or not yet, the leader."""
-    return PistageError(Code.UNAVAILABLE, "this master does not lead now", hint="it continues with the next leader")
+    return PistageError(Code.UNAVAILABLE, "this master is not the leader", hint="it continues with the next leader")

@@ -367,7 +367,7 @@ class Planner:
             raise PistageError(Code.UNAVAILABLE, f"the actions cannot be read now: {error}") from None
         except Exception as bug:
             log.exception("planning failed unexpectedly")
-            return PistageError(Code.INTERNAL, f"its plan cannot be made: {type(bug).__name__}")
+            return PistageError(Code.INTERNAL, f"planning failed with an internal error: {type(bug).__name__}")
 
     async def _keep(self, values: Mapping[str, str], project: str, owner: str) -> None:
         if self._given is not None:

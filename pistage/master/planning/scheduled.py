@@ -18,6 +18,7 @@ from pistage.core.plans.plan import Plan
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.core.plans.transforms import without_caches, without_date
 from pistage.core.values.parameters import from_stored
+from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.commits import Refresh, refusal_of_schedule, scheduled_submission
@@ -170,6 +171,6 @@ def plan_for_manual_run(replica: Replica, submission: Submission, plan: Plan) ->
         plan = replace(without_caches(plan), fingerprints=())
     plan = plan.for_time(submission.scheduled)
     if plan.refusal:
-        raise PistageError(Code.INVALID, plan.refusal)
+        raise PistageError(Code.INVALID, displayed(plan.refusal))
     # While a master is too old, the replica refuses a backfill.
     return plan if plan.is_backfill or replica.command_version >= versions.DATES_SINCE else without_date(plan)

@@ -99,7 +99,7 @@ class Remotes:
                 "each project has its own forges, which a cluster administrator adds with pistage forge add; "
                 "for a plain Git server, use --url"
             )
-            raise PistageError(Code.NOT_FOUND, f"no forge {name[:100]!r} in project {project}", hint=hint)
+            raise PistageError(Code.NOT_FOUND, f"no Git provider {name[:100]!r} in project {project}", hint=hint)
         settings, credentials = codec.from_json(Forge, row["spec"]), codec.from_json(ForgeCredentials, sealed.value)
         known = self._forges.get((project, name))
         if known is None or (known.settings, known.credentials) != (settings, credentials):

@@ -24,6 +24,7 @@ from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import StepSecret
 from pistage.core.plans.secrets import ID_TOKEN, KEPT_PASSWORD, SECRET_GIVEN, SecretRule, secret_uses_of
 from pistage.core.repositories.ref_rules import is_among, ref_text, refs_text
+from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
 from pistage.master.secrets import guarded_code, shell_rule
 from pistage.master.secrets.id_tokens import CLAIMS_OF_COMMIT, IdTokenSigner
@@ -256,10 +257,10 @@ async def _refuse_if_suspended(snapshot: Snapshot, name: str, rule: SecretRule, 
             continue  # the run does not rely on the suspended branch for access
         reason = f"the binding of the secret {name!r} to {row['repository']}"
         if renewed_at is not None:
-            reason += f" was suspended, since {why}, and this commit is older than its renewal"
+            reason += f" was suspended, since {displayed(why)}, and this commit is older than its renewal"
             raise PistageError(Code.FORBIDDEN, reason, hint="push a new commit")
         hint = f"an admin must check that it is protected, then renew it: {_renewal(name, rule)}"
-        raise PistageError(Code.FORBIDDEN, f"{reason} is suspended, since {why}", hint=hint)
+        raise PistageError(Code.FORBIDDEN, f"{reason} is suspended, since {displayed(why)}", hint=hint)
 
 
 def _renewal(name: str, rule: SecretRule) -> str:

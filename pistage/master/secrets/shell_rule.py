@@ -17,6 +17,7 @@ from pistage.core import codec
 from pistage.core.debug_marks import mark_in
 from pistage.core.plans.plan import StepSecret
 from pistage.core.plans.secrets import ID_TOKEN, SECRET_GIVEN, SecretRule, secret_uses_of
+from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
 from pistage.master.secrets.requesting_actions import actions_requesting
 from pistage.master.state.database import Snapshot
@@ -50,7 +51,8 @@ async def refuse_if_debugged(snapshot: Snapshot, attempt: Row, uses: Sequence[St
     for use in uses:
         for person in mark.by:
             if what := await _closed_to(snapshot, attempt, use, person):
-                raise PistageError(Code.FORBIDDEN, f"{mark.text}, so this run does not get {what}", hint=_ANEW)
+                message = f"{displayed(mark.text)}, so this run does not get {what}"
+                raise PistageError(Code.FORBIDDEN, message, hint=_ANEW)
 
 
 async def _closed_to(

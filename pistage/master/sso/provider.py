@@ -210,7 +210,7 @@ class IdentityProvider:
                 "set sso.ca of the masters to the file with its CA certificate",
             )
         elif isinstance(error, aiohttp.ClientConnectorError):
-            reason = "its host could not be connected to"
+            reason = "the connection to its host failed"
         elif isinstance(error, TimeoutError):
             reason = f"no answer within {_ANSWER_S:g} s"
         elif isinstance(error, aiohttp.ClientError):  # its message may name a proxy or quote the response

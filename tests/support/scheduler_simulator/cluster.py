@@ -230,7 +230,7 @@ class Master:
 
     async def propose(self, command: c.Command) -> Outcome:
         if not self.is_leading:
-            raise PistageError(Code.UNAVAILABLE, "this master does not lead now")
+            raise PistageError(Code.UNAVAILABLE, "this master is not the leader")
         if versions.version_of(command) > machine.command_version(self.cluster.db):
             raise PistageError(Code.UNAVAILABLE, "not every master knows this kind of change yet")
         command = replace(command, at=max(command.at, self.now_ms()))

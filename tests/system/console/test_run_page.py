@@ -177,7 +177,7 @@ async def test_details_separate_passed_parameters_from_defaults(cluster: Served,
     await expect(page.locator(".planned pre")).to_contain_text("<i>expected</i>")
     row = page.get_by_role("row").filter(has_text="target")
     await expect(row).to_contain_text("<b>staging</b>")
-    await expect(row).to_contain_text("with of the definition")
+    await expect(row).to_contain_text("with key of the pipeline file")
     assert await page.locator("main b, main i").count() == 0
 
 

@@ -52,7 +52,11 @@ async def mend_and_resume(call: Call, running: subprocess.Popen[bytes], log: Pat
     assert running.returncode == 0, log.read_text()
     printed = [line.partition(" | ")[::2] for line in log.read_text().splitlines() if " | " in line]
     failed, mark, mended = [text for step, text in printed if step == "test/check"]
-    assert ("config" in failed, mark, mended) == (True, "--- pistage: resumed by cluster, try 2 ---", "mended")
+    assert ("config" in failed, mark, mended) == (
+        True,
+        "--- pistage: resumed by a user with the cluster token, try 2 ---",
+        "mended",
+    )
     assert [text for step, text in printed if step == "test/tell"] == ["cloned", "installed"], "each of them ran once"
 
 

@@ -137,7 +137,7 @@ class Services:
             code = state.get("ExitCode")
             if code == 0 and not is_starting:
                 return None
-            memory = ", killed for its memory" if state.get("OOMKilled") else ""
+            memory = ", killed for using too much memory" if state.get("OOMKilled") else ""
             return service_failure(service, f"ended with exit code {code}{memory}", await self._last_lines(name))
         if health.get("Status") == "unhealthy" and not (is_starting and service.health is None):
             printed = await self._last_lines(name) if is_starting else b""

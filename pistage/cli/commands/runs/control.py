@@ -28,6 +28,7 @@ from pistage.cli.screen.progress import (
 from pistage.client import Client
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
+from pistage.core.wording import actor_name
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
@@ -252,7 +253,7 @@ def _described(run: Run, reports: Sequence[Any] = ()) -> Iterator[str]:
     if idle_s := run.get("idle_s"):
         yield f"  waited   {stdio.duration(idle_s)} for approvals, which is not part of the duration"
     if mark := run.get("debugged"):
-        users = ", ".join(map(holds.actor_name, mark["by"]))
+        users = ", ".join(map(actor_name, mark["by"]))
         had = f"{users} opened a debug shell in {mark['run']}, first in task {mark['task']} at {mark['at']}"
         yield terminal.styled(f"  debugged {terminal.one_line(had)}", fg="yellow", bold=True)
     if run.get("queue"):

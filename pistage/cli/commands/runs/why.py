@@ -17,6 +17,7 @@ from pistage.cli.screen.progress import RETRIES, format_background_wait, format_
 from pistage.client import Client
 from pistage.config.client import ClientConfig
 from pistage.config.layers import Config
+from pistage.core.wording import actor_name
 
 if TYPE_CHECKING:
     from pistage.client import Why
@@ -154,7 +155,7 @@ def _history(task: Any) -> Iterator[str]:
             more = f"; retried with {stdio.size(memory)} of memory" if memory else ""
             yield f"attempt {attempt['number']} on {where}: {about}{more}"
     if cancelled := task.get("cancelled"):
-        by = f" by {cancelled['by']}" if cancelled.get("by") else ""
+        by = f" by {actor_name(cancelled['by'])}" if cancelled.get("by") else ""
         what = "the run" if cancelled["of"] == "run" else "it"
         age = stdio.age_of("at")(cancelled)
         because = "" if cancelled["reason"] == task.get("reason") else f": {cancelled['reason']}"

@@ -16,6 +16,7 @@ from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.plans.secrets import ID_TOKEN, SECRET_GIVEN
 from pistage.core.plans.transforms import with_steps
 from pistage.core.values.lines import short_line
+from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 
@@ -74,7 +75,7 @@ def _chosen(plan: Plan, name: str) -> tuple[Task, str | None]:
         hint = f"the tasks are {', '.join(one.name for one in plan.tasks[:20])}{', …' * (len(plan.tasks) > 20)}"
         raise PistageError(Code.INVALID, f"--only: there is no task {name[:100]!r}", hint=hint)
     label = None if name == task.name else name[len(task.name) + 1 :]
-    problem = task.skip_reason and f"it is skipped: {task.skip_reason}"
+    problem = task.skip_reason and f"it is skipped: {displayed(task.skip_reason)}"
     if label is not None and task.matrix and not any(one.kind is LateKind.MATRIX for one in task.late):
         problem = problem or problem_of_labels([label], legs_of(task.matrix, {})[0])
     if problem:
@@ -104,7 +105,8 @@ def _reason(secret: str, reserved: Container[str]) -> str:
 
 
 def _warning(secret: str, task: Task, reserved: Container[str]) -> Finding:
-    message = f"{_reason(secret, reserved)}, so the steps that need it are skipped, as in '{task.name}'"
+    reason = displayed(_reason(secret, reserved))
+    message = f"{reason}, so the steps that need it are skipped, as in '{task.name}'"
     can_be_set = not secret.startswith(ID_TOKEN) and secret not in reserved
     hint = f"to run them here: pistage secret set {secret} --server ''" if can_be_set else None
     return Finding(severity="warning", code="no-secret", path="secrets", message=message, hint=hint, line=0, column=0)

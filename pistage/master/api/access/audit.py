@@ -13,6 +13,7 @@ from aiohttp import web
 from pistage.api_types.audit import AuditRow
 from pistage.core import codec
 from pistage.core.commands import AuditEntry, AuditOutcome, RecordAudit
+from pistage.core.wording import displayed_fields
 from pistage.errors import Code, PistageError
 from pistage.master.api.declaration import By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
@@ -101,6 +102,12 @@ def _filter_in(request: web.Request, project: str | None) -> AuditFilter:
     )
 
 
+def _details(row: Row) -> dict[str, object]:
+    """Return the details of an entry, with those that the state machine wrote reworded for display."""
+    is_own_reason = row["action"] in {"tokens.remove", "secrets.suspend"}  # other reasons are written by users
+    return displayed_fields(json.loads(row["details"]), "reason" if is_own_reason else "unknown_starter")
+
+
 def _view(row: Row) -> AuditRow:
     return {
         "id": row["id"],
@@ -111,7 +118,7 @@ def _view(row: Row) -> AuditRow:
         "project": row["project"],
         "action": row["action"],
         "target": row["target"],
-        "details": json.loads(row["details"]),
+        "details": _details(row),
         "outcome": row["outcome"],
         "count": row["count"],
         "first_at": rfc3339(row["first_at"] or row["at"]),

@@ -15,6 +15,7 @@ from pistage.api_types.requests.cluster import InvitationBody, JoinBody
 from pistage.core import limits
 from pistage.core.commands import AdmitAgent, InviteAgents, RefreshCredentials, RevokeAgent, RevokeInvitation, versions
 from pistage.core.machine.cluster.invitations import used_invitation
+from pistage.core.wording import displayed_error
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.agents.credentials import AgentCredentials
@@ -154,7 +155,7 @@ class JoinTokenHandlers(Mutable, kw_only=False):
             is_known = await invitation_queries.is_known(snapshot, invitation, sent.digest, token)
         if not is_known:  # a guessed secret must not cause a Raft log entry
             await asyncio.sleep(limits.LOGIN_REFUSAL_S)  # delay failed attempts only
-            raise used_invitation()
+            raise displayed_error(used_invitation())
         former = None
         if self.replica.command_version >= versions.SINCE[RefreshCredentials]:  # older masters ignore the field
             proof = request.headers.get(PROOF, "")

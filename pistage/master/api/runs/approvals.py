@@ -22,6 +22,7 @@ from pistage.core.definition.readers.approvals import checked_inputs, declared_i
 from pistage.core.machine.access.group_expiry import as_approver
 from pistage.core.model import Starter
 from pistage.core.plans.plan import Task
+from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
 from pistage.master.access.directory import Directory
 from pistage.master.api.declaration import By, PageOf, Route, summary
@@ -151,7 +152,7 @@ def _listed(
                 "name": row["name"],
                 "number": row["number"],
                 "owner": row["owner"],
-                "reason": row["reason"],
+                "reason": displayed(row["reason"]),
                 "environment": row["environment"],
                 "demands": {name: list(by) for name, by in own.items()},
                 "debugged": run_queries.debugged_view(row["debugged"]),

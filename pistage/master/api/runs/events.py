@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+from sqlite3 import Row
+from typing import Any
 
 from aiohttp import web
 
 from pistage.api_types.runs import RunEvent
 from pistage.core import limits
+from pistage.core.wording import displayed_fields
 from pistage.master.api import anonymous_fields
 from pistage.master.api.declaration import EVENTS, JSON, By, PageOf, Route, summary
 from pistage.master.api.handlers import ClientHandlers
@@ -68,6 +71,8 @@ class EventHandlers(ClientHandlers, kw_only=False):
 
 async def _events_after(snapshot: Snapshot, run_id: str, after: int, count: int) -> list[RunEvent]:
     rows = await run_queries.events_after(snapshot, run_id, after, count)
-    return [
-        {"id": row["id"], "kind": row["kind"], "at": rfc3339(row["at"]), **json.loads(row["fields"])} for row in rows
-    ]
+    return [{"id": row["id"], "kind": row["kind"], "at": rfc3339(row["at"]), **_fields(row)} for row in rows]
+
+
+def _fields(event: Row) -> Any:
+    return displayed_fields(json.loads(event["fields"]), "reason", "notes", "unknown_starter")

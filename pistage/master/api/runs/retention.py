@@ -11,6 +11,7 @@ from pistage.api_types.runs import Retention, Run
 from pistage.core import limits
 from pistage.core.commands import DeleteRetention, PinRun, PutRetention, RemoveRuns
 from pistage.core.retention import ALL_PIPELINES, Drop, RetainedTotals
+from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
 from pistage.master.agents.cleanup import Cleanup
 from pistage.master.api.declaration import By, PageOf, Route, summary
@@ -94,7 +95,7 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
         outcome = await self.replica.propose(RemoveRuns(removals=(removal,), owner=owner))
         refused = cast("dict[str, tuple[str, str]]", outcome.value["refused"])
         if refused:
-            reason, hint = refused[run_id]
+            reason, hint = (displayed(text) for text in refused[run_id])
             raise PistageError(Code.CONFLICT, f"{with_titles(run_id)} cannot be removed: {reason}", hint=hint)
         return web.Response(status=204)
 

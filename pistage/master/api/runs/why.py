@@ -16,6 +16,7 @@ from pistage.api_types.holds import Hold
 from pistage.api_types.runs import Why
 from pistage.core.model import State
 from pistage.core.scheduler import Explanation
+from pistage.core.wording import displayed
 from pistage.master.agents.dispatch import Dispatcher
 from pistage.master.agents.sessions import Sessions
 from pistage.master.api.declaration import By, Route, summary
@@ -67,7 +68,7 @@ class WhyHandlers(ClientHandlers, kw_only=False):
         return {
             "name": row["name"],
             "state": state,
-            "reason": row["reason"] or _reason_of_leg(row, facts),
+            "reason": displayed(row["reason"]) or _reason_of_leg(row, facts),
             "kept_from": row["kept_from"],
             "reuse": facts.reuses.get(row["position"]),
             "retry_limits": json.loads(row["retry_limits"] or "{}"),
@@ -101,7 +102,7 @@ def _reason_of_leg(row: Row, facts: _RunFacts) -> str:
     if runs.is_waiting(facts.approvals.get(row["leg_of"])):
         return "waits for the approval of its matrix"
     if reason := next((task["reason"] for task in facts.tasks if task["position"] == row["leg_of"]), ""):
-        return f"its matrix {reason}"  # the matrix waits for its environment
+        return f"its matrix {displayed(reason)}"  # the matrix waits for its environment
     if row["legs_at_once"] is not None:
         return f"waits for other matrix jobs: at most {row['legs_at_once']} run at one time"
     return f"{row['legs_open']} of its matrix jobs have not finished" if row["legs_open"] else ""
@@ -160,7 +161,8 @@ async def _read_facts(snapshot: Snapshot, head: Row) -> _RunFacts:
     cancelled_run = None
     for event in await run_queries.retries_and_cancellations(snapshot, head["id"]):
         fields = json.loads(event["fields"])
-        by: Cancellation = {"at": rfc3339(event["at"]), "by": fields.get("owner"), "reason": fields.get("reason", "")}
+        reason = displayed(fields.get("reason", ""))
+        by: Cancellation = {"at": rfc3339(event["at"]), "by": fields.get("owner"), "reason": reason}
         match event["kind"]:
             case "task_retried":
                 retries[fields["attempt"]] = fields

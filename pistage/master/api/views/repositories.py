@@ -25,6 +25,7 @@ from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS, PullRequest
 from pistage.core.repositories.head_states import HeadRun, head_state_of
 from pistage.core.repositories.settings import Repository
 from pistage.core.repositories.statuses import in_scope
+from pistage.core.wording import displayed
 from pistage.master.api.views.git import pull_request_view, web_url
 from pistage.master.api.views.runs import runs_of
 from pistage.master.state.database import Snapshot
@@ -159,6 +160,6 @@ def _delivery(row: Row, known: Mapping[str, RunHead]) -> RepositoryDelivery:
         "kind": kind,
         "name": name,
         "commit": row["commit_id"],
-        "reason": row["reason"] or ("its runs were removed" if made and not runs else ""),
+        "reason": displayed(row["reason"]) or ("its runs were removed" if made and not runs else ""),
         "runs": runs,
     }

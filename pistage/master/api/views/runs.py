@@ -36,6 +36,7 @@ from pistage.core.plans.resolved_tasks import with_runtime_values
 from pistage.core.plans.service_steps import service_step
 from pistage.core.plans.shared_parameters import plan_for_display, with_shared_parameters
 from pistage.core.usage import StepLoad, StepUsage, usage_hint
+from pistage.core.wording import displayed
 from pistage.master.api import anonymous_fields
 from pistage.master.api.views.background_steps import background_steps
 from pistage.master.api.views.git import git_view
@@ -71,7 +72,7 @@ def run_head(row: Row) -> RunHead:
         "is_untrusted": bool(row["is_untrusted"]),
         "debugged": run_queries.debugged_view(row["debugged"]),
         "state": row["state"],
-        "reason": row["reason"],
+        "reason": displayed(row["reason"]),
         "is_cancelling": row["cancel_reason"] is not None and not State(row["state"]).is_terminal,
         "is_undeployed": bool(row["is_undeployed"]),
         "awaits_approval": json.loads(row["awaits_approval"]),
@@ -82,7 +83,7 @@ def run_head(row: Row) -> RunHead:
         "concurrency": _concurrency(row),
         "retry_of": row["retry_of"],
         "retry_of_number": row["retry_of_number"],
-        "notes": json.loads(row["notes"]),
+        "notes": [displayed(note) for note in json.loads(row["notes"])],
         "is_pinned": bool(row["is_pinned"]),
         "output_bytes": row["output_bytes"],
         "output_dropped_at": rfc3339(row["output_dropped_at"]),
@@ -207,7 +208,7 @@ async def notices_of(snapshot: Snapshot, run_id: str) -> list[NoticeOfRun]:
                 "state": row["state"],
                 "tries": row["tries"],
                 "status": row["status"],
-                "reason": row["reason"],
+                "reason": displayed(row["reason"]),
                 "due_at": rfc3339(row["due_at"]),
                 "created_at": rfc3339(row["created_at"]),
                 "ended_at": rfc3339(row["ended_at"]),
@@ -236,16 +237,16 @@ def _task(
     waiting, is_placeable = waits.get(row["position"], ("", True))
     state = State.RUNNING if row["is_split"] and row["state"] == State.PENDING else row["state"]
     if row["unplaced_at"] is not None:
-        state, waiting = State.QUEUED, row["reason"]
+        state, waiting = State.QUEUED, displayed(row["reason"])
     return {
         "name": row["name"],
         "state": state,
-        "reason": row["reason"],
+        "reason": displayed(row["reason"]),
         "waiting": waiting,
         "is_placeable": is_placeable,
         "needs": json.loads(row["needs"]),
         "kept_from": row["kept_from"],
-        "cancel_reason": row["cancel_reason"],
+        "cancel_reason": displayed(row["cancel_reason"]),
         "cleanup_until": rfc3339(_cleanup_until(row, spec)),
         "queue_timeout_s": None if row["queue_timeout_ms"] is None else row["queue_timeout_ms"] / 1000,
         "on_partition": spec.on_partition,
@@ -321,7 +322,7 @@ def attempt_head(row: Row) -> AttemptHead:
         "state": row["state"],
         "failure": row["failure"],
         "exit_code": row["exit_code"],
-        "reason": row["reason"],
+        "reason": displayed(row["reason"]),
         "started_at": rfc3339(row["started_at"]),
         "finished_at": rfc3339(row["finished_at"]),
     }
@@ -350,7 +351,7 @@ def _step(row: Row | None, attempt_state: str) -> Step:
         "state": row["state"],
         "failure": row["failure"],
         "exit_code": row["exit_code"],
-        "reason": row["reason"],
+        "reason": displayed(row["reason"]),
         "container": row["container"],
         "note": row["note"],
         "stdout_bytes": row["stdout_bytes"],

@@ -18,6 +18,7 @@ from pistage.core.cron.backfills import Backfill
 from pistage.core.cron.timeline import Timeline
 from pistage.core.machine.access.owners import DependentKind
 from pistage.core.trigger_settings import After, AfterRule
+from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.planning.scheduled import last_past_time
@@ -85,7 +86,7 @@ async def schedule_view(snapshot: Snapshot, row: Row, *, count: int = 1) -> Sche
         "is_once": schedule.is_once,
         "with": dict(schedule.parameters),
         "is_enabled": bool(row["is_enabled"]),
-        "paused_reason": row["paused_reason"],
+        "paused_reason": displayed(row["paused_reason"]),
         "next": next_times(schedule, since, count) if row["is_enabled"] and not stopped else [],
         "last": fire_view(last[0]) if last else None,
         "backfill": None if backfill is None else backfill_view(backfill),
@@ -104,7 +105,7 @@ def backfill_view(record: Backfill) -> BackfillAnswer:
         "parallel": record.parallel,
         "stop_on_failure": record.stops_on_failure,
         "state": record.state,
-        "reason": record.reason,
+        "reason": displayed(record.reason),
         "total": record.total,
         "succeeded": record.started - record.failed - len(record.running),
         "failed": record.failed,
@@ -134,7 +135,7 @@ def fire_view(row: Row) -> Fire:
         "until": rfc3339(row["until"]),
         "count": row["count"],
         "outcome": row["outcome"],
-        "reason": row["reason"],
+        "reason": displayed(row["reason"]),
         "run": None if row["run_id"] is None else run_reference(row),
         "at": rfc3339(row["at"]),
     }
@@ -186,7 +187,7 @@ def _latest(row: Row) -> FollowedRun:
         "after": _run(row, "ended"),
         "depth": row["depth"],
         "outcome": row["outcome"] or "due",
-        "reason": row["reason"],
+        "reason": displayed(row["reason"]),
         "run": None if row["made_id"] is None else _run(row, "made"),
     }
 

@@ -228,7 +228,7 @@ class ForgeHttp:
         if isinstance(error, aiohttp.ClientConnectorCertificateError):
             reason, hint = "its certificate is not trusted", "give its CA certificate: pistage forge add --ca-file FILE"
         elif isinstance(error, aiohttp.ClientConnectorError):
-            reason, hint = "its host could not be connected to", "the masters must reach it at this address"
+            reason, hint = "the connection to its host failed", "the masters must reach it at this address"
         elif isinstance(error, TimeoutError):
             reason = f"no answer within {_ANSWER_S:g} s"
         return PistageError(Code.UNAVAILABLE, f"{self._origin} does not answer: {reason}", hint=hint)

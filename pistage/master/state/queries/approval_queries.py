@@ -16,6 +16,7 @@ from pistage.core.machine.runs.matrix import ORIGINAL_TASK
 from pistage.core.plans import approvals
 from pistage.core.plans.plan import Task
 from pistage.core.repositories.pushes import Causes
+from pistage.core.wording import displayed
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.run_queries import CAPTION_COLUMNS
 from pistage.master.state.timestamps import rfc3339
@@ -133,7 +134,7 @@ def approval_view(row: Row) -> Approval:
         "message": row["message"],
         "decided_by": row["decided_by"],
         "comment": row["comment"],
-        "unknown_starter": row["unknown_starter"],
+        "unknown_starter": displayed(row["unknown_starter"]),
         "first_approver": row["first_approver"],
         "asked_at": rfc3339(row["asked_at"]),
         "until": rfc3339(row["until"]),

@@ -15,6 +15,7 @@ from pistage.core.definition.templates.chats import format_at
 from pistage.core.definition.templates.notice_messages import APPROVAL_ASKED, RUN_ENDED, SCHEDULE_MISSED, NoticeContent
 from pistage.core.model import Trigger
 from pistage.core.notices import MissedTimes, Notify, Receiver
+from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import approval_queries
@@ -143,7 +144,7 @@ async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent
     count = int(await snapshot.value("SELECT COUNT(*) FROM task WHERE run_id = ?", (run_id,)))
     head: dict[str, Any] = {key: run[key] for key in ("id", "project", "name", "number", "owner", "state", "retry_of")}
     mark = mark_in(run["debugged"])  # also put into the reason, for body templates that do not show `debugged`
-    reason = "; ".join(filter(None, (mark.text if mark else "", run["reason"])))
+    reason = "; ".join(filter(None, (displayed(mark.text) if mark else "", displayed(run["reason"]))))
     return NoticeContent(
         event=RUN_ENDED,
         run=head
@@ -160,7 +161,7 @@ async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent
         | _times(run, "created_at", "started_at", "finished_at"),
         tasks=[
             {"name": row["name"], "state": row["state"]}
-            | {"reason": _printable(row["reason"], limits.NOTICE_TASK_REASON_CHARS_MAX)}
+            | {"reason": _printable(displayed(row["reason"]), limits.NOTICE_TASK_REASON_CHARS_MAX)}
             | _times(row, "started_at", "finished_at")
             for row in rows
         ],
@@ -176,7 +177,7 @@ def _told_of_missed(row: Row) -> NoticeContent:
     missed: MissedTimes = codec.from_json(MissedTimes, row["missed"])
     first, last = (local_rfc3339(at, missed.timezone) for at in (missed.first, missed.last))
     times = f"the time {first}" if first == last else f"{missed.count or 'many'} times from {first} to {last}"
-    reason = _printable(missed.reason, limits.REASON_CHARS_MAX)
+    reason = _printable(displayed(missed.reason), limits.REASON_CHARS_MAX)
     run = {"project": row["project"], "name": missed.pipeline, "state": "missed"}
     return NoticeContent(
         event=SCHEDULE_MISSED,
@@ -196,7 +197,7 @@ def _with_approval(told: NoticeContent, row: Row | None) -> NoticeContent:
     view = approval_queries.approval_view(row)
     asked = {key: view[key] for key in ("task", "by", "command", "asked_at", "until")}
     asked["message"] = _printable(view["message"], limits.APPROVAL_TEXT_CHARS_MAX)
-    after = "" if (mark := mark_in(row["debugged"])) is None else f", after {mark.text}"
+    after = "" if (mark := mark_in(row["debugged"])) is None else f", after {displayed(mark.text)}"
     reason = f"task {asked['task']!r} waits for an approval{after}: {asked['command']}"
     return replace(told, event=APPROVAL_ASKED, run={**told.run, "reason": reason}, approval=asked)
 

@@ -45,7 +45,7 @@ async def test_run_is_removed_with_its_logs_unless_pinned(tmp_path: Path) -> Non
         assert (status, said["detail"], said["hint"]) == (
             409,
             "Hello#2 cannot be removed: it is pinned",
-            "pistage unpin lets it go",
+            "unpin it with pistage unpin",
         )
         assert (await remove(api, first))[0] == 204
         await until(lambda: not has_output(tmp_path, first))

@@ -185,7 +185,7 @@ async def test_each_secret_has_its_row_before_it_leaves(
         assert VALUE not in json.dumps(rows)
 
         async def without_leader(_replica: Replica, _command: c.Command) -> None:
-            raise PistageError(Code.UNAVAILABLE, "this master does not lead now")
+            raise PistageError(Code.UNAVAILABLE, "this master is not the leader")
 
         with monkeypatch.context() as deposed:
             deposed.setattr(Replica, "propose", without_leader)

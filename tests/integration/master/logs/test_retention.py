@@ -103,7 +103,7 @@ async def test_a_pinned_run_stays_until_it_is_unpinned(tmp_path: Path) -> None:
         await until(lambda: not has_output(tmp_path, new))
         assert has_output(tmp_path, old)
         status, refused = await api.call("POST", f"/api/v1/runs/{new['id']}/pin")
-        assert status == 409 and "its output was dropped: it ended more than" in refused["detail"]
+        assert status == 409 and "its logs were deleted: it ended more than" in refused["detail"]
         status, shown = await api.call("POST", f"/api/v1/runs/{old['id']}/unpin")
         assert (status, shown["is_pinned"]) == (200, False)
         await until(lambda: not has_output(tmp_path, old))

@@ -95,7 +95,10 @@ async def test_secrets_wait_for_the_api_unless_a_delivery_vouches(tmp_path: Path
         await asyncio.gather(ci.look(), return_exceptions=True)
         ci.forge.repositories[PATH].id -= is_other
         assert (await ci.deploy() == VALUE) is not is_other
-        assert await suspended(ci) == ["commits of another repository were taken for its own"] * is_other
+        assert (
+            await suspended(ci)
+            == ["commits from another repository at the same URL were accepted as its own"] * is_other
+        )
 
 
 @pytest.mark.parametrize("kind", [FakeGitHub, FakeGitLab])

@@ -154,7 +154,7 @@ async def test_the_name_of_a_user_with_another_account_does_not_make_a_pusher_kn
         ada, bob, *_ = await people(ci.api)
         await propose(ci.api, c.LinkAccount(user="bob", provider=ci.forge.url, account_id="7", login="bob"))
         run_id = (await ci.run_of(await ci.push(by="bob")))["id"]
-        assert "which user has the account bob" in (await waiting(ada, run_id))["unknown_starter"]
+        assert "which user owns the Git provider account bob" in (await waiting(ada, run_id))["unknown_starter"]
         assert await answers(run_id, bob) == [403]
         await propose(ci.api, c.LinkAccount(user="bob", provider=ci.forge.url, login="bob"))
         assert (await waiting(ada, (await ci.run_of(await ci.push(by="bob")))["id"]))["unknown_starter"] == ""
@@ -167,7 +167,7 @@ async def test_no_approval_comes_before_a_late_delivery(tmp_path: Path, monkeypa
         run_id, moved = await untold(ci, "ada")
         assert (await waiting(ada, run_id))["unknown_starter"] == "it is not known who pushed"
         early = c.DecideApproval(run_id=run_id, task="main", owner="ada", role_max=Role.ADMIN, is_approved=True)
-        with pytest.raises(PistageError, match="has not told yet"):
+        with pytest.raises(PistageError, match="has not yet reported"):
             await propose(ci.api, early)
         (own, _), _ = await asyncio.gather(
             decide(ada, run_id), ci.forge.tell(ci.forge.repositories[PATH], "push", moved)

@@ -177,7 +177,7 @@ async def test_who_had_a_shell_is_no_second_person_for_an_approval(api: Api, age
     assert await shell(ada, build) == ""
     await agent.finish(build)
     assert (await waiting(api, run["id"], 2))["debugged"]["by"] == ["ada"]
-    assert "ada had a shell in CI#1" in (await api.run(run["id"]))["tasks"][2]["reason"]
+    assert "ada opened a debug shell in CI#1" in (await api.run(run["id"]))["tasks"][2]["reason"]
     assert [(await decide(who, run["id"], task))[0] for who in (ada, bob) for task in ("early", "late")] == [
         *(403, 403),
         *(200, 200),

@@ -227,7 +227,7 @@ async def test_a_provider_that_hangs_is_given_up(
 async def test_a_provider_that_is_down_stops_nothing_but_new_logins(provider: FakeProvider, tmp_path: Path) -> None:
     await provider.stop()
     async with a_master_for(provider, tmp_path) as api, a_browser(api.url) as ada, a_browser(api.url) as late:
-        await assert_refused(ada, 503, "does not answer: its host could not be connected to")
+        await assert_refused(ada, 503, "does not answer: the connection to its host failed")
         await provider.start()
         assert (await log_in(ada))[0] == 200
         callback = await callback_of(late)

@@ -103,7 +103,7 @@ async def test_a_broken_schedule_stops_neither_the_leader_nor_other_schedules(
     async with a_master(tmp_path) as api:
         await until_fired(api, "healthy", lambda found: found[0]["outcome"] == "ran")
         (*_, last) = await until_fired(api, "bug", lambda found: found[0]["outcome"] == "failed")
-        assert last["reason"] == "its plan cannot be made: AssertionError"
+        assert last["reason"] == "planning failed with an internal error: AssertionError"
 
 
 async def test_a_broken_after_rule_stops_neither_the_leader_nor_other_rules(

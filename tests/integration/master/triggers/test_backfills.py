@@ -335,7 +335,10 @@ async def test_a_past_date_is_not_deployed(tmp_path: Path) -> None:
             await backfill(api, 1, 2),
             await api.call("POST", f"{PATH}/run", json={"at": "2025-03-01"}),
         ):
-            assert (status, "task 'ship' would replace what is in production" in said["detail"]) == (422, True)
+            assert (status, "task 'ship' would replace the current deployment in production" in said["detail"]) == (
+                422,
+                True,
+            )
         text = text.replace("{deploys:", "{when: .note == 'ship', deploys:")
         await api.call("POST", "/api/v1/runs", data=text)
         assert (await backfill(api, 1, 2))[0] == 201

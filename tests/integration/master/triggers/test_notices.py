@@ -74,7 +74,7 @@ async def test_a_notice_says_that_somebody_had_a_shell_in_its_run(tmp_path: Path
         await agent.finish(assign)
         await settled(api, run := await api.ended(assign.run_id))
     told = json.loads(receiver.got[0].body)["run"]
-    assert (told["reason"], told["debugged"]) == ("ada had a shell in Hello#1", run["debugged"])
+    assert (told["reason"], told["debugged"]) == ("ada opened a debug shell in Hello#1", run["debugged"])
 
 
 async def test_a_notice_of_a_runs_end_is_sent_once_signed_and_complete(tmp_path: Path) -> None:
@@ -123,7 +123,7 @@ notify:
         assert (inline["url"], [got.body for got in receiver.got]) == (f"{receiver.url}/…", [b"bad: main"])
         assert receiver.got[0].headers["Content-Type"] == "text/plain; charset=utf-8"
         assert "X-Pistage-Signature-256" not in receiver.got[0].headers
-        assert (nobody["state"], nobody["reason"]) == ("given_up", "there is no receiver 'nobody'")
+        assert (nobody["state"], nobody["reason"]) == ("given_up", "there is no notification channel 'nobody'")
         status, plan = await api.call("GET", f"/api/v1/runs/{bad['id']}/plan")
         submitted = await api.submit(text.replace("URL", receiver.url))
         (warning,) = submitted["warnings"]
@@ -317,7 +317,7 @@ async def test_removing_a_receiver_gives_up_its_waiting_notices(tmp_path: Path) 
         assert (await api.call("DELETE", "/api/v1/notices/ops"))[0] == 204
         go_on.set()
         (told,) = await settled(api, run)
-        assert (told["state"], told["reason"]) == ("given_up", "its receiver was removed")
+        assert (told["state"], told["reason"]) == ("given_up", "its notification channel was removed")
         await put(api, receiver)  # one of the same name is another one
         other = await a_run(api, agent, exit_code=1)
         await settled(api, other, tries=1)

@@ -79,7 +79,7 @@ async def test_overlapping_times_of_a_schedule_are_skipped(tmp_path: Path) -> No
         await api.call("POST", "/api/v1/runs", data=TICK)
         first, second, *_ = await until_fired(api, "tick", lambda found: len(found) > 1)
         assert (first["outcome"], second["outcome"], second["run"]) == ("ran", "skipped", None)
-        assert "tick#1 is not over" in second["reason"]
+        assert "tick#1 has not finished" in second["reason"]
         await api.call("POST", f"/api/v1/runs/{first['run']['id']}/cancel")
         await until_fired(api, "tick", lambda found: found[0]["outcome"] == "ran" and len(found) > 2)
 
@@ -93,7 +93,7 @@ async def test_a_json_pipeline_with_a_crontab_runs_once_or_repeatedly(tmp_path: 
         await work(agent, b"")
         one = (await schedules(api))["once"]
         assert (one["is_enabled"], one["paused_reason"]) == (
-            (False, "it was to run once, and did") if is_once else (True, "")
+            (False, "this one-time schedule has run") if is_once else (True, "")
         )
         if is_once:
             assert one["next"] == []
@@ -113,7 +113,7 @@ async def test_the_original_json_pipeline_runs_by_its_crontab(tmp_path: Path, is
         assert (run["name"], run["number"], run["started_by"]["kind"]) == ("test", 1, "schedule")
         assert [task["name"] for task in run["tasks"]] == [task["name"] for task in document["pipelineTasks"]]
         if is_once:
-            assert (await schedules(api))["test"]["paused_reason"] == "it was to run once, and did"
+            assert (await schedules(api))["test"]["paused_reason"] == "this one-time schedule has run"
         else:
             await until_fired(api, "test", lambda found: len(found) > 1)
 
@@ -165,7 +165,7 @@ async def test_a_paused_schedule_does_not_fire_until_it_is_resumed(tmp_path: Pat
         assert (status, shown["is_enabled"], shown["paused_reason"], shown["next"]) == (
             200,
             False,
-            "somebody paused it",
+            "paused by a user",
             [],
         )
         status, shown = await api.call("POST", "/api/v1/schedules/tick/resume")

@@ -7,6 +7,7 @@ from typing import Final
 
 from pistage.core.machine.access import owners
 from pistage.core.machine.access.owners import DependentKind
+from pistage.core.wording import displayed
 from pistage.master.state.database import Snapshot
 
 _STANDING: Final = """
@@ -30,7 +31,7 @@ async def stop_reason(snapshot: Snapshot, kind: DependentKind, project: str, nam
     for maker in makers:
         ((was_user, is_editor),) = await snapshot.rows(_STANDING, (maker, project))
         if is_editor == 0 or (is_editor is None and was_user):
-            return owners.stop_message(kind, name, maker, is_removed=is_editor is None)
+            return displayed(owners.stop_message(kind, name, maker, is_removed=is_editor is None))
     return ""
 
 

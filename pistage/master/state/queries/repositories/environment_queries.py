@@ -10,6 +10,7 @@ from pistage.core import codec, limits
 from pistage.core.machine.deployments import WAITING
 from pistage.core.model import State
 from pistage.core.repositories.environments import EnvironmentRule
+from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.master.state.timestamps import rfc3339
@@ -118,7 +119,7 @@ def _view(row: Row) -> Deployment:
         "task": row["task"],
         "has_run": bool(row["has_run"]),
         "state": row["state"],
-        "reason": row["reason"],
+        "reason": displayed(row["reason"]),
         "repository": row["repository"],
         "ref": row["ref"],
         "commit": row["commit_id"],

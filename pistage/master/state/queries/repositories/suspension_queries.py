@@ -6,6 +6,7 @@ from sqlite3 import Row
 from typing import Final
 
 from pistage.api_types.secrets import SuspendedBinding
+from pistage.core.wording import displayed
 from pistage.master.state.database import Snapshot
 
 _SUSPENDED: Final = """
@@ -39,7 +40,12 @@ async def suspended(
 ) -> list[SuspendedBinding]:
     """Return the suspended bindings of a secret or to a repository, in JSON form."""
     return [
-        {"secret": row["secret"], "repository": row["repository"], "branch": row["branch"], "reason": row["reason"]}
+        {
+            "secret": row["secret"],
+            "repository": row["repository"],
+            "branch": row["branch"],
+            "reason": displayed(row["reason"]),
+        }
         for row in await snapshot.rows(_SUSPENDED, (project, secret or "", secret or "~", repository))
     ]
 

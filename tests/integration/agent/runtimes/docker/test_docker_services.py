@@ -102,7 +102,7 @@ async def test_a_service_that_is_never_ready_is_reported_with_its_output(monkeyp
         (ENDED, ["service db ended with exit code 3: no PASSWORD was set\nbye"]),
         (
             {"Status": "exited", "ExitCode": 137, "OOMKilled": True},
-            ["service db ended with exit code 137, killed for its memory: no PASSWORD was set\nbye"],
+            ["service db ended with exit code 137, killed for using too much memory: no PASSWORD was set\nbye"],
         ),
         (
             {"Status": "running", "Health": {"Status": "unhealthy", "Log": [{"Output": "refused\n"}]}},

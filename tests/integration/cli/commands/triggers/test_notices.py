@@ -134,11 +134,17 @@ def test_show_tells_what_became_of_notices(
         one,
         one
         | {"receiver": None, "url": "https://a.example/…", "state": "waiting", "tries": 3, "reason": "no\x1b[31m way"},
-        one | {"receiver": "nobody", "state": "given_up", "tries": 0, "reason": "there is no receiver 'nobody'"},
+        one
+        | {
+            "receiver": "nobody",
+            "state": "given_up",
+            "tries": 0,
+            "reason": "there is no notification channel 'nobody'",
+        },
     ]
     assert pistage("show", "demo#1") == 0
     assert capsys.readouterr().out.splitlines()[-3:] == [
         "  notify   ops  delivered after 1 try",
         "  notify   https://a.example/…  waiting after 3 tries: no way",
-        "  notify   nobody  given up: there is no receiver 'nobody'",
+        "  notify   nobody  given up: there is no notification channel 'nobody'",
     ]

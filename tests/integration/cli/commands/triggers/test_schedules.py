@@ -32,7 +32,7 @@ NIGHT = {
     "next": NEXT,
     "last": RAN,
 }
-PAUSED = NIGHT | {"name": "late", "is_enabled": False, "paused_reason": "somebody paused it", "next": [], "last": None}
+PAUSED = NIGHT | {"name": "late", "is_enabled": False, "paused_reason": "paused by a user", "next": [], "last": None}
 TEXT = "name: night\nschedule: '30 2 * * *'\nimage: busybox\nrun: echo\n"
 
 
@@ -155,7 +155,7 @@ def test_next_times_of_a_schedule_are_shown_in_its_zone_and_in_utc(
         "Tue 2026-11-24 02:30:00 +0100  2026-11-24 01:30:00 UTC",
     ]
     assert pistage("cron", "next", "late") == 0
-    assert "late will not run: somebody paused it" in capsys.readouterr().err
+    assert "late will not run: paused by a user" in capsys.readouterr().err
 
 
 def test_the_next_times_of_an_expression_need_no_server(

@@ -86,7 +86,7 @@ async def test_webhook_of_a_demoted_user_fails_until_taken_over(api: Api) -> Non
     assert await delivered(1) == ("ada", "queued", "")
     await propose(api, LOWERED)
     _, state, reason = await delivered(2)
-    assert state == "failed" and "set up by ada, who is no editor of the project any more" in reason
+    assert state == "failed" and "set up by ada, who is no longer an editor of the project" in reason
     same = {"definition": deliveries.BUILD, "inputs": deliveries.INPUTS, "secret": deliveries.SECRET}
     assert (await bob.call("PUT", "/api/v1/webhooks/build", json=same))[0] == 409
     taken = await deliveries.put(bob, secret=None)

@@ -234,7 +234,7 @@ async def test_approval_survives_failover_and_the_task_runs_once(tmp_path: Path)
         ada, bob, cy = (
             UserApi(at, who.token_id, who.token) for who, at in ((ada, leader), (bob, leader), (cy, follower))
         )
-        assert (await leader.ended(impatient))["reason"] == "task 'main': nobody approved it in time"
+        assert (await leader.ended(impatient))["reason"] == "task 'main': the approval timed out"
         assert await until_answered(ada, run_id) == 403
         assert (await leader.run(run_id))["tasks"][0]["attempts"] == []
         assert sorted(await asyncio.gather(until_answered(bob, run_id), until_answered(cy, run_id))) == [200, 409]

@@ -1,0 +1,273 @@
+"""Display wording for stored reasons and error messages.
+
+Some strings are data: the state machine stores or digests them, or they are part of a plan. Masters of different
+releases must produce the same bytes, so these strings can never be edited. `displayed` rewords them as they leave the
+master, which also covers the history of older releases. Code that compares a stored string must do so before that.
+
+A template matches only at the start of a string, or directly after another template: at its `{reason}`, or after "; ".
+Rewording stops at the first part that no template matches, so quoted names, comments and logs remain unchanged.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from functools import cache
+from string import Formatter, digits
+from typing import Any, Final, overload
+
+from pistage.errors import PistageError
+
+#: Pairs of a stored template and its displayed form. The first match wins. `_PLACEHOLDERS` defines the placeholders.
+#: Released clients match the prefixes "task ", "waits" and "with ", so the displayed form must retain them.
+WORDINGS: Final[tuple[tuple[str, str | None], ...]] = (
+    # Matrices and skipped tasks
+    ("{n} of {n2} legs failed: {rest}", "{n} of {n2} matrix jobs failed: {rest}"),
+    ("with {n} legs the run would have {rest}", "with {n} matrix jobs the run would have {rest}"),
+    ("its matrix has no legs", "its matrix has no jobs"),
+    ("no changed file fits {text}", "no changed file matches {text}"),
+    ("the secret {name} is for runs of a repository alone", "the secret {name} is restricted to repository runs"),
+    # Runs
+    ("{n} that may fail did: {rest}", "allowed failures ({n}): {rest}"),
+    ("cancelled by {users}", "cancelled by {users}"),
+    ("it waited for a place for longer than {rest}", "it waited for an agent for longer than {rest}"),
+    ("{run} took its place in the concurrency group {name}", "superseded by {run} in the concurrency group {name}"),
+    (
+        "the concurrency group {name} is full: at most {n} at one time, and {text} is not over",
+        "the concurrency group {name} is full: its limit is {n}, and {text} has not finished",
+    ),
+    (
+        "the concurrency group {name} is full: at most {n} at one time, and {text} are not over",
+        "the concurrency group {name} is full: its limit is {n}, and {text} have not finished",
+    ),
+    (
+        "the volumes that it shares are lost with their agent: {rest}",
+        "its shared volumes were lost with their agent: {rest}",
+    ),
+    ("{users} had a shell in {run}", "{users} opened a debug shell in {run}"),
+    (
+        "an untrusted run notifies only receivers that were added with --untrusted, and no URL",
+        "an untrusted run only notifies channels that were added with --untrusted, and never a URL",
+    ),
+    (
+        "an untrusted run uses the queue {word} until `pistage queue set {word2} --untrusted`",
+        "an untrusted run uses the queue {word} instead of {word2}; allow it with "
+        "`pistage queue set {word2} --untrusted`",
+    ),
+    # Approvals and deployments
+    ("nobody approved it in time", "the approval timed out"),
+    ("waits for an approval by a runner{more}", "waits for an approval by a user with the runner role{more}"),
+    (
+        "the secret {name} demands an approval by {text}, other than who started the run",
+        "the secret {name} requires approval by {text}, excluding users who started the run",
+    ),
+    ("it is not known who had the webhook called{more}", "it is not known who triggered the webhook{more}"),
+    (
+        "it is not known which user has the account {text} at the forge{more}",
+        "it is not known which user owns the Git provider account {text}{more}",
+    ),
+    (
+        "waits for the leader to compare it with the deployments of its environment",
+        "waits for the leader to check the deployment order of its environment",
+    ),
+    (
+        "a run for a past date cannot deploy: task {name} would replace what is in {text}",
+        "a backfill run cannot deploy: task {name} would replace the current deployment in {text}",
+    ),
+    # Restored backups
+    (
+        "the cluster was restored from a backup, which does not know the runs that came after it",
+        "the cluster was restored from a backup, which lacks the later runs",
+    ),
+    (
+        "the masters went back to an older state, which lacks the artifacts that it may have stored since",
+        "the cluster was restored to an older state, which lacks any artifacts that the attempt stored later",
+    ),
+    ("it had not ended in the state that was restored{more}", "it was unfinished in the restored state{more}"),
+    (
+        "it is newer than the backup that was restored, and may have run already; a retry runs it",
+        "the commit is newer than the restored backup and may have run already; retry the run to run it",
+    ),
+    # Triggers and repositories
+    ("somebody paused it", "paused by a user"),
+    ("it was to run once, and did", "this one-time schedule has run"),
+    ("it ran before its time, when a clock was ahead", "it ran early because a clock was ahead"),
+    ("{n} runs wait for each other already", "{n} runs are already queued"),
+    ("what the state says of it cannot be read", "its stored data cannot be read"),
+    (
+        "it would be number {n} of runs that came after each other; at most {n2} do",
+        "it would be run {n} in a chain of `after` triggers; the limit is {n2}",
+    ),
+    ("{file}: a schedule is not set: {reason}", "{file}: a schedule could not be created: {reason}"),
+    (
+        "commits of another repository were taken for its own",
+        "commits from another repository at the same URL were accepted as its own",
+    ),
+    # Creators who lost their role
+    (
+        "it was set up by {user}, who is no editor of the project any more; {reason}",
+        "it was set up by {user}, who is no longer an editor of the project; {reason}",
+    ),
+    (
+        "its trigger was set up by {user}, who is no editor of the project any more; an editor takes it over by "
+        "setting it up again",
+        "its trigger was set up by {user}, who is no longer an editor of the project; an editor can take it over by "
+        "setting it up again",
+    ),
+    ("an admin takes it over{rest}", "an admin can take it over{rest}"),
+    ("an editor takes it over{rest}", "an editor can take it over{rest}"),
+    ("its maker {user} has lost their role", "its creator {user} has lost their role"),
+    ("this run is of {user}, who {rest}", "this run was started by {user}, who {rest}"),
+    # Notifications
+    ("its receiver was removed", "its notification channel was removed"),
+    ("its receiver has stopped: {reason}", "its notification channel has stopped: {reason}"),
+    ("there is no receiver {name}", "there is no notification channel {name}"),
+    ("no receiver {name}", "no notification channel {name}"),
+    ("there are {n} receivers of notices", "there are {n} notification channels"),
+    ("its address is from {user}, who {rest}", "its URL was set by {user}, who {rest}"),
+    ("more than {n} notices wait, {rest}", "more than {n} notifications are pending, {rest}"),
+    # Errors of commands
+    (
+        "this line of `pistage agent token` was used already, or is too old",
+        "this join token was already used, or has expired",
+    ),
+    ("agent {word} is at work on {rest}", "agent {word} is running {rest}"),
+    (
+        "the newest version of the action {name}, {n}, has another text than this one",
+        "the newest version of the action {name}, {n}, differs from the text that you reviewed",
+    ),
+    ("nothing was said about a queue {name}", "the queue {name} has no settings"),
+    ("nothing was said about the output of {name}", "{name} has no retention policy"),
+    ("its output was dropped: {rest}", "its logs were deleted: {rest}"),
+    ("this subject is the user {name} already", "this subject already belongs to the user {name}"),
+    ("{name} is no member of {name2}", "{name} is not a member of {name2}"),
+    ("no forge {name}", "no Git provider {name}"),
+    ("there are {n} forges", "there are {n} Git providers"),
+    ("the forge {name} has repositories: {rest}", "the Git provider {name} has repositories: {rest}"),
+    ("the forge has not told yet who pushed", "the Git provider has not yet reported who pushed"),
+    ("the repository or its heads were changed just now", "the repository or its refs were changed just now"),
+    ("the time to approve the task {name} is over", "the approval of the task {name} has timed out"),
+    (
+        "{n} people have had a shell in this run: no more may",
+        "{n} users have had a shell in this run, which is the limit",
+    ),
+    (
+        "this Idempotency-Key came before with another body",
+        "this Idempotency-Key was already used with a different body",
+    ),
+    ("{name} comes after nothing", "{name} has no `after` trigger"),
+    ("each would come after the other without end: {rest}", "the `after` triggers would form a cycle: {rest}"),
+    ("{n} definitions come after {name} already", "{n} pipelines already run after {name}"),
+    ("there is a schedule {name} already, of {name2}", "the pipeline {name2} already has a schedule {name}"),
+    # Why a run cannot be removed, and the hints
+    ("pistage cancel ends it", "stop it with pistage cancel"),
+    ("pistage unpin lets it go", "unpin it with pistage unpin"),
+    ("a retry of it shows tasks that were kept from it", "a retry carried over some of its tasks"),
+    (
+        "an artifact of it has a time of its own ('keep')",
+        "one of its artifacts has a 'keep' period that has not expired",
+    ),
+    ("what comes after it has not begun yet", "its downstream runs have not started yet"),
+    ("its forge has not been told of its end yet", "its final commit status has not been posted yet"),
+    # Origins of parameters
+    ("with of the definition", "with key of the pipeline file"),
+    ("with of {rest}", "with key of {rest}"),
+    ("with beside dep {rest}", "with key next to dep {rest}"),
+    # None: displayed as stored, but another template may follow.
+    ("task {name}: {reason}", None),
+    ("{file}: {reason}", None),
+    ("overlap: {reason}", None),
+    ("no step ran and nothing was reused: {reason}", None),
+    ("its trigger has stopped: {reason}", None),
+    ("it was set up by {user}, who was removed; {reason}", None),
+    ("its trigger was set up by {user}, who {text}", None),
+    ("waits for an approval{more}", None),
+    ("it is not known who {text}", None),
+)
+
+#: The pattern of each placeholder. A digit after the name only distinguishes two of a kind. Every pattern but `rest`
+#: is bounded, so that a failed match is cheap.
+_PLACEHOLDERS: Final = {
+    "n": r"\d{1,20}",
+    "word": r"\S{1,200}",
+    "file": r"\S{1,300}?\.(?:ya?ml|json)",
+    "name": r"""'(?:[^'\\]|\\.){0,500}+'|"(?:[^"\\]|\\.){0,500}+\"""",  # as `repr` quotes it
+    "run": r"(?:(?![:;] ).){1,200}?#\d{1,20}",  # a title such as CI#12
+    "user": r"[^\s,]{1,100}+(?: \(former\))?",
+    "users": r"[^\s,:;]{1,100}+(?:, [^\s,:;]{1,100}+){0,50}",  # displayed through `actor_name`
+    "text": r"(?:(?!; ).){1,1000}?",  # part of one clause
+    "more": r"(?:(?!; ).){0,1000}",  # the rest of the clause, if any
+    "rest": r".*",  # the rest of the string
+    "reason": r"",  # the position of a nested stored string; only at the end of a template
+}
+_SEPARATOR: Final = "; "
+#: Display names for the reserved identities of `core.access`, which would read as user names.
+_IDENTITIES: Final = {"cluster": "a user with the cluster token", "local": "a local user"}
+
+
+@overload
+def displayed(stored: str) -> str: ...
+@overload
+def displayed(stored: str | None) -> str | None: ...
+def displayed(stored: str | None) -> str | None:
+    """Return the display wording of a stored string. Unknown strings and None are returned unchanged."""
+    if not stored:
+        return stored
+    pattern, rows = _compiled()
+    parts, position = [], 0
+    while (found := pattern.match(stored, position)) is not None:
+        group = found.lastindex or 0
+        template, names = rows[group]
+        values = {name: found[group + offset] for offset, name in enumerate(names, 1)}
+        if "users" in values:
+            values["users"] = ", ".join(map(actor_name, values["users"].split(", ")))
+        parts.append(template.format_map(values))
+        position = found.end()
+        if "reason" not in values and position < len(stored):
+            parts.append(_SEPARATOR)
+            position += len(_SEPARATOR)
+    return "".join(parts) + stored[position:]
+
+
+def displayed_fields(fields: Mapping[str, Any], *keys: str) -> dict[str, Any]:
+    """Return a copy of a JSON object in which the strings, or lists of strings, under `keys` are reworded."""
+    shown = dict(fields)
+    for key in keys:
+        if isinstance(value := shown.get(key), str):
+            shown[key] = displayed(value)
+        elif isinstance(value, list):
+            shown[key] = [displayed(one) for one in value]
+    return shown
+
+
+def displayed_error(error: PistageError) -> PistageError:
+    """Return an error of the state machine with its message reworded. The original is not modified."""
+    message = displayed(error.message)
+    if message == error.message:
+        return error
+    return PistageError(error.code, message, hint=error.hint, details=error.details)
+
+
+def actor_name(name: str) -> str:
+    """Return a user's name for display, or a description if the caller had no user account."""
+    return _IDENTITIES.get(name, name)
+
+
+@cache
+def _compiled() -> tuple[re.Pattern[str], dict[int, tuple[str, list[str]]]]:
+    """Return one pattern for all templates, and each displayed template and its placeholders by group number."""
+    alternatives, rows, group = [], {}, 1
+    for stored, shown in WORDINGS:
+        parsed = list(Formatter().parse(stored))
+        names = [name for _, name, _, _ in parsed if name]
+        literals = [*(re.escape(literal) for literal, _, _, _ in parsed), ""][: len(names) + 1]
+        literals[-1] += "" if "reason" in names else rf"(?=\Z|{_SEPARATOR})"
+        # Atomic groups prevent backtracking from one placeholder into the previous one.
+        atoms = (
+            f"(?>({_PLACEHOLDERS[name.rstrip(digits)]}){literal})"
+            for name, literal in zip(names, literals[1:], strict=True)
+        )
+        alternatives.append(f"({literals[0]}{''.join(atoms)})")
+        rows[group] = (shown or stored, names)
+        group += 1 + len(names)
+    return re.compile("|".join(alternatives), re.DOTALL), rows

@@ -135,7 +135,7 @@ async def test_an_agent_joins_by_one_line_and_is_revoked(masters: SecureMasters,
 
         masters._start("two", "serve", "--role", "agent", "--join", line.decode(), *host)
         assert masters.running["two"].wait(60) != 0
-        assert "was used already" in masters.log_of("two")
+        assert "was already used" in masters.log_of("two")
 
         credential = json.loads((tmp_path / "one" / "credential").read_text())["secret"]
         masters.environ = clean | {"PISTAGE_SERVER": masters.secure_urls[0], "PISTAGE_TLS_CA": masters.authority}

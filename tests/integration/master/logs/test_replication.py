@@ -253,7 +253,7 @@ async def test_output_is_not_shown_before_it_is_replicated(tmp_path: Path) -> No
         assert await leader.replication.readable(RUN) == 2 and changed.is_set()
         leader.become(group.term + 1, is_leading=False)
         await until(lambda: leader.replication._leader is None)
-        with pytest.raises(PistageError, match="does not lead"):
+        with pytest.raises(PistageError, match="is not the leader"):
             await leader.replication.readable(RUN)
 
 

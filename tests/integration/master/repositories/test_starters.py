@@ -203,7 +203,7 @@ async def test_unlinked_pusher_requires_two_approvers_in_a_strict_project(tmp_pa
         run_id = (await ci.run_of(await ci.push(by="lovelace")))["id"]
         assert await answers(run_id, ada, ada) == [200, 200]
         card = await waiting(bob, run_id)
-        assert "account lovelace at the forge, so it takes two approvers, and ada is the first" in card["reason"]
+        assert "account lovelace, so it takes two approvers, and ada is the first" in card["reason"]
         assert (await decide(bob, run_id, **{"with": {"ticket": "another"}}))[0] == 409
         assert (await answers(run_id, bob), await ci.given()) == ([200], VALUE)
 

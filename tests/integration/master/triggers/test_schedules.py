@@ -240,7 +240,7 @@ async def test_invalid_and_taken_schedule_names_are_refused(tmp_path: Path) -> N
         await api.call("POST", "/api/v1/runs", data=NIGHT.replace("'30 2 * * *'", "['0 1 * * *', '0 2 * * *']"))
         body = {"definition": NIGHT, "schedule": {"cron": "@daily"}}
         status, refused = await api.call("PUT", "/api/v1/schedules/night-2", json=body)
-        assert status == 409 and "of 'night'" in refused["detail"]
+        assert status == 409 and "the pipeline 'night' already has" in refused["detail"]
         long = "x" * (limits.NAME_CHARS_MAX + 1)
         assert (await api.call("PUT", f"/api/v1/schedules/{long}", json=body))[0] == 422
         for method, path in (("POST", "/pause"), ("POST", "/resume"), ("DELETE", ""), ("GET", "/fires"), ("GET", "")):

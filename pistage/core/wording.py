@@ -200,6 +200,7 @@ _PLACEHOLDERS: Final = {
     "rest": r".*",  # the rest of the string
     "reason": r"",  # the position of a nested stored string; only at the end of a template
 }
+_INITIALS: Final = frozenset(stored[0] for stored, _ in WORDINGS)
 _SEPARATOR: Final = "; "
 #: Display names for the reserved identities of `core.access`, which would read as user names.
 _IDENTITIES: Final = {"cluster": "a user with the cluster token", "local": "a local user"}
@@ -213,9 +214,11 @@ def displayed(stored: str | None) -> str | None:
     """Return the display wording of a stored string. Unknown strings and None are returned unchanged."""
     if not stored:
         return stored
-    pattern, rows = _compiled()
     parts, position = [], 0
-    while (found := pattern.match(stored, position)) is not None:
+    while position < len(stored):
+        pattern, rows = _compiled(stored[position] if stored[position] in _INITIALS else "")
+        if (found := pattern.match(stored, position)) is None:
+            break
         group = found.lastindex or 0
         template, names = rows[group]
         values = {name: found[group + offset] for offset, name in enumerate(names, 1)}
@@ -254,10 +257,13 @@ def actor_name(name: str) -> str:
 
 
 @cache
-def _compiled() -> tuple[re.Pattern[str], dict[int, tuple[str, list[str]]]]:
-    """Return one pattern for all templates, and each displayed template and its placeholders by group number."""
+def _compiled(initial: str) -> tuple[re.Pattern[str], dict[int, tuple[str, list[str]]]]:
+    """Compile the templates that can match a string starting with `initial` into one pattern.
+
+    Also return each displayed template and the names of its placeholders, by the number of its group.
+    """
     alternatives, rows, group = [], {}, 1
-    for stored, shown in WORDINGS:
+    for stored, shown in (row for row in WORDINGS if row[0][0] in {initial, "{"}):
         parsed = list(Formatter().parse(stored))
         names = [name for _, name, _, _ in parsed if name]
         literals = [*(re.escape(literal) for literal, _, _, _ in parsed), ""][: len(names) + 1]

@@ -157,7 +157,7 @@ async def test_matching_login_with_another_account_id_is_an_unknown_pusher(tmp_p
         ada, bob, *_ = await people(ci.api)
         await propose(ci.api, c.LinkAccount(user="bob", provider=ci.forge.url, account_id="7", login="bob"))
         run_id = (await ci.run_of(await ci.push(by="bob")))["id"]
-        assert "which user has the account bob" in (await waiting(ada, run_id))["unknown_starter"]
+        assert "which user owns the Git provider account bob" in (await waiting(ada, run_id))["unknown_starter"]
         assert await answers(run_id, bob) == [403]
         await propose(ci.api, c.LinkAccount(user="bob", provider=ci.forge.url, login="bob"))
         assert (await waiting(ada, (await ci.run_of(await ci.push(by="bob")))["id"]))["unknown_starter"] == ""
@@ -170,7 +170,7 @@ async def test_approval_waits_for_a_delayed_delivery(tmp_path: Path, monkeypatch
         run_id, moved = await untold(ci, "ada")
         assert (await waiting(ada, run_id))["unknown_starter"] == "it is not known who pushed"
         early = c.DecideApproval(run_id=run_id, task="main", owner="ada", role_max=Role.ADMIN, is_approved=True)
-        with pytest.raises(PistageError, match="has not told yet"):
+        with pytest.raises(PistageError, match="has not yet reported"):
             await propose(ci.api, early)
         (own, _), _ = await asyncio.gather(
             decide(ada, run_id), ci.forge.tell(ci.forge.repositories[PATH], "push", moved)
@@ -203,7 +203,7 @@ async def test_unlinked_pusher_requires_two_approvers_in_a_strict_project(tmp_pa
         run_id = (await ci.run_of(await ci.push(by="lovelace")))["id"]
         assert await answers(run_id, ada, ada) == [200, 200]
         card = await waiting(bob, run_id)
-        assert "account lovelace at the forge, so it takes two approvers, and ada is the first" in card["reason"]
+        assert "account lovelace, so it takes two approvers, and ada is the first" in card["reason"]
         assert (await decide(bob, run_id, **{"with": {"ticket": "another"}}))[0] == 409
         assert (await answers(run_id, bob), await ci.given()) == ([200], VALUE)
 

@@ -99,7 +99,10 @@ async def test_secrets_need_a_signed_delivery_during_an_api_outage(tmp_path: Pat
         await asyncio.gather(ci.look(), return_exceptions=True)
         ci.forge.repositories[PATH].id -= is_other
         assert (await ci.deploy() == VALUE) is not is_other
-        assert await suspended(ci) == ["commits of another repository were taken for its own"] * is_other
+        assert (
+            await suspended(ci)
+            == ["commits from another repository at the same URL were accepted as its own"] * is_other
+        )
 
 
 @pytest.mark.parametrize("kind", [FakeGitHub, FakeGitLab])

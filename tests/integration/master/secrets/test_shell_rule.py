@@ -177,7 +177,7 @@ async def test_user_who_opened_a_shell_cannot_approve_the_run(api: Api, agent: F
     assert await shell(ada, build) == ""
     await agent.finish(build)
     assert (await waiting(api, run["id"], 2))["debugged"]["by"] == ["ada"]
-    assert "ada had a shell in CI#1" in (await api.run(run["id"]))["tasks"][2]["reason"]
+    assert "ada opened a debug shell in CI#1" in (await api.run(run["id"]))["tasks"][2]["reason"]
     assert [(await decide(who, run["id"], task))[0] for who in (ada, bob) for task in ("early", "late")] == [
         *(403, 403),
         *(200, 200),

@@ -107,7 +107,7 @@ async def test_broken_schedule_does_not_block_other_schedules(tmp_path: Path, mo
     async with a_master(tmp_path) as api:
         await until_fired(api, "healthy", lambda found: found[0]["outcome"] == "ran")
         (*_, last) = await until_fired(api, "bug", lambda found: found[0]["outcome"] == "failed")
-        assert last["reason"] == "its plan cannot be made: AssertionError"
+        assert last["reason"] == "planning failed with an internal error: AssertionError"
 
 
 async def test_broken_after_rule_does_not_block_other_rules(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

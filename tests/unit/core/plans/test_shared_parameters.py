@@ -42,7 +42,8 @@ def test_a_displayed_plan_is_the_same_with_and_without_shared_parameters() -> No
     shared = make_plan(text, actions=library({})).plan
     assert not apart.tasks[0].parameters
     assert given(shared.tasks[0])[:2] == [(), ()]
-    assert plan_for_display(shared) == plan_for_display(apart) == apart
+    assert plan_for_display(shared) == plan_for_display(apart)
+    assert with_shared_parameters(shared.tasks[0], has_origins=True) == apart.tasks[0]
 
 
 def test_few_parameters_are_stored_on_each_step() -> None:

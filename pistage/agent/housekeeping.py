@@ -7,7 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable
 
 from pistage.agent.runtimes.common.contract import ExecutionError
-from pistage.core.backoff import Backoff
+from pistage.core.backoff import BackoffDelay
 
 log = logging.getLogger(__name__)
 
@@ -20,7 +20,7 @@ async def retry_until_done(job: Callable[[], Awaitable[None]], what: str) -> Non
 
     The engine may be unavailable, or the resource to remove may still be in use.
     """
-    backoff = Backoff(_RETRY_MIN_S, _RETRY_MAX_S)
+    backoff = BackoffDelay(_RETRY_MIN_S, _RETRY_MAX_S)
     while True:
         try:
             await log_errors(job(), what)

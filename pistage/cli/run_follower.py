@@ -15,7 +15,7 @@ from pistage.cli.screen.log_lines import gap_marker
 from pistage.cli.screen.plain import PlainScreen, print_waiting
 from pistage.cli.screen.progress import RunProgress
 from pistage.client import Chunk, Event, Gap, Selection
-from pistage.core.backoff import Backoff
+from pistage.core.backoff import BackoffDelay
 from pistage.errors import Code, PistageError
 
 if TYPE_CHECKING:
@@ -195,7 +195,7 @@ def _show(told: object, screen: Screen) -> None:
 async def _watch_for_unplaceable(client: Client, run: Run, *, is_alone: bool) -> None:
     patience_s = _UNPLACEABLE_S if is_alone else _UNPLACEABLE_EXISTING_S
     since: float | None = None
-    backoff = Backoff(_LOOK_FIRST_S, _LOOK_EVERY_S)
+    backoff = BackoffDelay(_LOOK_FIRST_S, _LOOK_EVERY_S)
     while True:
         stuck: list[str] = []
         with suppress(PistageError):  # this poll is best-effort; the event stream reports the run's outcome

@@ -18,7 +18,7 @@ from pistage import __version__
 from pistage.client.network import CONNECTION_ERRORS, HttpNetwork, Response
 from pistage.client.proxies import proxy_for
 from pistage.client.value_base import ClientValue
-from pistage.core.backoff import Backoff
+from pistage.core.backoff import BackoffDelay
 from pistage.errors import Code, PistageError
 
 #: How long to retry before any master has responded. It is short so that a wrong address is noticed quickly.
@@ -56,7 +56,7 @@ class RetryDeadline:
 
     def __init__(self, seconds: float, sleep: Callable[[float], Any]) -> None:
         self._deadline = time.monotonic() + seconds
-        self._backoff = Backoff(_BACKOFF_FIRST_S, _BACKOFF_MAX_S)
+        self._backoff = BackoffDelay(_BACKOFF_FIRST_S, _BACKOFF_MAX_S)
         self._sleep = sleep
 
     def is_over(self) -> bool:

@@ -136,6 +136,6 @@ def check_user_name(name: str) -> None:
     if not _USER_NAME.fullmatch(name):
         raise PistageError(
             Code.INVALID,
-            f"{name[:70]!r} is not a valid user name",
+            f"{name[:70]!r} cannot be the name of a user",
             hint="use up to 64 lower-case letters, digits and . _ @ -, and start with a letter or a digit",
         )

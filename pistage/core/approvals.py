@@ -9,6 +9,7 @@ from typing import Final
 
 from pistage.core import limits
 from pistage.core.access import CLUSTER, DEFAULT_PROJECT, LOCAL, Account, Role, UserKind, check_user_name
+from pistage.core.wording import displayed
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen
 
@@ -103,23 +104,24 @@ def refusal_of(
     if unmet is None:
         return None
     hint = "ask one of them" if has_people else "the cluster has no users yet; add one with pistage user add NAME"
-    return PistageError(Code.FORBIDDEN, describe_secret_requirement(unmet, demands[unmet]), hint=hint)
+    return PistageError(Code.FORBIDDEN, _stored_demand_text(unmet, demands[unmet]), hint=hint)
 
 
 def _refusal_by_definition(who: Approver, terms: ApprovalTerms) -> PistageError | None:
+    # These messages enter the state digest. `wording` rewords them for display.
     if not who.is_person:
-        others = {CLUSTER: "the cluster token", LOCAL: "local access without a login"}
-        what = "the service account " * (who.kind is UserKind.SERVICE) + others.get(who.name, who.name)
-        message, hint = f"only a logged-in user can approve or reject a task, not {what}", "log in: pistage login"
+        what = "a service account" if who.kind is UserKind.SERVICE else "no user"
+        message, hint = f"only a person decides on an approval, and {who.name} is {what}", "log in: pistage login"
     elif not who.has(Role.RUNNER):
-        message = f"{who.name} does not have the runner role in this project"
-        hint = "an admin can grant it with pistage member add"
+        message, hint = f"{who.name} is no runner of the project", "an admin can grant it with pistage member add"
     elif terms.by and not who.is_among(terms.by):
-        message, hint = f"only {_one_of(terms.by)} can approve or reject this task", "ask one of them"
+        message, hint = f"the approval is for {_one_of(terms.by)} to decide", "ask one of them"
     elif who.is_named_in(terms.starters) and terms.is_of_fork:
-        message, hint = f"{who.name} opened this pull request, so another user must decide", "ask another member"
+        message, hint = f"{who.name} opened this pull request, so somebody else must decide", "ask another member"
     elif who.is_named_in(terms.starters) and not terms.allows_self:
-        message = f"{who.name} started or debugged this run or one that led to it, so another user must decide"
+        message = (
+            f"{who.name} started this run or one that led to it, or had a shell there, so somebody else must decide"
+        )
         hint = "stop it with pistage cancel; to let users approve their own runs, set `self: true` in `approve`"
     else:
         return None
@@ -141,7 +143,7 @@ def needs_second_person(terms: ApprovalTerms, demands: Mapping[str, Sequence[str
 
 def describe_secret_requirement(secret: str, approved_by: Sequence[str]) -> str:
     """Describe the approval that a secret requires."""
-    return f"the secret {secret!r} requires approval by {_one_of(approved_by)}, excluding users who started the run"
+    return displayed(_stored_demand_text(secret, approved_by))
 
 
 def _stored_demand_text(secret: str, approved_by: Sequence[str]) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-class Backoff:
+class BackoffDelay:
     """A delay that starts at `first_s` and doubles up to `max_s`."""
 
     def __init__(self, first_s: float, max_s: float) -> None:

@@ -20,16 +20,15 @@ from pistage.errors import PistageError
 
 #: Pairs of a stored template and its displayed form. The first match wins. `_PLACEHOLDERS` defines the placeholders.
 #: Released clients match the prefixes "task ", "waits" and "with ", so the displayed form must retain them.
+#: Reasons in the API responses that tests/released records have no row, because those responses must not change.
 WORDINGS: Final[tuple[tuple[str, str | None], ...]] = (
     # Matrices and skipped tasks
     ("{n} of {n2} legs failed: {rest}", "{n} of {n2} matrix jobs failed: {rest}"),
     ("with {n} legs the run would have {rest}", "with {n} matrix jobs the run would have {rest}"),
     ("its matrix has no legs", "its matrix has no jobs"),
-    ("no changed file fits {text}", "no changed file matches {text}"),
     ("the secret {name} is for runs of a repository alone", "the secret {name} is restricted to repository runs"),
     # Runs
     ("{n} that may fail did: {rest}", "allowed failures ({n}): {rest}"),
-    ("cancelled by {users}", "cancelled by {users}"),
     ("it waited for a place for longer than {rest}", "it waited for an agent for longer than {rest}"),
     ("{run} took its place in the concurrency group {name}", "superseded by {run} in the concurrency group {name}"),
     (
@@ -56,7 +55,6 @@ WORDINGS: Final[tuple[tuple[str, str | None], ...]] = (
     ),
     # Approvals and deployments
     ("nobody approved it in time", "the approval timed out"),
-    ("waits for an approval by a runner{more}", "waits for an approval by a user with the runner role{more}"),
     (
         "the secret {name} demands an approval by {text}, other than who started the run",
         "the secret {name} requires approval by {text}, excluding users who started the run",
@@ -128,6 +126,24 @@ WORDINGS: Final[tuple[tuple[str, str | None], ...]] = (
     ("more than {n} notices wait, {rest}", "more than {n} notifications are pending, {rest}"),
     # Errors of commands
     (
+        "only a person decides on an approval, and {users} is no user",
+        "approving or rejecting a task requires a login, which {users} does not have",
+    ),
+    (
+        "only a person decides on an approval, and {word} is a service account",
+        "only a logged-in user can approve or reject a task, not the service account {word}",
+    ),
+    ("{word} is no runner of the project", "{word} does not have the runner role in this project"),
+    ("the approval is for {text} to decide", "only {text} can approve or reject this task"),
+    (
+        "{word} opened this pull request, so somebody else must decide",
+        "{word} opened this pull request, so another user must decide",
+    ),
+    (
+        "{word} started this run or one that led to it, or had a shell there, so somebody else must decide",
+        "{word} started or debugged this run or one that led to it, so another user must decide",
+    ),
+    (
         "this line of `pistage agent token` was used already, or is too old",
         "this join token was already used, or has expired",
     ),
@@ -169,7 +185,7 @@ WORDINGS: Final[tuple[tuple[str, str | None], ...]] = (
     ),
     ("what comes after it has not begun yet", "its downstream runs have not started yet"),
     ("its forge has not been told of its end yet", "its final commit status has not been posted yet"),
-    # Origins of parameters
+    # Origins of parameters. Only the CLI rewords these, because released API responses contain them.
     ("with of the definition", "with key of the pipeline file"),
     ("with of {rest}", "with key of {rest}"),
     ("with beside dep {rest}", "with key next to dep {rest}"),

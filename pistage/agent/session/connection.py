@@ -21,7 +21,7 @@ from pistage.agent.session.clock import AgentClock
 from pistage.agent.session.lease import boottime_s
 from pistage.agent.session.master_calls import MasterCalls
 from pistage.core import limits
-from pistage.core.backoff import Backoff
+from pistage.core.backoff import BackoffDelay
 from pistage.errors import Code, PistageError
 from pistage.wire import (
     PROTOCOL,
@@ -126,7 +126,7 @@ class MasterSession:
                 self._clock.close()
 
     async def _reconnect(self, http: aiohttp.ClientSession) -> None:
-        turn, backoff = 0, Backoff(_BACKOFF_MIN_S, _BACKOFF_MAX_S)
+        turn, backoff = 0, BackoffDelay(_BACKOFF_MIN_S, _BACKOFF_MAX_S)
         hint: URL | None = None
         while True:
             was_named, master = hint is not None, hint or self._masters[turn % len(self._masters)]

@@ -14,7 +14,7 @@ from yarl import URL
 
 from pistage.agent.session.authentication import MasterAccess, url_at
 from pistage.core import limits
-from pistage.core.backoff import Backoff
+from pistage.core.backoff import BackoffDelay
 from pistage.errors import TRANSIENT_CODES, Code, PistageError
 
 log = logging.getLogger(__name__)
@@ -70,7 +70,7 @@ class MasterCalls:
         `wait_s`.
         """
         loop = asyncio.get_running_loop()
-        deadline, turn, backoff = loop.time() + wait_s, 0, Backoff(_PAUSE_MIN_S, _PAUSE_MAX_S)
+        deadline, turn, backoff = loop.time() + wait_s, 0, BackoffDelay(_PAUSE_MIN_S, _PAUSE_MAX_S)
         while True:
             masters = self._masters()
             master = masters[turn % len(masters)]

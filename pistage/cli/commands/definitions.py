@@ -16,6 +16,7 @@ from pistage.cli.local.home import LocalDataDir
 from pistage.cli.local.tree_paths import require_tree_root, tree_of
 from pistage.cli.screen import artifacts_and_caches, findings, stdio, terminal
 from pistage.core.values.parameters import read_parameters
+from pistage.core.wording import displayed
 from pistage.errors import PistageError
 from pistage.files import read_text
 
@@ -330,7 +331,7 @@ def _step_lines(step: Mapping[str, Any], contexts: Mapping[str, Any], indent: st
     for line in artifacts_and_caches.lines_of_step(step):
         yield f"{indent}   {terminal.one_line(line)}"
     for parameter in step.get("parameters") or []:
-        told = f"{parameter['name']} = {parameter['value']}  ({parameter['origin']})"
+        told = f"{parameter['name']} = {parameter['value']}  ({displayed(parameter['origin'])})"
         yield f"{indent}   with {terminal.one_line(told)}"
 
 

@@ -86,8 +86,10 @@ function given(values) {
     h('dt', {}, h('bdi', {}, name)), h('dd', {}, typeof value === 'string' ? code(value) : ['from secret ', code(value.from_secret)]))))
 }
 
+const sourceText = (origin) => origin.replace(/^with of the definition$/, 'with of the pipeline file').replace(/^with beside/, 'with next to').replace(/^with/, ' key')
+
 // Of `with`, the key, nobody should read a word.
-const originView = (origin) => (origin.startsWith('with ') ? [h('code', {}, 'with'), h('bdi', {}, origin.slice('with'.length))] : h('bdi', {}, origin))
+const originView = (origin) => (origin.startsWith('with ') ? [h('code', {}, 'with'), h('bdi', {}, sourceText(origin))] : h('bdi', {}, origin))
 
 function planView(run, plan, opened, toggle) {
   const parameters = (list) => list.length > 0 && table(['Parameter', 'Value', 'Source'], list.map(({ name, value, origin }) =>

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import cache
 
 from pistage.core import limits
 from pistage.core.plans.plan import Block, Node, Parameter, Plan, Step, Task
@@ -58,19 +57,15 @@ def with_shared_parameters(task: Task, *, has_origins: bool = False) -> Task:
 def plan_for_display(plan: Plan) -> Plan:
     """Return the plan as it is shown to users: credentials redacted, and every step with all its parameters.
 
-    Skip reasons and origins have their display wording, so the result must not be stored or run.
+    Skip reasons have their display wording, so the result must not be stored or run.
     """
     tasks = tuple(_displayed_task(with_shared_parameters(task, has_origins=True)) for task in plan.tasks)
     return redacted(replace(plan, tasks=tasks))
 
 
 def _displayed_task(task: Task) -> Task:
-    @cache  # most steps of a task have the same parameters
-    def parameter(one: Parameter) -> Parameter:
-        return replace(one, origin=displayed(one.origin))
-
     def step(one: Step) -> Step:
-        return replace(one, skip_reason=displayed(one.skip_reason), parameters=tuple(map(parameter, one.parameters)))
+        return replace(one, skip_reason=displayed(one.skip_reason))
 
     return replace(task, skip_reason=displayed(task.skip_reason), body=with_steps(task.body, step))
 

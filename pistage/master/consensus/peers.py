@@ -25,7 +25,7 @@ from aiohttp import WSMsgType, web
 from pistage import raft
 from pistage.background import run_in_thread
 from pistage.core import limits, machine
-from pistage.core.backoff import Backoff
+from pistage.core.backoff import BackoffDelay
 from pistage.core.clocks import ClockReading, measure, preferred_reading
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.handshake import (
@@ -300,7 +300,7 @@ class _Link:
 
     async def run(self, http: aiohttp.ClientSession, hello: Callable[[], PeerHello]) -> None:
         """Keep the link connected until `is_unwanted` is set."""
-        backoff = Backoff(_BACKOFF_FIRST_S, _BACKOFF_MAX_S)
+        backoff = BackoffDelay(_BACKOFF_FIRST_S, _BACKOFF_MAX_S)
         while not self.is_unwanted.is_set():
             try:
                 async with asyncio.timeout(_HELLO_S):

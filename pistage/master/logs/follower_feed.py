@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from pistage.core import limits
-from pistage.core.backoff import Backoff
+from pistage.core.backoff import BackoffDelay
 from pistage.errors import Code, PistageError
 from pistage.master.logs.store import OutputStore
 from pistage.master.logs.writer import AppendResult
@@ -167,7 +167,7 @@ class FollowerFeed:
 
     async def serve(self) -> None:
         """Send the logs of the runs in `due`, until cancelled."""
-        backoff = Backoff(self._timing.backoff_first_s, self._timing.backoff_max_s)
+        backoff = BackoffDelay(self._timing.backoff_first_s, self._timing.backoff_max_s)
         while True:
             await self._has_due.wait()
             self._has_due.clear()

@@ -68,8 +68,8 @@ def test_the_prefixes_that_released_clients_match_are_retained() -> None:
     [
         ("task 'test': 1 of 2 legs failed: test:legs", "task 'test': 1 of 2 matrix jobs failed: test:legs"),
         ('task "it\'s": nobody approved it in time', 'task "it\'s": the approval timed out'),
-        ("task 'a': cancelled by cluster", "task 'a': cancelled by a user with the cluster token"),
-        ("ci.yaml: no changed file fits web", "ci.yaml: no changed file matches web"),
+        ("task 'a': its matrix has no legs", "task 'a': its matrix has no jobs"),
+        ("ci.yaml: its matrix has no legs", "ci.yaml: its matrix has no jobs"),
         (
             "waits for an approval by bob (not ada); it is not known who pushed, so it takes two approvers; "
             "ada, cluster had a shell in CI#1",

@@ -26,7 +26,7 @@ from pistage.agent.runtimes.docker.engine.loglines import strip_timestamp
 from pistage.agent.runtimes.docker.engine.process_end import process_end
 from pistage.agent.runtimes.docker.inits import is_init, parse_init_error
 from pistage.background import running
-from pistage.core.backoff import Backoff
+from pistage.core.backoff import BackoffDelay
 from pistage.core.plans.plan import FailureClass
 from pistage.core.usage import StepUsage
 from pistage.value import replace
@@ -89,7 +89,9 @@ class MainProcess:
         was_attached, is_exact = self._stream is not None, await self._listen(sink)
         if was_attached and not is_exact:
             await asyncio.sleep(_NOTICE_S)
-        backoff = Backoff(_END_DELAY_MAX_S if is_exact and self._has_process_ended else _END_DELAY_S, _END_DELAY_MAX_S)
+        backoff = BackoffDelay(
+            _END_DELAY_MAX_S if is_exact and self._has_process_ended else _END_DELAY_S, _END_DELAY_MAX_S
+        )
         while True:
             try:
                 if is_exact and (code := await self._end_soon(backoff.delay_s)) is not None:

@@ -15,7 +15,7 @@ from pistage.agent.runtimes.kubernetes.api.client import Manifest
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.api.pod_states import ContainerState, PodState
 from pistage.agent.runtimes.kubernetes.namespace import AgentNamespace
-from pistage.core.backoff import Backoff
+from pistage.core.backoff import BackoffDelay
 from pistage.core.plans.plan import FailureClass, RegistryAuth, Task
 from pistage.core.plans.registries import registry_of
 from pistage.value import replace
@@ -110,7 +110,7 @@ class PodPlacement:
         await self._until_taken(self._create_all)
 
     async def _until_taken(self, job: Callable[[], Awaitable[None]]) -> None:
-        backoff = Backoff(_RETRY_MIN_S, _RETRY_MAX_S)
+        backoff = BackoffDelay(_RETRY_MIN_S, _RETRY_MAX_S)
         while True:
             try:
                 await job()
@@ -184,7 +184,7 @@ class PodPlacement:
 
     async def _wait_until_running(self) -> PodState:
         watched, now = self._site.watch.follow(self._name), asyncio.get_running_loop().time
-        most_s, backoff = self._site.settings.pull_timeout, Backoff(_EVENTS_MIN_S, _EVENTS_MAX_S)
+        most_s, backoff = self._site.settings.pull_timeout, BackoffDelay(_EVENTS_MIN_S, _EVENTS_MAX_S)
         since = looked_at = now()
         while True:
             state = watched.state

@@ -22,7 +22,7 @@ from pistage.agent.runtimes.kubernetes.namespace import AgentNamespace
 from pistage.agent.runtimes.kubernetes.pod_lease import PodLease
 from pistage.agent.runtimes.kubernetes.specs import PROGRAM
 from pistage.agent.runtimes.supervisor.frames import SupervisorOrder, order
-from pistage.core.backoff import Backoff
+from pistage.core.backoff import BackoffDelay
 from pistage.core.plans.plan import FailureClass
 
 T = TypeVar("T")
@@ -143,7 +143,7 @@ class AttemptPod:
 
         Raise `ExecutionError` (`lost`) once the pod has stopped and none of its processes can be running.
         """
-        backoff = Backoff(_RETRY_MIN_S, _RETRY_MAX_S)
+        backoff = BackoffDelay(_RETRY_MIN_S, _RETRY_MAX_S)
         while True:
             try:
                 return await job()

@@ -394,9 +394,7 @@ class Expander(Mutable, kw_only=False):
         if definition is None:
             return None
         if step.with_ is not None and definition.inputs is None:
-            if name not in self.used:
-                self.used[name] = used_in(definition.node, self.renderer)
-            self._check_usage(report, step.with_, self.used[name], definition.name)
+            self._check_usage(report, step.with_, self._used_by(name, definition), definition.name)
         given = validate_action_inputs(
             definition.inputs,
             Scope(binding, is_root=False, is_skipped=scope.is_skipped),
@@ -407,9 +405,7 @@ class Expander(Mutable, kw_only=False):
             dep=step.dep,
         )
         if step.with_ is not None and (pin := self.library.pins.get(name)) is not None and pin.is_predefined:
-            for key, item in step.with_.entries.items():
-                if key not in MESSAGE_INPUTS and key in given.entries and given.entries[key].input_text:
-                    self.renderer.refuse_input_text(item, scope, report, f"as '{shortened(key, 40)}' of {name}")
+            self._reject_untrusted_inputs(name, step.with_, given, scope, report)
         given = self.renderer.with_time(definition.node, definition.with_, given)
         origin, inputs = f"with of action {definition.name}", definition.node.get("inputs")
         inner_scope = self.renderer.defaults(definition.with_, given, definition.report, origin, inputs)
@@ -435,6 +431,20 @@ class Expander(Mutable, kw_only=False):
             is_file=self.library.is_file(name),
             caller=use.caller or (report, step.node),
         )
+
+    def _used_by(self, name: str, action: Definition) -> UsedParameters:
+        """Return the parameters that an action reads. Each action is analyzed once."""
+        if name not in self.used:
+            self.used[name] = used_in(action.node, self.renderer)
+        return self.used[name]
+
+    def _reject_untrusted_inputs(
+        self, action: str, with_: MapNode, given: Scope, scope: Scope, report: DocumentReport
+    ) -> None:
+        """Report free-text inputs that are passed to a predefined action as anything but a message."""
+        for key, item in with_.entries.items():
+            if key not in MESSAGE_INPUTS and key in given.entries and given.entries[key].input_text:
+                self.renderer.refuse_input_text(item, scope, report, f"as '{shortened(key, 40)}' of {action}")
 
     def _check_usage(self, report: DocumentReport, with_: MapNode, used: UsedParameters, action: str = "") -> None:
         """Report unused parameters in a `with`.

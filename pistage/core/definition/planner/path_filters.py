@@ -92,7 +92,7 @@ def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str
 
 def skip_reason_of(fingerprint: Fingerprint, last: LastResult) -> str:
     """Return the skip reason for a path filter, which names the earlier run that the skip relies on."""
-    return f"no changed file fits {NameFilter(fingerprint.paths)} since it passed in {last.title}"
+    return f"no changed file matches {NameFilter(fingerprint.paths)} since it passed in {last.title}"
 
 
 def _holding(

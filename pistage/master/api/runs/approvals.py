@@ -157,7 +157,7 @@ def _listed(
                 "demands": {name: list(by) for name, by in own.items()},
                 "debugged": run_queries.debugged_view(row["debugged"]),
                 "may_approve": refusal is None,
-                "refusal": "" if refusal is None else refusal.message,
+                "refusal": "" if refusal is None else displayed(refusal.message),
                 "schema": schema,
                 "git": None if git is None else dict(git),
                 "opened_by": opened_by,

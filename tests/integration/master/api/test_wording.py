@@ -41,4 +41,4 @@ async def test_the_origin_of_a_parameter_is_reworded_in_the_plan(tmp_path: Path)
         run_id = (await api.submit("name: CI\nimage: alpine\nwith: {x: 1}\nrun: echo {{ .x }}\n"))["id"]
         _, body = await api.call("GET", f"/api/v1/runs/{run_id}/plan")
         [step] = body["plan"]["tasks"][0]["body"]["children"]
-        assert [one["origin"] for one in step["parameters"]] == ["with key of the pipeline file"]
+        assert [one["origin"] for one in step["parameters"]] == ["with of the definition"]  # as released

@@ -13,7 +13,7 @@ from pistage.agent.runtimes.kubernetes.api.client import KubernetesApi, Manifest
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesError, KubernetesGoneError
 from pistage.agent.runtimes.kubernetes.api.pod_states import PodState, state_of
 from pistage.background import wait_at_most
-from pistage.core.backoff import Backoff
+from pistage.core.backoff import BackoffDelay
 from pistage.value import replace
 
 log = logging.getLogger(__name__)
@@ -88,7 +88,7 @@ class PodWatch:
 
     async def serve(self) -> None:
         """Watch for pod changes until cancelled, listing again after errors."""
-        backoff = Backoff(_RETRY_MIN_S, _RETRY_MAX_S)
+        backoff = BackoffDelay(_RETRY_MIN_S, _RETRY_MAX_S)
         while True:
             try:
                 if not self._version:

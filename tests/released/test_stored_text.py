@@ -1,0 +1,40 @@
+"""Text that the state machine stores or digests keeps its released wording, so that mixed clusters agree."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.released.stored_text import reachable_text
+from tests.support.paths import ROOT
+
+RECORDS = sorted(Path(__file__).parent.glob("stored-text-*.json"))
+#: The starts of recorded strings that are neither stored nor digested, and have been reworded.
+NOT_STORED = (
+    # Hints
+    " holds a step that fails",
+    "an admin changes that",
+    "name one that is",
+    "once the run has ended",
+    # Errors from constructing an invalid command or event, which is then never proposed
+    "a fire has no plan",
+    "a success has no class",
+    "an attempt that was assigned",
+    "nothing ends ",
+    "outputs are an object",
+    # The allow-list for untrusted runs: field names, and notes for maintainers
+    "name body contexts",
+    "name dialect tasks",
+    "a stranger's run",
+    "each stranger",
+    "no trusted run relies",
+    "strangers have",
+)
+
+
+@pytest.mark.parametrize("record", RECORDS, ids=lambda path: path.stem)
+def test_stored_text_is_unchanged(record: Path) -> None:
+    released = json.loads(record.read_text(encoding="ascii"))
+    assert len(released) > 300
+    changed = set(released) - set(reachable_text(ROOT))
+    assert [text for text in sorted(changed) if not text.startswith(NOT_STORED)] == [], "reword it in core/wording.py"

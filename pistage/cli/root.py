@@ -14,6 +14,7 @@ import click
 
 from pistage import __version__
 from pistage.cli.arguments.command_group import CommandGroup
+from pistage.cli.arguments.suggested_commands import choose_project, with_project
 from pistage.cli.screen import terminal
 from pistage.cli.screen.exit_errors import INTERRUPTED, expected_error
 from pistage.errors import Code, PistageError
@@ -242,6 +243,8 @@ def execute(argv: Sequence[str] | None = None) -> int:
         return CLOSED_PIPE
     except (Exception, KeyboardInterrupt) as error:
         return _report_error(error)
+    finally:
+        choose_project(None)
     return result if isinstance(result, int) else 0
 
 
@@ -285,9 +288,9 @@ def _show(error: PistageError) -> None:
         terminal.echo(findings.line(finding, str(error.details.get("file", ""))), err=True)
     is_told = findings.has_error(found)
     message = findings.verdict(found, str(error.details.get("file", ""))) if is_told else error.message
-    terminal.echo(f"{terminal.styled('error', fg='red', bold=True)}: {terminal.clean(message)}", err=True)
+    terminal.echo(f"{terminal.styled('error', fg='red', bold=True)}: {with_project(terminal.clean(message))}", err=True)
     if error.hint and not is_told:
-        terminal.echo(f"{terminal.styled('hint', fg='cyan')}: {terminal.clean(error.hint)}", err=True)
+        terminal.echo(f"{terminal.styled('hint', fg='cyan')}: {with_project(terminal.clean(error.hint))}", err=True)
 
 
 def discard_stdout() -> None:

@@ -229,15 +229,15 @@ class MasterConfig(_Section):
     ] = ()
     secret_files: Annotated[
         FilePath | None,
-        "directory of files that `pistage secret set --from file:NAME` may read",
+        "directory of files that `pistage secret set SECRET --from file:NAME` may read",
     ] = None
     secret_variables: Annotated[
-        Strings, "environment variables of the master that `pistage secret set --from env:NAME` may read"
+        Strings, "environment variables of the master that `pistage secret set SECRET --from env:NAME` may read"
     ] = ()
     vault: Annotated[
         str,
         AfterValidator(_checked_url_if_set),
-        "URL of the Vault or OpenBao server for `pistage secret set --from vault:MOUNT/PATH#FIELD`",
+        "URL of the Vault or OpenBao server for `pistage secret set SECRET --from vault:MOUNT/PATH#FIELD`",
     ] = ""
     vault_token_file: Annotated[
         FilePath | None,

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from pistage.cli.arguments.parsed import ParsedParamType
+from pistage.cli.arguments.suggested_commands import choose_project
 from pistage.config.client import ClientConfig
 from pistage.config.layers import load
 
@@ -85,7 +86,9 @@ def client_options(
 
     @functools.wraps(function)
     def resolved(*args: Any, config_file: Path | None, flags: Mapping[str, object], **kwargs: Any) -> Any:
-        return function(*args, config=load_client(config_file, flags, has_login=has_login), **kwargs)
+        config = load_client(config_file, flags, has_login=has_login)
+        choose_project(config.settings.project if flags.get("project") else None)
+        return function(*args, config=config, **kwargs)
 
     return config_file_option(
         keys_as_options("client", renamed=renamed, kind=ConnectionOption)(resolved), ConnectionOption

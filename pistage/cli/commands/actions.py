@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from typing import Any
 
@@ -75,8 +76,9 @@ def put_actions(
         if fmt == "table":
             stdio.print_message(f"{action['name']}: version {action['version']}")
         if not action.get("is_accepted", True):
+            accept = f"pistage action accept {shlex.quote(action['name'])}"
             stdio.print_message(
-                "note: this version gets no bound secret until an admin accepts it: pistage action accept", fg="yellow"
+                f"note: this version gets no bound secret until an admin accepts it: {accept}", fg="yellow"
             )
     if fmt != "table":
         stdio.print_items(put_items, {}, fmt=fmt, name="name")

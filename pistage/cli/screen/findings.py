@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from pistage.cli.arguments.suggested_commands import with_project
 from pistage.cli.screen import terminal
 
 if TYPE_CHECKING:
@@ -34,7 +35,7 @@ def line(finding: Finding, file: str = "") -> str:
     numbers = [str(finding[key]) for key in ("line", "column") if finding.get(key)]
     where = ":".join([origin, *numbers])
     path = f" {finding['path']}:" if finding.get("path") else ""
-    hint = f" ({finding['hint']})" if finding.get("hint") else ""
+    hint = f" ({with_project(finding['hint'])})" if finding.get("hint") else ""
     severity = finding.get("severity", "error")
     return terminal.one_line(f"{where}: {severity}:{path} {finding.get('message', '')}{hint}")
 

@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from pistage.cli.arguments.suggested_commands import with_project
 from pistage.cli.screen import stdio, terminal
 
 #: Printed after the message from `absent_agent`.
@@ -30,8 +31,8 @@ def command_lines(title: str, task: str, server_hint: str = "") -> list[str]:
     """Return the lines that suggest `debug` and `resume` for a paused task. `title` is the title of its run."""
     what = shlex.quote(terminal.one_line(f"{title}/{task}"))
     return [
-        f"to debug it: pistage debug {what}{server_hint}",
-        f"to run the step again: pistage resume {what} (--fail lets it fail now)",
+        with_project(f"to debug it: pistage debug {what}{server_hint}"),
+        with_project(f"to run the step again: pistage resume {what} (--fail lets it fail now)"),
     ]
 
 

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
+from pistage.cli.arguments.suggested_commands import with_project
 from pistage.cli.screen import stdio, terminal
 from pistage.cli.screen.approvals import request_lines
 from pistage.cli.screen.holds import command_lines
@@ -97,7 +98,7 @@ class RunProgress:
         self.id = run["id"]
         self.title = f"{terminal.one_line(run['name'])}#{run['number']}"
         self.run = ProgressItem(self.title, state="queued", started_at=stdio.parse_time(run.get("created_at")))
-        self.notes: list[str] = [terminal.one_line(note) for note in run.get("notes") or []]
+        self.notes: list[str] = [with_project(terminal.one_line(note)) for note in run.get("notes") or []]
         self.tasks = {task["name"]: _task(task) for task in plan["tasks"]}
         self._matrices = {task["name"]: task for task in plan["tasks"] if task.get("matrix")}
         for task in run.get("tasks") or []:
@@ -271,7 +272,7 @@ def format_state(state: str, elapsed: str, reason: str) -> str:
     """Format a state with its duration and reason, such as "failed after 1.2s: exit code 3"."""
     word = "for" if state == "running" else "after"
     after = f" {word} {elapsed}" if elapsed else ""
-    return f"{state}{after}{': ' + reason if reason else ''}"
+    return f"{state}{after}{': ' + with_project(reason) if reason else ''}"
 
 
 def is_retried_by_default(retry_limits: Mapping[str, int] | None, failure: Any) -> bool:
@@ -281,7 +282,7 @@ def is_retried_by_default(retry_limits: Mapping[str, int] | None, failure: Any) 
 
 def format_waiting(reason: str) -> str:
     """Format the reason why a task is waiting as a phrase that can follow the task's name."""
-    clean = terminal.one_line(reason)
+    clean = with_project(terminal.one_line(reason))
     return clean if clean.startswith(("waits ", "retries in ")) else f"waits: {clean}"
 
 

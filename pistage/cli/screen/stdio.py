@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import click
 
+from pistage.cli.arguments.suggested_commands import with_project
 from pistage.cli.screen import terminal
 from pistage.core.values.sizes import size_text
 
@@ -78,9 +79,8 @@ def print_items(items: Sequence[Item], columns: Mapping[str, Cell], *, fmt: str,
             rows = [[cell(item) for cell in columns.values()] for item in items]
             print_table(list(columns), rows)
             for item in (one for one in items if one.get("stopped")):
-                terminal.echo(
-                    terminal.styled(terminal.one_line(f"{item[name]} has stopped: {item['stopped']}"), fg="red")
-                )
+                stopped = with_project(f"{item[name]} has stopped: {item['stopped']}")
+                terminal.echo(terminal.styled(terminal.one_line(stopped), fg="red"))
         case "name":
             for item in items:
                 terminal.echo(terminal.one_line(str(item[name])))
@@ -166,7 +166,7 @@ size = size_text
 
 def print_message(message: str, **style: Any) -> None:
     """Print a message to stderr, so that stdout holds only data."""
-    terminal.echo(terminal.styled(terminal.clean(message), **style), err=True)
+    terminal.echo(terminal.styled(with_project(terminal.clean(message)), **style), err=True)
 
 
 def print_removed(name: str, users: Sequence[Mapping[str, Any]]) -> None:

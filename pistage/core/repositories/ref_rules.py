@@ -31,6 +31,12 @@ def ref_text(ref: str) -> str:
     return next((f"{word} {ref.removeprefix(kind)}" for kind, word in _KINDS.items() if ref.startswith(kind)), ref)
 
 
+def ref_options(ref: str) -> list[str]:
+    """Return the CLI options that allow exactly `ref`. There are none for a pull request."""
+    kind, _, name = ref_text(ref).partition(" ")
+    return [f"--{kind}", name] if kind in {"branch", "tag"} else []
+
+
 def refs_text(branches: Sequence[str], tags: Sequence[str]) -> str:
     """Describe branch and tag patterns for users, such as "branch main or tag v*"."""
     return " or ".join([*(f"branch {one}" for one in branches), *(f"tag {one}" for one in tags)])

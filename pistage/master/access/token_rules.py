@@ -61,7 +61,9 @@ def grant_for(
     if role is not None and not (held and held.includes(role)):
         has = "no role" if held is None else f"the role {held}"
         message = f"{account.name} has {has}{f' in project {project!r}' if project else ''}, so no token can be {role}"
-        raise PistageError(Code.FORBIDDEN, message, hint="omit the role, or raise the user's role: pistage member add")
+        raise PistageError(
+            Code.FORBIDDEN, message, hint="omit the role, or raise the user's role: pistage member add NAME --role ROLE"
+        )
     wanted_end = ends_at = now + round(1000 * (asked.age_s or limits.TOKEN_S))
     if (parent := caller.token) is not None and parent.user == account.name:
         role, ends_at = role or parent.role, min(ends_at, parent.ends_at)

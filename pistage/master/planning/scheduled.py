@@ -109,7 +109,11 @@ def _period_named(timeline: Timeline, schedule: Schedule, text: str, day: date) 
     if not found:
         days.parse_scheduled_time(schedule, text)  # raises a specific error if the cron expression has no such date
         message = f"the run of another date covers {text[:40]}"
-        raise PistageError(Code.INVALID, message, hint="list the times with pistage schedule backfill --dry-run")
+        raise PistageError(
+            Code.INVALID,
+            message,
+            hint="list the times with pistage schedule backfill NAME --from DATE --to DATE --dry-run",
+        )
     message = f"the schedule has {'no time at' if text[10:] else 'several times on'} {text[:40]}"
     example = days.local_time(found[0].nominal, found[0].recurrence.timezone)
     raise PistageError(Code.INVALID, message, hint=f"name one, such as {example}, or use a backfill")

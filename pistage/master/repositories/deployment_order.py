@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from typing import Final, Protocol
 
 from pistage.core import limits
 from pistage.core.commands import DeploymentVerdict
 from pistage.core.plans.git import BRANCHES, TAGS
-from pistage.core.repositories.ref_rules import ref_text
+from pistage.core.repositories.ref_rules import ref_options, ref_text
 from pistage.errors import Code, PistageError
 from pistage.master.state.queries.repositories.deployment_queries import DeploymentCase, OrderedDeployment
 from pistage.value import replace
@@ -75,8 +76,23 @@ def _refusal_of(case: DeploymentCase, *, is_protected: bool) -> str:
     own = f"{ref_text(case.ref)} of {case.own.repository}" if case.repository_id else "a run without a repository"
     return (
         f"{own} may not deploy to {case.environment!r}, which is for {allowed}; deploy from there, or ask an admin"
-        " to allow it with pistage environment set"
+        f" to allow it with {_allowing_command(case)}"
     )
+
+
+def _allowing_command(case: DeploymentCase) -> str:
+    """Return the command that adds the run's ref or repository to the rule, which it must repeat in full.
+
+    Adding both would allow every combination of them, so the admin then has to choose the options.
+    """
+    rule, own, more = case.rule, case.own.repository, []
+    if case.repository_id in rule.repository_ids:
+        more = ref_options(case.ref)
+    elif case.repository_id and rule.repository_ids and rule.allows(rule.repository_ids[0], case.ref):
+        more = ["--repo", own]
+    given = {"--repo": rule.repositories, "--branch": rule.branches, "--tag": rule.tags}
+    options = shlex.join([*(word for flag, names in given.items() for one in names for word in (flag, one)), *more])
+    return f"`pistage environment set {shlex.quote(case.environment)} {options}`" if more else "pistage environment set"
 
 
 async def _as_named_now(case: DeploymentCase, ancestry: Ancestry | None) -> list[OrderedDeployment]:

@@ -111,5 +111,5 @@ def replaced_error(repository: StoredRepository) -> PistageError:
     message = (
         f"another repository is at this address: {repository.name} had the id {repository.forge_id} at its Git provider"
     )
-    hint = "use pistage repo add --move to give its new path, or to accept the other one as a new repository"
+    hint = "use pistage repo add FORGE/PATH --move to give its new path, or to accept the other one as a new repository"
     return PistageError(Code.CONFLICT, message, hint=hint)

@@ -20,10 +20,10 @@ from pistage.core.approvals import ApprovalTerms, Approver, describe_secret_requ
 from pistage.core.demand import constraint_text, is_met
 from pistage.core.machine.repositories.rows import RepositoryStanding
 from pistage.core.model import AgentInfo
-from pistage.core.plans.git import GitFacts
+from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.plans.plan import StepSecret
 from pistage.core.plans.secrets import ID_TOKEN, KEPT_PASSWORD, SECRET_GIVEN, SecretRule, secret_uses_of
-from pistage.core.repositories.ref_rules import is_among, ref_text, refs_text
+from pistage.core.repositories.ref_rules import is_among, ref_options, ref_text, refs_text
 from pistage.errors import Code, PistageError
 from pistage.master.secrets import guarded_code, shell_rule
 from pistage.master.secrets.id_tokens import CLAIMS_OF_COMMIT, IdTokenSigner
@@ -42,6 +42,7 @@ ISOLATE: Final = (
     "of the pipeline also apply to it, so move them to the other tasks"
 )
 ASK_FOR_APPROVAL: Final = "write `approve: true` in that task"
+_SKIP: Final = "skip the task there, e.g. when: .git.branch == 'main'"
 
 
 class GrantedSecrets(Frozen, kw_only=False):
@@ -183,11 +184,12 @@ async def _refuse_unless_allowed(snapshot: Snapshot, row: Row, use: StepSecret, 
         await _refuse_if_suspended(snapshot, use.name, rule, row)
     elif row["is_strict"] and row["repository_id"] is not None and not use.name.startswith(SECRET_GIVEN):
         reason = f"project {row['project']} is strict, and the secret {use.name!r} does not name {row['repository']}"
-        hint = f"an admin allows it: pistage secret set {use.name} --repo {shlex.quote(row['repository'])} --branch …"
-        raise PistageError(Code.FORBIDDEN, reason, hint=hint)
+        refs = ref_options(row["ref"])
+        hint = f"an admin allows it: `{_binding(use.name, [row['repository']], *refs)}`" if refs else _SKIP
+        raise PistageError(Code.FORBIDDEN, reason, hint=how_to_run_trusted(row) if row["is_untrusted"] else hint)
     if row["is_untrusted"] and not rule.allows_untrusted:
         reason = f"the secret {use.name!r} is not for runs that are marked untrusted"
-        raise PistageError(Code.FORBIDDEN, reason, hint=f"`pistage secret set {use.name} --untrusted` changes that")
+        raise PistageError(Code.FORBIDDEN, reason, hint=how_to_run_trusted(row))
     if rule.agents:
         _refuse_unless_labelled(use.name, rule, row)
     if rule.actions:
@@ -199,6 +201,18 @@ async def _refuse_unless_allowed(snapshot: Snapshot, row: Row, use: StepSecret, 
         )
 
 
+def how_to_run_trusted(row: Row) -> str:
+    """Return the hint for an untrusted run that needs a credential.
+
+    It never suggests `--untrusted` on the credential, which would give it to every fork.
+    """
+    if row["git"] is None:
+        return "start a trusted run; this one was marked untrusted by its submitter, its webhook or an earlier run"
+    if codec.from_json(GitFacts, row["git"]).event is GitEvent.MANUAL:
+        return "this commit was never a trusted head of its branch; review it, push a tag for it, and run that tag"
+    return "review the commit and merge it into a trusted branch; until then, skip the task with `when`"
+
+
 def repositories_text(name: str, rule: SecretRule) -> str:
     """Describe the repositories and refs to which a secret is bound, for use in messages."""
     refs = refs_text(rule.branches, rule.tags)
@@ -206,18 +220,20 @@ def repositories_text(name: str, rule: SecretRule) -> str:
 
 
 def _refuse_unless_of_repository(name: str, rule: SecretRule, row: Row) -> None:
-    hint = f"`pistage secret set {name} --repo …` changes that"
+    is_of_other_ref = bool(rule.branches or rule.tags) and not is_among(row["ref"] or "", rule.branches, rule.tags)
     if row["repository_id"] is None:
         why, hint = "this run has no repository", "push the commit; a run that is submitted never gets it"
     elif not row["has_repository"]:
         why, hint = "the repository of this run was removed", "push a new commit"
     elif row["repository"] not in rule.repositories:
-        why = f"this run is for {row['repository']}"
+        why, hint = f"this run is for {row['repository']}", _SKIP
+        if not (is_of_other_ref or row["is_untrusted"]):  # `--repo` replaces the list, so repeat the others
+            hint = f"an admin allows it: `{_binding(name, [*rule.repositories, row['repository']])}`"
     elif row["repository_id"] not in rule.repository_ids:
         why = f"{row['repository']} was removed and added again since that was set"
-        hint = f"if it is the same one: {_renewal(name, rule)}"
-    elif (rule.branches or rule.tags) and not is_among(row["ref"], rule.branches, rule.tags):
-        why, hint = f"this run is for {ref_text(row['ref'])}", "skip the task there, e.g. when: .git.branch == 'main'"
+        hint = f"if it is the same one: {_binding(name, rule.repositories)}"
+    elif is_of_other_ref:
+        why, hint = f"this run is for {ref_text(row['ref'])}", _SKIP
     else:
         return
     raise PistageError(Code.FORBIDDEN, f"{repositories_text(name, rule)}, and {why}", hint=hint)
@@ -258,13 +274,13 @@ async def _refuse_if_suspended(snapshot: Snapshot, name: str, rule: SecretRule, 
         if renewed_at is not None:
             reason += f" was suspended, since {why}, and this commit is older than its renewal"
             raise PistageError(Code.FORBIDDEN, reason, hint="push a new commit")
-        hint = f"an admin must check that it is protected, then renew it: {_renewal(name, rule)}"
+        hint = f"an admin must check that it is protected, then renew it: {_binding(name, rule.repositories)}"
         raise PistageError(Code.FORBIDDEN, f"{reason} is suspended, since {why}", hint=hint)
 
 
-def _renewal(name: str, rule: SecretRule) -> str:
-    return shlex.join(
-        ["pistage", "secret", "set", name, *(word for one in rule.repositories for word in ("--repo", one))]
+def _binding(name: str, repositories: Sequence[str], *refs: str) -> str:
+    return (
+        f"pistage secret set {name} {shlex.join([*(word for one in repositories for word in ('--repo', one)), *refs])}"
     )
 
 
@@ -290,4 +306,4 @@ def _refuse_unless_asked_by(actions: Sequence[str], use: StepSecret, askers: Map
         raise PistageError(Code.FORBIDDEN, f"{reason}, and this run has a version that was replaced", hint=hint)
     if use.shared:
         raise PistageError(Code.FORBIDDEN, f"{reason}, and {use.shared}", hint=ISOLATE)
-    raise PistageError(Code.FORBIDDEN, reason, hint=f"`pistage secret set {use.name} --action …` changes that")
+    raise PistageError(Code.FORBIDDEN, reason, hint=f"let the action do this work, in a step with dep: {actions[0]}")

@@ -52,7 +52,7 @@ async def action_for_token(snapshot: Snapshot, attempt: Row, use: StepSecret) ->
 async def refuse_unless_as_approved(snapshot: Snapshot, attempt: Row) -> None:
     """Raise PistageError `forbidden` if one of the task's secrets has changed since its approval was requested."""
     if change := await approval_queries.change_since_request(snapshot, attempt["run_id"], attempt["task_name"]):
-        hint = "pistage retry --failed asks again"
+        hint = "pistage retry RUN --failed asks again"
         raise PistageError(Code.FORBIDDEN, f"{change}, so that approval does not cover it", hint=hint)
 
 

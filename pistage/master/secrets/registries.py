@@ -9,6 +9,7 @@ from pistage.core import codec
 from pistage.core.plans.registries import registries_of
 from pistage.core.plans.secrets import SECRET_OF_REGISTRY, SecretRule
 from pistage.errors import Code, PistageError
+from pistage.master.secrets.attempt_secrets import how_to_run_trusted
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import attempt_queries
@@ -73,7 +74,7 @@ async def login_for(
         raise PistageError(Code.NOT_FOUND, f"no login is stored for {registry}")
     if row["is_untrusted"] and not found.rule.allows_untrusted:
         reason = f"the login for {registry} is not for runs that are marked untrusted"
-        hint = f"`pistage registry login {registry} --untrusted` changes that"
+        hint = how_to_run_trusted(row)
         raise PistageError(Code.FORBIDDEN, reason, hint=hint, details={"secret": SECRET_OF_REGISTRY + registry})
     log.debug("attempt=%s was given the login for registry=%s", request.attempt_id, registry)
     return codec.from_json(RegistryLogin, found.value)  # type: ignore[no-any-return]

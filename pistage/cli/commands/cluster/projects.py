@@ -12,6 +12,7 @@ from pistage.cli import completion
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
 from pistage.cli.arguments.parsed import ParsedParamType
+from pistage.cli.arguments.suggested_commands import choose_project
 from pistage.cli.connection import call_cluster, connected
 from pistage.cli.permissive_defaults import lines_of
 from pistage.cli.screen import stdio, terminal
@@ -164,6 +165,8 @@ def set_project(
 
     if settings.get("is_strict"):
         strictness = call_cluster(config, lambda client: client.fetch_strictness(name), may_found=True)
+        if name != (config.settings.project or "default"):
+            choose_project(name)
         effects = lines_of(strictness["items"], "effect")
         stdio.print_message(
             f"with --strict in {name}:" if effects else f"with --strict, nothing in {name} stops working"

@@ -9,6 +9,7 @@ import click
 from pistage.cli import references
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
+from pistage.cli.arguments.suggested_commands import with_project
 from pistage.cli.connection import connect, connected
 from pistage.cli.follow_options import add_follow_options, require_detachable
 from pistage.cli.process import signals
@@ -58,7 +59,7 @@ async def show_environment(client: Client, *, name: str, fmt: str) -> None:
         about = f"{_run_of(one)}, {one['state']}, commit {_commit_of(one)}" if one else "nothing"
         terminal.echo(terminal.one_line(f"{label}: {about}"))
     terminal.echo("")
-    stdio.print_items(shown["history"], _columns() | {"REASON": lambda one: str(one["reason"])}, fmt=fmt)
+    stdio.print_items(shown["history"], _columns() | {"REASON": lambda one: with_project(one["reason"])}, fmt=fmt)
 
 
 def _columns() -> dict[str, stdio.Cell]:

@@ -8,6 +8,7 @@ from typing import Any, Final
 import click
 
 from pistage.cli import completion, references
+from pistage.cli.arguments.suggested_commands import with_project
 from pistage.cli.connection import connected
 from pistage.cli.screen import commits, stdio, terminal
 from pistage.client import Client, all_items
@@ -54,7 +55,7 @@ async def show_repository(client: Client, *, name: str, branch: str | None, limi
         stdio.print_value({**repository} | {key: page["items"] for key, page in pages.items()}, fmt=fmt)
         return
     for line in _described(repository, client.server):
-        terminal.echo(line)
+        terminal.echo(with_project(line))
     for key, page in pages.items():
         if page["items"]:
             terminal.echo()

@@ -12,6 +12,7 @@ import click
 
 from pistage.cli import completion, references
 from pistage.cli.arguments import options, timestamps
+from pistage.cli.arguments.suggested_commands import with_project
 from pistage.cli.connection import call_cluster, connected
 from pistage.cli.screen import captions, commits, findings, holds, stdio, terminal
 from pistage.cli.screen.approvals import approval_lines, awaited_approvals
@@ -265,7 +266,7 @@ def _described(run: Run, reports: Sequence[Any] = ()) -> Iterator[str]:
         yield f"  tests    {tested}"
     yield from _hit_lines(run)
     for note in run.get("notes") or []:
-        yield terminal.styled(f"  note     {terminal.one_line(note)}", fg="yellow", bold=True)
+        yield terminal.styled(f"  note     {with_project(terminal.one_line(note))}", fg="yellow", bold=True)
     yield from findings.warning_lines(run)
     if any(
         is_retried_by_default(task.get("retry_limits"), attempt.get("failure"))

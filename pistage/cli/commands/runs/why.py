@@ -9,6 +9,7 @@ import click
 
 from pistage.cli import completion, references
 from pistage.cli.arguments import options
+from pistage.cli.arguments.suggested_commands import with_project
 from pistage.cli.connection import call_cluster
 from pistage.cli.screen import findings, stdio, terminal
 from pistage.cli.screen.approvals import approval_lines
@@ -40,7 +41,7 @@ def why_verb(*, what: str, fmt: str, config: Config[ClientConfig]) -> None:
         stdio.print_value(told, fmt=fmt)
         return
     for line in _lines(told, is_of_task=is_of_task):
-        terminal.echo(line)
+        terminal.echo(with_project(line))
 
 
 async def _fetch(client: Client, what: str) -> tuple[Why, bool]:

@@ -252,8 +252,9 @@ def check_keys(report: DocumentReport, node: MapNode, level: Level) -> None:
     found = [key for key in node.keys if key not in level.keys and not re.match(NOTE, key)]
     for key in found[: limits.FINDINGS_MAX]:
         value = node.entries[key]
+        shape = "{" + " ".join(value.keys) if isinstance(value, MapNode) else "["
         said = explain_unknown_key(
-            key, level, value.text if isinstance(value, ScalarNode) else "", report.lint_report.homes
+            key, level, value.text if isinstance(value, ScalarNode) else shape, report.lint_report.homes
         )
         is_absent = said.severity == "slip" and node.get(key) is None and not said.holds_value
         severity = "warning" if is_absent else said.severity

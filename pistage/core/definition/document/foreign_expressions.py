@@ -94,10 +94,11 @@ _NAMES: Final[tuple[tuple[str, str | None, str], ...]] = (
     (
         rf"{_FORGE}\.event\.([\w.]+)",
         None,
-        r"files in .pistage/ only get the fields of .git; for others, use pistage webhook add with --input \1=\0",
+        r"files in .pistage/ only get the fields of .git; for others, use pistage webhook add NAME FILE --input \1=\0",
     ),
     (rf"{_FORGE}\.workspace", "'/workspace'", ""),
-    (rf"{_FORGE}\.(?:run_id|run_number)", None, f"{_IN_A_SCRIPT} $PISTAGE_RUN_NUMBER"),
+    (rf"{_FORGE}\.run_id", None, f"{_IN_A_SCRIPT} $PISTAGE_RUN_ID"),
+    (rf"{_FORGE}\.run_number", None, f"{_IN_A_SCRIPT} $PISTAGE_RUN_NUMBER"),
     (rf"{_FORGE}\.workflow", None, f"write the name literally; {_IN_A_SCRIPT} $PISTAGE_RUN_NAME"),
     (rf"{_FORGE}\.job", None, f"write the name literally; {_IN_A_SCRIPT} $PISTAGE_TASK"),
     (rf"{_FORGE}\.([\w.-]+)", r".\1", r"make \1 a parameter, with its value in 'with'"),

@@ -23,13 +23,14 @@ _ACTIONS: Final = (
     ("actions/cache", "add to the step that fills the cache: cache: {paths: [~/.npm], key: node22}"),
     ("actions/upload-artifact", "add to the task that creates the files: artifacts: {report: report.html}"),
     ("actions/download-artifact", "add to the task that downloads the artifact: files: {dist/: build.dist}"),
-    ("actions/setup-", "give the task or the next step an image with that tool: image: python:3.12"),
+    ("actions/setup-", "give the task or the next step an image with that tool, such as image: python:3.12"),
     (
         "docker/login-action",
         "to pull images, use pistage registry login HOST; steps that push, such as Build and Push Image,"
         " take their credentials from 'secrets'",
     ),
-    ("docker/", "write dep: Build and Push Image"),
+    ("docker/build-push-action", "write dep: Build and Push Image"),
+    ("docker/setup-", "remove it: Build and Push Image needs no setup, and builds for the agent's platform only"),
     ("aws-actions/configure-aws-credentials", "write id_tokens, or secrets: {AWS_SECRET_ACCESS_KEY: …}"),
     ("slackapi/", "write dep: Post to Slack"),
     ("dorny/paths-filter", BY_PATHS),
@@ -46,6 +47,22 @@ def hint_for_action(name: str) -> str | None:
     return known or "replace it with commands in 'run' or with a Pistage action; see pistage action ls"
 
 
+# --- steps ---------------------------------------------------------------------------------------------------
+
+#: Steps that Buildkite and CircleCI write as a single word. They are not commands.
+_WORD_STEPS: Final = {
+    "wait": "remove it: the steps of a task run in order; to order tasks, write needs: [build]",
+    "block": WAIT_FOR_APPROVAL,
+    "checkout": NO_CLONE,
+    "setup_remote_docker": "steps have no Docker engine; to build an image write dep: Build and Push Image",
+}
+
+
+def hint_for_step(text: str) -> str:
+    """Return a hint for a step that is a string instead of a mapping."""
+    return _WORD_STEPS.get(text, f"write '- run: {text}'")
+
+
 # --- conditions ----------------------------------------------------------------------------------------------
 
 #: Conditions of other tools and their Pistage equivalents. `manual` and `delayed` have none.
@@ -59,8 +76,6 @@ _CONDITIONS: Final = {
     "failure()": When.FAILURE,
     "failed()": When.FAILURE,
     "always()": When.ALWAYS,
-    "!cancelled()": When.ALWAYS,
-    "success() || failure()": When.ALWAYS,
     "never": "false",
     "manual": "",
     "delayed": "",
@@ -70,6 +85,8 @@ _CONDITIONS: Final = {
 def hint_for_condition(text: str) -> str:
     """Return a hint for a condition from GitHub Actions, GitLab or Azure, or "" for any other string."""
     word = text.strip().removeprefix("${{").removesuffix("}}").strip().lower()
+    if word in {"!cancelled()", "success() || failure()"}:
+        return "write 'when: always', which also runs after a cancellation"
     if (here := _CONDITIONS.get(word)) is None:
         return ""
     if word == "delayed":

@@ -13,6 +13,7 @@ from typing import Final, Literal
 from pistage.core.definition.document.declaration import Level
 from pistage.core.definition.document.findings import KeyHome
 from pistage.core.definition.document.foreign_hints import (
+    BY_PATHS,
     ON_MAIN,
     WAIT_FOR_APPROVAL,
     hint_for_action,
@@ -42,7 +43,10 @@ class _Advice(Frozen, kw_only=False):
 def explain_unknown_key(
     key: str, level: Level, value: str = "", homes: Mapping[str, KeyHome] | None = None
 ) -> UnknownKey:
-    """Return the diagnostic for a `key` that is not valid at `level`. `value` is the key's value if it is a scalar."""
+    """Return the diagnostic for a `key` that is not valid at `level`.
+
+    `value` is the text of a scalar value, `[` for a list, or `{` followed by the keys of a mapping.
+    """
     homes = homes or {}
     if key in UNSUPPORTED_KEYS:
         return UnknownKey("not-yet", f"'{key}' is not supported yet", _ADVICE[_plain(key)].hint, "error")
@@ -50,12 +54,12 @@ def explain_unknown_key(
         message = f"'{key}' has no effect in {level.what}: it belongs to {home.only}"
         order = "dependencies" if level.is_pipeline else "needs"
         way = f"move it there to run after other runs; to order tasks, use '{order}'" if key == "after" else ""
+        if not level.has_work and (own := _advice_for(key, level, value)):
+            way = own.hint
         return UnknownKey("misplaced-key", message, way or "move it there", "warning" if home.is_minor else "error")
     if key.lower() in level.keys:
-        return _misspelt_key(key, level, homes)
-    advice = _OWN.get(level.what, {}).get(_plain(key))
-    if advice is None and level.has_work:
-        advice = _ADVICE.get(_plain(key))
+        return _misspelt_key(key, level, value, homes)
+    advice = _advice_for(key, level, value)
     # Where `tasks` is a key and `dep` is not, `task` is more likely a typo than another tool's word for `dep`.
     if advice is not None and (advice.called in level.keys or f"{key}s" not in level.keys):
         if advice.called == "dep" and (hint := hint_for_action(value)):
@@ -63,7 +67,17 @@ def explain_unknown_key(
         if advice.called == "when" and (hint := hint_for_condition(value)):
             advice = replace(advice, hint=hint)
         return _key_of_another_tool(key, advice, level, homes)
-    return _mistyped_sign(key, level) or _misspelt_key(key, level, homes)
+    return _mistyped_sign(key, level) or _misspelt_key(key, level, value, homes)
+
+
+def _advice_for(key: str, level: Level, value: str) -> _Advice | None:
+    """Return the most specific advice for another tool's key: by its value, then its level, then its name alone."""
+    name = _plain(key)
+    general = _OWN.get(level.what, {}).get(name) or (_ADVICE.get(name) if level.has_work else None)
+    for pattern, rows in _BY_VALUE.items() if general else ():
+        if name in rows and (level.has_work or pattern == _OFF) and re.fullmatch(pattern, value):
+            return replace(rows[name], hint=rows[name].hint.replace("<value>", shortened(value)))
+    return general
 
 
 def _mistyped_sign(key: str, level: Level) -> UnknownKey | None:
@@ -75,7 +89,7 @@ def _mistyped_sign(key: str, level: Level) -> UnknownKey | None:
     return None
 
 
-def _misspelt_key(key: str, level: Level, homes: Mapping[str, KeyHome]) -> UnknownKey:
+def _misspelt_key(key: str, level: Level, value: str, homes: Mapping[str, KeyHome]) -> UnknownKey:
     unrecognized = f"the key '{shortened(key)}' is not recognized in {level.what}"
     if key.startswith("."):
         hint = f"call it 'x-{shortened(key[1:])}', give it an anchor, and merge it with <<: *NAME"
@@ -88,8 +102,8 @@ def _misspelt_key(key: str, level: Level, homes: Mapping[str, KeyHome]) -> Unkno
     if (near := closest_match(key, (name for name, home in homes.items() if home.only))) is not None:
         hint = f"did you mean '{near}'? it belongs to {homes[near].only}"
         return UnknownKey("unknown-key", unrecognized, hint)
-    if level.has_work and (near := closest_match(key, _LONG)) is not None:
-        return _key_of_another_tool(key, _ADVICE[_plain(near)], level, homes)
+    if level.has_work and (near := closest_match(key, _LONG)) and (advice := _advice_for(near, level, value)):
+        return _key_of_another_tool(key, advice, level, homes)
     return _key_of_another_level(key, level, homes)
 
 
@@ -110,7 +124,10 @@ def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping
     called, hint = advice.called, advice.hint
     if level.is_pipeline:
         called = _IN_JSON.get(called, called)
-        hint = f'write "{called}"' if called in level.keys else f"a pipeline file with 'tasks' supports it: {hint}"
+        if called not in level.keys:
+            hint = f"a pipeline file with 'tasks' supports it: {hint}" if called else f"in a file with 'tasks': {hint}"
+        elif called != advice.called:
+            hint = f'write "{called}"' + (', as in ["sh", "-c", "make"]' if called == "command" else "")
     where = level.what if called in level.keys else homes.get(called, KeyHome()).level
     code, message = "unknown-key", f"'{shortened(key)}' is called '{called}' here"
     if where is None or (level.is_pipeline and called not in level.keys):
@@ -165,56 +182,63 @@ TRIGGERS_HINT: Final = (
     "to run on pushes, write on: {push: main} at the top of a file in .pistage/; use 'schedule' for times,"
     " 'after' to follow other pipelines, and pistage webhook add for other events"
 )
-#: Each row has a Pistage key, its names in other tools, and a hint. The tools are GitHub, GitLab, Woodpecker, Drone,
-#: Argo, Tekton, Compose, Airflow, Dagu, CircleCI and Azure. Purely informational keys (`id`, `version`) are omitted.
+_LOCKS: Final = "resource_group concurrency_group lock mutex synchronization"
+_NEEDS: Final = "needs depends_on depends deps dependencies requires run_after wait_for upstream"
+_MAY_FAIL: Final = "continue_on_error continue_on allow_failure allow_failures soft_fail failure"
+_SHARDS: Final = "to run several jobs, write in the task matrix: {shard: [1, 2, 3, 4]}, and read $PISTAGE_MATRIX_SHARD"
+#: Each row has a Pistage key, its names in other tools, and a hint. The key is "" unless it means the same at every
+#: level. The tools are GitHub, GitLab, Woodpecker, Drone, Argo, Tekton, Compose, Airflow, Dagu, Buildkite, CircleCI and
+#: Azure. Purely informational keys (`id`, `version`) are omitted.
 _TABLE: Final = (
+    ("when", "when if condition rules only branches filters enabled run_if only_if", f"write for example {ON_MAIN}"),
+    ("paths", "paths changes if_changed", "write paths: [src, '!**/*.md'] in a task, or in 'on' for the whole file"),
+    ("", "paths_ignore", "write paths: ['**', '!docs/**'] in a task, or in 'on' for the whole file"),
+    ("", "branch", f"for a condition write {ON_MAIN}; a parameter belongs in 'with'"),
+    ("", "event", "for a condition write when: .git.event == 'tag'; a parameter belongs in 'with'"),
+    ("", "profiles", "there are no profiles; test a parameter: when: .profile | default('') == 'debug'"),
     (
-        "when",
-        "when if condition rules only branches filters precondition preconditions profiles enabled changes"
-        " run_if only_if if_changed",
-        f"write for example {ON_MAIN}",
+        "",
+        "precondition preconditions",
+        "a condition cannot run a command; test an earlier task's output: when: .needs.check.outputs.go == 'yes'",
     ),
-    ("paths", "paths paths_ignore", "write paths: [src, '!**/*.md'] in a task, or in 'on' for the whole file"),
-    ("", "branch event", f"for a condition write {ON_MAIN}; a parameter belongs in 'with'"),
-    (
-        "when",
-        "unless except skip skip_if disabled suspend paused",
-        "write what must be true: when: .ref != 'refs/heads/main'",
-    ),
-    (
-        "when",
-        "always finally on_failure on_success on_error on_exit handler_on trigger_rule",
-        "write when: failure, or when: always, on a step or a task",
-    ),
-    (
-        "needs",
-        "needs depends_on depends deps dependencies requires run_after wait_for upstream stage stages",
-        "write needs: [build], with the names of tasks; the steps of a task run in order",
-    ),
+    ("", "unless except skip skip_if disabled suspend paused", "write what must be true: when: .git.branch != 'main'"),
+    ("", "always finally on_exit after_script", "put the commands in a last step with when: always"),
+    ("", "on_failure on_error", "put the commands in a last step with when: failure"),
+    ("", "on_success", "put the commands in a last step; a step runs only if the earlier ones succeeded"),
+    ("", "before_script install", "put the commands in a first step"),
+    ("", "handler_on trigger_rule", "write when: failure, or when: always, on a step or a task"),
+    ("needs", _NEEDS, "write needs: [build], with the names of tasks; the steps of a task run in order"),
+    ("", "stage stages", "there are no stages; in each task, list the tasks of the previous stage: needs: [build]"),
     (
         "agent",
-        "runs_on runner host hosts node node_selector pool worker_selector agents platform affinity executor"
-        " run_on os arch machine vm_image constraint tolerations",
+        "runs_on runner host hosts node node_selector pool worker_selector agents affinity run_on machine constraint",
         "'image' selects the container; to select machines by label, write for example agent: gpu=true",
     ),
+    ("", "os arch platform", "'image' selects the distribution; to select machines, write agent: arch=arm64"),
+    ("", "executor vm_image", "steps run in containers: write for example image: ubuntu:24.04"),
+    ("", "tolerations", "there is no equivalent: agents have no taints"),
     ("agent", "tags labels", "for an agent with a label write agent: gpu=true; custom keys start with 'x-'"),
-    ("tasks", "jobs tasks pipelines workflows", "write tasks: {build: […]}, with the steps of each task"),
+    ("tasks", "jobs tasks pipelines", "write tasks: {build: […]}, with the steps of each task"),
+    ("", "workflows", "each file is one workflow; order its tasks with needs: [build]"),
     ("steps", "steps", "write tasks: {main: […]}, with the steps in it"),
-    ("dep", "extends", "to reuse keys of this file write <<: *NAME; to reuse steps of another file write dep: NAME"),
+    ("", "extends", "to reuse keys of this file write <<: *NAME; to reuse steps of another file write dep: NAME"),
+    ("", "include", "files are not merged; a step can call another file in .pistage/: dep: ./build.yaml"),
+    ("", "orbs", "orbs cannot be used; write their commands in 'run', or see pistage action ls"),
     (
         "dep",
-        "uses include template task task_ref orbs",
+        "uses template task task_ref",
         "register it as an action with pistage action put, and write dep: NAME; pistage action ls lists the"
         " available actions",
     ),
-    ("dep", "dep", "write it as a step: - dep: …"),
-    ("run", "run command entrypoint", "write it as a step: - run: …"),
-    ("run", "commands cmds cmd bash install", "write run: with a command, or with a list of lines"),
+    *((key, key, f"write it as a step: - {key}: …") for key in ("dep", "run", "command", "entrypoint")),
+    ("run", "commands cmds cmd", "write run: with a command, or with a list of lines"),
+    ("run", "bash", "write run: with the script, and shell: bash"),
     ("shell", "shell", "write shell: bash"),
     ("with", "params parameters arguments", "write with: {name: value}"),
     ("settings", "settings", "write it in the step whose image reads PLUGIN_ variables; parameters belong in 'with'"),
     ("env", "environment", "write env: {NAME: value}; for a deployment environment use 'deploys'"),
-    ("env", "env variables vars env_file dotenv", "write env: {NAME: value}"),
+    ("env", "env variables vars", "write env: {NAME: value}"),
+    ("", "env_file dotenv", "there is no equivalent; load the file in the script: run: set -a; . ./.env; make"),
     ("image", "image container docker", "write for example image: alpine"),
     ("workdir", "workdir working_directory working_dir directory dir cwd", "write for example workdir: web"),
     (
@@ -223,35 +247,31 @@ _TABLE: Final = (
         " active_deadline_seconds",
         "write for example timeout: 10m",
     ),
-    ("retry", "retries attempts restart retry_policy retry_strategy retry_delay", "write for example retry: 2"),
-    ("resources", "cpu cpus memory gpus mem_limit resource_class", "write for example resources: {memory: 1g}"),
+    ("retry", "retries retry_policy retry_strategy", "write for example retry: 2"),
+    ("", "attempts", "'retry' does not count the first attempt: for three attempts write retry: 2"),
+    ("", "restart", "a step that succeeds is never restarted; to repeat one that fails, write retry: 2"),
+    ("", "retry_delay", "write for example retry: {limit: 2, backoff: {initial: 1m, factor: 1}}"),
+    ("", "cpu cpus resource_class", "write for example resources: {cpus: 2}"),
+    ("", "memory mem_limit", "write for example resources: {memory: 1g}"),
+    ("", "gpus", "write for example resources: {gpus: 1}"),
     ("async", "detach background", "write async: true"),
-    (
-        "concurrency",
-        "max_active_runs resource_group concurrency_group concurrency_policy parallelism"
-        " concurrency_limit lock mutex synchronization",
-        "write for example concurrency: 1",
-    ),
-    (
-        "schedule",
-        "cron crontab schedules schedule_interval repeat_policy start_in start_date",
-        "write for example schedule: '30 2 * * *'",
-    ),
-    ("schedule", "timezone", "write schedule: {cron: '30 2 * * *', timezone: Europe/Berlin}"),
-    ("schedule", "run_once", "write schedule: {cron: '30 2 * * *', once: true}"),
-    ("", "start_node", "specify it when you start the run: pistage run --from TASK"),
-    ("schedule", "catchup depends_on_past", "write schedule: {cron: '30 2 * * *', catch_up: last}"),
+    ("concurrency", "max_active_runs concurrency_limit", "write for example concurrency: 1"),
+    ("", _LOCKS, "only whole runs take a lock: write concurrency: {group: db} at the top; for deployments, 'deploys'"),
+    ("", "concurrency_policy", "write schedule: {cron: '30 2 * * *', overlap: skip}; or overlap: cancel-old"),
+    ("schedule", "cron crontab schedules schedule_interval", "write for example schedule: '30 2 * * *'"),
+    ("", "repeat_policy", "there is no equivalent; loop in the script, or repeat the whole run with 'schedule'"),
+    ("", "start_in", "add a first step that waits: run: sleep 600"),
+    ("", "start_date", "a schedule is active from its creation; for earlier dates use pistage schedule backfill"),
+    ("", "timezone", "write schedule: {cron: '30 2 * * *', timezone: Europe/Berlin}"),
+    ("", "run_once", "write schedule: {cron: '30 2 * * *', once: true}"),
+    ("", "start_node", "specify it when you start the run: pistage run FILE --from TASK"),
+    ("", "catchup", "to run every missed time, write schedule: {cron: '30 2 * * *', catch_up: all}"),
+    ("", "depends_on_past", "there is no equivalent: a scheduled run starts even if the previous one failed"),
     ("", "on trigger triggers events workflow", TRIGGERS_HINT),
-    (
-        "may_fail",
-        "continue_on_error continue_on allow_failure allow_failures soft_fail failure",
-        "write may_fail: true, on a step or a task",
-    ),
-    (
-        "matrix",
-        "matrix strategy parallel with_items with_param",
-        "write it in a task: matrix: {python: ['3.12', '3.13']}",
-    ),
+    ("may_fail", _MAY_FAIL, "write may_fail: true, on a step or a task"),
+    ("matrix", "matrix strategy", "write it in a task: matrix: {python: ['3.12', '3.13']}"),
+    ("", "parallel parallelism", _SHARDS),
+    ("", "with_items with_param", "write in the task matrix: {item: [a, b]}, and read $PISTAGE_MATRIX_ITEM"),
     (
         "cache",
         "cache caches save_cache restore_cache",
@@ -264,19 +284,14 @@ _TABLE: Final = (
     ),
     ("files", "files attach_workspace", "add to the task that downloads the artifact: files: {dist/: build.dist}"),
     ("reports", "reports store_test_results", "add to the task that runs the tests: reports: {junit: junit.xml}"),
-    ("outputs", "outputs output", "add to the task that produces the values: outputs: [version]"),
+    ("outputs", "outputs output", "add to the task outputs: [version], and write the file $PISTAGE_OUTPUTS/version"),
     (
         "secrets",
         "secrets secret credentials",
         "store the secret with pistage secret set NAME, and write secrets: {VARIABLE: NAME}",
     ),
-    (
-        "notify",
-        "notifications mail_on email email_on_failure",
-        "write notify: ops, after pistage notification add ops URL; for a mail, add a step with dep: Send Mail"
-        " and when: failure",
-    ),
-    ("", "before_script after_script", "write a step before it, and one with when: always after it"),
+    ("notify", "notifications", "write notify: ops, after pistage notification add ops URL"),
+    ("", "mail_on email email_on_failure", "add a last step with dep: Send Mail and when: failure"),
     ("approve", "approval approvals manual block", WAIT_FOR_APPROVAL),
 )
 _ADVICE: Final = _rows(*_TABLE)
@@ -291,7 +306,8 @@ _NOTES: Final[Mapping[str, str]] = {
         ("defaults default", "top-level keys such as 'env' and 'image' apply to all steps"),
         ("stdout stderr log_dir", "pistage logs shows the logs of steps"),
         ("hist_retention_days log_retention_days", "pistage retention set controls how long logs are retained"),
-        ("type version kind", "it can be left out"),
+        ("version kind", "it can be left out"),
+        ("type", "it can be left out; instead of type: approval, write approve: true"),
         ("display_name", "use 'name' to name a step"),
     )
     for name in names.split()
@@ -303,14 +319,52 @@ _LONG: Final = tuple(
 
 _CONDITIONS: Final = "when if condition only except branch branches"
 _ONLY_IF: Final = f"put the condition in 'when' of the pipeline, a task or a step: {ON_MAIN}"
+_OFF: Final = "(?i)false"
+#: Advice that depends on the value, keyed by a pattern for it. The first match wins. Inside another key,
+#: such as `schedule`, only `_OFF` applies.
+_BY_VALUE: Final[Mapping[str, Mapping[str, _Advice]]] = {
+    r"\d+(\.\d+)?": _rows(
+        ("timeout", "timeout_minutes timeout_in_minutes", "write timeout: <value>m"),
+        ("timeout", "timeout_sec timeout_seconds active_deadline_seconds", "write timeout: <value>s"),
+    ),
+    "(?i)true": _rows(("", "skip disabled", "write when: false"), ("", "enabled", "remove it: that is the default")),
+    _OFF: _rows(
+        ("when", "enabled", "write when: false"),
+        (
+            "",
+            f"{_MAY_FAIL} skip disabled suspend paused detach background manual approval catchup cancel_in_progress",
+            "remove it: that is the default",
+        ),
+    ),
+    r"ubuntu-[\w.]+": _rows(("", "runs_on", "steps run in containers: write for example image: ubuntu:24.04")),
+    r"[A-Za-z][\w/-]*|\{name( url)?": _rows(("deploys", "environment", "write in the task deploys: production")),
+    r"\{changes": _rows(("paths", "only", BY_PATHS)),
+    r"\{.*|\d.*": _rows(
+        ("", "wait_for", "'needs' only waits for tasks; wait in a step: run: until test -e FILE; do sleep 5; done")
+    ),
+    r"\{exit_codes|\[": _rows(
+        ("", "allow_failure soft_fail", "'may_fail' allows every exit code; to allow one: run: make || test $? = 3"),
+        ("", "parallel", "make each item a task: tasks run in parallel unless 'needs' orders them"),
+    ),
+}
 #: Advice that applies to one level only, keyed by `Level.what`.
 _OWN: Final[Mapping[str, Mapping[str, _Advice]]] = {
+    "a pipeline file": _rows(
+        ("", "depends_on run_after upstream", "to follow another pipeline write after: Build; 'needs' orders tasks"),
+        ("", "parallelism", "the tasks of a run cannot be limited; 'max_parallel' limits the jobs of a matrix"),
+        ("", "suspend paused", "write schedule: {cron: '30 2 * * *', enabled: false}"),
+        ("", "manual", "to start it by hand write on: {manual: true}; to wait for a user, 'approve' in a task"),
+    ),
+    "a task": _rows(
+        ("", "trigger", "a task cannot start a pipeline; in the other pipeline, write after: Build"),
+        ("", "detach background", "write async: true in one of its 'steps'; a server belongs in 'services'"),
+    ),
     "on": _rows(
         ("", "push pull_request merge_request release tag schedule workflow_dispatch workflow_call", TRIGGERS_HINT)
     ),
     "a schedule": _rows(
         ("timezone", "tz zone", "write for example timezone: Europe/Berlin"),
-        ("enabled", "paused disabled suspend suspended active", "write enabled: false to pause it"),
+        ("", "paused disabled suspend suspended active", "write enabled: false to pause it"),
         ("overlap", "concurrency concurrency_policy prohibit_overlap", "write overlap: skip, queue or cancel-old"),
         ("with", "params parameters arguments inputs variables", "write with: {name: value}"),
         (
@@ -322,19 +376,23 @@ _OWN: Final[Mapping[str, Mapping[str, _Advice]]] = {
     ),
     "after": _rows(
         ("state", "status conclusion result on when types", "write state: succeeded, failed or ended"),
-        ("", _CONDITIONS.removeprefix("when "), _ONLY_IF),
+        ("branch", "branches only", "write for example branch: [main]"),
+        ("", "if condition except", _ONLY_IF),
     ),
     "an approval": _rows(
-        ("by", "approvers reviewers users teams allowed_teams submitter", "write for example by: [ada, role:admin]"),
+        ("by", "approvers reviewers users submitter", "write for example by: [ada, role:admin]"),
+        ("by", "teams allowed_teams", "write for example by: [group:ops]"),
         ("message", "prompt text description instructions", "write for example message: Deploy it?"),
         ("inputs", "fields parameters input with", "write for example inputs: {ticket: {required: true}}"),
     ),
     "checkout": _rows(("depth", "fetch_depth", "write for example depth: 0, for all commits")),
     "concurrency": _rows(("overflow", "cancel_in_progress", "write overflow: cancel-old")),
     "retry": _rows(
-        ("limit", "max attempts max_attempts count times max_retries", "write for example limit: 2"),
-        ("on", "when retry_policy exit_codes", "write for example on: [failure, lost]"),
-        ("backoff", "interval interval_sec delay", "write for example backoff: {initial: 1m}"),
+        ("limit", "max count times max_retries", "write for example limit: 2"),
+        ("", "attempts max_attempts", "'limit' does not count the first attempt: for three attempts write limit: 2"),
+        ("on", "when retry_policy", "write for example on: [failure, lost]"),
+        ("", "exit_codes", "there is no equivalent: a failure is retried whatever its exit code"),
+        ("backoff", "interval interval_sec delay", "write for example backoff: {initial: 1m, factor: 1}"),
     ),
     "resources": _rows(("", "limits requests", "write for example resources: {cpus: 2, memory: 1g}")),
     "an artifact": _rows(("keep", "expire_in expires retention_days", "write for example keep: 7d")),

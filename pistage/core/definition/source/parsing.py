@@ -21,6 +21,7 @@ from pistage.core.definition.document.fields import (
     wrong_kind,
 )
 from pistage.core.definition.document.findings import DocumentReport
+from pistage.core.definition.document.foreign_hints import hint_for_step
 from pistage.core.definition.document.names import HINT, normalised_reference, problem_of_name, with_plain_spaces
 from pistage.core.definition.document.tasks_key import TASKS_KEYS, tasks_key_of
 from pistage.core.definition.document.unknown_keys import TRIGGERS_HINT, explain_unknown_key
@@ -294,7 +295,7 @@ def _needs(keys: MapNode, report: DocumentReport) -> tuple[Node, ...]:
 
 def _listed_step(node: Node, report: DocumentReport) -> StepSource | None:
     if not isinstance(node, MapNode):
-        hint = f"write '- run: {node.text}'" if isinstance(node, ScalarNode) and node.text else None
+        hint = hint_for_step(node.text) if isinstance(node, ScalarNode) and node.text else None
         report.error(
             node, "wrong-kind", f"a step must be a mapping with 'run' or 'dep', not {describe_node(node)}", hint
         )

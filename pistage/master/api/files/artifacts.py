@@ -123,9 +123,10 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
     async def remove(self, request: web.Request) -> web.Response:
         artifact = await self._artifact_in(request)
         if artifact.reused_from is not None:
-            place = shlex.join([artifact.reused_from, f"{artifact.task}/{artifact.name}"])
+            run, name = map(shlex.quote, [artifact.reused_from, f"{artifact.task}/{artifact.name}"])
             message = f"this run only reuses the artifact of {artifact.reused_from}, as other runs may"
-            raise PistageError(Code.CONFLICT, message, hint=f"remove it for all of them: pistage artifact rm {place}")
+            hint = f"remove it for all of them: pistage artifact rm {run} {name}"
+            raise PistageError(Code.CONFLICT, message, hint=hint)
         key = ArtifactKey(run_id=artifact.run_id, position=artifact.position, name=artifact.name)
         reason = f"it was removed by {self.callers.owner_of(request)}"
         await self.replica.propose(RemoveArtifacts(keys=(key,), reason=reason))

@@ -226,7 +226,10 @@ class ForgeHttp:
         """
         reason, hint = "the connection broke, or the response was not HTTP", None
         if isinstance(error, aiohttp.ClientConnectorCertificateError):
-            reason, hint = "its certificate is not trusted", "give its CA certificate: pistage forge add --ca-file FILE"
+            reason, hint = (
+                "its certificate is not trusted",
+                "repeat pistage forge add, and give its CA certificate with --ca-file FILE",
+            )
         elif isinstance(error, aiohttp.ClientConnectorError):
             reason, hint = "its host could not be connected to", "the masters must reach it at this address"
         elif isinstance(error, TimeoutError):

@@ -60,7 +60,7 @@ class MissingArtifactError(PistageError):
     """A task cannot start, because an artifact in its `files` was stored but has since been deleted."""
 
     def __init__(self, task: str, artifact: str) -> None:
-        hint = "pistage retry --failed creates it again"
+        hint = "pistage retry RUN --failed creates it again"
         super().__init__(Code.NOT_FOUND, f"the artifact {artifact} of {task} has been removed", hint=hint)
 
 

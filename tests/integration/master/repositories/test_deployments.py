@@ -1,7 +1,9 @@
 """Deployments against a real Git server: one at a time, never backwards, and back only by a rollback."""
 
 import asyncio
+import shlex
 import shutil
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -242,6 +244,22 @@ async def test_a_branch_is_refused_where_main_has_deployed_until_a_rule_allows_i
             with pytest.raises(PistageError) as refusal:
                 await client.put_environment("production", **wrong)
             assert refusal.value.code is code
+
+
+async def test_the_command_in_a_refusal_adds_only_that_branch_to_the_rule(tmp_path: Path) -> None:
+    async with a_shop(tmp_path) as shop:
+        tree, client = shop.watched.tree, shop.client
+        await client.put_environment("production", repositories=["shop/prices"], branches=["main"], tags=["v*"])
+        tree.git("switch", "-c", "hotfix/a")
+        await shop.push()
+        command = shlex.split((await shop.reaches(1, "refused")).split("`")[1])
+        server = ["--server", shop.watched.api.master.url, "--token", TOKEN]
+        process = await asyncio.create_subprocess_exec(sys.executable, "-m", *command, *server)
+        assert await process.wait() == 0
+        await client.retry_run("shop/prices/ci#1")
+        await shop.reaches(2, "asking")
+        rule = (await client.fetch_environment("production"))["rule"]
+        assert (rule["repositories"], rule["branches"], rule["tags"]) == (["shop/prices"], ["main", "hotfix/a"], ["v*"])
 
 
 async def test_paths_skips_a_deployment_only_while_it_is_what_is_deployed(tmp_path: Path) -> None:

@@ -112,7 +112,7 @@ def test_a_key_of_another_tool_is_refused_with_its_equivalent(key: str, here: st
         (f"{LEAF}schedule: {{cron: '0 3 * * *', suspend: true}}\n", "enabled: false"),
         (f"{LEAF}schedule: {{cron: '0 3 * * *', if: x}}\n", "'when' of the pipeline"),
         (f"{LEAF}after: {{pipeline: Build, status: failed}}\n", "'status' is called 'state' here"),
-        (f"{LEAF}after: {{pipeline: Build, branches: [main]}}\n", "'when' of the pipeline"),
+        (f"{LEAF}after: {{pipeline: Build, branches: [main]}}\n", "'branches' is called 'branch' here"),
         (in_task("if"), "a pipeline file with 'tasks' supports it"),
     ],
 )

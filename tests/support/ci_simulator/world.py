@@ -1,4 +1,6 @@
-"""One history: a seed chooses the forge, the pipelines, and each event at the forge, on the agent and on the leader."""
+"""Generates one history: the seed chooses the Git provider, the pipelines, and each provider, agent and leader
+event.
+"""
 
 from __future__ import annotations
 
@@ -57,9 +59,9 @@ TaskRow = sqlite3.Row | dict[str, Any]
 
 
 class World:
-    """`history` has the name of each event so far."""
+    """The event generator of the CI simulator. `history` has the name of each event so far."""
 
-    _LUCK = 0.97  # the chance that a task passes which should
+    _LUCK = 0.97  # probability that a correct task passes
 
     def __init__(
         self,
@@ -77,7 +79,7 @@ class World:
         forge.on_post, forge.post_fails = self.oracle.check_post, self._post_fails
         self.history: list[str] = []
         self._backup: sqlite3.Connection | None = None
-        self._with_shell: set[str] = set()  # attempts
+        self._with_shell: set[str] = set()  # attempts with a debug shell
         self._started: list[sqlite3.Row] = []
         self._is_calm = self._was_restored = False
 
@@ -86,13 +88,13 @@ class World:
         return self.oracle.reached
 
     async def play(self, events: int) -> None:
-        """Violation if an invariant falls."""
+        """Run the events, and raise `Violation` if an invariant is violated."""
         self._set_up()
         await self._begin_history()
         actions = self._actions()
         weights = [
             one * self._rng.choice((1, 1, 1, 5) if one < 5 else (1,)) for one in actions.values()
-        ]  # rare ones meet
+        ]  # so that rare events coincide
         for action in self._rng.choices(list(actions), weights, k=events):
             self.history.append(action.__name__)
             try:
@@ -109,7 +111,7 @@ class World:
 
     def _actions(self) -> dict[Callable[[], object], float]:
         return self.people.actions() | {
-            self.look: 16,  # a delivery only wakes the leader: one that is lost, late or out of order is a look later
+            self.look: 16,  # a webhook only wakes the leader, so a lost, delayed or reordered one equals a later poll
             self.post: 16,
             self.work: 26,
             self.open_shell: 2,
@@ -164,7 +166,7 @@ class World:
         return "" if self._is_calm or self._rng.random() < 0.9 else self._rng.choice(("before", "after"))
 
     def upset_api(self) -> None:
-        """It goes down, or lags behind Git; or it is well again."""
+        """Make the provider's API fail, lag behind Git, or recover."""
         forge, chance = self.forge, self._rng.random()
         forge.is_api_down = chance < 0.3
         if chance > 0.7 and forge.stale_pulls is None:
@@ -177,7 +179,7 @@ class World:
         self._backup = self.leader.back_up()
 
     def restore(self) -> None:
-        """The attempts that go on are those of the backup, with the shells that they had then."""
+        """Restore the backup. Its attempts continue, with the shells that they had then."""
         if self._backup is not None:
             self.leader.restore(self._backup)
             self.oracle.note_restore()
@@ -191,7 +193,7 @@ class World:
     # --- the agent ---------------------------------------------------------------------------------------------------
 
     async def work(self) -> bool:
-        """Some tasks begin, and some end. Returns whether there was anything to do."""
+        """Start some tasks and finish some. Return whether there was anything to do."""
         has_resolved = await self.leader.resolve()
         tasks = self.leader.rows(_TASKS)
         for task in (one for one in tasks if self._goes_on(one)):
@@ -208,7 +210,7 @@ class World:
         return self._is_calm or self._rng.random() < 0.6
 
     async def _begin(self, task: sqlite3.Row, agent: str = "a", epoch: int = 1) -> str:
-        """Returns the id of the attempt; "" if the assignment is refused."""
+        """Assign a task and return the attempt id, or "" if the assignment is rejected."""
         run_id, attempt_id = task["run_id"], wire.new_id()
         given = c.Assignment(
             attempt_id=attempt_id, run_id=run_id, position=task["position"], agent_id=agent, agent_epoch=epoch
@@ -239,11 +241,11 @@ class World:
         self.leader.apply(c.RecordEvents(events=(c.Accepted(**self._about(task), runtime="docker"),)))
 
     def _about(self, task: TaskRow) -> dict[str, Any]:
-        """What each event of its attempt has."""
+        """Return the fields common to all events of the task's attempt."""
         return {"at": self.leader.at, "attempt_id": task["attempt_id"], "fence": task["fence"]}
 
     def _end(self, task: sqlite3.Row) -> bool:
-        """Whether it passes. In a shell somebody has made it pass. Now and then it fails for no fault of its commit."""
+        """Finish a task and return whether it passed. A debug shell makes it pass, and it sometimes fails at random."""
         contents, model = self.forge.commits[task["git_commit"]].contents, self._model_of(task)
         passes = contents.passes(model) and (self._is_calm or self._rng.random() < self._LUCK)
         if passes and task["attempt_id"] not in self._with_shell:
@@ -281,7 +283,7 @@ class World:
             self.reached["retry"] += self.leader.apply(command).error is None
 
     async def _retry_some_tasks(self) -> None:
-        """Retry a whole run, its failed tasks, or from a task on."""
+        """Retry a whole run, its failed tasks, or everything from one task on."""
         if run_id := self._a_run("finished_at NOT NULL"):
             async with self.leader.snapshot() as snapshot:
                 tasks = (await run_queries.run_to_retry(snapshot, run_id)).tasks
@@ -299,7 +301,7 @@ class World:
             self.leader.apply(c.CancelRun(run_id=run_id, owner="ada", reason="by hand"))
 
     def decide(self) -> bool:
-        """Approve or reject the commit of a fork. Returns whether one has waited."""
+        """Approve or reject a fork's commit. Return whether one was waiting."""
         waiting = self.leader.rows(
             "SELECT run_id FROM approval JOIN run ON id = run_id WHERE approval.state = 'waiting' ORDER BY run.rowid"
         )
@@ -313,14 +315,14 @@ class World:
             self.leader.apply(c.RemoveRuns(removals=(Drop(run_id=run_id, reason="by hand"),), owner="ada"))
 
     def _a_run(self, condition: str) -> str:
-        """A recent one. Half of the time it is of a head with a failed run and a successful one."""
+        """Choose a recent run; half of the time, of a commit with both a failed and a successful run."""
         if self._rng.random() < 0.5:
             condition += f" AND git_commit IN ({_CONTESTED})"
         rows = self.leader.rows(f"SELECT id FROM run WHERE {condition} ORDER BY rowid DESC LIMIT 10")
         return self._rng.choice(rows)["id"] if rows else ""
 
     async def show(self) -> dict[str, str]:
-        """Check the heads that Pistage shows as succeeded, and return their commits."""
+        """Check the refs that Pistage shows as succeeded, and return their commits."""
         green = {}
         async with self.leader.snapshot() as snapshot:
             repository = await head_queries.repository(snapshot, "default", "shop/app")
@@ -353,7 +355,9 @@ class World:
         self._is_calm = False
 
     async def fight_a_failure(self) -> None:
-        """Somebody tries all but a fix on a red head: another branch or base, a removal, retries of other runs."""
+        """Try to turn a failed ref green without a fix: by another branch or base, by removing a run, or by retrying
+        other runs.
+        """
         self.people.change_base()
         await self.come_to_rest()
         if red := self.leader.rows(_RED_HEADS):
@@ -369,7 +373,10 @@ class World:
             self.reached["failure fought"] += 1
 
     async def push_documentation(self) -> None:
-        """Twice: the first push finds the branch in any state, and may have to run what a retry or a removal left."""
+        """Push a documentation change twice.
+
+        The first push may have to run tasks that a retry or removal left unproven.
+        """
         await self.come_to_rest()
         ref = self._rng.choice([one for one in self.forge.refs if one.startswith(BRANCHES) and QUEUE not in one])
         if self._rng.random() < 0.4:
@@ -377,7 +384,7 @@ class World:
         self.people.push_readme(ref)
         await self.come_to_rest()
         if ref in await self.show():
-            if ref != MAIN and self._rng.random() < 0.5:  # whose results it may rely on
+            if ref != MAIN and self._rng.random() < 0.5:  # a branch may rely on the results of `main`
                 self.people.push(MAIN)
                 await self.come_to_rest()
             self._started.clear()

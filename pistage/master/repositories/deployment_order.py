@@ -88,7 +88,7 @@ def _allowing_command(case: DeploymentCase) -> str:
     rule, own, more = case.rule, case.own.repository, []
     if case.repository_id in rule.repository_ids:
         more = ref_options(case.ref)
-    elif case.repository_id and rule.repository_ids and rule.allows(rule.repository_ids[0], case.ref):
+    elif own and rule.repository_ids and rule.allows(rule.repository_ids[0], case.ref):
         more = ["--repo", own]
     given = {"--repo": rule.repositories, "--branch": rule.branches, "--tag": rule.tags}
     options = shlex.join([*(word for flag, names in given.items() for one in names for word in (flag, one)), *more])

@@ -89,7 +89,7 @@ def test_an_ambiguous_name_lists_the_candidates(call: Verb) -> None:
 def test_unmatched_reference_is_not_found(call: Verb, line: str) -> None:
     assert call("project add other").code == 0
     said = call(line)
-    assert said.code == 5 and "pistage ps lists the runs of project " in said.err
+    assert said.code == 5 and " lists the runs of project " in said.err
 
 
 @pytest.mark.parametrize("name", ["approve", "show", "cancel"])

@@ -54,7 +54,7 @@ groups:
       - alert: PistageAgentsTakeNoWork
         expr: max(pistage_agents_up{status="refusing"}) > 0
         for: 10m
-        annotations: {summary: "{{ $value }} agents take no work: pistage agent ls says why"}
+        annotations: {summary: "{{ $value }} agents are not accepting tasks: see pistage agent ls"}
 
       # Needs the agents' health ports.
       - alert: PistageAgentDiskFills
@@ -65,7 +65,7 @@ groups:
       - alert: PistageTasksWaitLong
         expr: histogram_quantile(0.9, sum by (le, project, queue) (rate(pistage_task_wait_seconds_bucket[30m]))) > 600
         for: 30m
-        annotations: {summary: "Tasks of {{ $labels.project }} wait over 10 minutes in queue {{ $labels.queue }}: see pistage why RUN"}
+        annotations: {summary: "Tasks of {{ $labels.project }} have waited over 10 minutes in queue {{ $labels.queue }}: see pistage why RUN"}
 
       - alert: PistageRepositoryFails
         expr: max by (project, repository, reason) (pistage_repositories_failing) > 0
@@ -85,4 +85,4 @@ groups:
       - alert: PistageTracesFail
         expr: max(pistage_trace_export_failing) == 1
         for: 15m
-        annotations: {summary: "The collector at traces_url takes no traces: see the leader's server log"}
+        annotations: {summary: "The collector at traces_url is not accepting traces: see the leader's server log"}

@@ -182,7 +182,7 @@ class AgentService:
         for runner in self._runners.values():
             self._drain_holds(runner)
         wait_s = self._settings.drain_timeout
-        log.info("leaving: %d attempts have up to %g s to finish", self.attempt_count, wait_s)
+        log.info("stopping: %d attempts have up to %g s to finish", self.attempt_count, wait_s)
         if await self._wait_until_drained(wait_s) or self._runtime.is_lasting or not self._session.is_connected:
             return
         # Report attempts that cannot outlive the agent as lost while a master is still connected.
@@ -291,7 +291,7 @@ class AgentService:
 
     async def _stop_when_alone(self) -> None:
         await self._idleness.until_alone(lambda: self._session.is_connected or self._runs.has_any)
-        log.warning("agent=%s exits: it has been idle for its exit_when_idle, and no master admits it", self._id)
+        log.warning("agent=%s exits: no master admitted it within exit_when_idle", self._id)
         self.request_stop()
 
     def _offer(self, gpus: Sequence[Gpu]) -> None:
@@ -341,7 +341,7 @@ class AgentService:
                 self._runners[attempt_id].repeat_holds()
         for verdict in welcome.verdicts:
             if not verdict.is_kept:
-                self._abandon(verdict.attempt_id, verdict.reason or "the masters do not know it any more")
+                self._abandon(verdict.attempt_id, verdict.reason or "the masters have no record of it")
         self._runs.tidy(welcome, self._entries.keys())
         self._orphans.cluster_id = welcome.cluster_id
 
@@ -587,7 +587,7 @@ class AgentService:
             if runner.is_done:
                 self._forget(self._entries[event.attempt_id])
         for attempt_id in refused:
-            self._abandon(attempt_id, "its fence is stale")
+            self._abandon(attempt_id, "the masters rejected its reports as outdated")
 
     def _forget(self, entry: JournalEntry) -> None:
         if self._entries.pop(entry.attempt_id, None):

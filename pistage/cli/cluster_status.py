@@ -124,14 +124,16 @@ def health_summary(status: Mapping[str, Any]) -> str:
         return f"{led}a single master, without failover{away}{clocks}"
     if may_fail >= 0:
         return f"{led}{may_fail or 'none'} of {voters} voting masters may fail{away}{clocks}"
-    return f"{led}{-may_fail} of {voters} voting masters must come back before anything can change{away}{clocks}"
+    return (
+        f"{led}{-may_fail} of {voters} voting masters must come back before the cluster accepts changes{away}{clocks}"
+    )
 
 
 def restore_note(restore: Mapping[str, Any]) -> str:
     """Describe an unconfirmed restore in one line."""
     if restore["is_trial"]:
         return f"this is a test restore of the state at {restore['state_at']}: it starts no runs and changes nothing"
-    return f"restored from the state at {restore['state_at']}: nothing old is deleted until `pistage cluster confirm`"
+    return f"restored from the state at {restore['state_at']}: retention is suspended until `pistage cluster confirm`"
 
 
 def is_unencrypted(masters: Iterable[Mapping[str, Any]]) -> bool:

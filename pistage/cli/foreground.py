@@ -93,7 +93,7 @@ async def _end_orphaned(client: Client, orphaned: Event, title: str) -> None:
         await client.pause(_ORPHANED_S)
     raise PistageError(
         Code.UNAVAILABLE,
-        f"the pistage process that ran the cluster of {title} ended before the run",
+        f"the pistage process that ran the cluster of {title} exited before the run finished",
         hint=f"to continue: pistage watch {shlex.quote(title)}",
     )
 

@@ -57,7 +57,7 @@ class ArtifactExtractor:
         """Write the next bytes of the entries' concatenated content."""
         rest = memoryview(piece)
         while rest:
-            assert self._file is not None, "there is more content than the files have"
+            assert self._file is not None, "the download is longer than the listed files"
             with _explained(self._root / self._current["path"]):
                 written = os.write(self._file, rest[: self._left])
             rest = rest[written:]

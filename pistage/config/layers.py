@@ -98,7 +98,7 @@ def read_authority(settings: AgentConfig | ClientConfig) -> str:
         # The file may also contain bare base64 instead of PEM.
         return certificates_in(content).strip() or read_secret(file, what="tls_ca")
     except ValueError as error:
-        raise PistageError(Code.USAGE, f"tls_ca: {error}", hint="write the whole path of the file") from None
+        raise PistageError(Code.USAGE, f"tls_ca: {error}", hint="write the full path of the file") from None
 
 
 def _variable(key: str) -> str:

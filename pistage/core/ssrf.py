@@ -92,7 +92,7 @@ class AddressRules(Frozen, kw_only=False):
                 raise PistageError(
                     Code.USAGE,
                     f"{text[:60]!r} is not a range of addresses",
-                    hint="write for example 10.0.0.0/8, fd00::/8 or 192.0.2.7/32",
+                    hint="for example, write 10.0.0.0/8, fd00::/8 or 192.0.2.7/32",
                 ) from None
         return cls(tuple(ranges))
 

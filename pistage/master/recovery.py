@@ -108,7 +108,7 @@ def inspect_directory(data_dir: Path) -> MasterFiles | None:
         candidacy = MasterPath.FOUNDER_ID.within(data_dir)
         left = [one for one in find_entries(data_dir, OnRepair.MOVE_ASIDE) if one != candidacy]
         if left:
-            raise damaged(path, f"it is gone, but {left[0]} is there")
+            raise damaged(path, f"it is missing, but {left[0]} exists")
         return None
     try:
         with closing(RaftLog(path)) as log:
@@ -126,7 +126,7 @@ def _read_files(data_dir: Path, log: RaftLog) -> MasterFiles:
         with closing(open_read_only(path)) as db:
             masters |= backup_queries.master_urls(db)
     elif log.last_index > 0:
-        raise damaged(path, "it is gone")
+        raise damaged(path, "it is missing")
     if not log.base.index <= applied <= log.last_index:
         raise damaged(path, f"it is at index {applied}, but raft.db covers {log.base.index} to {log.last_index}")
     changes = [entry for entry in log.entries if entry.kind is raft.EntryKind.CONFIG]
@@ -389,5 +389,7 @@ def _apply_whole_log(log_path: Path, former: Path, path: Path) -> None:
 def no_master_in(data_dir: Path) -> PistageError:
     """Return the error for a data directory that contains no master."""
     return PistageError(
-        Code.NOT_FOUND, f"{data_dir} holds no master", hint="give its configuration with --config, or its --data-dir"
+        Code.NOT_FOUND,
+        f"{data_dir} has no master state",
+        hint="give its configuration with --config, or its --data-dir",
     )

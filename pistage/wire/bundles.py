@@ -86,7 +86,7 @@ class BundleRoot(Frozen):
         lists = [[[one.digest, one.length] for one in blocks] for blocks in (self.contents, self.entries)]
         packed = pack_value([_VERSION, *lists, self.files, self.size, *([_bytes(self.top)] if self.top else [])])
         if len(packed) > BLOCK_BYTES_MAX:
-            raise PistageError(Code.INVALID, f"{self.size} bytes are too many for one set of files")
+            raise PistageError(Code.INVALID, f"an artifact or cache of {self.size} bytes is too large")
         return packed
 
 

@@ -61,6 +61,6 @@ def parse_join_token(line: str) -> Invitation:
         pass
     raise PistageError(
         Code.USAGE,
-        "join is not a join token from `pistage agent token`",
+        "the value of `join` is not a join token from `pistage agent token`",
         hint="copy the whole token; it starts with " + _PREFIX,
     )

@@ -169,7 +169,7 @@ class Cluster:
         """See who leads now, and say so if it is another one than before."""
         before, self.leader = self.leader, await self.masters.leader()
         if self.leader != before:
-            print("    another master leads now", flush=True)
+            print("    another master is now the leader", flush=True)
 
     @property
     def pids(self) -> dict[str, int]:

@@ -89,7 +89,7 @@ class StepCaches:
             return ""
         if before.stored is None:
             return f"cache {step.cache.key}: miss"
-        files, how = before.stored.files, "hit" if before.is_exact else "hit for other `files`"
+        files, how = before.stored.files, "hit" if before.is_exact else "partial hit: its `files` differ"
         return f"cache {step.cache.key}: {how}, {files:,} file{'s' * (files != 1)}, {size_text(before.stored.size)}"
 
     async def store(self, step: Step, home: str = "") -> None:

@@ -143,7 +143,7 @@ class AttemptCheckout:
         removed = [display_path(path) for path in gone if old[path] != DIRECTORY_DIGEST]
         if any(path.startswith(f"{DIRECTORY}/") and path.endswith(ENDINGS) for path in edited):
             self._remarks.add(
-                "a pipeline file was edited; the run keeps its steps: start a new run to use the new ones"
+                "a pipeline file was edited; this run keeps its original steps: start a new run to use the edits"
             )
         if edited or removed:
             self._remarks.add("resumed with your edits: earlier steps ran without them, and no more caches are stored")

@@ -38,7 +38,7 @@ _PLACES_OF_PEOPLE = ("/data", "/home", "/media", "/mnt", "/opt", "/srv", "/Users
 
 def of_full_disk(last_words: str) -> str:
     """Return a hint if the end of the log reports a full disk, otherwise ""."""
-    return "it found no space left on a disk" if NO_SPACE.search(last_words) else ""
+    return "there is no space left on a disk" if NO_SPACE.search(last_words) else ""
 
 
 def of_missing_file(task: Task, step: Step, last_words: str) -> str:
@@ -113,7 +113,7 @@ def _of_file_of_machine(task: Task, step: Step, path: PurePosixPath) -> str:
         return f"if {path.parent} is a directory of your machine, mount it with 'volumes' or --mount"
     is_empty = next(task.steps()).id == step.id and not task.files and task.checkout is None and step.cache is None
     if is_empty and path.is_relative_to(_WORKSPACE):
-        return f"{_WORKSPACE} is empty at first: clone your files into it, or mount them (pistage run --mount .:/src)"
+        return f"{_WORKSPACE} starts empty: clone your files into it, or mount them (pistage run --mount .:/src)"
     return ""
 
 

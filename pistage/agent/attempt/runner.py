@@ -176,7 +176,7 @@ class Runner:
     def recall(self) -> None:
         """Return the attempt to the masters if it is still waiting for capacity in the runtime."""
         if self._is_unplaced:
-            self.evict(f"moved before it started: {self._waits_for()}"[: limits.REASON_CHARS_MAX])
+            self.evict(f"rescheduled before it started: {self._waits_for()}"[: limits.REASON_CHARS_MAX])
 
     def fence_off(self, reason: str, *, grace_s: float) -> Awaitable[None]:
         """Stop the attempt as lost because the lease expired. `run` retains its result and logs for the next master.

@@ -113,7 +113,7 @@ class AttemptServices:
         for source in (link.source for link in service.links):
             why = ""
             if not self._task.shares_workspace:
-                why = "the task has no checkout, and no 'files' of other tasks"
+                why = "the task has no checkout, and downloads no artifacts with 'files'"
             elif any(f"{WORKSPACE}/{source}/".startswith(f"{target}/") for target in covered):
                 why = "the task mounts a volume there; give the service that volume"
             elif source != "." and not await (await self._executor.workspace()).look_at([source]):

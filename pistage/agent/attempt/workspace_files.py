@@ -172,7 +172,7 @@ class WorkspaceFiles:
             async with asyncio.timeout(within_s) as self._last_chance:
                 await self._store(artifact, is_last=is_wanted)
         except TimeoutError:
-            return "the time for storing it ran out"
+            return "the upload timed out"
         except ExecutionError as error:
             return error.reason
         finally:

@@ -142,9 +142,7 @@ class Checkouts:
         if git.event is not GitEvent.LOCAL:
             return self._server
         if git.directory not in opened_trees(self._settings.data_dir):
-            raise refusal(
-                "it needs a local working tree, which only the agent that `pistage run` starts there can read"
-            )
+            raise refusal("it needs a local working tree, which only the agent of `pistage run` in that tree can read")
         return WorkingTreeSource(Path(git.directory), timeout_s=self._settings.pull_timeout)
 
 

@@ -62,7 +62,7 @@ class CheckoutFiles:
         if len(self._entries) + count > limits.BUNDLE_FILES_MAX:
             raise refusal(f"it has more than {limits.BUNDLE_FILES_MAX:,} files")
         if self.size + size > self._bytes_max:
-            raise refusal(f"it has more than {size_text(self._bytes_max)}, the agent's mirror_max")
+            raise refusal(f"it has more than {size_text(self._bytes_max)}, which is the agent's mirror_max")
 
     def add_directory(self, path: str) -> None:
         """Add an empty directory."""

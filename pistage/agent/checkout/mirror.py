@@ -270,7 +270,7 @@ class Mirror:
             await asyncio.sleep(_MEASURE_EVERY_S)
             if await run_in_thread(size_of, self.repository) > self._bounds.bytes_max:
                 most = size_text(self._bounds.bytes_max)
-                raise PistageError(Code.TOO_LARGE, f"its mirror has more than {most}, the agent's mirror_max")
+                raise PistageError(Code.TOO_LARGE, f"its mirror has more than {most}, which is the agent's mirror_max")
 
     # --- submodules -----------------------------------------------------------------------------------------
 

@@ -206,7 +206,7 @@ async def _follow_submodules(
 def _url_of(submodule: Submodule, parent: str, forge: str, allowed: Sequence[str] | None) -> str:
     what = f"the submodule {display_path(submodule.path)}"
     if (url := submodule_url(submodule.url, parent, forge)) is None:
-        raise refusal(f"{what} has no HTTP or HTTPS address: give it one, or a relative one, in .gitmodules")
+        raise refusal(f"{what} has no HTTP or HTTPS address: set such a URL, or a relative URL, in .gitmodules")
     if allowed is not None and not any(is_same_server(url, one) for one in allowed):
         raise refusal(f"{what} is at a server that the default branch does not name, and this run is untrusted")
     return url

@@ -277,7 +277,7 @@ class Outbox:
             )
         if stream.takes_all and not was_free:
             log.info(
-                "attempt=%s step=%s the log exceeds its limit: from here on only its end is stored",
+                "attempt=%s step=%s the log exceeds its limit: of the rest, only the end is stored",
                 *stream.key[:2],
             )
         self._changed(stream, held)

@@ -46,9 +46,9 @@ class MasterAccess(Frozen):
                 refusal = untrusted_certificate_error(error.host, cause.verify_message)
                 return f"{refusal}; {refusal.hint}"
             case aiohttp.ClientHttpProxyError():
-                return f"the proxy of HTTPS_PROXY answered {error.status} {error.message}; {_NO_PROXY}"
+                return f"the proxy in HTTPS_PROXY answered {error.status} {error.message}; {_NO_PROXY}"
             case aiohttp.ClientProxyConnectionError():
-                return f"the proxy of HTTPS_PROXY, {error.host}:{error.port}, does not answer; {_NO_PROXY}"
+                return f"the proxy in HTTPS_PROXY, {error.host}:{error.port}, does not answer; {_NO_PROXY}"
             case TimeoutError():
                 return "it did not answer in time"
             case _:
@@ -60,7 +60,7 @@ class MasterAccess(Frozen):
                 return "it answered 400; if it accepts only TLS, set masters to https:// URLs, and set tls_ca"
             case 401:
                 how = "the token is not accepted" if self.token else "it requires a token and none is configured"
-                return f"{how}: set token_file to the cluster's token; if this agent used a join token, {_JOIN}"
+                return f"{how}: set token_file to the cluster token; if this agent used a join token, {_JOIN}"
             case 403:
                 return f"this agent was rejected: it was revoked, or its token is not for agents; {_JOIN}"
             case status:

@@ -138,7 +138,7 @@ class MasterSession:
                 status = error.status if isinstance(error, aiohttp.WSServerHandshakeError) else None
                 is_denied = status in {401, 403}
                 if status == 410:
-                    self.retirement = "this one-task agent is retired, and needs a new join token"
+                    self.retirement = "this single-task agent is retired, and needs a new join token"
                 self._warn_once(f"no session with {master}: {self._access.explain(error)}")
             finally:
                 was_connected, self.is_connected = self.is_connected, False
@@ -241,7 +241,7 @@ class MasterSession:
                 case Goodbye() as goodbye:
                     return self._dismissed(master, goodbye)
                 case Welcome() | Hello() | AgentHeartbeat():
-                    raise PistageError(Code.INVALID, "it sent a message that a master must not send now")
+                    raise PistageError(Code.INVALID, "it sent an unexpected message")
                 case message:
                     self._owner.received(message)  # type: ignore[arg-type]  # the socket carries ToAgent only
 

@@ -29,7 +29,7 @@ class RunSource(Body):
     def refuse_unless_one(self, *, hint: str = "name an action or send a pipeline") -> None:
         """Raise PistageError `invalid` unless exactly one of `action` and `definition` is set."""
         if (self.action is None) == (self.definition is None):
-            raise PistageError(Code.INVALID, "expected one of action and definition", hint=hint)
+            raise PistageError(Code.INVALID, "expected either action or definition", hint=hint)
 
 
 def parameters_in(value: object) -> object:

@@ -33,7 +33,7 @@ def config_verb(role: str, config_file: Path | None, flags: Mapping[str, object]
     known = {key: value for key, value in flags.items() if key in section.model_fields}
     stray = [key for key, value in flags.items() if value is not None and key not in known]
     if stray:
-        raise click.UsageError(f"--{stray[0].replace('_', '-')} is not a key of the {role}; see --role")
+        raise click.UsageError(f"--{stray[0].replace('_', '-')} is not a setting of the {role}; see --role")
     settings, origins = _resolved(role, config_file, known)
     items = [
         {

@@ -87,7 +87,7 @@ class LocalDataDir:
                 return endpoint
             await pause(POLL_S)
         owner = self._read()
-        who = f"process {owner.pid}, which only reads," if owner else "another pistage process"
+        who = f"process {owner.pid}, a read-only command," if owner else "another pistage process"
         raise PistageError(
             Code.UNAVAILABLE, f"{who} keeps {self.path} locked", hint="stop that process, or use another --data-dir"
         )

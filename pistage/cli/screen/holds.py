@@ -16,8 +16,8 @@ _OUTCOMES: Final = {
     "resumed": "resumed",
     "failed": "left to fail",
     "expired": "the hold expired",
-    "drained": "the hold ended because the agent is draining or stopping",
-    "stopped": "the hold ended with the attempt",
+    "drained": "the pause ended because the agent is draining or stopping",
+    "stopped": "the pause ended with the attempt",
 }
 
 

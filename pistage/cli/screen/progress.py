@@ -292,7 +292,7 @@ def format_background_wait(background_steps: Sequence[str]) -> str:
     return f"waits for {names}, which {'runs' if len(background_steps) == 1 else 'run'} in the background (`async`)"
 
 
-def format_cleanup(run: Run, task: str | None = None, *, ending: str = "cancel again to stop that too") -> str:
+def format_cleanup(run: Run, task: str | None = None, *, ending: str = "cancel again to stop the cleanup too") -> str:
     """Describe which tasks of a cancelled run (or only `task`) may still clean up, and for how long, or return ""."""
     tasks = [one for one in run.get("tasks") or [] if one.get("cleanup_until") and task in {None, one["name"]}]
     if cleanup_left_s(tasks) <= 0:

@@ -58,7 +58,7 @@ class EnvironmentCalls(Calls):
 def _path(name: str) -> str:
     if not name.strip("."):
         raise PistageError(
-            Code.USAGE, f"{name!r} is not the name of an environment", hint="check for an unset shell variable"
+            Code.USAGE, f"{name!r} is not a valid environment name", hint="check for an unset shell variable"
         )
     return f"/environments/{quoted(name)}"
 

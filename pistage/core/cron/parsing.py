@@ -102,7 +102,7 @@ def parse_cron(text: str) -> Cron:
         macro = f"@{expression.lower()}"
         raise CronError(
             f"a crontab has 5 fields, 6 with seconds first, or 7 in Quartz; '{_shown(written)}' has {len(parts)}",
-            f"write '{macro}'" if macro in _MACROS else "write for example 30 2 * * *",
+            f"write '{macro}'" if macro in _MACROS else "for example, write 30 2 * * *",
         )
     if len(parts) == 5:
         parts = ["*" if part == "?" and place in (2, 4) else part for place, part in enumerate(parts)]

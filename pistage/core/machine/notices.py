@@ -113,7 +113,7 @@ def put(tx: Transaction, command: c.PutReceiver) -> dict[str, object]:
         raise PistageError(
             Code.CONFLICT,
             f"there are {len(known)} receivers of notices; a project has at most {limits.RECEIVERS_MAX}",
-            hint="remove some with pistage notice rm",
+            hint="remove some with pistage notification rm",
         )
     if command.sealed is not None:
         secrets.put(tx, command.sealed, SecretRule(), command.owner, command.new_key)
@@ -129,7 +129,7 @@ def delete(tx: Transaction, command: c.DeleteReceiver) -> dict[str, object]:
     """Delete a notification channel and abandon its pending notifications."""
     key = (command.project, command.name)
     if not tx.db.execute("DELETE FROM receiver WHERE project = ? AND name = ?", key).rowcount:
-        raise PistageError(Code.NOT_FOUND, f"no receiver {command.name!r}", hint="see pistage notice ls")
+        raise PistageError(Code.NOT_FOUND, f"no receiver {command.name!r}", hint="see pistage notification ls")
     secrets.delete(tx, command.project, SECRET_OF_RECEIVER + command.name)
     give_up_waiting(tx, *key, _REMOVED)
     return {}

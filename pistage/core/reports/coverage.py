@@ -100,7 +100,7 @@ class CoverageReader:
         """Finish parsing. Raise `ReportError` if the report is truncated or covers no lines."""
         if self._format is None:
             self._begin()
-        assert self._format is not None, "it was just set"
+        assert self._format is not None, "the format must have been detected"
         self._format.close()
         if self._report.marked == self._marked_before:
             raise ReportError("lists no lines of code")

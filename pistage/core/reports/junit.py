@@ -237,7 +237,7 @@ class JUnitReader:
             suite = self._suites.pop()
             self._count(suite)
             if suite.failures and not suite.shows_failure:
-                message = f"the report counts {suite.failures} as failed here, and names none"
+                message = f"the report counts {suite.failures} as failed here, but does not name them"
                 self._reports.add(
                     _Test(_title(suite.about), stands_for=suite.failures, has_failed=True, message=message)
                 )

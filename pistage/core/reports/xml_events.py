@@ -63,7 +63,7 @@ class XmlEvents:
         except (LookupError, ValueError) as error:
             if isinstance(error, ReportError):
                 raise
-            raise ReportError("has an encoding that is not known") from None
+            raise ReportError("has an unknown encoding") from None
 
     def _open(self, name: str, attributes: Mapping[str, str]) -> None:
         self._depth += 1
@@ -83,8 +83,8 @@ def _local(name: str) -> str:
 
 def _refuse_declarations(_name: str, _system: str | None, _public: str | None, has_declarations: bool) -> None:
     if has_declarations:
-        raise ReportError("declares a DTD, which no report needs")
+        raise ReportError("declares a DTD, which is not allowed in reports")
 
 
 def _refuse_entity(*_: Any) -> None:
-    raise ReportError("declares an entity, which no report needs")
+    raise ReportError("declares an entity, which is not allowed in reports")

@@ -54,7 +54,7 @@ def check_name(name: str, what: str, *, has_slashes: bool = False) -> None:
     parts = name.split("/") if has_slashes else [name]
     if len(name) > limits.NAME_CHARS_MAX or not all(map(_PART.fullmatch, parts)):
         hint = f"use up to {limits.NAME_CHARS_MAX} {_PARTS}" + (", with / between words" if has_slashes else "")
-        raise PistageError(Code.INVALID, f"{name[:100]!r} cannot be the name of {what}", hint=hint)
+        raise PistageError(Code.INVALID, f"{name[:100]!r} is not a valid name for {what}", hint=hint)
 
 
 def _is_ipv6(text: str) -> bool:

@@ -46,7 +46,7 @@ def read_advertisement(answer: bytes) -> Advertisement:
             elif capability == "object-format=sha256":
                 raise PistageError(Code.INVALID, "it uses SHA-256 commit ids", hint="only SHA-1 is supported")
     if len(commits) > limits.HEADS_MAX:
-        message = f"it has {len(commits):,} branches and tags; at most {limits.HEADS_MAX:,} are followed"
+        message = f"it has {len(commits):,} branches and tags; at most {limits.HEADS_MAX:,} are supported"
         raise PistageError(Code.TOO_LARGE, message, hint="delete old ones")
     return Advertisement(commits=commits, default_branch=default_branch if BRANCHES + default_branch in commits else "")
 

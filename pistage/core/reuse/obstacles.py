@@ -47,7 +47,7 @@ def obstacles_of(task: Task) -> Iterator[Obstacle]:
 
 def obstacle_of_action(name: str) -> Obstacle:
     """Return the obstacle for a task that calls an action with `effects`."""
-    return Obstacle(f"the action '{name}' has effects, which a hit would skip", _APART)
+    return Obstacle(f"the action '{name}' has effects, which a reused result would skip", _APART)
 
 
 def absent_variables(step: Step) -> Iterator[str]:

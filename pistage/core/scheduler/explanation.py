@@ -160,7 +160,7 @@ class Explainer:
             group = task.group.partition("/")[2]
             holds.append(f"concurrency group {group}: {len(runs)} of {task.group_limit} running ({_named(runs)})")
         elif task.is_backfill and task.group in gates.awaited:
-            holds.append("a backfill lets the other runs of its concurrency group go first")
+            holds.append("a backfill run waits behind the other runs of its concurrency group")
         if queue.limit is not None and (count := gates.count_in_queue(line.band)) >= queue.limit:
             named = _named(gates.queues.get(queue.name, {}).get(project.name, set())) or f"of {_OTHER_PROJECTS}"
             holds.append(f"queue {queue.name}: {count} of {queue.limit} runs running ({named})")

@@ -19,7 +19,7 @@ from pistage.value import Frozen
 
 _NAME: Final = re.compile(r"[A-Za-z0-9_$@-]+")
 _INDEX: Final = re.compile(r"\[(0|[1-9][0-9]{0,5})\]")
-_SAMPLE: Final = 'write for example commits[0].id, or ref ?? "main"'
+_SAMPLE: Final = 'for example, write commits[0].id, or ref ?? "main"'
 
 Scalar = str | int | float | bool | None
 Path = tuple[str | int, ...]

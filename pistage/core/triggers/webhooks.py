@@ -225,7 +225,7 @@ def _pattern(report: DocumentReport, text: str) -> str:
         return clean_pattern(text)
     except PathPatternError as error:
         report.error(
-            _at("changes"), "bad-pattern", f"the pattern '{shortened(text)}' {error}", "write for example web/**"
+            _at("changes"), "bad-pattern", f"the pattern '{shortened(text)}' {error}", "for example, write web/**"
         )
         return ""
 
@@ -235,7 +235,7 @@ def _condition_values(report: DocumentReport, key: str, path: str, said: Any) ->
     wanted = tuple(said) if isinstance(said, list) else (said,)
     if not wanted or len(wanted) > limits.INPUT_OPTIONS_MAX or not all(_is_scalar(one) for one in wanted):
         message = f"the value for '{shortened(path)}' must be a string, a number, a boolean, null, or a list of these"
-        report.error(_at(key, path), "bad-when", message, 'write for example {"ref": "refs/heads/main"}')
+        report.error(_at(key, path), "bad-when", message, 'for example, write {"ref": "refs/heads/main"}')
     return wanted
 
 

@@ -197,7 +197,7 @@ class ClientGate:
             hint = (
                 "use a user's token: pistage login. If no user can log in, give the masters a new token in token_file"
             )
-            raise PistageError(Code.UNAUTHENTICATED, "the cluster's token was revoked", hint=hint)
+            raise PistageError(Code.UNAUTHENTICATED, "the cluster token was retired", hint=hint)
 
     def _check(self, admission: _Admission) -> None:
         request = admission.request

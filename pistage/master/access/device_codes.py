@@ -56,7 +56,7 @@ class DeviceCodes:
         if counts[origin] >= PER_ORIGIN_MAX:
             raise PistageError(
                 Code.CONFLICT,
-                f"your address has asked for {PER_ORIGIN_MAX} codes within {AGE_S // 60} minutes",
+                f"your address has requested {PER_ORIGIN_MAX} codes within {AGE_S // 60} minutes",
                 hint="try again later, or use `pistage login --user NAME`",
             )
         if len(self._codes) >= CODES_MAX:

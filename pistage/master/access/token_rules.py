@@ -60,7 +60,8 @@ def grant_for(
     held = _highest_role(account, project)
     if role is not None and not (held and held.includes(role)):
         has = "no role" if held is None else f"the role {held}"
-        message = f"{account.name} has {has}{f' in project {project!r}' if project else ''}, so no token can be {role}"
+        where = f" in project {project!r}" if project else ""
+        message = f"{account.name} has {has}{where}, so a token cannot have the role {role}"
         raise PistageError(
             Code.FORBIDDEN, message, hint="omit the role, or raise the user's role: pistage member add NAME --role ROLE"
         )
@@ -121,9 +122,9 @@ def _highest_role(account: Account, project: str | None) -> Role | None:
 
 def _refuse_wider(parent: Token, project: str | None, role: Role | None) -> None:
     if parent.project not in {None, project}:
-        limit = f"is for project {parent.project!r} alone"
+        limit = f"is limited to project {parent.project!r}"
     elif parent.role and role and not parent.role.includes(role):
-        limit = f"allows no more than the role {parent.role}"
+        limit = f"is limited to the role {parent.role}"
     else:
         return
     raise PistageError(

@@ -85,7 +85,7 @@ class AgentCredentials:
             is_shut_out = await invitation_queries.is_enrollment_closed(snapshot, claimed.id, self.token_digest)
         if credential is None and is_shut_out:
             hint = "join with a token from `pistage agent token`"
-            raise PistageError(Code.FORBIDDEN, "the cluster's token was retired, and admits no new agent", hint=hint)
+            raise PistageError(Code.FORBIDDEN, "the cluster token was retired, and admits no new agent", hint=hint)
         if credential is None:
             return claimed
         if not self._token:  # without a cluster token, secrets are not checked

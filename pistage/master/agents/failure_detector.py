@@ -88,7 +88,7 @@ class FailureDetector:
 
     async def _suspect_this_master(self, silent: int, up: int) -> None:
         """Pause declaring agents lost for a while, and transfer leadership to another master if there is one."""
-        reason = f"{silent} of {up} agents are silent at once: this master may be cut off from the network"
+        reason = f"{silent} of {up} agents stopped responding at once: this master may be cut off from the network"
         log.warning("%s; no agent is declared lost for %.0f s", reason, self._patience_s)
         until = self._replica.now_ms() + round(self._patience_s * 1000)
         await self._replica.propose(PauseLosses(until=until, reason=reason))

@@ -170,7 +170,7 @@ class AgentFileAccess:
             # After a restart, an agent repeats its events, including checkpoints whose receipts were deleted long ago.
             if await file_queries.is_recorded(snapshot, attempt["run_id"], event):
                 return None
-        reason = "its agent reported an artifact with files that the masters did not get from it"
+        reason = "its agent reported an artifact with files that it did not upload"
         result = Result(state=State.LOST, failure=FailureClass.LOST, reason=reason)
         return Finished(at=event.at, attempt_id=event.attempt_id, fence=event.fence, result=result)
 

@@ -79,7 +79,9 @@ def denied_labels_note(claimed: AgentInfo, granted: AgentInfo) -> str:
 def revoked_agent(*, is_once: bool = False) -> PistageError:
     """Return the error for an agent whose credential was revoked. A one-task agent exits when it receives it."""
     if is_once:
-        return PistageError(Code.GONE, "this one-task agent is retired", hint="start a new agent with a new join token")
+        return PistageError(
+            Code.GONE, "this single-task agent is retired", hint="start a new agent with a new join token"
+        )
     return PistageError(
         Code.FORBIDDEN, "this agent was revoked", hint="rejoin with a new token from `pistage agent token`"
     )

@@ -36,7 +36,9 @@ class Retirement(Mutable, kw_only=False):
             due = await placement_queries.agents_to_retire(snapshot, idle)
         async with asyncio.TaskGroup() as group:
             for agent_id, epoch, is_up in due:
-                reason = "it has been idle for its exit_when_idle" if agent_id in idle else "its one task has finished"
+                reason = (
+                    "it was idle for longer than exit_when_idle" if agent_id in idle else "its one task has finished"
+                )
                 group.create_task(self._retire(agent_id, epoch, reason if is_up else "it was lost", is_up=is_up))
         self._checked = None if due else (index, idle)
 

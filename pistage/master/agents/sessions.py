@@ -158,7 +158,7 @@ class Sessions:
         session = self._sessions.get(agent_id)
         if session is None:
             return "not connected"
-        return (session.refusal or "it takes no more work") if session.is_leaving else ""
+        return (session.refusal or "it accepts no new tasks") if session.is_leaving else ""
 
     def silent_s(self, agent_id: str) -> float:
         """Return the seconds since the agent's last message, or since this master started listening, if later."""
@@ -286,7 +286,9 @@ class Sessions:
                 await older.socket.ping()
                 await older.pong_or_end.wait()
         if older.pongs > known and self._sessions.get(info.id) is older:
-            log.warning("agent=%s connects twice, as %s and as %s: a copied data_dir", info.id, older.name, info.name)
+            log.warning(
+                "agent=%s is connected twice, as %s and as %s: its data_dir was copied", info.id, older.name, info.name
+            )
             raise TakenIdError(
                 Code.CONFLICT,
                 f"agent {older.name} already uses the id {info.id}, so this is a copy of its data_dir",
@@ -295,7 +297,7 @@ class Sessions:
 
     def _on_leaving(self, session: AgentSession, reason: str) -> None:
         session.is_leaving, session.refusal = True, shortened(reason, _REFUSAL_CHARS)
-        log.info("agent=%s takes no more work: %s", session.name, session.refusal or "it is leaving")
+        log.info("agent=%s accepts no new tasks: %s", session.name, session.refusal or "it is leaving")
         self._on_change()
 
     def _remove(self, session: AgentSession) -> None:

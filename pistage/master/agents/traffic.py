@@ -60,7 +60,7 @@ class AgentSession(Mutable, kw_only=False):
         """Return the final message that asks the agent to exit or switch leaders, or None if it should reconnect."""
         if self.retirement:
             return wire.Goodbye(reason=self.retirement, is_final=True)
-        return wire.Goodbye(reason="another master leads now", leader=self.leader) if self.leader else None
+        return wire.Goodbye(reason="another master is now the leader", leader=self.leader) if self.leader else None
 
     def take_answer(self, ids: wire.ImageIds) -> None:
         """Deliver an agent's image ids to the request that is waiting for them, if any."""

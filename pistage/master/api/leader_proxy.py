@@ -171,7 +171,7 @@ async def raise_once_deposed(context: Masters, url: str) -> None:
             await replica.until_role_changes()
         await asyncio.sleep(_DEPOSED_GRACE_S)
         if context.url_of(replica.leader) != url:
-            raise no_leader(f"the leader at {url} was deposed before it answered")
+            raise no_leader(f"the leader at {url} lost leadership before it answered")
 
 
 async def fetch_from_leader(context: Masters, request: web.Request) -> Any:

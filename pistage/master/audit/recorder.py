@@ -63,7 +63,7 @@ class RequestAuditEntry:
 
     def applied(self, index: int) -> None:
         """Record that the command carrying the entry was applied at this Raft log index."""
-        assert self._carried is not None, "it carried the row"
+        assert self._carried is not None, "the entry must have been attached to a command"
         self.written = replace(self._carried, replaces=self._carried.replaces or index)
 
 

@@ -22,7 +22,7 @@ def describe_reverted_changes(db: sqlite3.Connection) -> Iterator[str]:
     mark = restores.mark_of(db)
     assert mark is not None, "the state was restored"
     effects = backup_queries.restore_effects(db, mark)
-    yield f"whatever happened after {rfc3339(mark.state_at)} is undone:"
+    yield f"everything that happened after {rfc3339(mark.state_at)} is undone:"
     yield "- later runs are lost, and a repeated request or webhook delivery starts its run again"
     if runs := effects.unfinished_runs:
         yield f"- these runs had not finished, and may repeat work that they did since: {_listed(runs)}"
@@ -50,7 +50,7 @@ def describe_reverted_changes(db: sqlite3.Connection) -> Iterator[str]:
             "- these users have the passwords, roles and tokens that they had then; remove any that you "
             f"removed since: {_listed(users)}"
         )
-    yield "- if the cluster's token was retired since, it is accepted again"
+    yield "- if the cluster token was retired since, it is accepted again"
     if projects := effects.public_projects:
         yield f"- anybody can read these projects, even if they were made private since: {_listed(projects)}"
     yield (

@@ -140,7 +140,7 @@ async def open_log(founder: Founder) -> RaftLog:
         states = (entry.within(founder.data_dir) for entry in (MasterPath.STATE, MasterPath.SNAPSHOTS))
         for left in (path.with_suffix(".mark"), *states):
             if left.exists():
-                raise damaged(path, f"it is gone, but {left} is there")
+                raise damaged(path, f"it is missing, but {left} exists")
         _refuse_data_without_state(founder.data_dir)
         identity = await _found_group(founder, candidacy)
         is_founder = identity.node_id in identity.founders  # otherwise it cannot vote until the leader promotes it
@@ -159,7 +159,7 @@ def _refuse_data_without_state(data_dir: Path) -> None:
     if found is not None:
         raise PistageError(
             Code.CONFLICT,
-            f"{data_dir} holds no master, but {found.parents[1].name}/ of a cluster",
+            f"{data_dir} has no master state, but has a cluster's {found.parents[1].name}/ directory",
             hint="run `pistage cluster restore` or `pistage cluster join` first; for a new cluster, move logs/ and"
             " files/ away",
         )
@@ -246,7 +246,7 @@ def _group_of_another_founder(founder: Founder, hello: PeerHello, known: Mapping
         if one.group_id:
             raise PistageError(
                 Code.CONFLICT,
-                f"{founder.data_dir} holds no master, but {url} already belongs to a cluster",
+                f"{founder.data_dir} has no master state, but {url} already belongs to a cluster",
                 hint="to add a new master, or one that lost its data, run `pistage cluster join` with its"
                 " configuration; then start it again",
             )

@@ -150,11 +150,11 @@ class MasterClock:
         self._log_is_wrong.clear()
         if self._is_log_wrong():
             now, was = self.now_ms(), self._replica.newest_ms
-            log.warning("a wrong clock put Raft log timestamps %.0f s ahead: turning it back", (was - now) / 1000)
+            log.warning("a wrong clock put Raft log timestamps %.0f s ahead: correcting them", (was - now) / 1000)
             try:
                 await self._replica.propose(TurnBack(at=now, was=was))
             except PistageError as refusal:  # this master has lost leadership
-                log.info("could not turn back the Raft log's time: %s", refusal)
+                log.info("could not correct the Raft log's timestamps: %s", refusal)
 
     async def until_log_is_wrong(self) -> None:
         """Wait until the Raft log's time is wrong and `correct_log` should be called."""

@@ -133,7 +133,7 @@ class RaftLog:
         self.last_index = self.entries[-1].index if self.entries else self.base.index
         if self._mark_path.exists() and self._writes < (known := _number_in(self._mark_path)):
             gone = known - self._writes
-            raise damaged(self._path, f"its last {gone} writes are gone: {self._mark_path.name} counts {known}")
+            raise damaged(self._path, f"its last {gone} writes are missing: {self._mark_path.name} counts {known}")
 
     @property
     def _path(self) -> Path:

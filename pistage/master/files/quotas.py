@@ -61,7 +61,9 @@ class FileQuotas:
 
     def _check_cache(self, size: int) -> None:
         if size > (most := self.cache_bytes_max()):
-            raise _too_large(f"the cache has {_size(size)}, all caches may have {_size(most)}", "cache_share")
+            raise _too_large(
+                f"the cache has {_size(size)}, but the limit for all caches is {_size(most)}", "cache_share"
+            )
 
     def cache_bytes_max(self) -> int:
         """Return the size limit for all caches together, assuming that all masters have disks of this size."""

@@ -157,7 +157,7 @@ class BlockStore:
         return await asyncio.to_thread((await self._archive()).has, digest)
 
     def _lost(self, digest: bytes) -> PistageError:
-        nor = "" if self._archive is None else ", nor has the archive"
+        nor = "" if self._archive is None else ", and neither does the archive"
         return PistageError(
             Code.NOT_FOUND,
             f"stored files are lost: no master has the block {digest.hex()}{nor}",

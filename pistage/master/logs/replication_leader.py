@@ -237,7 +237,7 @@ class ReplicationLeader:
     def _unavailable(self, what: str) -> PistageError:
         known = [f"{feed.node_id}: {feed.last_error}" for feed in self._feed_policy.feeds.values() if feed.last_error]
         reasons = "; ".join(known) or self._last_error or "they are slow"
-        return PistageError(Code.UNAVAILABLE, f"{what}: {self._needed} masters must have it; {reasons}"[:1000])
+        return PistageError(Code.UNAVAILABLE, f"{what}: {self._needed} masters must store the log; {reasons}"[:1000])
 
     # --- members ------------------------------------------------------------------------------------------------
 
@@ -465,4 +465,6 @@ _Found = Mapping[str, Extent]
 
 def not_leader_error() -> PistageError:
     """Return the error for a master that is not, or not yet, the leader."""
-    return PistageError(Code.UNAVAILABLE, "this master is not the leader", hint="it continues with the next leader")
+    return PistageError(
+        Code.UNAVAILABLE, "this master is not the leader", hint="the upload continues with the next leader"
+    )

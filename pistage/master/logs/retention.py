@@ -96,7 +96,7 @@ class OutputRetention:
     async def _propose(self, drops: Sequence[Drop]) -> None:
         if drops:
             outcome = await self._replica.propose(DropOutput(drops=tuple(drops)))
-            log.info("dropped the logs of %d runs", len(outcome.dropped))
+            log.info("deleted the logs of %d runs", len(outcome.dropped))
 
 
 def _may_exceed(settings: RetentionSettings, pipeline: Pipeline, oldest: int, now: int) -> bool:

@@ -444,4 +444,4 @@ def _disk_full() -> FullDiskError:
 
 def _deposed(term: int) -> PistageError:
     hint = "the step waits, and continues with the new leader"
-    return PistageError(Code.CONFLICT, f"another master leads, in term {term}", hint=hint)
+    return PistageError(Code.CONFLICT, f"another master is the leader, in term {term}", hint=hint)

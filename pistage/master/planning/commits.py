@@ -49,7 +49,7 @@ async def plan_file(planner: Planner, commit: Commit, project: str) -> FileRun |
     reason = await asyncio.to_thread(reason_for_no_run, commit)
     submission = submission_of(commit)
     if reason is None and (twin := _twin_of(commit)):
-        refusal = f"{commit.git.file}: {twin} has the same status, so one could hide that the other fails; rename one"
+        refusal = f"{commit.git.file}: {twin} has the same status name, which could hide a failure; rename one"
         plan = await _refused(commit.git, submission.text, refusal)
     elif reason is None:
         plan = await plan_of(planner, submission, project)

@@ -220,7 +220,7 @@ def _submission_from(loaded: dict[str, Any]) -> Submission:
 
 def _commit_of(tree: WorkingTreeBody, definition: str | None) -> Commit:
     if definition is None or not tree.file.startswith(f"{DIRECTORY}/"):
-        raise PistageError(Code.INVALID, f"working_tree requires a definition whose file is in {DIRECTORY}/")
+        raise PistageError(Code.INVALID, f"working_tree requires a pipeline file in {DIRECTORY}/")
     files = {path: text.encode() for path, text in {**tree.files, tree.file: definition}.items()}
     check_file_limits({path: len(content) for path, content in files.items()})
     return Commit(git=GitFacts(repository="", event=GitEvent.LOCAL, **tree.model_dump(exclude={"files"})), files=files)
@@ -541,7 +541,7 @@ def _open_catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> A
     return Catalogue(
         lambda name: whole(name) if name in names() else predefined_action(name),
         lambda: [*predefined_actions(), *names()[:_NAMES_MAX]],
-        advice="an untrusted run finds only actions of `pistage action put FILE --untrusted`",
+        advice="an untrusted run can use only actions added with `pistage action put FILE --untrusted`",
     )
 
 

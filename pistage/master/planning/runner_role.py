@@ -8,7 +8,9 @@ from typing import Any, Final
 from pistage.core.definition import ActionText, declared_inputs
 from pistage.errors import Code, PistageError
 
-_HINT: Final = "a runner starts registered actions with their declared inputs: pistage run NAME --with KEY=VALUE"
+_HINT: Final = (
+    "the runner role can only start registered actions with their declared inputs: pistage run NAME --with KEY=VALUE"
+)
 
 
 def needs_editor(what: str, hint: str = _HINT) -> PistageError:
@@ -18,7 +20,7 @@ def needs_editor(what: str, hint: str = _HINT) -> PistageError:
 
 def hold_needs_editor() -> PistageError:
     """Return the error for a user with the `runner` role who requests that failed steps be paused."""
-    return needs_editor("holding a step that fails", "start it without --hold, or ask an editor")
+    return needs_editor("pausing a failed step", "start it without --hold, or ask an editor")
 
 
 def refuse_unless_for_runner(

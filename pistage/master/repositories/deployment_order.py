@@ -151,7 +151,7 @@ async def _superseded_by(
             if git is not None and await git.is_ancestor(rival.commit, own.commit):
                 is_ahead = True
             elif is_later or (git is not None and not is_ahead and await git.is_ancestor(own.commit, rival.commit)):
-                return f"{rival.title}, which is newer; only pistage environment rollback goes back", ""
+                return f"{rival.title}, which is newer; use pistage environment rollback to go back", ""
         except PistageError as problem:
             if problem.code is not Code.NOT_FOUND:
                 raise

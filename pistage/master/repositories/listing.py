@@ -80,7 +80,9 @@ def _refusal(status: int) -> PistageError:
     if status in {401, 403}:
         return PistageError(Code.CONFLICT, f"its server denied access ({status})", hint=_LOGIN_HINT)
     if status == 404:
-        return PistageError(Code.CONFLICT, "its server does not know it (404)", hint=f"if it is private, {_LOGIN_HINT}")
+        return PistageError(
+            Code.CONFLICT, "it was not found on its server (404)", hint=f"if it is private, {_LOGIN_HINT}"
+        )
     if 300 <= status < 400:
         hint = "repeat pistage repo add with its current address, which may end in .git, and with --name NAME"
         return PistageError(Code.CONFLICT, f"its server reports that it has moved ({status})", hint=hint)

@@ -41,7 +41,7 @@ from pistage.wire.git import GitRemote
 #: Errors that would recur on every poll of the same commit.
 _OF_THE_COMMIT: Final = frozenset({Code.INVALID, Code.TOO_LARGE})
 _RESTORE_LOOKS_MAX: Final = 3
-_IGNORED: Final = "it is from a fork, and the repository ignores these"
+_IGNORED: Final = "it is from a fork, and the repository ignores forks"
 _TOO_MANY: Final = f"the repository had more than {limits.EVENTS_A_MINUTE_MAX} events in a minute; push again"
 
 

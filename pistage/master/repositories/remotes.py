@@ -96,7 +96,7 @@ class Remotes:
             sealed = None if row is None else await self._secrets.read(snapshot, project, SECRET_OF_FORGE + name)
         if row is None or sealed is None:
             hint = (
-                "each project has its own forges, which a cluster administrator adds with pistage forge add; "
+                "each project has its own Git providers, which a cluster administrator adds with pistage forge add; "
                 "for a plain Git server, use --url"
             )
             raise PistageError(Code.NOT_FOUND, f"no Git provider {name[:100]!r} in project {project}", hint=hint)

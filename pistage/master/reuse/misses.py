@@ -51,7 +51,7 @@ class MissExplainer:
         if same["is_untrusted"] or same["is_debugged"]:
             why = "it is untrusted" if same["is_untrusted"] else "it was debugged"
         elif self._run.repository is not None and same["git_ref"] not in self._refs:
-            why = f"only {ref_text(same['git_ref'])} reads its results"
+            why = f"only {ref_text(same['git_ref'])} can reuse that result"
         elif same["has_failed_step"]:
             why = "one of its steps failed"
         elif same["has_failed_attempt"]:

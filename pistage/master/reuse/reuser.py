@@ -126,7 +126,10 @@ class _Round:
             return "", await self._misses.reason(keyed)
         source_id, title, source = found
         if self._run["is_untrusted"] and not _takes_untrusted(source):
-            return "", f"{title} passed with the same inputs, but on an agent that is not known to take untrusted runs"
+            return (
+                "",
+                f"{title} passed with the same inputs, but on an agent that is not known to accept untrusted runs",
+            )
         try:
             await self._contents.refuse_unless_whole(json.loads(source["bundles"]))
         except PistageError as problem:
@@ -164,4 +167,6 @@ def _reason_to_be_fresh(run: Row, task: Task) -> str:
         return "a retry runs its tasks again"
     if run["is_scheduled"]:
         return "a scheduled run always runs its tasks"
-    return "the run was started with --fresh or `cron run`" if task.reuse is not None and task.reuse.is_fresh else ""
+    return (
+        "the run was started with --fresh or `schedule run`" if task.reuse is not None and task.reuse.is_fresh else ""
+    )

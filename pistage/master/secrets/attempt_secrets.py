@@ -184,9 +184,9 @@ async def _refuse_unless_allowed(snapshot: Snapshot, row: Row, use: StepSecret, 
         _refuse_unless_of_repository(use.name, rule, row)
         await _refuse_if_suspended(snapshot, use.name, rule, row)
     elif row["is_strict"] and row["repository_id"] is not None and not use.name.startswith(SECRET_GIVEN):
-        reason = f"project {row['project']} is strict, and the secret {use.name!r} does not name {row['repository']}"
+        reason = f"project {row['project']} is strict, and the secret {use.name!r} is not bound to {row['repository']}"
         refs = ref_options(row["ref"])
-        hint = f"an admin allows it: `{_binding(use.name, [row['repository']], *refs)}`" if refs else _SKIP
+        hint = f"an admin can allow it: `{_binding(use.name, [row['repository']], *refs)}`" if refs else _SKIP
         raise PistageError(Code.FORBIDDEN, reason, hint=how_to_run_trusted(row) if row["is_untrusted"] else hint)
     if row["is_untrusted"] and not rule.allows_untrusted:
         reason = f"the secret {use.name!r} is not for runs that are marked untrusted"
@@ -223,13 +223,13 @@ def repositories_text(name: str, rule: SecretRule) -> str:
 def _refuse_unless_of_repository(name: str, rule: SecretRule, row: Row) -> None:
     is_of_other_ref = bool(rule.branches or rule.tags) and not is_among(row["ref"] or "", rule.branches, rule.tags)
     if row["repository_id"] is None:
-        why, hint = "this run has no repository", "push the commit; a run that is submitted never gets it"
+        why, hint = "this run has no repository", "push the commit; submitted runs never get this secret"
     elif not row["has_repository"]:
         why, hint = "the repository of this run was removed", "push a new commit"
     elif row["repository"] not in rule.repositories:
         why, hint = f"this run is for {row['repository']}", _SKIP
         if not (is_of_other_ref or row["is_untrusted"]):  # `--repo` replaces the list, so repeat the others
-            hint = f"an admin allows it: `{_binding(name, [*rule.repositories, row['repository']])}`"
+            hint = f"an admin can allow it: `{_binding(name, [*rule.repositories, row['repository']])}`"
     elif row["repository_id"] not in rule.repository_ids:
         why = f"{row['repository']} was removed and added again since that was set"
         hint = f"if it is the same one: {_binding(name, rule.repositories)}"
@@ -252,7 +252,7 @@ def _refuse_unless_labelled(name: str, rule: SecretRule, row: Row) -> None:
     if row["is_strict"] and (row["granted"] is None or row["asker"] is None):
         reason = (
             f"project {row['project']} is strict, so the secret {name!r} needs labels that a join token granted,"
-            f" and {row['agent_name']} authenticates with the cluster's token"
+            f" and {row['agent_name']} authenticates with the cluster token"
         )
         raise PistageError(Code.FORBIDDEN, reason, hint="let the agent join with `pistage agent token --label …`")
 
@@ -295,7 +295,9 @@ def _refuse_unless_approved(name: str, rule: SecretRule, approval: Row | None) -
         raise PistageError(Code.FORBIDDEN, f"{reason}, and this task has none", hint=ASK_FOR_APPROVAL)
     who: Approver = codec.from_json(Approver, approval["approver"])
     if not satisfies_approved_by(who, codec.from_json(ApprovalTerms, approval["terms"]), rule.approved_by):
-        raise PistageError(Code.FORBIDDEN, f"{reason}, and {who.name} gave it", hint="pistage retry asks again")
+        raise PistageError(
+            Code.FORBIDDEN, f"{reason}, and {who.name} gave it", hint="pistage retry requests approval again"
+        )
 
 
 def _refuse_unless_asked_by(actions: Sequence[str], use: StepSecret, askers: Mapping[str, bool]) -> None:

@@ -126,5 +126,5 @@ def _file_in(directory: Path, name: str) -> str:
 
 
 def _refuse_unnamed(place: str, key: str) -> NoReturn:
-    hint = f"set {key} in the configuration of every master, and start them again"
+    hint = f"set {key} in the configuration of every master, and restart them"
     raise PistageError(Code.CONFLICT, f"this master may not read secrets from {place}", hint=hint)

@@ -112,7 +112,7 @@ class SecretStore:
                 floor = await counted_from(snapshot)
                 if value is None:
                     if known is None:
-                        raise PistageError(Code.NOT_FOUND, f"no secret {name!r}", hint="a new one needs a value")
+                        raise PistageError(Code.NOT_FOUND, f"no secret {name!r}", hint="give a value to create it")
                     value = await self._value(snapshot, known, project, name)
             new_rule = rule(SecretRule() if known is None else codec.from_json(SecretRule, known["rule"]))
             sealed, new_key = self._next(known, floor, newest, project, name)(value)

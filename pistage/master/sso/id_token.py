@@ -58,7 +58,7 @@ def verified_claims(
 
 def refusal(reason: str, hint: str = "") -> PistageError:
     """Build the error for a rejected ID token."""
-    return PistageError(Code.UNAUTHENTICATED, f"the provider's ID token is refused: {reason}", hint=hint or None)
+    return PistageError(Code.UNAUTHENTICATED, f"the provider's ID token was rejected: {reason}", hint=hint or None)
 
 
 def _keys_for(header: Mapping[str, Any], keys: Sequence[Mapping[str, Any]]) -> Iterator[jwt.PyJWK]:

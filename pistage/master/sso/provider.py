@@ -96,7 +96,7 @@ class IdentityProvider:
         if "error" in answer or not answer.get("code"):
             hint = "see sso.scopes of the masters" if answer.get("error") == "invalid_scope" else None
             reason = _reason_in(answer) or "it sent no code"
-            raise PistageError(Code.UNAUTHENTICATED, f"the provider has refused the login: {reason}", hint=hint)
+            raise PistageError(Code.UNAUTHENTICATED, f"the provider rejected the login: {reason}", hint=hint)
         return answer["code"]
 
     async def _redeem(self, metadata: ProviderMetadata, flow: SsoFlow, code: str) -> ProviderTokens:
@@ -275,7 +275,7 @@ def _refused_code(body: bytes) -> PistageError:
         said = {}
     return PistageError(
         Code.UNAUTHENTICATED,
-        f"the provider has refused the code of this login: {_reason_in(said) or 'it gave no reason'}",
+        f"the provider rejected the authorization code: {_reason_in(said) or 'it gave no reason'}",
         hint="log in again; if that does not help, see sso.client_id and sso.client_secret_file of the masters",
     )
 

@@ -195,7 +195,7 @@ class Notifier:
             if number >= limits.NOTICE_TRIES_MAX:
                 verdict, due_at, reason = NoticeState.GIVEN_UP, None, f"{reason}; it was tried {number} times"
             elif due_at >= notice.created_at + limits.NOTICE_AGE_MAX_MS:
-                verdict, due_at, reason = NoticeState.GIVEN_UP, None, f"{reason}; it is a day old"
+                verdict, due_at, reason = NoticeState.GIVEN_UP, None, f"{reason}; gave up after a day"
         if verdict is NoticeState.GIVEN_UP:
             log.warning("run=%s notice=%d giving up on delivery: %s", run_id, position, reason)
         return RecordTry(

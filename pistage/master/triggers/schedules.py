@@ -421,7 +421,7 @@ class CronTrigger:
             fire = replace(fire, pipeline=made.plan.plan.name, notify=made.plan.plan.notify)
         schedule = self._timer(entry).schedule
         if schedule.catch_up is not CatchUp.ALL:
-            who = "no leader" if missed.last < self._since else "the leader was late"
+            who = "no leader" if missed.last < self._since else "the leader was delayed"
             return replace(fire, reason=f"{who}, catch_up {entry.about.schedule.catch_up}"), None
         limit, window_ms = schedule.catch_up_bounds
         reason = f"catch_up all runs at most the latest {limit} times of the last {window_ms / 3_600_000:g} h"

@@ -144,14 +144,16 @@ async def _agent_of(
         raise PistageError(
             Code.FORBIDDEN,
             "this is an agent's credential, which is valid only for agent routes",
-            hint="commands and masters need the cluster's token: set token_file",
+            hint="commands and masters need the cluster token: set token_file",
         )
     return agent_id
 
 
 def _unauthenticated(request: web.Request, cookie: str) -> PistageError:
     if cookie in request.cookies and not request.headers.get("Authorization"):
-        return PistageError(Code.UNAUTHENTICATED, "this session has ended", hint="log in again; `pistage open` does it")
+        return PistageError(
+            Code.UNAUTHENTICATED, "this session has ended", hint="log in again; `pistage open` creates a login link"
+        )
     return no_credential()
 
 

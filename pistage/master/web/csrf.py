@@ -94,13 +94,13 @@ def reject_cross_origin(request: web.Request, *, is_by_cookie: bool = False) -> 
         sender = request.headers.get(hdrs.ORIGIN, "another site")
         raise PistageError(
             Code.FORBIDDEN,
-            f"a page of {sender[:100]} may not send this request to {host_of(request)[:100]}",
+            f"a page from {sender[:100]} may not send this request to {host_of(request)[:100]}",
             hint="use this master's own console; behind a proxy, have it forward the Host header",
         )
     if page is PageOrigin.UNKNOWN and is_change and is_by_cookie:
         raise PistageError(
             Code.FORBIDDEN,
-            "a change with a session's cookie needs the Origin header",
+            "a write request with a session cookie needs the Origin header",
             hint="browsers send it; programs use the token instead: Authorization: Bearer TOKEN",
         )
 

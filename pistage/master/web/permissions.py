@@ -115,7 +115,7 @@ def no_credential() -> PistageError:
     return PistageError(
         Code.UNAUTHENTICATED,
         "the cluster token is missing or wrong",
-        hint="set PISTAGE_TOKEN or token_file to the cluster's token; users log in with `pistage login`",
+        hint="set PISTAGE_TOKEN or token_file to the cluster token; users log in with `pistage login`",
     )
 
 
@@ -124,7 +124,7 @@ def _narrowing(caller: Caller, *, of_role: bool = False) -> str:
     if (token := caller.token) is None:
         return ""
     if token.role is not None:
-        return f"this token allows no more than the role {token.role}: use another"
+        return f"this token is limited to the role {token.role}: use another"
     return "" if of_role or token.project is None else f"this token is only for project {token.project!r}"
 
 

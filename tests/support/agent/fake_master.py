@@ -52,7 +52,7 @@ class FakeMaster:
     is_discarding: bool = False  # receive without responding
     has_no_quorum: bool = False  # respond to everything except heartbeats
     taken_id: str = ""  # an id that another agent uses
-    is_left: bool = False  # the agent has announced that it takes no more work
+    is_left: bool = False  # the agent has announced that it accepts no new tasks
     sockets: list[web.WebSocketResponse] = field(default_factory=list)
     strangers: int = 0  # requests without the token
     url: str = ""

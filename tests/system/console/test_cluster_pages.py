@@ -82,7 +82,7 @@ async def test_queue_limit_can_be_set_and_reset(cluster: Served, page: Page) -> 
     await page.get_by_label("Name").fill("<i>nights</i>")
     await page.get_by_label("Concurrency limit (runs)").fill("3")
     await page.get_by_role("button", name="Save").click()
-    await expect(page.get_by_role("alert")).to_contain_text("'<i>nights</i>' cannot be the name of a queue")
+    await expect(page.get_by_role("alert")).to_contain_text("'<i>nights</i>' is not a valid queue name")
     await page.get_by_label("Name").fill("nights")
     await page.get_by_role("button", name="Save").click()
     row = page.get_by_role("row").filter(has_text="nights")

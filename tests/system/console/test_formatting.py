@@ -36,7 +36,7 @@ REASONS = {
     "step 1 (pistage run --help): pip install --user failed": "step 1 (pistage run --help): pip install --user failed",
 }
 HINTS = {
-    "log in again; `pistage open` does it": "log in again",
+    "log in again; `pistage open` creates a login link": "log in again",
     "pistage webhook ls lists them": "",
     "remove these first, or remove it all the same with --force": "remove these first",
 }

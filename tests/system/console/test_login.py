@@ -40,7 +40,7 @@ async def test_token_login_returns_to_the_requested_page(cluster: Served, browse
         await page.get_by_label("Cluster token").fill(token)
         await page.keyboard.press("Enter")
         if token == "wrong":
-            await expect(page.get_by_text("this is not the token of the cluster")).to_be_visible()
+            await expect(page.get_by_text("this is not the cluster token")).to_be_visible()
     await expect(page).to_have_url(f"{cluster.url}/search?grep=a%26b%23c")
     await expect(page.get_by_label("Text")).to_have_value("a&b#c")
     ask = "path => fetch('/api/v1' + path, {method: 'POST', body: 'name: A\\nrun: echo'}).then(answer => answer.status)"

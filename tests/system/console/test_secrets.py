@@ -21,7 +21,7 @@ async def test_secret_can_be_managed_without_revealing_its_value(cluster: Served
     await page.get_by_label("Restrict to actions").fill("Release <b>\n")
     assert await barriers_of(page) == []
     await page.get_by_role("button", name="Save").click()
-    await expect(page.get_by_role("alert")).to_contain_text("'DEPLOY KEY' cannot be the name of a secret")
+    await expect(page.get_by_role("alert")).to_contain_text("'DEPLOY KEY' is not a valid secret name")
     await page.get_by_label("Name").fill("DEPLOY_KEY")
     await page.get_by_role("button", name="Save").click()
     row = page.get_by_role("row").filter(has_text="DEPLOY_KEY")

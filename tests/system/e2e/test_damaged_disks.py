@@ -44,7 +44,7 @@ DAMAGES: dict[str, tuple[Callable[[Path], None], str]] = {
     "half of raft.db": (lambda data: halve(data / "raft.db"), "raft.db is damaged"),
     "half of state.db": (lambda data: halve(state_of(data)), "state.db is damaged"),
     "the state": (lambda data: shutil.rmtree(data / "state"), "state.db is gone"),
-    "raft.db": (lambda data: (data / "raft.db").unlink(), "raft.db is damaged: it is gone"),
+    "raft.db": (lambda data: (data / "raft.db").unlink(), "raft.db is damaged: it is missing"),
     "everything": (shutil.rmtree, "already belongs to a cluster"),
     "a byte of raft.db-wal": (lambda data: flip(data / "raft.db-wal"), "raft.db is damaged: its last "),
     "raft.db-wal": (lambda data: (data / "raft.db-wal").unlink(), "raft.db is damaged: its last "),

@@ -66,7 +66,7 @@ async def test_agent_waiting_to_join_is_live_but_not_ready(tmp_path: Path) -> No
     ("settings", "flags", "said"),
     [
         ("log_format: json\nslotz: 1", (), "did you mean slots?"),
-        ("log_format: json", ("--listen=:1",), "not a key of the agent"),
+        ("log_format: json", ("--listen=:1",), "not a setting of the agent"),
         ("log_format: json", (), "the host runtime lets every pipeline"),
         ("[", ("--log-format=json",), "agent.yaml"),
     ],

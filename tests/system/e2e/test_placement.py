@@ -108,7 +108,7 @@ async def test_stopping_agent_finishes_its_tasks_and_takes_no_more(tmp_path: Pat
         await until(lambda: has_started(api, run["id"]))
         leaving = fleet.running.pop("a1")
         leaving.terminate()
-        await until(lambda: "takes no more work" in fleet.log_of("m1"))
+        await until(lambda: "accepts no new tasks" in fleet.log_of("m1"))
         others = [await api.submit(task("true")) for _ in range(4)]
         (tmp_path / "go").touch()
         ended = await all_ended(api, [run["id"], *(one["id"] for one in others)])

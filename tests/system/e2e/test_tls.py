@@ -141,7 +141,7 @@ async def test_agent_joins_with_a_join_token_and_can_be_revoked(masters: SecureM
         masters.environ = clean | {"PISTAGE_SERVER": masters.secure_urls[0], "PISTAGE_TLS_CA": masters.authority}
         masters.environ["PISTAGE_TOKEN"] = credential
         code, _, said = await masters.cli("ps")
-        assert code != 0 and b"this is an agent's credential" in said and b"cluster's token" in said
+        assert code != 0 and b"this is an agent's credential" in said and b"cluster token" in said
 
         masters.environ = known | {"PISTAGE_TOKEN": token}
         listed = (await masters.cli("invitation", "ls", "--all"))[1].decode().splitlines()[1].split()

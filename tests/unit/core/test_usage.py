@@ -18,7 +18,7 @@ def test_no_hint_for_a_suitable_or_missing_reservation() -> None:
 
 def test_low_usage_suggests_a_smaller_reservation() -> None:
     assert hint(30, 2 * GIB) == "it used 0.5 of the 4 CPU that it reserves: lower resources.cpus"
-    assert hint(120, 100 * MIB) == "it needed little of the 4.0 GiB that it reserves: lower resources.memory"
+    assert hint(120, 100 * MIB) == "it used little of the 4.0 GiB that it reserves: lower resources.memory"
 
 
 def test_usage_near_the_limit_suggests_a_larger_reservation() -> None:

@@ -25,7 +25,7 @@ def test_report_lists_the_access_that_is_restored() -> None:
     )
     assert "remove any that you removed since: ada\n" in said
     assert "even if they were made private since: open\n" in said
-    assert "if the cluster's token was retired since, it is accepted again" in said
+    assert "if the cluster token was retired since, it is accepted again" in said
 
 
 def test_runs_of_the_same_name_are_distinguished_by_project() -> None:

@@ -3,7 +3,7 @@
 {{- $labels := include "pistage.labels" (list . "agent") }}
 {{- $tasks := $agent.namespace | default (printf "%s-tasks" .Release.Namespace) }}
 {{- if eq $tasks .Release.Namespace }}
-{{- fail "agent.namespace must not be that of the masters: whoever makes pods there can read the cluster key" }}
+{{- fail "agent.namespace must not be that of the masters: anyone who can create pods there can read the cluster key" }}
 {{- end }}
 {{- if $agent.replicas }}
 {{- $own := dict "data_dir" "/var/lib/pistage/agent" "runtime" "kubernetes" "kubernetes_namespace" $tasks }}

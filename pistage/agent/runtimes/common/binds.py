@@ -26,7 +26,7 @@ def allowed_bind(source: str, roots: Iterable[str]) -> tuple[str, str]:
         raise refused(f"{source} gives access to the whole machine, so steps cannot mount it: {_WITHOUT_ENGINE}")
     if not path.startswith("/") or root is None:
         raise refused(
-            f"{source} of the host is not open to tasks: list it, or a directory above it, in bind_paths of the"
+            f"{source} on the host may not be mounted by tasks: list it, or a directory above it, in bind_paths of the"
             f" agent ({SETS_BIND_PATHS})"
         )
     return root, path

@@ -22,7 +22,7 @@ def physical_volume(volume: Volume, run_id: str, index: int) -> str:
         if volume.name.startswith(RUN_RESOURCE_PREFIX):
             raise ExecutionError(FailureClass.REFUSED, f"the volume {volume.name} belongs to another run")
         if not NAME.fullmatch(volume.name):
-            raise ExecutionError(FailureClass.REFUSED, f"{volume.name!r} is not the name of a volume")
+            raise ExecutionError(FailureClass.REFUSED, f"{volume.name!r} is not a valid volume name")
         return volume.name
     return f"{RUN_RESOURCE_PREFIX}{run_id}-{index}"
 

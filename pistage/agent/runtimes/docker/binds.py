@@ -97,7 +97,7 @@ class BindPolicy:
             os.close(descriptor)
 
     def _mount(self, descriptor: int, wish: _BindRequest) -> str:
-        assert ids.is_id(wish.attempt_id), "the directory is named by an id of ours"
+        assert ids.is_id(wish.attempt_id), "the attempt id must be safe as a directory name"
         directory = self._pins / wish.attempt_id
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         target = directory / str(len(list(directory.iterdir())))

@@ -105,7 +105,7 @@ class EngineSource:
             if error.status != HTTPStatus.NOT_FOUND:
                 raise
             self._known.put(refused, digest)
-            reason = "its registry does not offer that copy, which counts as built locally"
+            reason = "its registry does not have it, so the copy is treated as built locally"
             raise RegistryError(reason, status=error.status) from None
         self._known.put(name, digest)
         return True

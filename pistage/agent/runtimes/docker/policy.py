@@ -194,7 +194,7 @@ def refuse_unless_allowed(body: Mapping[str, Any], *, vetted_binds: Sequence[str
 
 def _check_network_name(name: str) -> None:
     if name in {"host", "none"} or not NAME.fullmatch(name):
-        raise refused(f"the network {name!r} is not one that a task may join")
+        raise refused(f"the network {name!r} may not be joined by tasks")
 
 
 def _check_mount(mount: Mapping[str, Any], vetted_binds: Sequence[str]) -> None:

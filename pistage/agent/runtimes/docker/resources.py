@@ -77,7 +77,7 @@ class DockerResources:
 
     async def complete_call(self, call: Coroutine[Any, Any, T]) -> T:
         """Run an engine call to completion even if the caller is cancelled, so that what it creates can be removed."""
-        assert self._background is not None, "containers are made after `open`"
+        assert self._background is not None, "`open` must be called first"
         try:
             under_way = start_in_group(self._background, _outcome(call))
         except asyncio.CancelledError:
@@ -90,7 +90,7 @@ class DockerResources:
 
     def remove_in_background(self, container: str, notebook: AttemptNotes) -> asyncio.Task[bool]:
         """Remove a container in the background. The returned task's result is whether the removal succeeded."""
-        assert self._background is not None, "containers are made after `open`"
+        assert self._background is not None, "`open` must be called first"
         return start_in_group(self._background, self._removed(container, notebook))
 
     async def _removed(self, container: str, notebook: AttemptNotes) -> bool:

@@ -158,6 +158,6 @@ def missing_engine(address: str, error: Exception) -> str:
     """Return the warning to log when the engine is unreachable."""
     return (
         f"no engine answers at {address} ({error}): install Docker (https://docs.docker.com/engine/install/) or "
-        "Podman, start it, let this user use its socket, or name another with `engine`; without one, use "
+        "Podman, start it, let this user use its socket, or set `engine`; without an engine, use "
         "runtime: sandbox. Waiting for it."
     )

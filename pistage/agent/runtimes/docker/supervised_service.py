@@ -64,7 +64,7 @@ class ExecService(SupervisedService):
 
     async def ended(self, sink: Sink) -> Exit:
         """Copy the service's output to `sink` until it exits, and return its exit status."""
-        assert self._process is not None, "it is followed once it is `found`"
+        assert self._process is not None, "the service must be `found` before it is followed"
         self._said = _PassingTail(sink)
         self._exit = await self._process.ended(self._said)
         return self._exit

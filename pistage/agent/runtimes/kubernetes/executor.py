@@ -116,7 +116,7 @@ class KubernetesExecutor:
 
     def _pod(self) -> AttemptPod:
         if self._running is None:
-            raise ExecutionError(FailureClass.LOST, "its pod has never started")
+            raise ExecutionError(FailureClass.LOST, "its pod never started")
         return self._running
 
     async def wait_for_place(self, tell: ReportWaiting | None) -> bool:

@@ -119,7 +119,7 @@ class PodPlacement:
                 await self._say(f"Kubernetes does not answer: {gone}")
             except KubernetesError as error:
                 if not error.is_passing and _LEAVING not in error.message:
-                    reason = f"Kubernetes refuses its pod: {error.message}"
+                    reason = f"Kubernetes rejected its pod: {error.message}"
                     if " per PersistentVolumeClaim " in reason:
                         reason += "; set kubernetes_volume_size within the namespace's LimitRange"
                     raise ExecutionError(FailureClass.REFUSED, reason) from None
@@ -157,7 +157,7 @@ class PodPlacement:
         found = await self._api.listed(specs.CLAIMS, fieldSelector=f"metadata.name={name}")
         if not found or "deletionTimestamp" in found[0]["metadata"]:
             if was_made:  # with a new, empty claim, the task might wrongly succeed
-                reason = f"the claim {name} was deleted, with what earlier tasks left in it: start the run again"
+                reason = f"the claim {name} was deleted, with the files of earlier tasks: start the run again"
                 raise ExecutionError(FailureClass.FAILURE, reason)
             if found:
                 raise KubernetesError(HTTPStatus.CONFLICT, f"an earlier claim {name} {_LEAVING}")
@@ -221,7 +221,9 @@ class PodPlacement:
                 raise self._logins.explained(failure)
             if _lacks_user(known):
                 self._site.admission.forget()
-                raise ExecutionError(FailureClass.LOST, f"admission has assigned no user to its pod: {known.message}")
+                raise ExecutionError(
+                    FailureClass.LOST, f"Kubernetes admission assigned no user id to its pod: {known.message}"
+                )
             if known.ended or _cannot_start(known):
                 said = known.ending if known.ended else known.message
                 reason = f"the container of image {container.image} could not be started: {said}"

@@ -157,7 +157,7 @@ class KubernetesRuntime:
 
     def notes(self, assign: Assign) -> tuple[str, ...]:
         """Return a note on how running in a pod may differ from what the task's images expect."""
-        note = f"on Kubernetes, {WORKSPACE} hides what an image has there"
+        note = f"on Kubernetes, {WORKSPACE} hides the image's own files at that path"
         if self._settings.kubernetes_security == "restricted":
             user = str(self._settings.kubernetes_user)
             if "kubernetes_user" not in self._settings.model_fields_set:

@@ -86,8 +86,8 @@ class PodService(SupervisedService):
             async with asyncio.timeout(_ASKING_S):
                 user = await self._expected_user()
                 if (ids := numbers_of(user)) and ids[0] not in {0, self._imposed_user}:
-                    return f'{ran}, but its image is made for another: give the service `user: "{user}"`'
-        return f"{ran}: if its image needs another, give the service `user` with that number"
+                    return f'{ran}, but its image expects another user: give the service `user: "{user}"`'
+        return f"{ran}: if its image needs another user, set the service's `user` to that id"
 
     async def _expected_user(self) -> str:
         """Return the uid of the image's user, or else of its first volume's owner, or "" if unknown."""

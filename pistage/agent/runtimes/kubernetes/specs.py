@@ -195,7 +195,7 @@ def claims_of(assign: Assign, agent_id: str) -> dict[str, str]:
         if volume.is_external and volume.name.startswith(_OURS):
             raise refused(f"the volume {volume.name} belongs to another run")
         if volume.is_external and not _CLAIM.fullmatch(volume.name):
-            raise refused(f"{volume.name!r} is not the name of a claim")
+            raise refused(f"{volume.name!r} is not a valid claim name")
         claims[volume.name] = volume.name if volume.is_external else f"{own}-{at}"
     if undeclared := mounted - claims.keys():
         raise refused(f"the plan declares no volume {min(undeclared)!r}")

@@ -16,7 +16,7 @@ from pistage.wire import Assign
 
 _NO_LIMITS: Final = f"`cpus` and `memory` are reserved, but NOT enforced: {LIMITS_REQUIREMENTS}"
 _ONLY_ROOT: Final = "steps run as root in their containers, regardless of the image's user: see `pistage doctor`"
-_NO_DRIVERS: Final = "external networks and drivers need an engine: the run has plain networks and volumes instead"
+_NO_DRIVERS: Final = "external networks and drivers need an engine: the run uses ordinary networks and volumes"
 
 
 def best_effort_notes(assign: Assign, machine: OciMachine) -> tuple[str, ...]:

@@ -34,7 +34,7 @@ class AttemptContainers:
     """
 
     def __init__(self, machine: OciMachine, attempt_id: str, notebook: AttemptNotes) -> None:
-        assert ids.is_id(attempt_id), "the directory is named by an id of ours"
+        assert ids.is_id(attempt_id), "the attempt id must be safe as a directory name"
         self._machine = machine
         self._attempt_id = attempt_id
         self._notebook = notebook
@@ -46,7 +46,7 @@ class AttemptContainers:
 
     def named(self, name: str) -> OciContainer:
         """Return the handle for the named container, which need not exist."""
-        assert name.replace("-", "").isalnum(), "containers are named by us and by the planner"
+        assert name.replace("-", "").isalnum(), "container names come only from the agent and the planner"
         if name not in self._known:
             self._known[name] = OciContainer(self._machine, self._attempt_id, name)
         return self._known[name]

@@ -119,7 +119,7 @@ class OciRuntime:
 
     async def _open(self, background: asyncio.TaskGroup) -> None:
         if not (programs := find_programs()):
-            raise PistageError(Code.USAGE, "the runtime oci needs runc or crun", hint="install the package runc")
+            raise PistageError(Code.USAGE, "the oci runtime needs runc or crun", hint="install the package runc")
         # Also fix an existing directory, because steps can leave setuid programs in it.
         make_directory(self._root, 0o700).chmod(0o700)
         privileges = await Privileges.open(self._root)
@@ -194,7 +194,7 @@ class OciRuntime:
     def executor(
         self, assign: Assign, notebook: AttemptNotes, gpus: GpuPool, fetch_login: FetchLogin = no_login
     ) -> Executor:
-        assert self._opened is not None, "work comes after `open`"
+        assert self._opened is not None, "`open` must be called first"
         machine, packages = self._opened
         owner = WorkOwner(
             cluster_id=assign.cluster_id, agent_id=self._agent_id(), run_id=assign.run_id, attempt_id=assign.attempt_id
@@ -203,7 +203,7 @@ class OciRuntime:
         return OciExecutor(machine, packages, with_possible_drivers(assign, machine), notebook, fetch_login)
 
     def disk_caches(self, needed: NeededImages) -> Sequence[DiskCache]:
-        assert self._opened is not None, "they are asked for after `open`"
+        assert self._opened is not None, "`open` must be called first"
         machine, packages = self._opened
         shelf = DiskCache(directory=machine.packages, list_unused=packages.shelf.list_unused)
         return [machine.images.disk_cache(needed), shelf]

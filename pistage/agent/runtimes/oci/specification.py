@@ -148,7 +148,7 @@ def _limits(wanted: Resources, host: ContainerHost, name: str) -> dict[str, Any]
     if (groups := host.groups) is None:
         return {}
     if wanted.memory_bytes and wanted.memory_bytes < _MEMORY_MIN:
-        raise refused(f"a container needs a `memory` of at least {_MEMORY_MIN // limits.MIB}Mi")
+        raise refused(f"a container needs a `memory` limit of at least {_MEMORY_MIN // limits.MIB}Mi")
     # runc adds the devices that every container has: null, zero, full, random, urandom and terminals.
     held: dict[str, Any] = {"devices": [{"allow": False, "access": "rwm"}], "pids": {"limit": limits.PIDS_MAX}}
     if wanted.cpus_milli:  # an agent may offer more cores than there are

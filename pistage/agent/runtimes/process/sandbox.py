@@ -175,9 +175,9 @@ class SandboxExecutor(ProcessExecutor):
             # Allow only the listed directories themselves, because a task could replace a subdirectory with a link.
             is_open = mount.kind == "volume" or mount.source in bind_paths
             remedy = f"list just that directory in bind_paths of the agent ({SETS_BIND_PATHS})"
-            yield not is_open, f"{mount.source} is not open to sandboxes: {remedy}"
+            yield not is_open, f"{mount.source} may not be mounted in a sandbox: {remedy}"
         yield any(volume.is_external for volume in self._assign.volumes), "external volumes need containers"
-        yield any(context.resources.gpus for context in contexts), "a sandbox is given no GPUs"
+        yield any(context.resources.gpus for context in contexts), "a sandbox cannot use GPUs"
         yield any(step.user for step in task.steps()), "a sandbox has one user only: `user` needs containers"
 
 

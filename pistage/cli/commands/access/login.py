@@ -122,7 +122,7 @@ async def _refuse_unless_users(client: Client) -> None:
     except PistageError as error:
         if error.code not in {Code.UNAUTHENTICATED, Code.NOT_FOUND}:
             raise
-        hint = "upgrade its masters; until then set token_file to the cluster's token"
+        hint = "upgrade its masters; until then set token_file to the cluster token"
         raise PistageError(Code.NOT_FOUND, f"{client.server} does not support user accounts", hint=hint) from None
     if not offered["needs_login"]:
         raise PistageError(

@@ -63,7 +63,7 @@ def _url_of(text: str) -> str:
         host = None
     if not host or parts.scheme not in {"", "http", "https"} or parts.path not in {"", "/"}:
         raise click.UsageError(
-            f"{text!r} is not a valid master address; expected for example 10.0.0.1 or ci.example.org:8470"
+            f"{text!r} is not a valid master address; expected an address such as 10.0.0.1 or ci.example.org:8470"
         )
     return f"https://{f'[{host}]' if ':' in host else host}:{port}"
 

@@ -139,7 +139,11 @@ def backup(*, directory: Path, config: Config[ClientConfig], fmt: str = "table")
     runs that were pinned after the backup.
     """,
 )
-@click.option("--new-environments", is_flag=True, help="Also let new environments be deployed to without an admin.")
+@click.option(
+    "--new-environments",
+    is_flag=True,
+    help="Also allow first deployments to new environments without an admin's approval.",
+)
 @stdio.result_option
 @connected()
 async def confirm(client: Client, fmt: str = "table", *, new_environments: bool = False) -> None:
@@ -303,7 +307,9 @@ def join(*, replace: bool, settings: MasterConfig) -> None:
     others = sorted(peer_urls(settings) - {own})
     if not others:
         raise PistageError(
-            Code.USAGE, "peers names no other master to join", hint="set peers to the URLs of the cluster's masters"
+            Code.USAGE,
+            "the `peers` setting lists no other master to join",
+            hint="set peers to the URLs of the cluster's masters",
         )
     with recovery.hold(settings.data_dir):
         group_id, members = signals.run(group_status.fetch_group(others, read_token(settings), _authorities(settings)))

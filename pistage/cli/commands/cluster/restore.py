@@ -132,7 +132,7 @@ def _try_cluster_key(state: Path, *, settings: MasterConfig, is_lost: bool) -> N
             raise PistageError(
                 Code.USAGE,
                 f"the backup's secrets need the cluster key {' and '.join(needed)}, and cluster_key_file is not set",
-                hint="name the file with that key; if it is lost, add --without-key",
+                hint="set it to the file with that key; if it is lost, add --without-key",
             )
         stdio.print_message(
             f"the secrets are lost: start the master with a new key and lost_cluster_keys: {','.join(needed)}",

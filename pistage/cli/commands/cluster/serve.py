@@ -71,7 +71,7 @@ def _load_settings(role: str, file: Path | None, flags: Mapping[str, object]) ->
     for key, value in flags.items():
         if value is not None and key not in section.model_fields:
             raise click.UsageError(
-                f"--{key.replace('_', '-')} is not a key of the {role}; see pistage config --role {role}"
+                f"--{key.replace('_', '-')} is not a setting of the {role}; see pistage config --role {role}"
             )
     if role == "master":
         return load(MasterConfig, flags=flags, file=file).settings

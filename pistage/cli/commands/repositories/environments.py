@@ -84,7 +84,7 @@ def _commit_of(deployment: Any) -> str:
 
 def _rule_text(rule: Any) -> str:
     if rule is None:
-        return "no rule; once a default branch has deployed here, only that branch and its tags may"
+        return "no rule; once a default branch has deployed here, only that branch and its tags may deploy"
     return f"only {EnvironmentRule(**rule).text} may deploy"
 
 

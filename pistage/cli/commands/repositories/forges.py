@@ -109,7 +109,9 @@ def add_forge(
     )
     for warning in added["warnings"]:
         stdio.print_message(warning, fg="yellow")
-    stdio.print_message(f"forge {name}: {'added' if added['is_new'] else 'replaced'}; {url} accepted the credentials")
+    stdio.print_message(
+        f"Git provider {name}: {'added' if added['is_new'] else 'replaced'}; {url} accepted the credentials"
+    )
     if added["is_new"]:
         stdio.print_message(f"add a repository: pistage repo add {name}/OWNER/REPOSITORY")
     stdio.print_result(added, fmt=fmt)

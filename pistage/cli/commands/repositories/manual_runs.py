@@ -84,6 +84,6 @@ async def start_repository_pipeline(client: Client, target: str, body: dict[str,
     with pipeline_files.naming_file_in_errors(target, is_file=False):
         run = await client.run_pipeline(repository, body | {"pipeline": target.removeprefix(f"{repository}/")})
     if run.get("is_untrusted"):
-        why = "the repository distrusts its branch or author, or the commit was never the branch's head"
+        why = "its branch or author is marked as untrusted, or the commit was never the branch's head"
         stdio.print_message(terminal.one_line(f"{target} runs untrusted, without secrets: {why}"), fg="yellow")
     return run

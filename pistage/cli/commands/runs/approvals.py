@@ -28,7 +28,7 @@ _WITH_CHANGES_MAX = 10  # most deployments whose commits are listed; each costs 
 @click.command(
     "approve",
     help="""Approve or reject a task that needs manual approval. Without RUN, list the pending approvals, and
-    the commits that the newest deployments among them bring.
+    the commits that the newest pending deployments would add.
 
     TASK is optional if only one task of the run is waiting. A rejected task is cancelled.
     """,
@@ -143,9 +143,9 @@ def _naming_the_option() -> Iterator[None]:
 def _only_waiting(run: Run) -> str:
     title, names = references.title_of(run), run.get("awaits_approval") or []
     if not names:
-        message = f"no task of {title} waits for an approval"
+        message = f"no task of {title} is waiting for approval"
         raise PistageError(Code.CONFLICT, message, hint=f"see pistage why {shlex.quote(title)}")
     if len(names) > 1:
-        message = f"several tasks of {title} wait for an approval: {', '.join(names)}"
+        message = f"several tasks of {title} are waiting for approval: {', '.join(names)}"
         raise PistageError(Code.USAGE, message, hint=f"name one: pistage approve {shlex.quote(f'{title}/{names[0]}')}")
     return names[0]

@@ -18,9 +18,7 @@ from pistage.config.layers import Config
 from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS
 from pistage.core.repositories.ref_rules import ref_text
 
-cache_verb = CommandGroup(
-    "cache", help="List and delete what later runs of a pipeline use: the files of `cache`, and the results of `reuse`."
-)
+cache_verb = CommandGroup("cache", help="List and delete caches (`cache`) and reusable task results (`reuse`).")
 
 
 def _ref_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -83,7 +81,7 @@ def _ref_in(*, branch: str | None = None, tag: str | None = None, pull_request: 
     named = ((BRANCHES, branch), (TAGS, tag), (PULL_REQUESTS, pull_request))
     refs = [f"{kind}{name}" for kind, name in named if name is not None]
     if len(refs) > 1:
-        raise click.UsageError("give one of --branch, --tag and --pull-request")
+        raise click.UsageError("give only one of --branch, --tag and --pull-request")
     return refs[0] if refs else None
 
 

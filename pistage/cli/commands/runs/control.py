@@ -49,7 +49,7 @@ _BEFORE_REASON = 28  # terminal columns for the commit, if a reason follows it
     help="List runs, newest first. On a terminal, `-o wide` adds the queue, owner and ID, and does not shorten names.",
 )
 @click.option("--state", metavar="STATE", shell_complete=completion.complete_state, help="Only runs in this state.")
-@click.option("--waiting", is_flag=True, help="Only runs that wait for a person: for an approval, or paused.")
+@click.option("--waiting", is_flag=True, help="Only runs that are waiting for approval or have a paused step.")
 @click.option("--name", metavar="NAME", help="Only runs of this pipeline.")
 @click.option("--queue", metavar="NAME", shell_complete=completion.complete_queue, help="Only runs of this queue.")
 @click.option(
@@ -295,7 +295,7 @@ def _started(run: Run) -> str:
         case "repository":
             return f"by {terminal.one_line(commits.event_of(run.get('git'), name))}"
         case "run":
-            return f"by the end of {name}"
+            return f"by the upstream run {name}"
         case "retry":
             return f"by a retry of {terminal.one_line(run['name'])}#{run.get('retry_of_number')}"
         case _:
@@ -394,7 +394,7 @@ def _step_lines(attempt: Attempt, indent: str) -> Iterator[str]:
         notes = [step.get("reason") or "", step.get("note") or ""]
         notes += holds.notes_of_step(attempt.get("holds") or [], step["id"])
         notes += [f"{stdio.size(printed)} of logs"] if printed else []
-        notes += [f"{stdio.size(missing)} of that not kept"] if missing else []
+        notes += [f"{stdio.size(missing)} of it not stored"] if missing else []
         notes += [_used(usage)] if (usage := step.get("usage")) else []
         about = ", ".join(note for note in notes if note)
         yield _line(f"{indent}{step['name']}{image}", step["state"], stdio.elapsed_of(step), about)

@@ -30,18 +30,18 @@ _LOOK_EVERY_S: Final = 0.5
 
 @click.command(
     "debug",
-    help="""Open a shell in a running step, or in a step that is held (paused on failure). With COMMAND, run that
+    help="""Open a shell in a running step, or in a step that is paused on failure. With COMMAND, run that
     command and exit with its code.
 
     The shell has the step's environment, user and working directory. Processes that it starts are stopped when it
-    exits. TASK is optional if only one task is held, or else running.
+    exits. TASK is optional if only one task is paused, or if none is paused and only one is running.
 
     The run is permanently marked as debugged: it gets no more bound secrets and saves no caches.
     """,
 )
 @click.argument("what", metavar="RUN[/TASK]", shell_complete=completion.complete_run)
 @click.argument("command", metavar="[-- COMMAND...]", nargs=-1)
-@click.option("--step", metavar="STEP", help="Step number or name, if several are held or running.")
+@click.option("--step", metavar="STEP", help="Step number or name, if several are paused or running.")
 @click.option("--tty", "-t", "wants_terminal", is_flag=True, help="Allocate a terminal for COMMAND.")
 @options.client_options
 def debug_verb(
@@ -105,9 +105,9 @@ def _only_task(run: Run, matrix: str | None = None) -> str:
     if not names:
         hint = hint_without_hold(title, run["state"])
         raise PistageError(
-            Code.CONFLICT, f"no task of {title}{f'/{matrix}' if matrix else ''} is held or running", hint=hint
+            Code.CONFLICT, f"no task of {title}{f'/{matrix}' if matrix else ''} is paused or running", hint=hint
         )
     if len(names) > 1:
-        message = f"several tasks of {title} are held or running: {', '.join(names[:_NAMED_MAX])}"
+        message = f"several tasks of {title} are paused or running: {', '.join(names[:_NAMED_MAX])}"
         raise PistageError(Code.USAGE, message, hint=f"name one: pistage debug {shlex.quote(f'{title}/{names[0]}')}")
     return str(names[0])

@@ -24,16 +24,16 @@ if TYPE_CHECKING:
 
 @click.command(
     "resume",
-    help="""Rerun the failed step of a held task in the same container, and continue the run.
+    help="""Rerun the failed step of a paused task in the same container, and continue the run.
 
-    A task is held (paused on failure) when a step fails in a run that was started with --hold. If the step fails again,
-    the task is held again. TASK is optional if only one task is held.
+    A task is paused when a step fails in a run that was started with --hold. If the step fails again,
+    the task is paused again. TASK is optional if only one task is paused.
 
     In a run of a working tree, the step first gets the files that you have edited, added or removed since.
     """,
 )
 @click.argument("what", metavar="RUN[/TASK]", shell_complete=completion.complete_run)
-@click.option("--step", metavar="STEP", help="Only this step, by number or name, if several are held.")
+@click.option("--step", metavar="STEP", help="Only this step, by number or name, if several are paused.")
 @click.option("--fail", "is_failed", is_flag=True, help="Let the step fail now instead of rerunning it.")
 @stdio.format_option("table", "json", "yaml")
 @options.client_options
@@ -54,7 +54,7 @@ async def _resume(config: Config[ClientConfig], what: str, step: str | None, *, 
         done = "will fail" if is_failed else "is resumed"
         stdio.print_message(terminal.one_line(f"{title}/{task} {done}; {how}: pistage watch {shlex.quote(title)}"))
         if not is_failed and run.get("debugged") and (run.get("git") or {}).get("repository"):
-            clean = f"for a result that counts, push the fix, or run: pistage retry {shlex.quote(title)}"
+            clean = f"to get a passing check, push the fix, or run: pistage retry {shlex.quote(title)}"
             stdio.print_message(
                 terminal.one_line(f"note: the run was debugged in a shell, so its check cannot turn green; {clean}"),
                 fg="yellow",
@@ -67,9 +67,9 @@ async def _resume(config: Config[ClientConfig], what: str, step: str | None, *, 
 def _only_held(run: Run) -> str:
     title, names = references.title_of(run), run.get("held") or []
     if not names:
-        raise PistageError(Code.CONFLICT, f"no task of {title} is held", hint=hint_without_hold(title, run["state"]))
+        raise PistageError(Code.CONFLICT, f"no task of {title} is paused", hint=hint_without_hold(title, run["state"]))
     if len(names) > 1:
-        message = f"several tasks of {title} are held: {', '.join(names)}"
+        message = f"several tasks of {title} are paused: {', '.join(names)}"
         raise PistageError(Code.USAGE, message, hint=f"name one: pistage resume {shlex.quote(f'{title}/{names[0]}')}")
     return names[0]
 

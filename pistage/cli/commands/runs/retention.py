@@ -156,7 +156,9 @@ def set_retention(*, name: str, config: Config[ClientConfig], fmt: str = "table"
 @connected()
 async def remove_retention(client: Client, *, name: str, fmt: str = "table") -> None:
     await client.delete_retention(name)
-    stdio.print_message(f"{name}: kept for 90 days" if name == ALL_PIPELINES else f"{name}: follows the setting of '*'")
+    stdio.print_message(
+        f"{name}: kept for 90 days" if name == ALL_PIPELINES else f"{name}: uses the default policy '*'"
+    )
     stdio.print_result({"removed": [name]}, fmt=fmt)
 
 

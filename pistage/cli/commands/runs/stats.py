@@ -31,7 +31,7 @@ _MARKS_MAX: Final = 10
 
     The statistics cover the latest runs; for a repository, those of the default branch. RUNS shows the newest run on
     the right: + succeeded, x failed, - cancelled, d debugged, ? waits for a person, . unfinished, = reused. TREND
-    compares the duration of the newer half of the runs with the older half. Waits for approvals count in no figure.
+    compares the duration of the newer half of the runs with the older half. All figures exclude waits for approval.
     MEDIAN and TREND leave out runs that reused a result; WITH HITS is the median of those.
     """,
 )

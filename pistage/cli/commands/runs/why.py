@@ -98,7 +98,7 @@ def _state_on_agent(task: Any, running: Any) -> str:
     where = f"{running['agent_name'] or running['agent_id']}, attempt {running['attempt']}"
     since = stdio.elapsed_of({"started_at": running["since"]})
     if task.get("holds"):
-        return f"held on {where}, where it keeps its reservation"
+        return f"paused on {where}, where it keeps its reservation"
     if task.get("reason"):
         return f"waits on {where}, for {since}: {task['reason']}"
     return f"running on {where}, for {since}" if running["is_accepted"] else f"assigned to {where}, {since} ago"

@@ -29,17 +29,21 @@ _POLL_S: Final = 1.0
 
     Dates are in the schedule's time zone, and both are included. Without dates, follow the latest backfill. The
     backfill continues if you interrupt this command. The exit code is 1 unless all its runs succeeded, including
-    those that follow by `after`.
+    their downstream runs.
     """,
 )
 @click.argument("name", shell_complete=completion.complete_schedule)
 @click.option("--from", "first", metavar="DATE", help="The first date, such as 2026-03-01.")
 @click.option("--to", "last", metavar="DATE", help="The last date.")
-@click.option("--only", type=click.Choice(["missing", "failed"]), help="Only times that no run covers, or that failed.")
-@click.option("--parallel", type=click.IntRange(1, BACKFILL_PARALLEL_MAX), help="Runs at the same time. Default: 1.")
+@click.option(
+    "--only",
+    type=click.Choice(["missing", "failed"]),
+    help="Only scheduled times that have no run, or whose run failed.",
+)
+@click.option("--parallel", type=click.IntRange(1, BACKFILL_PARALLEL_MAX), help="Maximum concurrent runs. Default: 1.")
 @click.option("--stop-on-failure", is_flag=True, help="Start no more runs after one has failed.")
 @click.option("--resume", is_flag=True, help="Continue the latest backfill, starting with its failed times.")
-@click.option("--dry-run", is_flag=True, help="Print the times, and start nothing.")
+@click.option("--dry-run", is_flag=True, help="Print the scheduled times without starting runs.")
 @click.option("--detach", "-d", is_flag=True, help="Do not follow the progress.")
 @click.option("--cancel", is_flag=True, help="Cancel the backfill and its unfinished runs.")
 @stdio.result_option

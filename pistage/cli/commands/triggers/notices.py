@@ -67,7 +67,9 @@ async def list_receivers(client: Client, *, fmt: str) -> None:
     help="Only for this pipeline; repeatable. Default: all pipelines.",
 )
 @click.option("--when-named", is_flag=True, help="Only for pipelines that list the channel under `notify`.")
-@click.option("--format", "chat", type=click.Choice(_FORMATS), help="Message format. Default: by the URL, else json.")
+@click.option(
+    "--format", "chat", type=click.Choice(_FORMATS), help="Message format. Default: detected from the URL, else json."
+)
 @click.option(
     "--body-file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path), help="Request body template."
 )

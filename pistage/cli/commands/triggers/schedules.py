@@ -198,7 +198,7 @@ async def resume_schedule(client: Client, *, name: str, fmt: str = "table") -> N
     "run", help="Start a run of a schedule now, even if the schedule is paused, and print the run's name."
 )
 @click.argument("name", shell_complete=completion.complete_schedule)
-@click.option("--at", metavar="DATE|TIME", help="Run it for a past date or time; in its time zone without an offset.")
+@click.option("--at", metavar="DATE|TIME", help="Run for a past date or time. Default time zone: the schedule's.")
 @click.option("--with", "pairs", multiple=True, metavar="NAME=VALUE", help="Set a parameter of this run; repeatable.")
 @stdio.result_option
 @connected()

@@ -111,7 +111,7 @@ def count_field(report: DocumentReport, node: Node | None, label: str, most: int
         number = int(text)
         if least <= number <= most:
             return number
-    hint = f"write for example {least}" if least else "write digits only"
+    hint = f"for example, write {least}" if least else "write digits only"
     wrong_kind(report, node, label, f"a whole number from {least} to {most}", hint)
     return None
 
@@ -145,7 +145,7 @@ def measure_field(
     if isinstance(node, ScalarNode) and node.kind not in (ScalarKind.NULL, ScalarKind.BOOLEAN):
         value = parse(strip_invisible(node.text))
     if value is None:
-        wrong_kind(report, node, label, expected, f"write for example {sample}")
+        wrong_kind(report, node, label, expected, f"for example, write {sample}")
     return value
 
 

@@ -273,7 +273,10 @@ def report_conversion(root: MapNode, report: DocumentReport, converter: Converte
     for one in conversion.remarks:
         if one.kind == "todo":
             report.error(
-                one.at, "todo", one.message, "pistage import leaves a 'todo', unless another file has what is missing"
+                one.at,
+                "todo",
+                one.message,
+                "pistage import leaves a 'todo', unless another file provides the missing part",
             )
         else:
             report.warn(one.at, one.kind, f"{one.kind} by pistage import: {one.message}")

@@ -102,7 +102,7 @@ def _set_command(
         key, text = ("secrets", conversion.secret(name)) if SECRET_LIKE.search(name) else ("env", escaped(value))
         draft.setdefault(key, {})[name] = text
     conversion.change(at, f"it runs as the user of an agent with {' and '.join(draft['agent'])}")
-    conversion.change(at, "a run is skipped while the one before it is unfinished; see 'overlap'")
+    conversion.change(at, "a run is skipped while the previous run is unfinished; see 'overlap'")
     todos = {
         "'@reboot' has no equivalent: start the command from a systemd unit": draft["schedule"]["cron"] == "@reboot",
         f"write the command for {shortened(shell)} as 'script'": not is_shell(shell),

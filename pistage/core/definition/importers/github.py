@@ -67,9 +67,7 @@ def converted_workflow(root: MapNode, conversion: Conversion) -> Draft:
     conversion.apply(root, rules, draft, {})
     for one in walk_nodes(root):
         if isinstance(one, ScalarNode) and one.kind is ScalarKind.FLOAT and one.text.endswith("0"):
-            conversion.change(
-                one, f"{one.text} stays as it is written; GitHub reads it as a number, without the last 0"
-            )
+            conversion.change(one, f"{one.text} is kept as written; GitHub reads it as a number and drops the last 0")
     if not draft.get("on"):
         draft["retry"] = 0  # no automatic retry, as in a file that has `on`
     if not draft.keys() & {"on", "schedule", "todo"}:
@@ -79,7 +77,7 @@ def converted_workflow(root: MapNode, conversion: Conversion) -> Draft:
 
 def ported_workflow(root: MapNode, report: DocumentReport) -> Node:
     """Report, as `lint` diagnostics, the remarks that `pistage import` would make about a GitHub Actions workflow."""
-    return report_conversion(root, report, converted_workflow, "a workflow of GitHub Actions")
+    return report_conversion(root, report, converted_workflow, "a GitHub Actions workflow")
 
 
 def as_template(text: str) -> str | None:
@@ -123,17 +121,19 @@ def _set_events(node: Node, root: MapNode, scope: ExpressionScope, contexts: Wor
     if any(one != paths[0] for one in paths):
         if any("secrets." in one.text for one in walk_nodes(root) if isinstance(one, ScalarNode)):
             raise NotConvertedError("'paths' applies to all events of a file: write one list, or a file for each event")
-        conversion.change(node, "'paths' differs between the events, so the file runs whatever has changed")
+        conversion.change(
+            node, "'paths' differs between the events, so the file runs regardless of which files changed"
+        )
     elif paths and paths[0]:
         on["paths"] = paths[0]
     if "pull_request" in on:
-        conversion.change(node, "'pull_request': the run has the commit of the pull request, not a merge with its base")
+        conversion.change(node, "'pull_request': the run checks out the pull request's head, not a merge with its base")
 
 
 def _patterns(filters: MapNode, key: str) -> list[str]:
     patterns = [*as_texts(filters.get(key)), *(f"!{one}" for one in as_texts(filters.get(f"{key}-ignore")))]
     if odd := [one for one in patterns if re.search(r"[?+]|^!(?:.*/)?\.?\*$" if key == "paths" else "[?+]", one)]:
-        raise NotConvertedError(f"the pattern '{shortened(odd[0])}' would match other names here: rewrite it")
+        raise NotConvertedError(f"the pattern '{shortened(odd[0])}' matches different names in Pistage: rewrite it")
     return patterns
 
 
@@ -184,12 +184,12 @@ def _set_concurrency(node: Node, scope: ExpressionScope) -> None:
     # In a group name, these values only serve to distinguish runs and pull requests, so a substitute will do.
     plain = re.sub(r"\bgithub\.run_(?:id|number)\b", "github.sha", source).replace(".head.label", ".number")
     if plain != source:
-        scope.conversion.change(node, "'concurrency': the group has the commit or the pull request's number instead")
+        scope.conversion.change(node, "'concurrency': the group uses the commit or the pull request's number instead")
     group = scope.template(plain).replace(REF, ".git.ref")
     overflow = "cancel-old" if isinstance(cancels, KnownTerm) and cancels.texts[0] == "true" else "queue"
     if overflow == "queue" or ".git." not in group:
         scope.conversion.change(
-            node, "'concurrency': runs that no newer run of their ref cancels are queued, and none is dropped"
+            node, "'concurrency': runs are queued, never dropped, unless a newer run of their ref cancels them"
         )
     if not isinstance(cancels, KnownTerm):
         overflow = f"{{{{ 'cancel-old' if {scope.planned(cancels).truth} else 'queue' }}}}"

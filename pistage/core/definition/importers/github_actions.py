@@ -141,7 +141,7 @@ def _checkout(step: ActionStep) -> None:
             "a task starts with the run's commit in /workspace: for another checkout, write dep: Clone Repository"
         )
     if step.job.contexts.has_own_script:
-        step.say("the files are there before the first step")
+        step.say("the files are checked out before the first step")
     depth = "0" if step.text("fetch-tags") == "true" and "fetch-depth" not in step.given else step.text("fetch-depth")
     asked: Draft = (
         {"depth": int(depth) if re.fullmatch("[0-9]{1,6}", depth) else depth} if depth not in {"", "1"} else {}
@@ -154,7 +154,7 @@ def _take_image(step: ActionStep, language: str, versions: Mapping[int, str]) ->
     step.require_certainty(for_all_jobs=False)
     images = {job: image_of(language, version.strip()) for job, version in versions.items()}
     if step.job.language not in {"", language} or any(step.job.images.get(j, one) != one for j, one in images.items()):
-        raise NotConvertedError("a container has one image, and this job has one already: use an image with both")
+        raise NotConvertedError("a container has one image, and this job already has one: use an image with both tools")
     step.job.language = language
     step.job.images.update(images)
     step.say(f"it became the image {', '.join(dict.fromkeys(images.values()))}")
@@ -303,7 +303,7 @@ def _upload(step: ActionStep) -> None:
     hidden = [] if step.text("include-hidden-files") == "true" else ["**/.*"]  # hidden files often hold credentials
     if hidden and any(re.search(r"^(?!!)(?:.*/)?\.\w", one) for one in paths):
         hidden = []
-        step.say(f"'{name}' names a hidden file or folder, so it has all hidden files of its paths")
+        step.say(f"'{name}' names a hidden file or folder, so all hidden files in its paths are uploaded")
     options = {
         "paths": [one for one in paths if not one.startswith("!")],
         "exclude": [one[1:] for one in paths if one.startswith("!")] + hidden,
@@ -327,12 +327,15 @@ def _download(step: ActionStep) -> None:
         one for one in known if fnmatchcase(one.written, name or pattern)
     ]
     if not found or (is_merged and len(found) > 1) or any(one.problem for one in found) or "{" in pattern:
-        why = next((one.problem for one in found if one.problem), "it is not one artifact of a job that this one needs")
+        why = next(
+            (one.problem for one in found if one.problem),
+            "it must name a single artifact of a job in this job's 'needs'",
+        )
         raise NotConvertedError(f"{why}: write 'files'")
     # Since version 5 of the action, a single matching artifact does not get its own directory.
     is_merged = is_merged or (len(found) == 1 and not re.match(r"v[1-4]\b", step.version))
     if step.job.contexts.has_own_script:
-        step.say("the files arrive before the first step")
+        step.say("the files are downloaded before the first step")
     for one in found:
         directory = posixpath.normpath(posixpath.join(path, "" if is_merged else one.written))
         if directory in (files := step.job.task.setdefault("files", {})):

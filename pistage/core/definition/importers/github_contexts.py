@@ -101,7 +101,7 @@ class WorkflowContexts(Mutable):
     def look_up(self, scope: ExpressionScope, tree: Tree) -> Term:
         """Resolve a context reference, such as `github.sha`, to its value."""
         if tree[0] != "name":
-            raise NotConvertedError(f"the function {tree[0]} is not converted here: let a script do that")
+            raise NotConvertedError(f"the function {tree[0]} is not converted here: compute the value in a script")
         path, name = tree[1:], ".".join(tree[1:])
         if path[0] == "needs":  # output names have no dashes in Pistage
             name = ".".join((*path[:-1], path[-1].replace("-", "_")))
@@ -128,7 +128,9 @@ class WorkflowContexts(Mutable):
             case ("steps", step, "outputs", name) if self.steps.get(step):
                 return running_variable(output_variable_of(step, name))
             case ("steps", step, "outputs", "cache-hit") if step in self.steps:
-                scope.conversion.change(self.at, "'cache-hit' is always empty, so steps that a hit would skip run")
+                scope.conversion.change(
+                    self.at, "'cache-hit' is always empty, so steps that are skipped on a cache hit always run"
+                )
                 return scope.constant("")
             case ("env", name) if self.of_job is not None and name not in self.env:
                 return self.of_job.look_up(scope, ("name", *path))
@@ -155,7 +157,7 @@ def _why_not(name: str) -> str:
     if name in {"secrets.github_token", "github.token"}:
         return _NO_TOKEN
     hints = {
-        "vars": "write its value out",
+        "vars": "write its value literally",
         "env": "nothing earlier in this file sets it",
         "steps": "only outputs of earlier scripts are converted",
         "needs": "only declared outputs of a job without a matrix are converted; for a result write when: failure",
@@ -195,7 +197,7 @@ def _in_script(term: Term, scope: ExpressionScope, quoting: str, before: str, af
         if not (is_open and is_plain) or "'" in "".join(texts.values()):
             raise VariesError(texts)
     elif not is_open:
-        raise NotConvertedError("the shell expands no variables where this expression is: pass its value through 'env'")
+        raise NotConvertedError("the shell does not expand variables at this position: pass its value through 'env'")
     elif quoting in {"", "("} and not after.strip() and re.search(r"(?:^|[;&|(]|(?<!\\)\n)[ \t]*\Z", before):
         raise NotConvertedError("an expression is run as a command: pass it through 'env', and run that with eval")
     return f"'\"{scope.word(term)}\"'" if quoting == "'" else scope.word(term)

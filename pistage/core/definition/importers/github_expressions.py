@@ -137,7 +137,7 @@ class ExpressionScope(Frozen):
         Raise `NotConvertedError` if it is not known during the import.
         """
         if not isinstance(term := self.term(text), KnownTerm):
-            raise NotConvertedError(f"{shortened(text)} is not known before the run: write the value out")
+            raise NotConvertedError(f"{shortened(text)} is not known before the run: write the value literally")
         return term.texts
 
     def text(self, text: str) -> str:
@@ -247,7 +247,7 @@ class ExpressionScope(Frozen):
         values = [value for one in terms if isinstance(one, KnownTerm) for value in one.values.values()]
         are_texts = all(one.is_text for one in terms if isinstance(one, PlannedTerm))
         if name not in _TESTS or not are_texts or not all(isinstance(value, str | None) for value in values):
-            raise NotConvertedError(f"'{name}' is converted only for values that are known, or as a test of strings")
+            raise NotConvertedError(f"'{name}' is converted only for constant values, or as a string comparison")
 
     def _lower(self, term: Term) -> str:
         if isinstance(term, KnownTerm) and self.is_constant(term):

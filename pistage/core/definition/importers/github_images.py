@@ -79,7 +79,9 @@ def image_of_runner(label: str) -> str | None:
     if re.search("windows|macos", label, re.IGNORECASE):
         return None
     if not label.lower().startswith("ubuntu-") or label[7:].lower() not in _UBUNTU:
-        raise NotConvertedError(f"'{shortened(label)}' is no standard runner: set 'image', and 'agent' for its labels")
+        raise NotConvertedError(
+            f"'{shortened(label)}' is not a standard runner: set 'image', and 'agent' for its labels"
+        )
     return f"buildpack-deps:{_UBUNTU[label[7:].lower()]}"
 
 

@@ -113,7 +113,7 @@ class WorkflowJobs(Mutable):
         _set_image(job, list(runners.values()), node)
         task["checkout"] = task["checkout"] if job.has_checkout else False
         if not task["steps"] and not task.keys() & {"todo", "artifacts", "deploys"}:
-            self.conversion.drop(node, f"the job '{shortened(name)}': none of its steps is left")
+            self.conversion.drop(node, f"the job '{shortened(name)}': none of its steps remains after conversion")
             return False
         task["steps"] = task["steps"] or [{"run": "ls"}]
         return True
@@ -241,7 +241,7 @@ def _set_environment(job: JobDraft, node: Node) -> None:
     job.task["deploys"] = job.scope.template(as_text(name))
     said = "its reviewers, branches and own secrets are settings at GitHub: see 'approve', 'secrets' and environments"
     job.conversion.change(
-        node, f"the environment '{shortened(as_text(name))}' has no address and no protection; {said}"
+        node, f"the environment '{shortened(as_text(name))}' has no URL and no protection rules; {said}"
     )
 
 
@@ -288,7 +288,7 @@ def _options(text: str, health: str | None, job: JobDraft, at: Node) -> Draft:
             command = re.sub(r"^(pg_isready|mysqladmin)\b(?!.*(?: -h| --host))", r"\1 -h 127.0.0.1", value)
             made["health"] = escaped(command)
         elif option.startswith("--health-"):
-            job.conversion.drop(at, "the times of a health check: a service has 120 s to become healthy")
+            job.conversion.drop(at, "health check timings: a service has 120 s to become healthy")
         elif option in _OF_SERVICE:
             made[_OF_SERVICE[option]] = value
         elif option:

@@ -15,7 +15,7 @@ from pistage.core.values.nodes import Node
 
 Leg = dict[str, Any]
 _JOBS_MAX: Final = 256  # GitHub's limit
-_DYNAMIC: Final = "only a matrix that is written out is converted; a list of 'matrix' can be an output of another task"
+_DYNAMIC: Final = "only a literal matrix is converted; a list in 'matrix' can be an output of another task"
 
 
 def legs_in(node: Node | None, scope: ExpressionScope) -> list[Leg]:

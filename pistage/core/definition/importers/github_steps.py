@@ -98,7 +98,7 @@ def _steps_for(job: JobDraft, node: MapNode) -> list[Draft]:
 
 def _check_of(job: JobDraft, name: str) -> Draft:
     scope = replace(job.scope, step={"name": f"Check that {shortened(name, 70)} has its declared value"})
-    said = f"a script changed {name} through $GITHUB_ENV: edit what this task has in place of env.{name}"
+    said = f"a script changed {name} through $GITHUB_ENV: check the value that this task uses for env.{name}"
     declared = scope.word(scope.evaluate(("name", "env", name.lower())))
     return scope.step | {"run": escaped(f'[ "${{{name}-}}" = "{declared}" ] || {{ echo \'{said}\' >&2; exit 1; }}')}
 
@@ -159,7 +159,7 @@ def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]
         script, lines = _own_script(job, node, scope, env)
     elif not (script := _of_action(job, node, scope, state, is_certain=truth == "true")):
         for key in node.entries.keys() & {"env", "timeout-minutes", "continue-on-error"}:
-            job.conversion.drop(node, f"'{key}' of an action that became a key of its task: nothing runs for it")
+            job.conversion.drop(node, f"'{key}' of an action: the action became a task setting, so no step runs")
         return []
     else:
         lines = []

@@ -108,7 +108,7 @@ def converted_pipeline(root: MapNode, conversion: Conversion) -> Draft:
 
 def ported_pipeline(root: MapNode, report: DocumentReport) -> Node:
     """Report the remarks of `pistage import` about a GitLab CI file as `lint` diagnostics."""
-    return report_conversion(root, report, converted_pipeline, "a pipeline of GitLab CI")
+    return report_conversion(root, report, converted_pipeline, "a GitLab CI pipeline")
 
 
 def _set_workflow(draft: Draft, variables: JobVariables, node: Node) -> None:
@@ -147,7 +147,7 @@ def _convert(job: _Job, stages: list[str], *, has_merges: bool) -> None:
     task, node, conversion = job.task, job.node, job.variables.conversion
     if (stage := as_text(node.get("stage")) or "test") not in stages or job.name == "pages":
         raise NotConvertedError(
-            "there are no Pages here" if job.name == "pages" else f"there is no stage '{shortened(stage)}'"
+            "GitLab Pages is not supported" if job.name == "pages" else f"there is no stage '{shortened(stage)}'"
         )
     conversion.spend(len(job.variables.written) + len(stages))
     inherited = {name: text for name, text in job.variables.written.items() if _inherits(node, "variables", name)}
@@ -300,7 +300,7 @@ def _add_services(job: _Job, node: Node) -> None:
         hosts = as_text(said and said.get("alias")).replace(",", " ").split()
         hosts = hosts or [re.sub(r"(?::[^/]*|@.*)$", "", image).replace("/", "-")]
         if len(hosts) > 1 or not hosts[0]:
-            raise NotConvertedError("a service has an image, and one name: choose one of its aliases")
+            raise NotConvertedError("a service needs an image and a single name: choose one of its aliases")
         own = {
             name: job.variables.template(text) for name, text in _variables_in(said and said.get("variables")).items()
         }
@@ -313,7 +313,9 @@ def _add_services(job: _Job, node: Node) -> None:
             hint = "if it needs them, set them in its 'env' or 'secrets'"
             job.variables.conversion.change(item, f"the service '{hosts[0]}' does not get {missing}: {hint}")
         if not service["health"]:
-            job.variables.conversion.change(item, f"steps do not wait for the port of '{hosts[0]}': give it a 'health'")
+            job.variables.conversion.change(
+                item, f"steps do not wait for the port of '{hosts[0]}': add a 'health' check"
+            )
 
 
 def _set_cache(job: _Job, node: Node) -> None:
@@ -354,7 +356,7 @@ def _set_artifacts(job: _Job, node: Node) -> None:
             paths = as_texts(report.get("path") if isinstance(report, MapNode) else report)
             job.task.setdefault("reports", {})[kind.removesuffix("_report")] = list(map(job.variables.template, paths))
         else:
-            job.variables.conversion.drop(report, f"the report '{shortened(kind)}': it is only shown")
+            job.variables.conversion.drop(report, f"the report '{shortened(kind)}': it is only for display")
     if said.entries.keys() & {"name", "expose_as"}:
         job.variables.conversion.drop(node, "'name' and 'expose_as' of artifacts: they only name downloads")
 
@@ -366,7 +368,7 @@ def _set_environment(job: _Job, node: Node) -> None:
     job.task["deploys"] = job.variables.template(name)
     said = "who may deploy is a setting at GitLab: add 'approve' and see pistage environment set"
     job.variables.conversion.change(
-        node, f"the environment '{shortened(name)}' has no address and no protection; {said}"
+        node, f"the environment '{shortened(name)}' has no URL and no protection rules; {said}"
     )
 
 

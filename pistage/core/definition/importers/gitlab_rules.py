@@ -106,7 +106,9 @@ class JobVariables(Frozen):
         if name in self.matrix:
             return f".matrix.{name}"
         if name not in _FACTS:
-            raise NotConvertedError(f"${shortened(name)} has no value here: write it out, or make it an input")
+            raise NotConvertedError(
+                f"${shortened(name)} has no value here: write the value literally, or make it an input"
+            )
         if name == "CI_PROJECT_PATH":
             said = "$CI_PROJECT_PATH is the repository's name in Pistage, and is empty in a local run"
             self.conversion.change(as_mapping(None), said)

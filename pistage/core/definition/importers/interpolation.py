@@ -63,7 +63,7 @@ _REFERENCE: Final = re.compile(r"(?<!\$)\$(?:\{([A-Za-z_]\w*)[^{}]{0,100}\}|([A-
 _RAW: Final = re.compile(r"\{%-?\s*raw\s*-?%\}.*?(?:\{%-?\s*endraw\s*-?%\}|\Z)", re.DOTALL)
 #: Syntax that one specific tool expands in any string: a pattern, its description, and a hint.
 _SIGNS: Final = (
-    (r"\$\[\[ *inputs\.[^\]]{1,100}\]\]", "an input of GitLab", "write {{ .name }}, and declare it in 'inputs'"),
+    (r"\$\[\[ *inputs\.[^\]]{1,100}\]\]", "a GitLab input", "write {{ .name }}, and declare it in 'inputs'"),
     (r"<< ?(?:pipeline|parameters)\.[\w.-]{1,100} ?>>", "a CircleCI parameter", "make it a parameter: {{ .name }}"),
     (
         r"\$\((?:Build|System|Agent|params|context)\.[\w.-]{1,100}\)",
@@ -72,7 +72,7 @@ _SIGNS: Final = (
     ),
     (
         r"::(?:set-output|set-env|add-path|add-mask)\b",
-        "a command of GitHub Actions",
+        "a GitHub Actions workflow command",
         "a value for another task is one of its 'outputs', and one for a later step a file in $PISTAGE_ENV; a secret"
         " belongs in 'secrets'",
     ),
@@ -179,7 +179,7 @@ def _expressions(text: str, place: _Place) -> Iterator[tuple[str, str]]:
         message = f"'{shortened(written)}' is how GitHub Actions writes a value: here the '$' stays in the string"
         secret = re.fullmatch(r"secrets\.([\w-]+)", source) if written == text else None
         if place.use is _Use.NAME:
-            yield message, "write a plain name: names have no templates, and that of a matrix job has its values"
+            yield message, "write a plain name: names cannot be templates, and a matrix job's name includes its values"
         elif secret and place.section in {"env", "settings"}:
             yield message, _for_secret(place, secret[1])
         elif here.text is not None:
@@ -187,7 +187,7 @@ def _expressions(text: str, place: _Place) -> Iterator[tuple[str, str]]:
         elif here.notes or place.tool is not None:
             yield message, "; ".join(here.notes) or "rewrite it as a template, {{ … }}, or compute it in the script"
         elif place.section != "script":  # in `script`, braces belong to the script's own language
-            yield message, "remove the '$'; if it is meant, write {{ '$' }} for it"
+            yield message, "remove the '$'; if it is intended, write {{ '$' }} for it"
         elif re.fullmatch(r"\.?\w+", source):
             yield message, f"'script' has no templates: read the variable {variable_of(source.lstrip('.'))}"
 
@@ -237,9 +237,9 @@ def _references(text: str, place: _Place) -> Iterator[tuple[str, str]]:
     for written, in_braces, bare in dict.fromkeys((one[0], one[1], one[2]) for one in _REFERENCE.finditer(text)):
         name = in_braces or bare
         if hint_for_variable(name) is None and (in_braces or place.tool is not OtherTool.WOODPECKER):
-            hint = f"write the value out, or make it a parameter: {{{{ .{name} }}}}; or build it in the script"
+            hint = f"write the value literally, or make it a parameter: {{{{ .{name} }}}}; or build it in the script"
             hint = f"write {{{{ .matrix.{name} }}}}" if name in place.matrix else hint
-            meant = ". If it is meant so, write {{ '$' }} for its '$'" if place.tool is None else ""
+            meant = ". If that is intended, write {{ '$' }} for its '$'" if place.tool is None else ""
             yield f"'{shortened(written, 40)}' stays in the string: no shell reads '{place.section}'", hint + meant
 
 
@@ -248,7 +248,7 @@ def _signs(text: str, place: _Place) -> Iterator[tuple[str, str]]:
         if found := re.search(look, text):
             yield f"'{shortened(found[0])}' is {what}, and is not supported here", hint
     if place.tool is OtherTool.WOODPECKER and (found := _ESCAPED.search(text)):
-        yield f"'{found[0]}' keeps both '$' here", "write one '$' for each two"
+        yield f"'{found[0]}' keeps both '$' here", "write '$' instead of '$$'"
     if place.tool is OtherTool.DAGU and place.use is _Use.LITERAL and "`" in text:
         yield f"no command is run for a value of '{place.section}'", "run it in the script: NAME=$(…)"
     if place.tool is not None and place.use is not _Use.NAME and is_template(EXPRESSION.sub("", text)):

@@ -23,7 +23,7 @@ class MatrixRows:
     def __init__(self, rows: Sequence[Mapping[str, str]]) -> None:
         names = dict.fromkeys(name for row in rows for name in row)
         if len(names) > 40:
-            raise NotConvertedError("the matrix has too many names: split it up")
+            raise NotConvertedError("the matrix has too many variables: split it up")
         self.names = [name for name in names if len({row.get(name, "") for row in rows}) > 1]
         self.rows = [{name: row.get(name, "") for name in self.names} for row in rows]
 

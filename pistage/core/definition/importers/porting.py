@@ -39,7 +39,7 @@ def draft_of(root: MapNode, tool: OtherTool, report: DocumentReport) -> MapNode:
         )
     if tool is OtherTool.DAGU and root.get("retry") is None:  # other tools' files get `on`, which disables retries
         at = root.keys[work_key_of(root) or next(iter(root.entries))]
-        report.warn(at, "no-retry", "a task that fails is tried once more here", "write retry: 0 in the pipeline")
+        report.warn(at, "no-retry", "Pistage retries a failed task once by default", "write retry: 0 in the pipeline")
     check_texts(root, report, tool)
     draft = _with_texts_of_here(_PORTS.get(tool, _ported_work)(root, report))
     assert isinstance(draft, MapNode), "a mapping stays one"

@@ -52,7 +52,7 @@ class ForeignKey(Frozen, kw_only=False):
     def is_condition(self, condition: str | None, notes: Iterable[str] = ()) -> Entries:
         """Report that the key corresponds to `when`. `condition` is None if the user must rewrite it by hand."""
         hint = f"write when: {quoted(condition)}" if condition else f"rewrite it, for example {ON_MAIN}"
-        why = "has another form here" if self.at.text == "when" else "is called 'when' here"
+        why = "has a different syntax in Pistage" if self.at.text == "when" else "is called 'when' in Pistage"
         self.changes("; ".join((hint, *notes)), why)
         return {"when": text_node(self.value, condition)} if condition else {}
 

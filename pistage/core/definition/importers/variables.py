@@ -98,7 +98,7 @@ def hint_for_variable(name: str, *, is_literal: bool = False) -> str | None:
         return f"build the value in the script, from {value}" if is_literal and "$" in value else f"write {value}"
     if name in _HINT_OF:
         return _HINT_OF[name]
-    how = "write the value out" if is_literal else "set it in 'env'"
+    how = "write the value literally" if is_literal else "set it in 'env'"
     return f"{how}, or make it a parameter, with its value in 'with'" if _ANY.fullmatch(name) else None
 
 

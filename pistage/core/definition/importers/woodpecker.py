@@ -99,7 +99,7 @@ def _when(key: ForeignKey) -> Entries:
     is_of_file = work_key_of(key.owner) is not None
     filters = {name for way in ways for name in way.entries}
     notes = ["'when' is either a condition or one of failure and always"] if "status" in filters else []
-    notes += ["prefer listing events and branches in 'on', so that others start no run"] if is_of_file else []
+    notes += ["prefer listing events and branches in 'on', so that other events start no run"] if is_of_file else []
     notes += [f"for 'path' {BY_PATHS}"] if "path" in filters else []
     notes += ["for 'cron' write schedule: '30 2 * * *'"] if "cron" in filters else []
     return key.is_condition(any_of(map(_way, ways)), notes)
@@ -130,7 +130,7 @@ def _matrix(key: ForeignKey) -> Entries:
     names = dict.fromkeys(name for row in rows if isinstance(row, MapNode) for name in row.entries)
     env = ", ".join(f"{name}: '{{{{ .matrix.{name} }}}}'" for name in names)
     hint = f"move it there, with env: {{{env}}}; outside of scripts write {{{{ .matrix.NAME }}}} for ${{NAME}}"
-    return key.changes(hint, "belongs to a task here")
+    return key.changes(hint, "is a task key in Pistage")
 
 
 def _services(key: ForeignKey) -> Entries:
@@ -162,7 +162,7 @@ _TOP: Final[Mapping[str, Rule]] = {
     "services": _services,
     "environment": _environment,
     "variables": lambda key: key.is_called("x-variables", "keys that start with x- are notes, and may have anchors"),
-    "clone": unsupported_key("write for example checkout: {depth: 0, submodules: true, lfs: true}"),
+    "clone": unsupported_key("for example, write checkout: {depth: 0, submodules: true, lfs: true}"),
     "skip_clone": _TAKE_OUT,
     "workspace": unsupported_key("remove it: the steps of a task share the checkout in /workspace"),
     "volumes": unsupported_key("write volumes: ['name:/path'] in the steps that mount it"),

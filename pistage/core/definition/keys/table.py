@@ -89,7 +89,7 @@ _OF_STRUCTURE: Final = (
     KeySpec("description", "A description for readers.", {}, PISTAGES | KeyPlacement.JSON_PIPELINE),
     KeySpec(
         "todo",
-        "What is left to do. In place of a command or of `steps`, it keeps the file from running.",
+        "Work that is left to do. In place of a command or `steps`, it prevents the file from running.",
         texts(),
         PISTAGES,
         more="[`pistage import`](../guides/migration.md) writes it for what it cannot convert.",

@@ -46,5 +46,5 @@ def check_start(
     for task in tasks:
         if task.name in upstream and task.approval is not None and task.skip_reason is None:
             name = shortened(task.name, 40)
-            message = f"the run cannot start at '{shortened(start, 40)}': that comes after the approval of '{name}'"
+            message = f"the run cannot start at '{shortened(start, 40)}': that would skip the approval of '{name}'"
             report.error(at, "skips-approval", message, f"start at '{name}', or before it")

@@ -74,7 +74,7 @@ def layers_of(needs: Needs) -> list[list[str]]:
     waiting = dict(needs)
     while waiting:
         ready = [name for name, wanted in waiting.items() if all(need in level for need in wanted)]
-        assert ready, "needs with a circle were not refused"
+        assert ready, "circular needs must have been rejected"
         for name in ready:
             level[name] = max((level[need] + 1 for need in needs[name]), default=0)
         waiting = {name: wanted for name, wanted in waiting.items() if name not in level}

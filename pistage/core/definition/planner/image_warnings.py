@@ -33,7 +33,9 @@ def check_image_is_used(group: TaskSource, task: Task, image: str | None, report
             report.warn(source.node, "unused-image", message, hint)
             return
     if group.image is not None and image not in images.values():
-        message = "no step runs in this image: it applies only to a first step without one, and the action has its own"
+        message = (
+            "no step runs in this image: it applies only to a first step without an image, and the action sets its own"
+        )
         report.warn(group.image, "unused-image", message, "remove it, or move it next to 'dep' to override that")
 
 

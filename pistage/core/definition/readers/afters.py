@@ -71,7 +71,7 @@ def _written(report: DocumentReport, node: Node) -> After | None:
             pipeline = name_field(report, node, node, "after")
             return None if pipeline is None else After(pipeline=pipeline)
         case _:
-            wrong_kind(report, node, "after", _EXPECTED, "write for example after: Build")
+            wrong_kind(report, node, "after", _EXPECTED, "for example, write after: Build")
             return None
 
 

@@ -78,7 +78,7 @@ def _mapped(report: DocumentReport, node: MapNode, key: str) -> Constraint | Run
         text = _label_value(value)
         if text is None:
             wrong_kind(
-                report, value, f"the label '{key}'", "a plain value or a list of them", "write for example gpu: true"
+                report, value, f"the label '{key}'", "a plain value or a list of them", "for example, write gpu: true"
             )
             return None
         values.append(text)

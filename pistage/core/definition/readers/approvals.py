@@ -57,7 +57,7 @@ def approval_field(report: DocumentReport, node: Node | None, render: Callable[[
     if isinstance(node, ScalarNode) and node.kind is ScalarKind.BOOLEAN:
         return Approval() if is_true(node) else None
     if not isinstance(node, MapNode):
-        wrong_kind(report, node, "approve", "true or a mapping", "write for example approve: {by: [ada, role:admin]}")
+        wrong_kind(report, node, "approve", "true or a mapping", "for example, write approve: {by: [ada, role:admin]}")
         return None
     _check_keys(report, node)
     message = node.get("message")

@@ -68,11 +68,15 @@ ARTIFACT: Final = level_of(
 REPORTS: Final = level_of(
     "reports",
     KeySpec("junit", "JUnit XML files.", _PATHS),
-    KeySpec("coverage", "Files of Cobertura, JaCoCo, Clover or lcov, or Go's cover profiles.", _PATHS),
+    KeySpec("coverage", "Cobertura, JaCoCo, Clover or lcov reports, or Go coverage profiles.", _PATHS),
 )
 CACHE: Final = level_of(
     "a cache",
-    KeySpec("paths", "Absolute paths, in the home directory (`~/`), or below the working directory.", _ANYWHERE),
+    KeySpec(
+        "paths",
+        "Paths to cache: absolute, in the home directory (`~/`), or relative to the working directory.",
+        _ANYWHERE,
+    ),
     KeySpec("key", "The name of the cache.", schemas.word()),
     KeySpec("files", "Files whose contents select the cache, such as package-lock.json.", _ANYWHERE),
 )
@@ -152,7 +156,7 @@ class FilesReader(Frozen, kw_only=False):
         for needed in ("paths", "key"):
             if cache.get(needed) is None:
                 message = f"a cache has no '{needed}'"
-                self.report.error(cache, "no-cache", message, "write for example {paths: [/root/.npm], key: node22}")
+                self.report.error(cache, "no-cache", message, "for example, write {paths: [/root/.npm], key: node22}")
         cache = self._rendered(cache)
         key = scalar_field(self.report, cache.get("key"), "cache.key")
         if key is not None and not isinstance(key, RuntimeString) and (problem := cache_key_problem(key)):
@@ -264,7 +268,7 @@ class FilesReader(Frozen, kw_only=False):
         elif group not in needed:
             known = ", ".join(shortened(name, 40) for name in list(needed)[:20]) or "nothing"
             hint = f"it needs {known}: add the task to 'needs'"
-            self.report.error(node, "bad-artifact", f"this task does not need '{shortened(group, 40)}'", hint)
+            self.report.error(node, "bad-artifact", f"this task's 'needs' does not list '{shortened(group, 40)}'", hint)
         elif artifact not in needed[group]:
             known = ", ".join(shortened(name, 40) for name in sorted(needed[group])[:20]) or "none"
             message = f"the task '{shortened(group, 40)}' declares no artifact '{shortened(artifact, 40)}'"
@@ -283,7 +287,7 @@ class FilesReader(Frozen, kw_only=False):
     def _patterns(self, node: Node | None, label: str, *, may_be_anywhere: bool = False) -> tuple[str, ...]:
         """Read a path pattern or a list of patterns."""
         if isinstance(node, MapNode):
-            wrong_kind(self.report, node, label, "a path or a list of paths", "write for example [dist/]")
+            wrong_kind(self.report, node, label, "a path or a list of paths", "for example, write [dist/]")
         if node is None or is_null(node) or isinstance(node, MapNode):
             return ()
         items = node.items if isinstance(node, ListNode) else (node,)

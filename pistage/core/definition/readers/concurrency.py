@@ -48,7 +48,7 @@ def concurrency_field(report: DocumentReport, node: Node | None, name: str) -> C
                 node,
                 "concurrency",
                 "a group, a number of runs, or a mapping with 'group', 'limit' and 'overflow'",
-                "write for example concurrency: 1",
+                "for example, write concurrency: 1",
             )
             return None
 

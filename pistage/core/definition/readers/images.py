@@ -66,7 +66,7 @@ def inherited_context(previous: PreviousContainer, node: MapNode, report: Docume
     report.error(
         node,
         "ambiguous-context",
-        f"the step before this one ends in several containers, those of its tasks {groups}, and none is 'main'",
+        f"the previous step leaves a container for each of its tasks {groups}, and none is 'main'",
         f"choose one with 'from: {next(iter(previous.choices), '…')}', or give this step an image",
     )
     return UNKNOWN
@@ -74,7 +74,7 @@ def inherited_context(previous: PreviousContainer, node: MapNode, report: Docume
 
 def _chosen(previous: PreviousContainer, wanted: Node, report: DocumentReport) -> str:
     if not isinstance(wanted, ScalarNode):
-        wrong_kind(report, wanted, "from", "the name of a task", "write for example from: main")
+        wrong_kind(report, wanted, "from", "the name of a task", "for example, write from: main")
         return UNKNOWN
     found = previous.choices.get(wanted.text)
     if found is not None and found.context is not None:

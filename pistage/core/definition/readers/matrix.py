@@ -121,7 +121,7 @@ class MatrixReader(Frozen, kw_only=False):
                 late.append(LateValue(kind=LateKind.MATRIX, name=key, text=text.late))
         self._check_excluded(mapping)
         if not lists and not any(row.keys() - {_MAY_FAIL} for row in include):
-            hint = "write for example python: ['3.12', '3.13']"
+            hint = "for example, write python: ['3.12', '3.13']"
             self.report.error(mapping, "empty", "the matrix has no list", hint)
         return Matrix(lists=tuple(lists.items()), include=dumps(include), exclude=dumps(exclude)), tuple(late)
 

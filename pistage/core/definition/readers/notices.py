@@ -49,7 +49,7 @@ NOTIFY: Final = level_of(
 def notify_schema() -> Schema:
     either: Schema = {
         "if": {"required": ["to"]},
-        "then": schemas.none_of(["url"], "expected one of 'to' and 'url'"),
+        "then": schemas.none_of(["url"], "expected either 'to' or 'url'"),
         "else": {"required": ["url"]},
     }
     one = schemas.any_of(schemas.text(), schemas.mapping(NOTIFY) | either)
@@ -66,7 +66,7 @@ def notify_field(report: DocumentReport, node: Node | None) -> tuple[Notify, ...
             node,
             "too-many-notices",
             f"there are {len(items)} notifications; a pipeline file has at most {limits.NOTICES_OF_DEFINITION_MAX}",
-            "let one notification channel pass them on",
+            "use one notification channel that forwards them",
         )
         return ()
     found: dict[str, Notify] = {}
@@ -94,7 +94,11 @@ def _notify(report: DocumentReport, item: Node) -> Notify | None:
         return None if name is None else Notify(to=name)
     if not isinstance(item, MapNode):
         wrong_kind(
-            report, item, "notify", _EXPECTED, "write for example 'notify: ops', after pistage notification add ops URL"
+            report,
+            item,
+            "notify",
+            _EXPECTED,
+            "for example, write 'notify: ops', after pistage notification add ops URL",
         )
         return None
     for key in _OF_RECEIVERS:
@@ -110,7 +114,7 @@ def _notify(report: DocumentReport, item: Node) -> Notify | None:
     to, place = item.get("to"), item.get("url")
     if (to is None) == (place is None):
         report.error(
-            item, "no-receiver", "expected one of 'to' and 'url'", "name a notification channel, or write a URL"
+            item, "no-receiver", "expected either 'to' or 'url'", "name a notification channel, or write a URL"
         )
         return None
     name = "" if to is None else name_field(report, to, item, "notify.to")
@@ -127,7 +131,7 @@ def _url(report: DocumentReport, node: Node) -> str | None:
     url = text_field(report, node, "notify.url")
     if url is not None and (problem := problem_of_url(url)) is not None:
         report.error(
-            node, "bad-url", f"the URL of a notification {problem}", "write for example https://example.org/hooks/ci"
+            node, "bad-url", f"the URL of a notification {problem}", "for example, write https://example.org/hooks/ci"
         )
         return None
     return url

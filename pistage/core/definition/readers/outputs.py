@@ -39,7 +39,7 @@ def outputs_field(report: DocumentReport, node: Node | None) -> tuple[Output, ..
         found = {item.text: item for item in names if isinstance(item, ScalarNode)}
         return tuple(Output(name=name) for name, item in found.items() if _is_name(report, item, name))
     if not isinstance(node, MapNode):
-        wrong_kind(report, node, "outputs", "a list of names, or a mapping", "write for example [version]")
+        wrong_kind(report, node, "outputs", "a list of names, or a mapping", "for example, write [version]")
         return ()
     for name, item in node.entries.items():
         if isinstance(item, MapNode) and "required" in item.entries:
@@ -131,6 +131,6 @@ def input_of(output: Output) -> Input:
     """Parse an output's declaration from the plan, which was already validated during planning."""
     report = LintReport(is_stored=True).for_document()
     node = read_json(f'{{"{output.name}": {output.declared}}}')
-    assert isinstance(node, MapNode), "it was made of a mapping"
+    assert isinstance(node, MapNode), "the node must be a mapping"
     inputs = inputs_field(report, node, what="outputs")
     return Input(name=output.name) if inputs is None else inputs.entries.get(output.name, Input(name=output.name))

@@ -39,7 +39,7 @@ BACKOFF: Final = level_of(
 )
 MEMORY: Final = level_of(
     "retry.memory",
-    KeySpec("factor", "The factor for the next attempt.", _FACTOR),
+    KeySpec("factor", "The factor by which the next attempt's memory limit grows.", _FACTOR),
     KeySpec("max", "The maximum.", schemas.size()),
 )
 RETRY: Final = level_of(
@@ -120,7 +120,7 @@ def _classes(report: DocumentReport, node: Node | None) -> list[FailureClass] | 
             found.append(RETRIED_WORDS[item.text])
         else:
             known = ", ".join(RETRIED_WORDS)
-            report.error(item, "wrong-kind", f"retry.on must list any of {known}", "write for example [failure, lost]")
+            report.error(item, "wrong-kind", f"retry.on must list any of {known}", "for example, write [failure, lost]")
     return found
 
 

@@ -49,7 +49,7 @@ ODD_STEP: Final = "odd-step"
 #: The code of the warning that another setting drops times that `catch_up: all` should run.
 DROPS_TIMES: Final = "drops-times"
 _SKIPS: Final = "skips a time if the previous run has not ended"
-_CANCELS: Final = "cancels the run of each missed time but the last"
+_CANCELS: Final = "cancels the runs of all missed times except the last"
 _YEAR_2200_MS: Final = 7_258_118_400_000  # cron expressions do not fire after this
 _TIMES_SAMPLED: Final = 20
 _EXPECTED = "a crontab, a mapping with 'cron', or a list of them"
@@ -138,7 +138,7 @@ def dropped_times(schedule: Schedule, group: Concurrency | None) -> tuple[str, s
     elif schedule.limit == 1:
         cause, fix = "limit: 1 runs only the latest one", "remove 'limit'"
     elif schedule.window_ms < WINDOW_MAX_MS and schedule.window_ms < _shortest_gap_ms(schedule):
-        cause, fix = "its window is too short to hold two of them", "remove 'window'"
+        cause, fix = "its window is too short to contain two scheduled times", "remove 'window'"
     else:
         return None
     return f"catch_up: all should run every missed time, but {cause}", f"{fix}, or write catch_up: last"
@@ -168,14 +168,14 @@ def _schedule(report: DocumentReport, node: Node, has_group: bool) -> Schedule |
         case ScalarNode(kind=ScalarKind.TEXT):
             return _timed(report, node, None, "schedule", lambda cron, zone: Schedule(cron=cron, timezone=zone))
         case _:
-            wrong_kind(report, node, "schedule", _EXPECTED, "write for example schedule: '0 2 * * *'")
+            wrong_kind(report, node, "schedule", _EXPECTED, "for example, write schedule: '0 2 * * *'")
             return None
 
 
 def _mapped(report: DocumentReport, node: MapNode, has_group: bool) -> Schedule | None:
     check_keys(report, node, SCHEDULE)
     if node.get("cron") is None:
-        report.error(node, "no-cron", "the schedule has no 'cron'", "write for example cron: '0 2 * * *'")
+        report.error(node, "no-cron", "the schedule has no 'cron'", "for example, write cron: '0 2 * * *'")
     if has_group and node.get("overlap") is not None:
         report.error(
             node.entries["overlap"],
@@ -232,7 +232,7 @@ def _timed(
     if cron is None or written is None or not _is_read(report, cron, "bad-cron", parse_cron, written) or not is_zone:
         return None
     if next_after(parse_cron(written), zone_named(zone), 0) is None:
-        report.error(cron, "bad-cron", f"the crontab '{written}' never fires", "check its year field")
+        report.error(cron, "bad-cron", f"the crontab '{written}' matches no date", "check its year field")
     for remark in cron_step_warnings(parse_cron(written)):
         report.warn(cron, ODD_STEP, remark.message, remark.hint)
     return made(written, zone)

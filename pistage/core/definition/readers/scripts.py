@@ -194,7 +194,7 @@ def _requirements(report: DocumentReport, node: Node | None, name: str, installe
                 item,
                 "bad-requirement",
                 f"'{shortened(text)}' is not a valid {installer} package",
-                f"write for example {_SAMPLES[installer]}; options, files and URLs are not allowed",
+                f"for example, write {_SAMPLES[installer]}; options, files and URLs are not allowed",
             )
             continue
         found.append(text)

@@ -31,12 +31,12 @@ _SECRET_NAME: Final = schemas.text(rf"^{SECRET_NAME}$|\{{[{{%]")
 SECRET: Final = level_of(
     "a secret",
     KeySpec("name", "The name of the secret.", _SECRET_NAME),
-    KeySpec("as", "`file`: the variable has the path of a file with the value.", schemas.choice(SecretForm)),
+    KeySpec("as", "`file`: the variable contains the path of a file with the value.", schemas.choice(SecretForm)),
 )
 ID_TOKEN_KEYS: Final = level_of(
     "an identity token",
     KeySpec("audience", "The token's audience, such as `sts.amazonaws.com`.", schemas.text(rf"^{AUDIENCE}$|\{{[{{%]")),
-    KeySpec("as", "`file`: the variable has the path of a file with the token.", schemas.choice(SecretForm)),
+    KeySpec("as", "`file`: the variable contains the path of a file with the token.", schemas.choice(SecretForm)),
 )
 
 

@@ -44,7 +44,7 @@ HEALTH: Final = level_of(
     "health",
     KeySpec("command", "A command that succeeds once the service is ready.", schemas.text()),
     KeySpec("interval", "The time between checks.", schemas.duration()),
-    KeySpec("retries", "Give up after so many failed checks, before the time limit.", schemas.count(1000)),
+    KeySpec("retries", "Give up after this many failed checks, before the time limit.", schemas.count(1000)),
 )
 SERVICE: Final = level_of(
     "a service",
@@ -62,7 +62,7 @@ SERVICE: Final = level_of(
     ),
     KeySpec("user", "Overrides the image's user.", schemas.word()),
     KeySpec("volumes", "Volumes, host directories and `./PATH` of the checkout.", mounts_schema()),
-    KeySpec("secrets", "Secrets, by the variables that get them.", secrets_schema()),
+    KeySpec("secrets", "Secrets, by environment variable.", secrets_schema()),
     KeySpec("resources", "Its CPUs and memory.", schemas.mapping(RESOURCES)),
     KeySpec("shm_size", "The size of its `/dev/shm`.", schemas.size()),
 )
@@ -174,7 +174,7 @@ def _volumes(report: DocumentReport, node: Node | None) -> tuple[tuple[Mount, ..
     for item in own.values():
         if (found := _LINK.fullmatch(item.text)) is None or ".." in found[1].split("/"):
             message = f"'{shortened(item.text)}' is not ./PATH:/target, with a PATH inside of the checkout"
-            report.error(item, "bad-volume", message, "write for example ./seed:/seed; it is always read-only")
+            report.error(item, "bad-volume", message, "for example, write ./seed:/seed; it is always read-only")
         elif is_path(report, item, found[2], "a volume's path"):
             target = posixpath.normpath(found[2])
             # The link replaces the contents of its target, so the target must not overlap another volume.

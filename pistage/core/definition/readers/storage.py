@@ -43,12 +43,12 @@ VOLUME: Final = level_of(
 NETWORK: Final = level_of(
     "a step's network",
     KeySpec("name", "The name of the network.", schemas.text()),
-    KeySpec("aliases", "Additional host names in it.", schemas.list_of(schemas.text())),
+    KeySpec("aliases", "Additional host names in the network.", schemas.list_of(schemas.text())),
 )
 _OF_DECLARED: Final = (
     KeySpec("name", "The name.", schemas.text()),
     KeySpec("driver", "The Docker driver.", schemas.text()),
-    KeySpec("external", "Whether it exists already, and is kept.", schemas.boolean()),
+    KeySpec("external", "Whether it already exists and outlives the run.", schemas.boolean()),
 )
 DECLARED: Final = {label: level_of(f"an item of {label}", *_OF_DECLARED) for label in ("volumes", "networks")}
 
@@ -186,7 +186,7 @@ def _short_mount(report: DocumentReport, item: Node) -> Mount | None:
     target, colon, mode = rest.partition(":")
     if not source or not target or mode not in ("ro", "rw", "") or (colon and not mode):
         report.error(
-            item, "bad-volume", f"a volume must be {_MOUNT}, not '{shortened(text)}'", "write for example cache:/cache"
+            item, "bad-volume", f"a volume must be {_MOUNT}, not '{shortened(text)}'", "for example, write cache:/cache"
         )
         return None
     return _mount(report, item, source, target, mode == "ro")

@@ -20,7 +20,7 @@ CHECKOUT: Final = level_of(
         "depth", "The number of commits to fetch; 1 by default, 0 for all.", schemas.count(limits.CHECKOUT_DEPTH_MAX)
     ),
     KeySpec("submodules", "Whether submodules are checked out, too.", schemas.boolean()),
-    KeySpec("lfs", "Whether the files of Git LFS are fetched.", schemas.boolean()),
+    KeySpec("lfs", "Whether Git LFS files are fetched.", schemas.boolean()),
 )
 
 
@@ -37,7 +37,7 @@ def checkout_field(report: DocumentReport, node: Node | None, far: Checkout | No
         return made if is_true(node) else None
     if not isinstance(node, MapNode):
         expected = "true, false, or a mapping with 'depth', 'submodules' and 'lfs'"
-        wrong_kind(report, node, "checkout", expected, "write for example checkout: {depth: 0}")
+        wrong_kind(report, node, "checkout", expected, "for example, write checkout: {depth: 0}")
         return far
     check_keys(report, node, CHECKOUT)
     depth = count_field(report, node.get("depth"), "checkout.depth", limits.CHECKOUT_DEPTH_MAX)

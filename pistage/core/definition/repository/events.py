@@ -32,7 +32,11 @@ EVENTS: Final = level_of(
     KeySpec("push", "Branches that trigger a run: true, a pattern, or a list; `!` excludes.", _REFS),
     KeySpec("tag", "Tags that trigger a run, written like branches.", _REFS),
     KeySpec("pull_request", "Pull requests that trigger a run, by their base branch.", _REFS),
-    KeySpec("manual", "Whether the role runner may start the file by hand, at any branch or tag.", schemas.boolean()),
+    KeySpec(
+        "manual",
+        "Whether users with the `runner` role may start the file manually, at any branch or tag.",
+        schemas.boolean(),
+    ),
     KeySpec(
         "paths", "Skip the run if these files are unchanged since it last passed. `!` excludes.", patterns_schema()
     ),
@@ -40,7 +44,7 @@ EVENTS: Final = level_of(
 _SKIP: Final = re.compile(
     r"\[(?:(?:skip|no)[ _-](?:ci|actions|pistage)|(?:ci|actions|pistage)[ _-]skip)\]|\*\*\*NO_CI\*\*\*", re.IGNORECASE
 )
-_EXAMPLE: Final = "write for example on: {push: main, tag: 'v*', pull_request: true}"
+_EXAMPLE: Final = "for example, write on: {push: main, tag: 'v*', pull_request: true}"
 BY_HAND: Final = "write manual: true, and start it with pistage repo run; its inputs belong in the top-level 'inputs'"
 #: Keys that other tools use in `on`, each with a hint on the Pistage equivalent.
 _FOREIGN: Final[Mapping[str, str]] = {

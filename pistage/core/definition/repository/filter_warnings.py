@@ -44,7 +44,11 @@ _OF_NAMES: Final[Sequence[_Rule]] = (
     (r"refs/.*", "is a ref, not a name", "write only the name, or {key}: true for all"),
     (r"HEAD|@", "is not a branch or a tag", "write the name, such as main"),
     (r".*(?:(?<![\d*?\]])\.\*|\.\+|\(.*\)).*", "looks like a regular expression", "write * for any characters"),
-    (r"-.*|(?:.*/)?\..*|.*\.lock(?:/.*)?|.*\.|.*@\{.*", "is not a name that Git allows", "write for example main"),
+    (
+        r"-.*|(?:.*/)?\..*|.*\.lock(?:/.*)?|.*\.|.*@\{.*",
+        "is not a valid Git branch or tag name",
+        "write a name such as main",
+    ),
     (r"all|any|always|branches", "is read as a name", "write {key}: true for all"),
 )
 _TAG_EVENT: Final = "is matched against branches, never tags"

@@ -134,7 +134,7 @@ def _ref_pattern(text: str) -> str:
             name = shortened(text.removeprefix(prefix))
             raise PathPatternError(f"starts with {prefix}", f"write only the name: {key}: '{name}'")
     if _NOT_IN_NAMES.search(text):
-        raise PathPatternError("matches no name that Git allows", "write for example main, or 'release/*'")
+        raise PathPatternError("matches no valid Git branch or tag name", "write a name such as main, or 'release/*'")
     return text
 
 

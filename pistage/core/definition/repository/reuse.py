@@ -61,7 +61,7 @@ def with_reuse(
 def _check_files(task: Task, reuse: Reuse, at: Node, report: DocumentReport) -> None:
     """Warn if `reuse.paths` has no effect or omits a file that the task's cache depends on."""
     if task.checkout is None:
-        message = "reuse.paths has no effect without a checkout: no change of a file makes this task run"
+        message = "reuse.paths has no effect without a checkout: file changes never rerun this task"
         report.warn(at, "no-effect", message, "write reuse: true, or put the file in .pistage/ of a repository")
         return
     passes = expression_of_list(reuse.paths).fullmatch
@@ -78,7 +78,7 @@ def _reuse_field(report: DocumentReport, node: Node) -> Reuse | None:
         return usual if is_true(node) else None
     if not isinstance(node, MapNode):
         expected = "true, false, or a mapping with 'paths' and 'for'"
-        wrong_kind(report, node, "reuse", expected, "write for example reuse: {paths: [src, go.sum]}")
+        wrong_kind(report, node, "reuse", expected, "for example, write reuse: {paths: [src, go.sum]}")
         return None
     check_keys(report, node, REUSE)
     paths = check_paths(report, node.get("paths"), paths_field(report, node.get("paths"), "reuse.paths"))

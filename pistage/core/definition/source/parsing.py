@@ -161,7 +161,7 @@ def _is_left_to_do(node: MapNode, report: DocumentReport, *, has_work: bool) -> 
     tell = report.warn if has_work else report.error
     for one in () if todo is None else (isinstance(todo, ListNode) and todo.items) or (todo,):
         said = shortened(one.text, 400) if isinstance(one, ScalarNode) else ""
-        tell(one, "todo", f"todo: {said or 'something is left to do here'}", "do it, then remove this 'todo'")
+        tell(one, "todo", f"todo: {said or 'something is left to do here'}", "make the change, then remove this 'todo'")
     return todo is not None and not has_work
 
 

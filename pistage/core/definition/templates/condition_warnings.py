@@ -17,8 +17,8 @@ from pistage.core.plans.git import BRANCHES, TAGS, GitEvent
 from pistage.core.plans.plan import When
 from pistage.core.values.nodes import shortened
 
-_AS_LIST: Final = "write for example .branch in ['main', 'master']"
-_AS_NO_LIST: Final = "write for example .branch not in ['main', 'master']"
+_AS_LIST: Final = "for example, write .branch in ['main', 'master']"
+_AS_NO_LIST: Final = "for example, write .branch not in ['main', 'master']"
 _REF_NAMES: Final = frozenset({"branch", "tag", "base", "default_branch"})
 _QUOTED: Final = re.compile(QUOTED_TEXT, re.DOTALL)
 _LIKE_A_CONDITION: Final = re.compile(r"^\s*(?:not )?\.\w|[=!]=")
@@ -97,7 +97,7 @@ def _of_comparison(left: nodes.Node, right: nodes.Operand, scope: Scope) -> Iter
     yield from _of_fact(left, texts, scope)
     for text in texts:
         if len(text) > 1 and "*" in text:
-            hint = "for a part of a string write for example 'release/' in .branch"
+            hint = "for a part of a string for example, write 'release/' in .branch"
             yield ConditionProblem(f"the '*' of '{shortened(text, 40)}' is not a wildcard", hint, is_slip=False)
         elif text and (options := _options_of(name, scope)) and text not in options:
             what = f"'{shortened(text, 40)}' is not a valid value of '{shortened(name, 40)}'"

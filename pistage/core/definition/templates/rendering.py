@@ -92,7 +92,7 @@ _IN_SETTINGS: Final = dict.fromkeys(LATE_SETTINGS, SpecialValues.LATE) | {
 #: Service keys whose values may be runtime expressions.
 LATE_IN_SERVICES: Final = ("image", "env", "environment")
 _GRAMMAR: Final = (
-    "write for example .branch == 'main' and not .dry: a dot before parameters, straight quotes for strings"
+    "for example, write .branch == 'main' and not .dry: a dot before parameters, straight quotes for strings"
 )
 _NOTHING_SPECIAL: Final[Mapping[str, SpecialValues]] = {}
 

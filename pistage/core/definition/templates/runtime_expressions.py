@@ -23,7 +23,7 @@ NEEDS: Final = "needs"
 MATRIX: Final = "matrix"
 #: Template names that get their values only during the run, unless a parameter shadows them.
 LATE_NAMES: Final = frozenset({NEEDS, MATRIX})
-WHERE: Final = "runtime values work in 'env', 'when', 'image', 'with', 'agent', 'cache', 'settings' and file paths"
+WHERE: Final = "runtime expressions work in 'env', 'when', 'image', 'with', 'agent', 'cache', 'settings' and file paths"
 
 
 class RuntimeString(str):
@@ -113,7 +113,7 @@ def _problems_of_matrix(path: tuple[str, ...], names: RuntimeNames) -> Iterator[
 def _problems_of_need(path: tuple[str, ...], names: RuntimeNames) -> Iterator[tuple[str, str]]:
     spelled = shortened("." + ".".join(path), 60)
     if names.needs is None:
-        yield f"'{spelled}' has a value only in a task", "write it into the task that needs the other one"
+        yield f"'{spelled}' has a value only in a task", "move it into a task that lists the other task in 'needs'"
     elif len(path) > 1 and path[1] in names.with_legs:
         if len(path) < 3 or path[2] != "legs":
             name = shortened(path[1], 40)
@@ -127,7 +127,10 @@ def _problems_of_need(path: tuple[str, ...], names: RuntimeNames) -> Iterator[tu
         yield f"'{spelled}' does not name an output", "write .needs.TASK.outputs.NAME"
     elif path[1] not in names.needs:
         known = ", ".join(shortened(name, 40) for name in list(names.needs)[:20]) or "nothing"
-        yield f"this task does not need '{shortened(path[1], 40)}'", f"it needs {known}: add the task to 'needs'"
+        yield (
+            f"this task's 'needs' does not list '{shortened(path[1], 40)}'",
+            f"it needs {known}: add the task to 'needs'",
+        )
     elif path[3] not in names.needs[path[1]]:
         known = ", ".join(sorted(names.needs[path[1]])[:20]) or "none"
         message = f"the task '{shortened(path[1], 40)}' declares no output '{shortened(path[3], 40)}'"

@@ -54,5 +54,7 @@ def problem_of_text(name: str, place: str = "here") -> tuple[str, str]:
     if name.startswith(f"{NEEDS}."):
         message = f"'.{shortened(name)}' may contain free text given to this run, and could select code {place}"
         return message, f"start the run without free text; or where the output is declared, {closed}"
-    message = f"the input '{shortened(name)}' is free text from the run's user, and could select code {place}"
+    message = (
+        f"the input '{shortened(name)}' is free text from the user who starts the run, and could select code {place}"
+    )
     return message, f'read "${variable_of(shortened(name, 40))}" in a script; or {closed}'

@@ -166,7 +166,7 @@ def _refuse_too_many(tx: Transaction, command: c.PutSchedules, known: Collection
 
 def delete(tx: Transaction, command: c.DeleteSchedule) -> dict[str, object]:
     """Delete a schedule, unless it is declared in a repository's pipeline file."""
-    hint = "remove it from that file on the default branch, or use pistage cron pause"
+    hint = "remove it from that file on the default branch, or use pistage schedule pause"
     _refuse_if_of_repository(tx, command.project, command.name, hint)
     drop(tx, _required(tx, command.project, command.name))
     return {}
@@ -345,7 +345,7 @@ def _named(tx: Transaction, project: str, name: str) -> tuple[str, str] | None:
 def _required(tx: Transaction, project: str, name: str) -> str:
     row = _named(tx, project, name)
     if row is None:
-        raise PistageError(Code.NOT_FOUND, f"no schedule {name!r}", hint="see pistage cron ls")
+        raise PistageError(Code.NOT_FOUND, f"no schedule {name!r}", hint="see pistage schedule ls")
     return row[0]
 
 

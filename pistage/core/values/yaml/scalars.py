@@ -219,7 +219,7 @@ class ScalarReader(RowReader):
             code, what = _PROPERTIES[sign]
             word = word.replace("!!", "tag:yaml.org,2002:", 1) if word.startswith("!!") else word
             hint = "remove the tag" if word.startswith("tag:") else "put the value in quotes, or remove the tag"
-            hint = hint if sign == "!" else "write the value out"
+            hint = hint if sign == "!" else "write the value literally"
             where = "" if sign == "!" else " here"
             return UnreadableError(code, f"{what} ('{word}') are not supported{where}", hint, self.place(path))
         if sign == "-":

@@ -55,7 +55,7 @@ class LoginHandlers(ClientHandlers, kw_only=False):
         if self.callers.has_token and self.replica.command_version == versions.FIRST:
             raise PistageError(
                 Code.UNAVAILABLE,
-                "browsers can log in once every master is known to be upgraded",
+                "browsers can log in once every master has been upgraded",
                 hint="`pistage cluster status` shows the version of each; until then use the token",
             )
 
@@ -152,7 +152,7 @@ class LoginHandlers(ClientHandlers, kw_only=False):
             raise PistageError(Code.UNAUTHENTICATED, "an API token cannot be used to log in a browser", hint=hint)
         raise PistageError(
             Code.UNAUTHENTICATED,
-            "this is not the token of the cluster",
+            "this is not the cluster token",
             hint="the token is in the masters' token_file; `pistage open` logs you in without it",
         )
 

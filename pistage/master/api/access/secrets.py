@@ -207,9 +207,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         fields = {name: tuple(dict.fromkeys(items)) for name, items in given.items() if items is not None}
         for pattern in (*(sent.branches or ()), *(sent.tags or ())):
             if not is_ref_pattern(pattern):
-                raise PistageError(
-                    Code.INVALID, f"{pattern!r} is not a valid pattern of branches or tags", hint=REF_PATTERNS
-                )
+                raise PistageError(Code.INVALID, f"{pattern!r} is not a valid branch or tag pattern", hint=REF_PATTERNS)
         if sent.repositories is None:
             return fields
         ids = []
@@ -267,7 +265,7 @@ def secret_name(name: str) -> str:
     if not re.fullmatch(SECRET_NAME, name):
         raise PistageError(
             Code.INVALID,
-            f"{name[:100]!r} cannot be the name of a secret",
+            f"{name[:100]!r} is not a valid secret name",
             hint="a name has letters, digits, '_', '.' and '-', at most 100 of them",
         )
     return name

@@ -61,7 +61,7 @@ class SsoHandlers(Mutable, kw_only=False):
         if self.replica.command_version < versions.SINCE[SyncSsoUser]:
             raise PistageError(
                 Code.UNAVAILABLE,
-                "single sign-on works once every master is known to be upgraded",
+                "single sign-on works once every master has been upgraded",
                 hint="`pistage cluster status` shows the version of each; until then use the token",
             )
 
@@ -139,7 +139,7 @@ class SsoHandlers(Mutable, kw_only=False):
             await self.directory.until_current()
         if not self._has_role(name):
             add = f"pistage user add {command.name or 'NAME'} --sso {shlex.quote(user.subject)}"
-            by_hand = f"give the user {name} one" if name else f"add you with `{add}` and give you one"
+            by_hand = f"give the user {name} a role" if name else f"add you with `{add}` and give you a role"
             groups = user.why_no_groups and f"unknown, since {user.why_no_groups}"
             groups = groups or truncate_end(", ".join(command.groups), 300) or "none"
             raise PistageError(
@@ -181,7 +181,7 @@ def _no_name(user: ProviderUser) -> PistageError:
     A generated numeric name would not identify the person, so a cluster administrator must choose a name.
     """
     subject = shlex.quote(user.subject)
-    reason = user.why_no_name or f"{user.name[:70]!r} cannot be the name of a user"
+    reason = user.why_no_name or f"{user.name[:70]!r} is not a valid user name"
     hint = f"ask a cluster administrator to choose one: `pistage user add NAME --sso {subject}`"
     if taken := roles.names_for(user):
         reason = f"the name {taken[0]!r} belongs, or belonged, to another user"

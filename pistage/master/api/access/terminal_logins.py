@@ -68,7 +68,7 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
                 user = await self._accept(self.logins.digest_of(sent.invitation), sent, address)
                 made = await self._make_token(user, sent.project)
             else:
-                raise PistageError(Code.INVALID, "expected one of user and invitation", hint="use `pistage login`")
+                raise PistageError(Code.INVALID, "expected either user or invitation", hint="use `pistage login`")
         return http.answer(made, status=201, headers=_NOT_STORED)
 
     async def _accept(self, link: str, sent: TerminalTokenBody, address: str) -> str:
@@ -77,7 +77,7 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
         if user == self.callers.cluster_owner:
             raise PistageError(
                 Code.INVALID,
-                "this link is not an invitation: it logs in a browser with the cluster's token",
+                "this link is not an invitation: it logs in a browser with the cluster token",
                 hint="open it in a browser; `pistage user add NAME` prints an invitation",
             )
         await self._refuse_unless_member(user, sent.project)

@@ -150,7 +150,7 @@ class TokenHandlers(ClientHandlers, kw_only=False):
         if self.callers.owner_of(request) not in self.directory.accounts:
             raise PistageError(
                 Code.CONFLICT,
-                "the cluster's token cannot revoke itself: that could lock everyone out",
+                "the cluster token cannot revoke itself: that could lock everyone out",
                 hint="add a cluster administrator (pistage user add NAME --operator), and do this with their token",
             )
         agents = self.agent_credentials if http.is_set(request, "end_joins") else None

@@ -206,7 +206,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
     async def invite(self, request: web.Request) -> web.Response:
         row = await self._load(request.match_info["name"])
         if row["kind"] == UserKind.SERVICE:
-            hint = f"it has tokens: pistage token create --user {row['name']}"
+            hint = f"create a token instead: pistage token create --user {row['name']}"
             raise PistageError(Code.CONFLICT, f"{row['name']} is a service account, and cannot log in", hint=hint)
         if row["kind"] == UserKind.SSO:
             raise PistageError(Code.CONFLICT, f"{row['name']} logs in by single sign-on, and needs no invitation")
@@ -267,7 +267,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
         if self.gate.is_cluster_token_revoked and request.match_info["name"] == self.callers.owner_of(request):
             raise PistageError(
                 Code.CONFLICT,
-                "the cluster token is revoked, so this could leave the cluster without an administrator",
+                "the cluster token is retired, so this could leave the cluster without an administrator",
                 hint="ask another cluster administrator to do this",
             )
 

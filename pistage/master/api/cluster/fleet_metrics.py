@@ -62,7 +62,9 @@ FLEET_METRICS: Final = {
         f"pistage_demand_{name}": Metric(f"{words} that wait only for a machine.", labels=("project", "agent"))
         for name, (_, _, words) in _DEMANDS.items()
     },
-    "pistage_agents_up": Metric("Agents that are not lost, by whether they take work.", "Any `refusing`", ("status",)),
+    "pistage_agents_up": Metric(
+        "Agents that are not lost, by whether they accept tasks.", "Any `refusing`", ("status",)
+    ),
     "pistage_repositories_failing": Metric(
         "1 for each repository that is `unreadable`, or `stopped` because its owner lost their role.",
         "Any series",

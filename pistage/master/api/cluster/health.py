@@ -47,7 +47,9 @@ METRICS: Final = {
     "pistage_output_damaged": Metric("Attempts whose logs on this master are damaged and not yet repaired.", "Above 0"),
     "pistage_trace_export_failing": Metric("1 on the leader if its last export of traces failed.", "1 for minutes"),
     "pistage_trace_spans_sent_total": Metric("Spans that the collector accepted from this master."),
-    "pistage_trace_spans_dropped_total": Metric("Spans that were rejected, or not taken within a day.", "Any increase"),
+    "pistage_trace_spans_dropped_total": Metric(
+        "Spans that were rejected, or not exported within a day.", "Any increase"
+    ),
 }
 
 

@@ -79,7 +79,7 @@ def _name_in(request: web.Request) -> str:
     if not NAME.fullmatch(name):
         raise PistageError(
             Code.INVALID,
-            f"{name[:100]!r} cannot be the name of a queue",
+            f"{name[:100]!r} is not a valid queue name",
             hint="a name has letters, digits, '_', '.' and '-', at most 100 of them",
         )
     return name

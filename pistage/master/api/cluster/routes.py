@@ -231,7 +231,9 @@ def _reference_in(body: bytes) -> str:
     try:
         return MasterBody.model_validate(json.loads(body or b"{}")).master
     except (ValueError, RecursionError):
-        raise PistageError(Code.INVALID, "the body names no master", hint='send {"master": id or URL}') from None
+        raise PistageError(
+            Code.INVALID, "the request body does not specify a master", hint='send {"master": id or URL}'
+        ) from None
 
 
 def _read_part(file: BinaryIO, add_to_digest: Callable[[bytes], None]) -> bytes:

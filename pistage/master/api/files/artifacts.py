@@ -214,5 +214,5 @@ def _place_in(request: web.Request) -> tuple[int, int]:
     """Parse the cursor into the number of a block of entries, and the index of the page's first entry in that block."""
     numbers = request.query.get("cursor", "0.0").split(".")
     if len(numbers) != 2 or not all(one.isascii() and one.isdigit() and len(one) < 10 for one in numbers):
-        raise PistageError(Code.USAGE, "cursor: expected the 'next' of a page")
+        raise PistageError(Code.USAGE, "cursor: expected the `next` of a page")
     return int(numbers[0]), int(numbers[1])

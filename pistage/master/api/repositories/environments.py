@@ -83,13 +83,13 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
     async def put(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, EnvironmentBody, expected='{"repositories": […], "branches": […]}')
         if not is_environment_name(name := request.match_info["name"]):
-            message = f"{name[:200]!r} cannot be the name of an environment"
+            message = f"{name[:200]!r} is not a valid environment name"
             raise PistageError(Code.INVALID, message, hint=ENVIRONMENT_NAMES)
         for pattern in (*sent.branches, *sent.tags):
             if not sent.repositories:
-                raise PistageError(Code.INVALID, "branches and tags need a repository", hint="name one with --repo")
+                raise PistageError(Code.INVALID, "branches and tags require a repository", hint="name one with --repo")
             if not is_ref_pattern(pattern):
-                raise PistageError(Code.INVALID, f"{pattern!r} is not a pattern of branches or tags", hint=REF_PATTERNS)
+                raise PistageError(Code.INVALID, f"{pattern!r} is not a valid branch or tag pattern", hint=REF_PATTERNS)
         rule = EnvironmentRule(repositories=sent.repositories, branches=sent.branches, tags=sent.tags)
         await self.replica.propose(PutEnvironment(project=self.callers.project_of(request), name=name, rule=rule))
         return await self._answer(request)
@@ -129,7 +129,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
             ended = await run_queries.run_to_retry(snapshot, target["run_id"])
         if not State(ended.state).is_terminal:  # for example, it awaits approval for another environment
             hint = f"wait for it, or end it with pistage cancel {shlex.quote(ended.title)}; then roll back"
-            raise PistageError(Code.CONFLICT, f"the rollback repeats {ended.title}, which has not ended", hint=hint)
+            raise PistageError(Code.CONFLICT, f"the rollback repeats {ended.title}, which has not finished", hint=hint)
         command = RetryRun(
             run_id=wire.new_id(),
             retry_of=target["run_id"],
@@ -184,18 +184,24 @@ async def _target_of(snapshot: Snapshot, project: str, name: str, run: str | Non
     """Return the deployment that a rollback should repeat. Raises PistageError if there is no eligible deployment."""
     environment = await environment_queries.named(snapshot, project, name)
     rule = codec.from_json(EnvironmentRule, environment["rule"])
-    hint = "pistage environment show lists the successes; name one with --to"
+    hint = "pistage environment show lists the successful deployments; select one with --to"
     if run is None:
         target = await environment_queries.previous_success(snapshot, project, name)
     else:
         run_id = await run_queries.resolve_run(snapshot, run, project)
         target = await environment_queries.success_of(snapshot, name, run_id)
     if target is None:
-        message = f"{name!r} has no earlier success" if run is None else f"{run[:200]} has no success in {name!r}"
+        message = (
+            f"{name!r} has no earlier successful deployment"
+            if run is None
+            else f"{run[:200]} has no successful deployment to {name!r}"
+        )
         raise PistageError(Code.CONFLICT, message, hint=hint)
     title = f"{target['pipeline']}#{target['number']}"
     if not target["has_run"]:
-        raise PistageError(Code.CONFLICT, f"the previous success is in run {title}, which was removed", hint=hint)
+        raise PistageError(
+            Code.CONFLICT, f"the previous successful deployment is in run {title}, which was removed", hint=hint
+        )
     if rule.repositories:
         is_allowed, allowed = rule.allows(target["repository_id"], target["ref"] or ""), rule.text
     else:

@@ -334,7 +334,7 @@ def _about_scope(repository: StoredRepository) -> list[str]:
     if not (repository.status_scope and repository.settings.forge):
         return []
     context = in_scope("Pistage/ci", repository.status_scope)
-    return [f"it was added elsewhere first, so its statuses have names of their own: {context} for ci.yaml"]
+    return [f"it was already added elsewhere, so its commit statuses get distinct names: {context} for ci.yaml"]
 
 
 def _refuse_bad_marks(sent: RepositoryBody) -> None:

@@ -108,5 +108,5 @@ def _head_cursor_in(request: web.Request) -> tuple[int, str]:
     if (cursor := request.query.get("cursor")) is None:
         return _LAST, ""
     if (found := _HEAD_CURSOR.fullmatch(cursor)) is None:
-        raise PistageError(Code.USAGE, f"cursor: expected `next` of the page before, got {cursor[:50]!r}")
+        raise PistageError(Code.USAGE, f"cursor: expected the `next` of a page, got {cursor[:50]!r}")
     return int(found["at"]), found["ref"]

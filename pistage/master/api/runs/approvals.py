@@ -89,7 +89,7 @@ class ApprovalHandlers(ClientHandlers, kw_only=False):
     )
     @summary("""Approve or reject a waiting task: {"task", "reject", "with", "comment"}. 403 if the caller is not an
     approver; 409 if another decision came first. A task that needs two approvers still waits after the first. 409
-    also if one of the task's secrets was set after the approval was requested: the task then asks again.""")
+    also if one of the task's secrets was set after the approval was requested: approval is then requested again.""")
     async def decide(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, ApprovalBody, expected=_EXPECTED)
         async with self.replica.reader.snapshot() as snapshot:
@@ -108,7 +108,7 @@ class ApprovalHandlers(ClientHandlers, kw_only=False):
             await ask_who_pushed(self.replica, self.remotes, run_id, sent.task)
         if change := (await self.replica.propose(command)).value.get("change"):
             hint = "if that change is expected, approve the task again; otherwise reject it"
-            raise PistageError(Code.CONFLICT, f"{change}, so the task asks again", hint=hint)
+            raise PistageError(Code.CONFLICT, f"{change}, so approval was requested again", hint=hint)
         return await run_response(self.replica, run_id, self.why_waiting)
 
     def _role_of(self, request: web.Request, project: str) -> Role:
@@ -185,7 +185,7 @@ def _inputs_in(sent: ApprovalBody, task: Task | None) -> dict[str, str]:
             Code.CONFLICT, f"{sent.task!r} is a matrix job", hint="one approval covers all jobs: name the matrix task"
         )
     if task.approval is None:
-        message = f"the task {sent.task!r} has no approval"
+        message = f"the task {sent.task!r} does not require approval"
         raise PistageError(Code.CONFLICT, message, hint="pistage approve lists the pending approvals")
     if sent.reject:
         if sent.parameters:

@@ -84,7 +84,7 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
         return web.Response(status=204)
 
     @Route("DELETE", "/api/v1/runs/{id}", Permission.ADMIN, By.LEADER, answers={204: None})
-    @summary("""Remove a finished run with its logs; 409 if it still runs, is pinned, or a retry reuses some of its
+    @summary("""Remove a finished run with its logs; 409 if it is running, is pinned, or a retry reuses some of its
     tasks.""")
     async def remove_run(self, request: web.Request) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
@@ -100,7 +100,7 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
         return web.Response(status=204)
 
     @Route("POST", "/api/v1/runs/{id}/pin", Permission.EDITOR, By.LEADER, answers={200: Run})
-    @summary("Pin a run: retention does not drop its logs.")
+    @summary("Pin a run: retention does not delete its logs.")
     async def pin(self, request: web.Request) -> web.Response:
         return await self._set_pin(request, is_pinned=True)
 
@@ -124,7 +124,7 @@ def _name_in(request: web.Request) -> str:
     if len(name) > limits.NAME_CHARS_MAX or not name.isprintable():
         raise PistageError(
             Code.INVALID,
-            f"{name[:100]!r} cannot be the name of a pipeline",
+            f"{name[:100]!r} is not a valid pipeline name",
             hint=f'give a name of at most {limits.NAME_CHARS_MAX} characters, or "*" for all pipelines',
         )
     return name

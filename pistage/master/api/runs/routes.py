@@ -391,7 +391,7 @@ class RunHandlers(Mutable, kw_only=False):
     async def pipelines(self, request: web.Request) -> web.Response:
         names = list(dict.fromkeys(request.query.getall("name", [])))
         if not 0 < len(names) <= _PIPELINES_MAX:
-            raise PistageError(Code.USAGE, f"name: expected 1 to {_PIPELINES_MAX} of them, got {len(names)}")
+            raise PistageError(Code.USAGE, f"name: expected 1 to {_PIPELINES_MAX} pipeline names, got {len(names)}")
         last = http.number_in(request, "last", _LAST_RUNS, least=1, most=_LAST_RUNS_MAX)
         async with self.replica.reader.snapshot() as snapshot:
             return await page(snapshot, await last_runs(snapshot, self.callers.project_of(request), names, last))
@@ -431,7 +431,7 @@ class RunHandlers(Mutable, kw_only=False):
         "POST", "/api/v1/runs/{id}/cancel", Permission.RUNNER, By.LEADER, query="task now reason", answers={202: Run}
     )
     @summary("""Cancel the run, or with ?task= one task; it is `cancelled` when its containers are gone. Cleanup
-    steps get their time; ?now=1 ends them at once, even in a run that is being cancelled already. ?reason= is
+    steps may still run; ?now=1 ends them at once, even in a run that is being cancelled already. ?reason= is
     recorded with the cancellation.""")
     async def cancel(self, request: web.Request) -> web.Response:
         task = request.query.get("task")
@@ -478,7 +478,9 @@ def parse_retry(body: bytes) -> RetryBody:
     """Parse the body of a retry request. Raises PistageError `invalid` if it is malformed."""
     sent = bodies.parse(body, RetryBody, expected=_EXPECTED_RETRY)
     if sent.failed and sent.start is not None:
-        raise PistageError(Code.INVALID, "expected one of failed and from", hint="from also retries the failed tasks")
+        raise PistageError(
+            Code.INVALID, "expected either failed or from, not both", hint="from also retries the failed tasks"
+        )
     return sent
 
 

@@ -120,7 +120,9 @@ class DeliveryRuns(Frozen, kw_only=False):
         else:
             status, said = await post_to_leader(self.masters, url, DELIVERY_PATH, pack_accepted(accepted))
             if status != 200:
-                raise no_leader(f"the master at {url} accepts no forwarded deliveries: it no longer leads, or is older")
+                raise no_leader(
+                    f"the master at {url} accepts no forwarded deliveries: it is no longer the leader, or is too old"
+                )
             answer = DeliveryResponse(said["status"], said["said"])
         if answer.status >= 400:
             raise PistageError.from_problem(answer.said)

@@ -10,7 +10,7 @@ from pistage.core.machine.meta import COUNTED_FROM, RESTORE
 from pistage.master.state.database import Reader, Snapshot
 
 #: The explanation for an administrator who is waiting for something to be deleted.
-CONFIRM: Final = "nothing old is deleted until `pistage cluster confirm`"
+CONFIRM: Final = "retention is suspended until `pistage cluster confirm`"
 
 
 async def unconfirmed_restore(reader: Reader) -> RestoreMark | None:

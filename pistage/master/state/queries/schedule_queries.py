@@ -138,7 +138,7 @@ async def schedule(snapshot: Snapshot, project: str, name: str, *, with_source: 
     """Return the named schedule, or raise PistageError `not_found`."""
     sql = f"SELECT {_COLUMNS}{', source' if with_source else ''} FROM schedule WHERE project = ? AND name = ?"
     if (row := await snapshot.row(sql, (project, name))) is None:
-        raise PistageError(Code.NOT_FOUND, f"no schedule {name[:100]!r}", hint="pistage cron ls lists them")
+        raise PistageError(Code.NOT_FOUND, f"no schedule {name[:100]!r}", hint="pistage schedule ls lists them")
     return row
 
 

@@ -71,7 +71,7 @@ def test_hint_suggests_mounting_a_missing_host_path() -> None:
 def test_hint_for_a_first_step_explains_the_empty_workspace() -> None:
     step = script("./build.sh")
     said = "/bin/sh: 1: ./build.sh: not found\n"
-    assert of_missing_file(task(step), step, said).startswith("/workspace is empty at first")
+    assert of_missing_file(task(step), step, said).startswith("/workspace starts empty")
     assert of_missing_file(task(step, checkout=Checkout()), step, said) == ""
     own = replace(step, workdir="/src")
     assert of_missing_file(task(own), own, said) == ""

@@ -32,7 +32,7 @@ async def test_recalled_attempt_is_returned_without_running_a_step(attempt, gets
 
     ends_at_removal = []
     attempt.machine.wait_for_place, attempt.machine.close = wait_for_place, close
-    assert (await attempt.run()).reason == "moved before it started: no node"
+    assert (await attempt.run()).reason == "rescheduled before it started: no node"
     assert (attempt.runner.finished.is_returned, attempt.machine.ran, ends_at_removal[0]) == (True, [], None)
 
 

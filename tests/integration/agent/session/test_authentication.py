@@ -74,4 +74,4 @@ async def test_proxy_tunnel_does_not_expose_the_token(tmp_path: Path, monkeypatc
         proxy.refuses = True
         with pytest.raises(aiohttp.ClientError) as caught:
             await http.ws_connect(f"https://m.test:{port}")
-    assert "the proxy of HTTPS_PROXY answered 407" in access.explain(caught.value)
+    assert "the proxy in HTTPS_PROXY answered 407" in access.explain(caught.value)

@@ -175,7 +175,7 @@ async def test_rejected_token_is_logged_once_with_advice(
             agent.request_stop()
     said = [record.getMessage() for record in caplog.records]
     assert len(said) == 1
-    assert "the token is not accepted: set token_file to the cluster's token" in said[0]
+    assert "the token is not accepted: set token_file to the cluster token" in said[0]
     assert "wrong" not in said[0]
 
 

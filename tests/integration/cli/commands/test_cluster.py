@@ -126,7 +126,7 @@ def test_status_shows_reachability_and_failure_tolerance(
     assert rows[2][:7] == ["n2", "-", "learner", "no", "-", "20", "30"]
     assert rows[3][:7] == ["n3", DEAD, "follower", "yes", "0.1.0", "40", "10"]
     assert out.count("no: ") == 2
-    assert f"1 of 2 voting masters must come back before anything can change; no answer from n2, {DEAD}" in err
+    assert f"1 of 2 voting masters must come back before the cluster accepts changes; no answer from n2, {DEAD}" in err
     assert "the clock of n2 is 1h00m ahead and is ignored" in err
 
 
@@ -250,9 +250,9 @@ def said(capsys: pytest.CaptureFixture[str]) -> str:
 
 def test_join_requires_a_reachable_peer(data: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert offline("join", data, peers="") == 2
-    assert "peers names no other master" in said(capsys)
+    assert "`peers` setting lists no other master" in said(capsys)
     assert offline("join", data, peers="http://127.0.0.1:10") == 2  # its own address
-    assert "peers names no other master" in said(capsys)
+    assert "`peers` setting lists no other master" in said(capsys)
     assert offline("join", data) == 7
     assert "none of the peers responds: " in said(capsys)
     assert not (data / "raft.db").exists()
@@ -354,7 +354,7 @@ def test_recover_refuses_no_data_a_live_cluster_or_a_shorter_log(
     master: Group, data: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert offline("recover", data, "--force-new") == 5
-    assert "holds no master" in said(capsys)
+    assert "has no master state" in said(capsys)
     assert not data.exists()
     whole(data, "g", "n1")
     assert offline("recover", data, "--force-new", peers=master.url) == 2

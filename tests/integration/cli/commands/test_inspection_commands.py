@@ -38,7 +38,7 @@ def test_show_reports_missing_log_bytes(
 ) -> None:
     master.missing = 2
     assert pistage("show", "demo#1") == 0
-    assert "6 B of logs, 2 B of that not kept" in capsys.readouterr().out
+    assert "6 B of logs, 2 B of it not stored" in capsys.readouterr().out
 
 
 def test_show_counts_the_tests_of_all_tasks(

@@ -69,7 +69,7 @@ def test_serve_refuses_a_network_address_without_a_token(capsys: pytest.CaptureF
 
 def test_a_key_of_the_other_role_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
     assert execute(["serve", "--role", "agent", "--lease", "3s"]) == 2
-    assert "--lease is not a key of the agent" in capsys.readouterr().err
+    assert "--lease is not a setting of the agent" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

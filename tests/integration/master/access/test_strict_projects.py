@@ -79,7 +79,7 @@ async def at_a_forge(api: Api, git: GitServer, clone_token: str = "") -> StoredR
 async def test_repository_runs_get_only_secrets_bound_to_the_repository(api: Api) -> None:
     await a_repository(api)
     await put_secret(api)
-    assert await effects(api) == ["secret key: runs of repositories do not get it; no recent one asked for it"]
+    assert await effects(api) == ["secret key: runs of repositories do not get it; no recent run requested it"]
     async with an_agent(api, **FEATURES) as (agent, _):
         await a_run_of(api, a_push("topic"), DEPLOY)
         assert await next_given(api, agent) == GIVEN

@@ -136,7 +136,7 @@ async def test_attempt_that_reports_a_foreign_artifact_is_lost(tmp_path: Path, h
         reported = await agent.session.report(c.ArtifactStored(**stored, name="b" if how == "another name" else "a"))
         assert (reported.refused, await kept(api, "artifact")) == ((make.attempt_id,), [])
         attempt = (await api.run(run["id"]))["tasks"][0]["attempts"][0]
-        assert attempt["state"] == "lost" and "files that the masters did not get from it" in attempt["reason"]
+        assert attempt["state"] == "lost" and "files that it did not upload" in attempt["reason"]
 
 
 async def test_repeated_checkpoint_without_receipts_is_ignored(tmp_path: Path) -> None:

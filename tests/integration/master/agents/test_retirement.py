@@ -133,4 +133,4 @@ async def test_exit_when_idle_also_applies_to_a_rejected_agent(tmp_path, monkeyp
     monkeypatch.setattr(idleness, "_ALONE_MIN_S", 0)
     async with a_master(tmp_path / "m") as api:
         await run_agent(tmp_path / "a", "wrong", masters=[api.url], exit_when_idle=0.1)
-    assert "no master admits it" in caplog.text
+    assert "no master admitted it" in caplog.text

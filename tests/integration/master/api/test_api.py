@@ -87,7 +87,7 @@ async def test_invalid_pipeline_file_is_rejected_with_all_diagnostics(tmp_path: 
     ("body", "message"),
     [
         ("", "body is empty"),
-        ('{"action": "a", "definition": "b"}', "one of action and definition"),
+        ('{"action": "a", "definition": "b"}', "either action or definition"),
         ('{"action": "a", "wiht": {}}', "wiht"),
         ('{"action": "No Such"}', "no action 'No Such'"),
         ('{"action": "\\ud800"}', "action: "),

@@ -108,7 +108,7 @@ async def run_id(api: Api) -> str:
     [
         ('{"failed": true}', 409, "no task of the run has failed"),
         ('{"from": "biuld"}', 404, "no task 'biuld'"),
-        ('{"from": "build", "failed": true}', 422, "one of failed and from"),
+        ('{"from": "build", "failed": true}', 422, "either failed or from"),
         ('{"form": "build"}', 422, "form: "),
         ('{"failed": 1}', 422, "failed: "),
         ("[]", 422, "the body: "),

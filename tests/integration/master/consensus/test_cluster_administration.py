@@ -73,12 +73,12 @@ async def test_snapshot_is_a_complete_state_followed_by_its_checksum(tmp_path: P
     [
         ("transfer", {}, 409, "the only master that votes"),
         ("transfer", {"master": "nobody"}, 404, "no master 'nobody'"),
-        ("transfer", {"master": 1}, 422, "the body names no master"),
-        ("transfer", ["m1"], 422, "the body names no master"),
-        ("transfer", {"leader": "m1"}, 422, "the body names no master"),
+        ("transfer", {"master": 1}, 422, "the request body does not specify a master"),
+        ("transfer", ["m1"], 422, "the request body does not specify a master"),
+        ("transfer", {"leader": "m1"}, 422, "the request body does not specify a master"),
         ("remove", {}, 422, "no master is named"),
         ("remove", {"master": "nobody"}, 404, "no master 'nobody'"),
-        ("remove", {"master": "x" * 300}, 422, "the body names no master"),
+        ("remove", {"master": "x" * 300}, 422, "the request body does not specify a master"),
     ],
 )
 async def test_an_invalid_cluster_request_is_refused(api: Api, verb: str, body: Any, status: int, said: str) -> None:
@@ -322,7 +322,7 @@ async def test_moving_damaged_files_aside_resumes_after_a_kill(tmp_path: Path, m
         patch.setattr(Path, "rename", dying)
         with pytest.raises(KeyboardInterrupt):
             recovery.join(tmp_path, GROUP, is_replaced=False)
-    with pytest.raises(PistageError, match="it is gone, but"):
+    with pytest.raises(PistageError, match="it is missing, but"):
         recovery.inspect_directory(tmp_path)
     recovery.join(tmp_path, GROUP, is_replaced=False)
     assert recovery.inspect_directory(tmp_path) is not None

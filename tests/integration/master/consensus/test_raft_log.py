@@ -269,5 +269,5 @@ def test_a_truncated_raft_log_is_detected(tmp_path: Path) -> None:
     for path, content in others.items():
         path.write_bytes(content)
     (tmp_path / "raft.db-wal").write_bytes(wal[: len(wal) // 2])
-    with pytest.raises(PistageError, match="writes are gone"):
+    with pytest.raises(PistageError, match="writes are missing"):
         reopened(tmp_path)

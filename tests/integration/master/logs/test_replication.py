@@ -59,7 +59,7 @@ async def test_acknowledgement_requires_two_of_three_masters(tmp_path: Path, awa
         if is_kept:
             assert await put(leader, b" world", 5) == 11
         else:
-            with pytest.raises(PistageError, match="2 masters must have it") as caught:
+            with pytest.raises(PistageError, match="2 masters must store the log") as caught:
                 await put_once(leader, b" world", 5)
             assert caught.value.code is Code.UNAVAILABLE
         group.away = set()
@@ -132,7 +132,7 @@ async def test_a_leader_that_promised_a_later_term_acknowledges_nothing_more(tmp
         group.cut = {frozenset({"m2", "m3"})}
         leader = await group.elect("m2", is_old_one_told=False)
         assert await put(leader, b"") == 5  # reported by m1
-        with pytest.raises(PistageError, match="another master leads, in term 2"):
+        with pytest.raises(PistageError, match="another master is the leader, in term 2"):
             await put_once(old, b" lost", 5)  # although m3 still accepts term 1
 
 
@@ -143,7 +143,7 @@ async def test_new_leader_replicates_inherited_logs_before_acknowledging(tmp_pat
         await group.until_alike()
         group.lost = (Copy,)
         leader = await group.elect("m2")
-        with pytest.raises(PistageError, match="2 masters must have it"):
+        with pytest.raises(PistageError, match="2 masters must store the log"):
             await put_once(leader, b"")
         assert await leader.replication.readable(RUN) == 2  # the logs are readable nevertheless
         group.lost = ()

@@ -128,7 +128,7 @@ async def test_older_commit_is_superseded_unless_it_is_a_rollback(
         await shop.deploy(7)
         current = await shop.current()
         assert (current["commit"], current["is_rollback"], current["approved_by"]) == (first, True, "cluster")
-        with pytest.raises(PistageError, match="no earlier success"):
+        with pytest.raises(PistageError, match="no earlier successful deployment"):
             await client.roll_back("production")
         rows = await shop.watched.rows("SELECT target FROM audit WHERE action = 'environments.rollback'")
         assert rows == [("production",)]
@@ -319,7 +319,7 @@ async def test_rollback_that_cannot_deploy_is_rejected(tmp_path: Path) -> None:
         shop.watched.tree.git("switch", "-c", "topic")
         await shop.push()
         await shop.deploy(1)
-        with pytest.raises(PistageError, match="repeats shop/prices/ci#1, which has not ended"):
+        with pytest.raises(PistageError, match="repeats shop/prices/ci#1, which has not finished"):
             await shop.client.roll_back("production", to="shop/prices/ci#1")
         await shop.client.cancel_run("shop/prices/ci#1")
         shop.watched.tree.git("switch", "--ignore-other-worktrees", "main")

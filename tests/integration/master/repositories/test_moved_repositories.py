@@ -43,7 +43,7 @@ async def test_schedule_of_a_moved_repository_fails_until_it_is_readded(api: Api
     (server.root / "old").rename(server.root / "new")
     newest = server.repository("new").commit({FILE: a_file()})
     status, said = await api.call("POST", f"{SCHEDULE}/run")
-    assert (status, "does not know it (404)" in said["detail"]) == (409, True)
+    assert (status, "not found on its server (404)" in said["detail"]) == (409, True)
     head = (await api.call("GET", ROUTE))[1]["head"]
     assert (head["state"], head["summary"]) == (None, "unknown")
     assert "pistage: unknown" in (await api.call("GET", head["badge"]["path"]))[1]
@@ -62,7 +62,7 @@ async def test_scheduled_run_of_a_missing_repository_fails(api: Api, server: Git
     async def failed() -> list[Any]:
         return (await api.call("GET", "/api/v1/runs?state=failed"))[1]["items"]
 
-    assert "does not know it (404)" in (await until(failed, 60))[0]["reason"]
+    assert "not found on its server (404)" in (await until(failed, 60))[0]["reason"]
 
 
 async def test_moving_a_reachable_repository_requires_the_move_flag(api: Api, server: GitServer) -> None:

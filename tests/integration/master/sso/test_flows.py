@@ -76,7 +76,7 @@ async def test_login_error_page_escapes_the_providers_message(browser: Api) -> N
     callback = URL(await callback_of(browser)).update_query(error="access_denied", error_description="<b>no</b>")
     status, page = await browser.call("GET", str(callback), headers={"Accept": "text/html"})
     assert status == 401
-    assert "the provider has refused the login: access_denied: &lt;b&gt;no&lt;/b&gt;" in page
+    assert "the provider rejected the login: access_denied: &lt;b&gt;no&lt;/b&gt;" in page
     assert 'href="../../../login"' in page
 
 

@@ -52,7 +52,7 @@ def answering(make: Callable[[], web.Response]) -> Any:
         ({"iat": 1 << 40}, "dated in the future"),
         ({"nbf": 1 << 40}, "dated in the future"),
         *(({claim: None}, f'"{claim}"') for claim in ("exp", "iat", "sub", "aud", "iss")),
-        *(({"exp": value}, "ID token is refused") for value in ("soon", [], float("inf"), float("nan"))),
+        *(({"exp": value}, "ID token was rejected") for value in ("soon", [], float("inf"), float("nan"))),
         *(({"sub": value}, "ubject") for value in ("", 7, "a" * 256, "a\nb", "\ud800")),
     ],
 )
@@ -75,7 +75,7 @@ async def test_id_token_without_the_providers_signature_is_rejected(provider: Fa
         (lambda claims: jwt.encode(claims, stranger, "ES256", {"kid": "first"}), "none of the provider's keys"),
         (lambda claims: jwt.encode(claims, stranger, "ES256", {"jwk": own_key}), "none of the provider's keys"),
         (lambda claims: provider.signed(claims).rpartition(".")[0] + ".", "none of the provider's keys"),
-        (lambda claims: "no token", "ID token is refused"),
+        (lambda claims: "no token", "ID token was rejected"),
     ]:
         provider.sign = sign
         await assert_refused(browser, 401, words)

@@ -209,8 +209,8 @@ async def test_past_times_of_a_schedule_are_paged(tmp_path: Path) -> None:
 @each(
     ("body", "status", "said"),
     [
-        ({"schedule": {"cron": "@daily"}}, 422, "one of action and definition"),
-        ({"definition": NIGHT, "action": "x", "schedule": {"cron": "@daily"}}, 422, "one of action and definition"),
+        ({"schedule": {"cron": "@daily"}}, 422, "either action or definition"),
+        ({"definition": NIGHT, "action": "x", "schedule": {"cron": "@daily"}}, 422, "either action or definition"),
         ({"definition": NIGHT}, 422, "schedule: "),
         ({"definition": NIGHT, "schedule": {}}, 422, "the schedule has no 'cron'"),
         ({"definition": NIGHT, "schedule": {"cron": "61 * * * *"}}, 422, "61"),

@@ -487,7 +487,7 @@ async def test_the_secret_of_a_webhook_is_shown_only_once(tmp_path: Path, caplog
             {"definition": "name: x\nimage: a\nrun: echo {{ .what }}\n", "inputs": {}},
             "the parameter 'what' has no value",
         ),
-        ({"action": "nobody"}, "expected one of action and definition"),
+        ({"action": "nobody"}, "expected either action or definition"),
         ({"definition": None, "action": "nobody"}, "no action 'nobody'"),
         ({"more": 1}, "more"),
     ],

@@ -268,7 +268,7 @@ def test_mount_permission_lasts_only_until_dev_stops(shell: Shell) -> None:
     for _ in range(2):
         dev = shell.start("dev", "--runtime", "sandbox", "--listen", "127.0.0.1:0")
         wait_for(dev, "everything else")
-        assert b"is not open" in shell("run", fixed, code=1).stderr
+        assert b"may not be mounted" in shell("run", fixed, code=1).stderr
         assert b"seen" in shell(*words).stdout
         dev.send_signal(signal.SIGTERM)
         dev.communicate(timeout=240)
@@ -353,7 +353,7 @@ def test_run_that_joined_an_interrupted_cluster_explains_how_to_resume(shell: Sh
     first.send_signal(signal.SIGINT)
     _, err = second.communicate(timeout=120)
     assert second.returncode == 7
-    assert b"ended before the run" in err
+    assert b"exited before the run finished" in err
     assert b"pistage watch 'Held#2'" in err
     assert first.wait(120) == 130
     assert json.loads(shell.inside("ps", "--limit", "1", "-o", "json").stdout)[0]["state"] == "running"

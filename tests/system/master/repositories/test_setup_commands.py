@@ -34,7 +34,7 @@ async def test_commands_add_and_remove_providers_and_repositories(
         assert "expected one of --gitea" in await said("forge add hub", 2)
         assert "expected --token-file" in await said(f"forge add hub --github {forge.url}", 2)
         tokens = f"--token-file {tmp_path}/bot.token --cluster-token-file {tmp_path}/cluster.token"
-        assert "forge hub: added" in await said(f"forge add hub --github {forge.url}/ {tokens}")
+        assert "Git provider hub: added" in await said(f"forge add hub --github {forge.url}/ {tokens}")
         environment["PISTAGE_TOKEN"] = fakes.TOKEN
 
         assert "expected FORGE/OWNER/REPOSITORY" in await said("repo add shop/prices", 2)

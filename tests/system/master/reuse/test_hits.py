@@ -125,7 +125,7 @@ async def test_a_failure_is_never_stored_and_removes_an_earlier_success(api: Api
     fresh = await run(api, text, fresh=True)
     assert (fresh.shown["state"], fresh.miss(), await results(api)) == (
         "failed",
-        "the run was started with --fresh or `cron run`",
+        "the run was started with --fresh or `schedule run`",
         [],
     )
     assert (await run(api, text)).shown["state"] == "failed"
@@ -194,7 +194,7 @@ async def test_expired_result_or_scheduled_run_is_a_miss(api: Api) -> None:
     text = "name: Nightly\nreuse: true\nrun: 'true'"
     await run(api, text)
     await api.call("POST", "/api/v1/runs", data=f"{text}\nschedule: '0 3 * * *'")
-    for body, said in (({"at": "2026-01-01T03:00:00Z"}, "a scheduled run always runs"), ({}, "`cron run`")):
+    for body, said in (({"at": "2026-01-01T03:00:00Z"}, "a scheduled run always runs"), ({}, "`schedule run`")):
         assert said in (await started(api, "/api/v1/schedules/Nightly/run", body)).miss()
 
 
@@ -311,7 +311,7 @@ async def test_untrusted_run_reuses_no_result_of_a_trusted_only_agent(tmp_path: 
     text = "name: Closed\nreuse: true\nqueue_timeout: 1ms\nrun: 'true'"
     async with a_master(tmp_path / "master") as api, a_real_agent([api.url], tmp_path, allow_untrusted=False):
         await run(api, text.replace("1ms", "1m"))
-        assert "not known to take untrusted runs" in (await run(api, text, untrusted=True)).miss()
+        assert "not known to accept untrusted runs" in (await run(api, text, untrusted=True)).miss()
 
 
 async def test_results_and_caches_are_listed_together_page_by_page(api: Api) -> None:

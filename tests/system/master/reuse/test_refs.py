@@ -51,7 +51,7 @@ async def test_ref_reads_results_of_main_but_writes_only_its_own(tmp_path: Path)
         assert (await site.push({"api/a": "b"})).hits == ["web"]
         assert (await site.push()).hits == ["api", "web"]
         tree.git("branch", "other")
-        assert (await site.look()).miss("api").count("but only branch topic reads its results")
+        assert (await site.look()).miss("api").count("but only branch topic can reuse that result")
         fork = await site.push_from_fork(7, {"web/w": "from a fork"})
         assert (fork.hits, fork.shown["state"]) == (["api"], "succeeded")
         same_name = PARTS.replace("name: CI", "name: shop/prices/CI").replace("cat web/w", "'true'")

@@ -193,7 +193,7 @@ def test_notification_is_given_up_if_its_next_try_exceeds_a_day(group_of: Callab
     group.elect()
     group.loop.run_until(24 * HOUR + 10)
     ((_, _, _, state, _, reason, *_),) = group.rows()
-    assert (state, reason) == ("given_up", "503; it is a day old")
+    assert (state, reason) == ("given_up", "503; gave up after a day")
     assert group.world.tries[f"{run_id}-1"] == 1
 
 

@@ -31,7 +31,7 @@ def test_exception_message_is_the_first_error() -> None:
         "line 4, column 10, timeout: timeout must be a duration up to 7d: 90s, 10m, 1h30m or a number of seconds,"
         " not the string 'soon' (and 1 more)"
     )
-    assert caught.value.hint == "write for example 10m"
+    assert caught.value.hint == "for example, write 10m"
 
 
 def test_all_errors_of_a_file_are_reported_together() -> None:

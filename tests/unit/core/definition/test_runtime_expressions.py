@@ -138,7 +138,7 @@ def test_invalid_image_or_label_from_an_output_fails_the_task(keys: dict[str, ob
         ({"steps": [{"run": "echo {{ .needs.build.outputs.version }}"}]}, "too late for this key"),
         ({"workdir": "{{ .needs.build.outputs.version }}"}, "too late for this key"),
         ({"env": {"A": "{{ .needs.build.outputs.versions }}"}}, "declares no output 'versions'"),
-        ({"env": {"A": "{{ .needs.other.outputs.version }}"}}, "does not need 'other'"),
+        ({"env": {"A": "{{ .needs.other.outputs.version }}"}}, "does not list 'other'"),
         ({"env": {"A": "{{ .needs.build }}"}}, "does not name an output"),
         ({"env": {"A": "{{ .needs.build.outputs.version }}{{ .nowhere }}"}}, "'nowhere' has no value"),
     ],

@@ -313,7 +313,7 @@ def test_backfill_yields_to_regular_runs_of_its_group(desk: Desk, end: str) -> N
     desk.task("old day", is_backfill=True, priority=1_000, **group)
     regular = desk.task("regular", resources=Resources(cpus_milli=8000), **group)
     assert desk.places() == {}
-    assert "go first" in desk.explain("old day").holds[0]
+    assert "waits behind" in desk.explain("old day").holds[0]
     if end == "runs":
         desk.agent("a2", cpus_milli=8000)
         assert desk.places() == {"regular": "a2"}

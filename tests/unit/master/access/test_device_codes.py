@@ -38,7 +38,7 @@ def test_address_with_the_most_codes_loses_one_at_the_limit(monkeypatch: pytest.
     codes = DeviceCodes(lambda: 0.0)
     modest, _ = codes.add("192.0.2.1", None)
     greedy = [codes.add("192.0.2.2", None)[0] for _ in range(device_codes.PER_ORIGIN_MAX)]
-    with pytest.raises(PistageError, match="has asked for 20 codes"):
+    with pytest.raises(PistageError, match="has requested 20 codes"):
         codes.add("192.0.2.2", None)
     codes.add("192.0.2.3", None)
     assert codes.unconfirmed(modest.code) is modest

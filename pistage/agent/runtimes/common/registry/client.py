@@ -84,7 +84,9 @@ class RegistryClient:
                 kept_s = _DIGEST_KNOWN_S if reference.digest else _TAG_KNOWN_S
                 known.until_s = time.monotonic() + (_FAILURE_KNOWN_S if isinstance(known.outcome, str) else kept_s)
         if isinstance(known.outcome, str):
-            raise ExecutionError(FailureClass.PULL, f"image {image} could not be read in its registry: {known.outcome}")
+            raise ExecutionError(
+                FailureClass.PULL, f"image {image} could not be read from its registry: {known.outcome}"
+            )
         return known.outcome
 
     async def contents(
@@ -170,7 +172,7 @@ def registry_url(registry: str, mirrors: Mapping[str, str]) -> URL:
         url = URL(f"https://{'registry-1.docker.io' if registry == DOCKER_HUB else registry}")
         return URL(f"http://{registry}") if is_loopback(url.host or "") else url
     except ValueError:
-        raise RegistryError(f"{registry} is not the name of a host") from None
+        raise RegistryError(f"{registry} is not a valid host name") from None
 
 
 async def _fetch_documents(

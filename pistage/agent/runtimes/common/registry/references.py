@@ -36,11 +36,11 @@ def parse_reference(name: str) -> ImageReference:
     try:
         registry = registry_host(registry_of(name))
     except PistageError as error:
-        raise ExecutionError(FailureClass.PULL, f"{shown} is not the name of an image: {error}") from None
+        raise ExecutionError(FailureClass.PULL, f"{shown} is not a valid image name: {error}") from None
     found = _NAME.fullmatch(without_registry(name))
     if found is None or len(found[1]) > _REPOSITORY_CHARS_MAX:
         expected = "[REGISTRY/]NAME[:TAG][@sha256:DIGEST], with NAME in lower case"
-        raise ExecutionError(FailureClass.PULL, f"{shown} is not the name of an image: expected {expected}")
+        raise ExecutionError(FailureClass.PULL, f"{shown} is not a valid image name: expected {expected}")
     repository, tag, digest = found.groups("")
     if registry == DOCKER_HUB and "/" not in repository:
         repository = f"library/{repository}"

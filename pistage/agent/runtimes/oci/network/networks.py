@@ -257,7 +257,7 @@ class Networks:
         except ToolError as error:
             await router.close_way_out()
             self.lacks = (
-                f"containers reach nothing outside their networks ({error}): the agent needs slirp4netns and the right "
+                f"containers have no outbound network access ({error}): the agent needs slirp4netns and the right "
                 "to open /dev/net/tun when it starts, or `oci_outbound: false`",
             )
 

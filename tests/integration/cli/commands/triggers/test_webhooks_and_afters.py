@@ -220,7 +220,7 @@ def test_running_a_file_with_after_reports_the_new_trigger(
             "by schedule night for 2026-11-22 02:30:00Z",
         ),
         ({"kind": "webhook", "name": "push\x1b[2J"}, "by webhook push"),
-        ({"kind": "run", "name": "build#42", "run": "01"}, "by the end of build#42"),
+        ({"kind": "run", "name": "build#42", "run": "01"}, "by the upstream run build#42"),
         ({"kind": "retry", "run": "01"}, "by a retry of demo#6"),
         (None, "by hand"),
     ],

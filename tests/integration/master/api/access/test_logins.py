@@ -110,7 +110,7 @@ async def test_cross_origin_write_with_a_cookie_is_rejected(tmp_path: Path) -> N
         foreign = {"Origin": "http://127.0.0.1:1"}
         for method, path in (("POST", "/api/v1/runs"), ("POST", SESSION), ("DELETE", SESSION)):
             status, refused = await browser.call(method, path, data=HELLO_YAML, headers=foreign)
-            assert (status, "a page of http://127.0.0.1:1" in refused["detail"]) == (403, True)
+            assert (status, "a page from http://127.0.0.1:1" in refused["detail"]) == (403, True)
         # Authenticated by token.
         assert (await api.call("POST", "/api/v1/runs", data=HELLO_YAML, headers=foreign))[0] == 201
 
@@ -221,7 +221,7 @@ async def test_login_is_unavailable_with_first_release_masters(tmp_path: Path, m
             await browser.call("POST", SESSION, json={"token": TOKEN}),
             await api.call("POST", f"{SESSION}/links"),
         ):
-            assert (answer[0], "every master is known to be upgraded" in answer[1]["detail"]) == (503, True)
+            assert (answer[0], "every master has been upgraded" in answer[1]["detail"]) == (503, True)
 
 
 async def test_session_works_on_every_master_and_survives_failover(tmp_path: Path) -> None:

@@ -145,7 +145,7 @@ async def test_revoked_cluster_token_and_its_links_cannot_log_in(api: Api, brows
     await propose(api, c.RevokeClusterToken(digest=api.master.context.gate.cluster_token_digest))
     for shown in ({"token": TOKEN}, {"code": link["url"].partition("#")[2]}):
         status, refused = await browser.call("POST", SESSION, json=shown)
-        assert (status, refused["detail"]) == (401, "the cluster's token was revoked")
+        assert (status, refused["detail"]) == (401, "the cluster token was retired")
     assert (await browser.call("GET", f"{SESSION}/options"))[1]["takes_cluster_token"] is False
 
 

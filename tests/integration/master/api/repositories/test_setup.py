@@ -215,7 +215,7 @@ async def test_invalid_settings_are_rejected_without_calling_the_provider(forge:
         ({"url": "git@example.org:tools.git"}, "must be https://"),
     ]
     asked = [("/api/v1/forges/git", forge.body | body, word) for body, word in forges]
-    asked += [(ROUTE, body, word) for body, word in repositories] + [(route_of("a b"), AT_FORGE, "cannot be the name")]
+    asked += [(ROUTE, body, word) for body, word in repositories] + [(route_of("a b"), AT_FORGE, "not a valid name")]
     for path, body, word in asked:
         status, said = await api.call("PUT", path, json=body)
         assert (status, word in said["detail"], "hunter2" in str(said)) == (422, True, False), said

@@ -85,7 +85,7 @@ async def test_batch_idempotency_key_does_not_match_a_single_submission(tmp_path
         ('{"action": "a"}', "runs: "),
         ('{"action": "a", "runs": []}', "runs: "),
         ('{"action": "a", "runs": [{}], "with": {}}', "with: "),
-        ('{"runs": [{}]}', "expected one of action and definition"),
+        ('{"runs": [{}]}', "expected either action or definition"),
         ('{"action": "a", "runs": [{}, {"with": 5}]}', "runs[1].with: "),
         ('{"action": "a", "runs": [{}, {}, {"wiht": {}}]}', "runs[2].wiht: "),
         ('{"action": "a", "runs": [{"start_node": "\\ud800"}]}', "runs[0].start_node: "),

@@ -177,7 +177,7 @@ async def test_hold_requires_the_editor_role_and_a_valid_duration(api: Api) -> N
         await retry(bob, run["id"], {"hold_s": 60}),
     ]
     assert {(status, said["detail"]) for status, said in refusals} == {
-        (403, "holding a step that fails needs the role editor")
+        (403, "pausing a failed step needs the role editor")
     }
     for wrong in (limits.HOLD_MAX_S + 1, -1, "30m", True):
         status, said = await api.call("POST", "/api/v1/runs", json={"action": "Hello", "hold_s": wrong})

@@ -81,7 +81,7 @@ async def test_statistics_show_success_rate_slowest_step_and_flaky_tests(api: Ap
         "memory_bytes": 60 << 20,
         "cpus_reserved": None,
         "memory_reserved_bytes": 4 << 30,
-        "hint": "it needed little of the 4.0 GiB that it reserves: lower resources.memory",
+        "hint": "it used little of the 4.0 GiB that it reserves: lower resources.memory",
     }
 
 

@@ -347,7 +347,9 @@ async def test_database_service_gets_a_usable_directory_or_a_user_hint(
     )
     fresh = await master.assign(replace(PLAIN, services=services), volumes=(Volume(name="v"),))
     full = await master.run(replace(PLAIN, services=(database("db", "/full/pgdata", env={"PGDATA": "/full"}),)))
-    assert full.result.reason.endswith('as user 1000, but its image is made for another: give the service `user: "70"`')
+    assert full.result.reason.endswith(
+        'as user 1000, but its image expects another user: give the service `user: "70"`'
+    )
     assert (await master.finished(fresh)).result.state is State.SUCCEEDED
 
 

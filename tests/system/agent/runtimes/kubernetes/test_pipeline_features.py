@@ -236,7 +236,7 @@ async def test_claim_is_created_only_once_per_run(
     succeeded(await master.finished(second))
     await namespace.kubectl("delete", "persistentvolumeclaims", "--all", "--wait=false")
     result = (await master.run(work, **of_run)).result
-    assert (result.state, "was deleted, with what earlier tasks left" in result.reason) == (State.FAILED, True), result
+    assert (result.state, "was deleted, with the files of earlier" in result.reason) == (State.FAILED, True), result
 
 
 async def test_requirements_are_installed_in_the_pod(
@@ -296,7 +296,7 @@ async def test_features_unsupported_in_pods_are_advertised_and_rejected(
             anothers,
             "another run",
         ),
-        (task(script("true"), services=(Service(name="a_b", image="busybox"),)), {}, "Kubernetes refuses its pod: "),
+        (task(script("true"), services=(Service(name="a_b", image="busybox"),)), {}, "Kubernetes rejected its pod: "),
     ):
         result = (await master.run(work, **fields)).result
         assert (result.failure, said in result.reason) == (FailureClass.REFUSED, True), result.reason

@@ -14,7 +14,7 @@ SECONDS_MAX = 30
 def test_parsing_of_templates_is_limited_for_the_whole_plan() -> None:
     fuel = Fuel()
     started = time.process_time()
-    with pytest.raises(TemplateError, match="in all"):
+    with pytest.raises(TemplateError, match="in total"):
         for number in range(1000):
             parse_template("".join(f"{{{{ {number} + {each} }}}}" for each in range(300)), fuel)
     assert time.process_time() - started < SECONDS_MAX

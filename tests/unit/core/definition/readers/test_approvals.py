@@ -83,7 +83,7 @@ def test_skipped_action_needs_no_approval() -> None:
 
 def test_start_node_cannot_bypass_an_approval() -> None:
     assert planned(GATED, start_node="gate").plan.tasks[0].approval is not None
-    with pytest.raises(PistageError, match="comes after the approval of 'gate'"):
+    with pytest.raises(PistageError, match="would skip the approval of 'gate'"):
         planned(GATED, start_node="deploy")
 
 

@@ -133,7 +133,7 @@ def test_invalid_or_escaping_path_is_rejected(text: str, problem: str) -> None:
 
 @pytest.mark.parametrize("text", ["/", "~", "~/", "//"])
 def test_cache_cannot_be_the_root_or_home_directory(text: str) -> None:
-    with pytest.raises(PathPatternError, match="everything"):
+    with pytest.raises(PathPatternError, match="whole root or home directory"):
         clean_pattern(text, may_be_anywhere=True)
 
 
@@ -153,7 +153,7 @@ def test_cache_cannot_be_the_root_or_home_directory(text: str) -> None:
         ({"artifacts": {"a": {"paths": "x", "missing": True}}}, "must be fail or ignore"),
         ({"artifacts": {"a": {"path": "x"}}}, "did you mean 'paths'?"),
         ({"files": {"in": "build"}}, "does not name a task's artifact"),
-        ({"files": {"in": "other.dist"}}, "this task does not need 'other' | it needs build"),
+        ({"files": {"in": "other.dist"}}, "'needs' does not list 'other' | it needs build"),
         ({"files": {"in": "build.dits"}}, "declares no artifact 'dits' | its artifacts are dist, test report"),
         ({"files": {"in/": "build.dist", "./in": "build.test report"}}, "two artifacts go to the directory './in'"),
         ({"files": {"/in": "build.dist"}}, "the directory '/in' in files is absolute"),

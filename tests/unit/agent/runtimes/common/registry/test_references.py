@@ -35,7 +35,7 @@ def test_image_name_is_normalized(name: str, full: str) -> None:
     ["", "Busybox", "a//b", "a/../b", "a:", "a:-b", "a:b\n", "a@sha256:12", "a?b", "u@a.org/b", "a.org:0/b", "a" * 256],
 )
 def test_invalid_image_name_is_rejected(name: str) -> None:
-    with pytest.raises(ExecutionError, match="is not the name of an image"):
+    with pytest.raises(ExecutionError, match="is not a valid image name"):
         parse_reference(name)
 
 

@@ -28,8 +28,10 @@ def manual_submission(commit: Commit, pipeline: str, given: Mapping[str, Any]) -
     if reason := reason_for_no_run(commit):
         hint = "add on: {manual: true} to the file, and push it"
         if has_schedule(commit.files[git.file]):
-            hint += f"; or run its schedule: "
+            hint += (
+                "; or run its schedule: "
                 f"pistage schedule run {shlex.quote(run_name(git, name_by_file(git.file) or ''))}"
+            )
         raise PistageError(Code.CONFLICT, f"{git.file} at {_place_of(commit)} cannot be started: {reason}", hint=hint)
     return with_inputs(replace(submission_of(commit), is_untrusted=git.is_untrusted), given)
 

@@ -18,6 +18,8 @@ _CHOSEN: Final[ContextVar[tuple[str, click.Context] | None]] = ContextVar("chose
 _OUTSIDE_PROJECTS: Final = "agent cluster config dev doctor invitation login logout project queue token user"
 #: A command, its possible subcommand, and the rest of the clause. After a quote, it is a name and not a suggestion.
 _COMMAND: Final = r"(?<![\w'\"/.-])pistage ([a-z]+)(?=( [a-z-]+)?((?:(?!pistage )[^`;\n])*))"
+#: A step in a reason, such as "step 1 (make): ". The name of an unnamed step is the user's script.
+_STEP: Final = r"\bstep [\w.]+ \(.*?(?:\)(?::| failed)|$)"
 
 
 def choose_project(project: str | None) -> None:
@@ -31,7 +33,10 @@ def with_project(text: str) -> str:
         return text
     project, root = chosen
     assert isinstance(root.command, click.Group), "the root command has subcommands"
+    steps = [range(*step.span()) for step in re.finditer(_STEP, text)]
     for found in reversed(list(re.finditer(_COMMAND, text))):
+        if any(found.start() in step for step in steps):
+            continue
         if found[1] in _OUTSIDE_PROJECTS.split() or re.search("--project|--help", text[found.end() : found.end(3)]):
             continue
         command, end = root.command.get_command(root, found[1]), found.end()

@@ -66,11 +66,10 @@ class CommitFiles:
             paths, passes, root = self._sorted[0], expression_of_list(term).fullmatch, root_of(term[0])
             near = (paths[at] for span in self._spans_of(root) for at in range(span.start, span.stop))
             for path in near:
-                if term != (root,):
-                    self._count_matches(len(term))
                 if passes(path):
                     self._empty[term] = False
                     break
+                self._count_matches(len(term))
             else:
                 self._empty[term] = True
         return self._empty[term] and not reached_submodules(term, self._submodules)

@@ -38,7 +38,10 @@ class StalePatterns:
 
         If the earlier commit cannot be read, the patterns that were recorded with the pass decide.
         """
-        for last, suspects in passes_to_compare(self._passes, task, empty).items():
+        # These runs record no pass, so a task that only they run would borrow that of another task permanently.
+        records_none = self._git.event is GitEvent.MANUAL or (self._git.event is GitEvent.SCHEDULE and key == "paths")
+        passes = [one for one in self._passes if one.task == task or not records_none]
+        for last, suspects in passes_to_compare(passes, task, empty).items():
             try:
                 was_empty = await asyncio.to_thread((await self._files_at(last)).empty_patterns, patterns)
             except PistageError as problem:

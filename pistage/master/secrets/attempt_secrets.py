@@ -229,7 +229,8 @@ def _refuse_unless_of_repository(name: str, rule: SecretRule, row: Row) -> None:
     elif row["repository"] not in rule.repositories:
         why, hint = f"this run is for {row['repository']}", _SKIP
         if not (is_of_other_ref or row["is_untrusted"]):  # `--repo` replaces the list, so repeat the others
-            hint = f"an admin can allow it: `{_binding(name, [*rule.repositories, row['repository']])}`"
+            command = _binding(name, [*rule.repositories, row["repository"]])
+            hint = f"an admin can allow it, which also renews any suspended binding of the secret: `{command}`"
     elif row["repository_id"] not in rule.repository_ids:
         why = f"{row['repository']} was removed and added again since that was set"
         hint = f"if it is the same one: {_binding(name, rule.repositories)}"

@@ -54,7 +54,7 @@ class Tries(logging.Handler):
         self.reasons: dict[str, int] = {}
 
     def emit(self, record: logging.LogRecord) -> None:
-        if record.msg.startswith("asked in vain"):
+        if record.msg.startswith("request failed"):
             reason = _URL.sub("URL", str(record.args[-1])) if isinstance(record.args, tuple) else ""
             reason = reason.partition(" (")[0].replace("URL, ", "")
             self.reasons[reason] = self.reasons.get(reason, 0) + 1

@@ -116,6 +116,7 @@ def test_the_check_finds_wrong_commands(text: str, problem: str | None) -> None:
         ("`pistage token create` or `pistage cluster status`", None),
         ("another pistage process; pistage init", None),
         ("step 'pistage ps' failed", None),
+        ("step 1 (pistage run x): see pistage ps", "step 1 (pistage run x): see pistage ps --project shop"),
     ],
 )
 def test_the_project_is_added_once_to_commands_that_work_in_a_project(text: str, expected: str | None) -> None:

@@ -120,6 +120,7 @@ def test_the_search_for_empty_patterns_has_the_same_limit(monkeypatch: pytest.Mo
     with pytest.raises(PistageError, match="take too long to match"):
         files.empty_patterns(["*.a", "*.b"])
     assert files.empty_patterns(["*.a", "1", "moved"]) == ("*.a", "moved")  # these need no further matches
+    assert files.empty_patterns(["?"]) == ()  # nor does a pattern that selects the first file
 
 
 def test_large_working_tree_is_summarized_by_directory() -> None:

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
 _MAPPING_BYTES_MAX: Final = 8 << 20  # same as the size limit of a request
 _PEM_HINT: Final = "a certificate starts with -----BEGIN CERTIFICATE-----"
-#: Codes of the diagnostics that quote a value starting with a YAML indicator character. In these files such a value is
-#: most likely a password, so the message is replaced.
+#: Codes of the diagnostics about an unquoted value that starts with a special YAML character, such as `*` or `!`. Their
+#: messages repeat the value. In these files it is most likely a password, so `_NEEDS_QUOTES` is shown instead.
 _UNQUOTED: Final = frozenset({"alias", "anchor", "tag", "unquoted-template"})
 _NEEDS_QUOTES: Final = (
     "this value starts with a character that has a meaning in YAML",
@@ -159,7 +159,8 @@ def load_key_pair(context: ssl.SSLContext, certificates: bytes, key: bytes) -> N
     Raise `OSError` if they are invalid.
     """
     with _in_memory(certificates_in(certificates) + pem_in(key, "PRIVATE KEY")) as file:
-        context.load_cert_chain(file, password="")  # without a password, OpenSSL prompts on the terminal
+        # Pass an empty password, or OpenSSL would prompt for one on the terminal.
+        context.load_cert_chain(file, password="")
 
 
 def display_name(file: str | Path, what: str = "") -> str:

@@ -251,9 +251,10 @@ def _read_plain(hint: Any, is_lax: bool, given: Any) -> Any:
         return given if isinstance(given, Path) else Path(_read_plain(str, False, given))
     if is_lax and hint in (bool, int, float):
         given = _from_text(hint, given)
-    if not isinstance(given, bool):  # msgspec rejects subclasses of numbers, such as those that preserve their spelling
+    # Convert subclasses of `int` and `float` to plain numbers, because msgspec rejects them.
+    if not isinstance(given, bool):
         given = int(given) if isinstance(given, int) else float(given) if isinstance(given, float) else given
-    # Msgspec 0.20 cannot handle such an integer.
+    # Msgspec 0.20 cannot handle an integer that is too large for a float.
     if hint is float and isinstance(given, int) and abs(given) > sys.float_info.max:
         raise InvalidValueError("expected a finite number")
     try:

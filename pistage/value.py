@@ -1,8 +1,10 @@
-"""Base classes for value objects, built on `msgspec.Struct`, whose classes are much faster to create than dataclasses.
+"""Base classes for value objects.
 
-Fields are keyword-only unless a class sets `kw_only=False`. Fields listed in the class option `not_compared="one
-another"` are excluded from comparisons and the hash. `asdict` and `astuple` do not convert nested values; use
-`codec.to_plain` for that.
+They are built on `msgspec.Struct`, because its classes are much faster to create than dataclasses.
+
+Fields are keyword-only unless a class sets `kw_only=False`. The class option `not_compared` takes field names,
+separated by spaces, and excludes these fields from comparisons and the hash. `asdict` and `astuple` do not convert
+nested values; use `codec.to_plain` for that.
 """
 
 from __future__ import annotations
@@ -89,7 +91,8 @@ class _OfKind(KeywordOnly):
     def __call__(cls: Any, *arguments: Any, kind: str | None = None, **named: Any) -> Any:
         if kind is None or kind == cls.__struct_config__.tag:
             return super().__call__(*arguments, **named)
-        family = cls if cls.__base__ is Tagged else cls.__base__  # such as `Block`, which has a subclass per kind
+        # The base class whose subclasses are the possible kinds, such as `Block`.
+        family = cls if cls.__base__ is Tagged else cls.__base__
         for member in family.__subclasses__():
             if member.kind == kind:
                 return member(*arguments, **named)

@@ -24,7 +24,7 @@ class User(TypedDict, total=False):
     has_password: bool
     roles: dict[str, str]  # the user's role in each project
     groups: list[str]  # SSO groups at the last login
-    former_names: list[str]  # still match this user in lists of approvers
+    former_names: list[str]  # the user's earlier names, which lists of approvers may still use
     accounts: list[LinkedAccount]
     owner: str  # the user who created this account
     at: str
@@ -48,9 +48,11 @@ class NewToken(ListedToken, total=False):
     """A newly created API token. This is the only response that contains its secret."""
 
     token: str
-    allows: str | None  # current access: "operator" or the token's highest role; None if the user has no role there
-    is_shortened: bool  # expires earlier than requested, together with the token that created it
-    ends_with_groups: bool  # expires early because its role in a strict project comes from an SSO group
+    # The access that the token grants: "operator", its highest role, or None if its user has no role.
+    allows: str | None
+    is_shortened: bool  # the lifetime was shortened, so that the token does not outlive the token that created it
+    # The token expires early, because its user's role in a strict project comes from an SSO group.
+    ends_with_groups: bool
 
 
 class ProjectMember(TypedDict, total=False):

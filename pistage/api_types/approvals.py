@@ -24,8 +24,8 @@ class Approval(TypedDict, total=False):
     decided_by: str | None
     comment: str
     inputs: dict[str, str]  # the inputs that the approver supplied
-    unknown_starter: str  # why the run's initiators are not all known; "" if they are known or it does not matter
-    first_approver: str | None  # set if an unknown initiator makes two approvals necessary
+    unknown_starter: str  # why it is not fully known who started the run; "" if that is known or does not matter
+    first_approver: str | None  # the first of two approvers; two are needed if it is unknown who started the run
 
 
 class WaitingApproval(Approval, RunCaption, total=False):

@@ -47,13 +47,15 @@ class StoredCache(TypedDict, total=False):
 
     pipeline: str
     key: str
-    is_result: bool  # a stored result of the task `key`, for `reuse`; its files are that task's artifacts
+    is_result: bool  # the entry is not a cache but the artifacts of the task named in `key`, stored for `reuse`
     expires_at: str | None  # set for stored results
     files_hash: str
     is_untrusted: bool
     stranger: str | None
     is_of_action: bool
-    is_apart: bool  # isolated from other caches because of an approval or an action that is not accepted
+    # The cache is isolated from others, because its task was affected by an approval or by an action that no admin has
+    # accepted.
+    is_apart: bool
     repository: str | None
     ref: str | None  # the ref whose runs store the cache, such as refs/heads/main or refs/pull/7
     run_id: str  # the run that stored the cache

@@ -113,7 +113,8 @@ class Agent(TypedDict, total=False):
     refusal: NotRequired[str]  # why the agent accepts no work although it is connected
     is_draining: bool
     is_invited: bool  # the agent joined with a join token, so its access can be revoked
-    once: NotRequired[str | None]  # for a one-task agent: `fresh`, or `spent` after its first assignment
+    # Only for an agent that runs a single task: `fresh` until it is assigned the task, then `spent`.
+    once: NotRequired[str | None]
     drain_until: str | None  # when the agent's running tasks will be stopped
     epoch: int
     version: str
@@ -171,7 +172,10 @@ class FleetDemand(TypedDict, total=False):
 
 
 class ListedInvitation(TypedDict, total=False):
-    """A join token, without its secret. For a token that ended long ago, only `id` and `joined` are known."""
+    """A join token, without its secret.
+
+    If the token has been invalid for a long time, only `id` and `joined` are known.
+    """
 
     id: str
     is_open: bool  # an agent can still join with this token

@@ -89,7 +89,10 @@ class ExplainedAttempt(AttemptHead, total=False):
 
 
 class TaskReuse(TypedDict, total=False):
-    """The outcome of a task's result reuse lookup. On a hit, the task shows the attempts of the run in `kept_from`."""
+    """Whether a task with `reuse` found an earlier result to reuse (a hit), or had to run (a miss).
+
+    On a hit, the task shows the attempts of the earlier run that its `kept_from` field names.
+    """
 
     is_hit: bool
     reason: str  # the reason for a miss, such as which inputs changed

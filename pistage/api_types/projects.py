@@ -41,7 +41,10 @@ class ListedProject(TypedDict, total=False):
 
 
 class OpenDefault(TypedDict, total=False):
-    """A security risk that the permissive defaults allow in a project, and that making the project strict removes."""
+    """A security risk that exists in a project because of the permissive default settings.
+
+    Making the project strict removes the risk.
+    """
 
     kind: str  # secret, file, forge, agent or member
     name: str
@@ -57,6 +60,9 @@ class Strictness(TypedDict, total=False):
 
 
 class PurgedRuns(TypedDict, total=False):
-    """The progress of purging a project that is not empty yet: the number of runs that this request removed."""
+    """The number of runs that one request removed while deleting a project with all its contents.
+
+    This response means that the project is not empty yet, so the request must be repeated.
+    """
 
     runs_removed: int

@@ -20,7 +20,8 @@ class RepositoryPipeline(TypedDict, total=False):
 
     name: str  # the name that its runs get
     file: str
-    is_manual: bool  # also true if `on` is invalid; starting the pipeline then reports the error
+    # The pipeline can be started manually; also true if its `on` key is invalid, so that starting it reports the error.
+    is_manual: bool
     definition: str
     schema: dict[str, Any]  # JSON Schema of the inputs; empty if there are none
     problem: str  # why the inputs could not be read
@@ -69,17 +70,20 @@ class RepositoryState(TypedDict, total=False):
     forge: str
     poll_s: float | None
     forks: str
-    untrusted_branches: list[str]  # patterns; a strict project adds those of Dependabot and Renovate
-    untrusted_authors: list[str]  # Git provider logins; a strict project adds Dependabot and Renovate here too
+    # Patterns of the branches whose runs are untrusted; a strict project adds the branches of Dependabot and Renovate.
+    untrusted_branches: list[str]
+    # Git provider logins whose runs are untrusted; a strict project adds Dependabot and Renovate.
+    untrusted_authors: list[str]
     owner: str
-    stopped: str  # why the repository stopped acting for its owner, and how to take it over; otherwise ""
+    # Why the repository is stopped (its owner lost access), and how to take it over; "" if it is not stopped.
+    stopped: str
     created_at: str
     default_branch: str
     was_read: bool  # the repository was read successfully at least once
     problem: str  # why the last attempt to read it failed
     forge_id: str  # the repository's id at the Git provider; "" until the provider reports it
     suspended: list[SuspendedBinding]
-    unposted: list[UnpostedStatus]  # the newest five
+    unposted: list[UnpostedStatus]  # the five newest commit statuses that the Git provider has not accepted
     head: RepositoryHead | None
 
 

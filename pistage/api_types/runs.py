@@ -76,7 +76,7 @@ class NoticeOfRun(TypedDict, total=False):
 
     delivery: str
     receiver: str | None
-    url: str | None  # only the host, for a notification channel without a name
+    url: str | None  # set if the notification channel has no name; contains only the host of its URL
     state: str
     tries: int
     status: int | None
@@ -164,7 +164,7 @@ class Task(TypedDict, total=False):
     name: str
     state: str
     reason: str
-    kept_from: str | None  # the earlier run whose attempts are shown
+    kept_from: str | None  # the earlier run whose result this task reuses; the attempts shown are from that run
     reuse: TaskReuse | None  # set once the leader has searched for an earlier result
     cancel_reason: str | None
     cleanup_until: str | None  # deadline for cleanup after a cancellation
@@ -174,7 +174,7 @@ class Task(TypedDict, total=False):
     hold_s: int  # how long a failed step stays paused
     holds: list[Hold]  # currently paused steps; both they and the task are in state `running`
     waiting: str  # why a queued task waits
-    is_placeable: bool  # whether an existing agent could ever take it
+    is_placeable: bool  # whether any existing agent could ever run the task
     background_steps: list[str]  # `async` steps that are still running after all other steps have finished
     needs: list[str]
     started_at: str | None
@@ -205,7 +205,9 @@ class RunHead(RunCaption, total=False):
     state: str
     reason: str
     is_cancelling: bool
-    is_undeployed: bool  # the run's check passed; it is cancelled only because a deployment with `approve` did not run
+    # The run is cancelled only because a deployment that needs approval did not run, so its commit status is still a
+    # success.
+    is_undeployed: bool
     awaits_approval: list[str]  # tasks that are waiting for approval
     held: list[str]  # tasks that have a paused step
     awaits_person: bool  # `awaits_approval` or `held` is not empty
@@ -290,7 +292,7 @@ class RunEvent(TypedDict, total=False):
     at: str
 
 
-#: The source of a run: the text of a pipeline file, the name of the action that has this text, or both.
+#: The source of a run: the text of a pipeline file, the name of an action, or an action's name together with its text.
 Source = TypedDict(
     "Source",
     {

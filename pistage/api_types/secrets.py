@@ -6,7 +6,10 @@ from typing import TypedDict
 
 
 class SuspendedBinding(TypedDict, total=False):
-    """A secret's binding to a repository or branch that has no effect until an admin renews it."""
+    """A suspended permission for a repository or branch to use a secret.
+
+    It has no effect until an admin binds the secret again.
+    """
 
     secret: str
     repository: str

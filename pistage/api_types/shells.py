@@ -18,9 +18,12 @@ class Shell(TypedDict, total=False):
 
 
 class Debugged(TypedDict, total=False):
-    """A record that a user opened a debug shell in this run, or in a run that this one is derived from."""
+    """A record of the debug shells that affected a run.
+
+    They were opened in the run itself, or in an earlier run that it is derived from.
+    """
 
     by: list[str]
-    at: str  # `at`, `run` and `task` describe the first shell
+    at: str  # when the first debug shell was opened; `run` and `task` state where
     run: str  # such as CI#12
     task: str

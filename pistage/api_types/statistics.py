@@ -16,7 +16,8 @@ class Figures(TypedDict, total=False):
     name: str
     success_rate: float | None  # 0 to 1, among results that are succeeded, failed or lost
     usual_s: float | None  # median duration of successes, or of failures if there are no successes
-    change: float | None  # fraction by which the newer half of the successes is slower than the older half
+    # Relative slowdown of the newer half of the successful runs, compared with the older half; 0.1 means 10 % slower.
+    change: float | None
 
 
 class RunOfPipeline(TimedRun, total=False):

@@ -7,7 +7,7 @@ from typing import Any, NotRequired, TypedDict
 from pistage.api_types.common import Finding
 from pistage.api_types.runs import RunReference
 
-#: `with` is a Python keyword, so it needs the functional syntax.
+#: `with` is a Python keyword, so a `TypedDict` with this key cannot be declared as a class.
 _With = TypedDict("_With", {"with": dict[str, Any]}, total=False)
 
 
@@ -53,17 +53,19 @@ class Backfill(_Range, total=False):
 
 
 class ScheduleDay(TypedDict, total=False):
-    """One date in a schedule's time zone, with the number of that day's occurrences for each result."""
+    """The results of a schedule's occurrences on one date, counted by result. The date is in the schedule's time
+    zone.
+    """
 
     date: str
     counts: dict[str, int]  # keys: missing, running, succeeded, failed, lost, cancelled, removed or unknown
     run: str | None  # the id of the newest run for that day, which may have been removed
-    previous: str  # the start of the first interval of that day
-    at: str  # the end of that day's last interval
+    previous: str  # the start of the time span that the day's occurrences cover
+    at: str  # the end of the time span that the day's occurrences cover
 
 
 class ScheduleGap(TypedDict, total=False):
-    """An interval of a schedule that no successful run covers."""
+    """A period in which a schedule was due to run, but for which it has no successful run."""
 
     previous: str
     at: str
@@ -92,7 +94,8 @@ class Schedule(_With, total=False):
     action: str | None
     start_node: str | None
     owner: str
-    stopped: str  # why the schedule stopped acting for its owner, and how to take it over; otherwise ""
+    # Why the schedule is stopped (its owner lost access), and how to take it over; "" if it is not stopped.
+    stopped: str
     cron: str
     timezone: str
     overlap: str
@@ -135,7 +138,7 @@ class Webhook(_With, total=False):
     definition: str | None
     action: str | None
     owner: str
-    stopped: str  # why the webhook stopped acting for its owner, and how to take it over; otherwise ""
+    stopped: str  # why the webhook is stopped (its owner lost access), and how to take it over; "" if it is not stopped
     inputs: dict[str, str]
     when: dict[str, list[Any]]
     untrusted: bool | dict[str, list[Any]]
@@ -156,7 +159,8 @@ _WrittenWith = TypedDict("_WrittenWith", {"with": str}, total=False)
 class WebhookSource(_WrittenWith, total=False):
     """The action or pipeline file that a webhook runs.
 
-    `with` is YAML with one line per fixed input, in a form that requests also accept.
+    `with` holds the inputs that have fixed values, as a YAML string with one line per input. Requests accept `with` in
+    the same form.
     """
 
     action: str | None
@@ -164,8 +168,10 @@ class WebhookSource(_WrittenWith, total=False):
 
 
 class DeliveryTaken(TypedDict, total=False):
-    """The result of a webhook delivery: the run that it started, the reason it was skipped, or the id under which it is
-    stored until a leader is available.
+    """The result of a webhook delivery.
+
+    `run` is the run that the delivery started, and `skipped` is the reason why it started none. If no leader is
+    available, the delivery is stored for later, and `kept` is its id.
     """
 
     run: NotRequired[RunReference]
@@ -206,7 +212,7 @@ class FollowingDefinition(_After, total=False):
     name: str
     project: str
     owner: str
-    stopped: str  # why the rule stopped acting for its owner, and how to take it over; otherwise ""
+    stopped: str  # why the rule is stopped (its owner lost access), and how to take it over; "" if it is not stopped
     latest: list[FollowedRun]
     created_at: str
     changed_at: str
@@ -234,7 +240,7 @@ class Receiver(TypedDict, total=False):
     has_secret: bool
     allows_untrusted: bool  # pipeline files of external contributors may use this channel
     owner: str
-    stopped: str  # why the channel stopped acting for its owner, and how to take it over; otherwise ""
+    stopped: str  # why the channel is stopped (its owner lost access), and how to take it over; "" if it is not stopped
     changed_at: str
     warnings: NotRequired[list[Finding]]  # warnings about the template, returned when the channel is set
 

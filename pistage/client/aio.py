@@ -116,7 +116,8 @@ async def through_proxy(request: aiohttp.ClientRequest, send: aiohttp.ClientHand
     to the proxy.
     """
     if (proxy := proxy_for(str(request.url))) is not None:
-        request.update_proxy(URL(proxy.url), None, dict(proxy.headers))  # aiohttp sends these headers only with CONNECT
+        # Aiohttp sends the proxy's headers only in a CONNECT request.
+        request.update_proxy(URL(proxy.url), None, dict(proxy.headers))
         if not request.is_ssl():
             request.headers.update(proxy.headers)
     return await send(request)

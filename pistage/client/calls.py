@@ -24,11 +24,12 @@ class Calls:
     """The base of the API client: an async context manager that sends requests to the masters at `servers`.
 
     One reachable master is enough. Every method raises PistageError on failure: either the master's error, or
-    `unavailable` once the retry time (`first_patience_s`, `patience_s`) has run out.
+    `unavailable` if retrying did not help. Requests are retried for `first_patience_s` seconds until a master has
+    responded once, and for `patience_s` seconds after that.
 
     The client needs an event loop unless a blocking `network` is given. `tell` is called with a message when a master
-    disconnects during a stream; by default the message is logged. Requests apply to `project`, which defaults to the
-    token's project, else to `default`.
+    disconnects during a stream; by default the message is logged. Requests apply to `project`. If that is None, they
+    apply to the token's project, or else to the project `default`.
     """
 
     def __init__(
@@ -121,7 +122,10 @@ class Calls:
         await self._transport.fetch_text(Request(method="DELETE", path=API + path, parameters=parameters or {}))
 
     async def _delete_used(self, path: str, *, is_forced: bool) -> list[dict[str, Any]]:
-        """Delete the object at `path`, and return the objects that used it. Unless `is_forced`, it must be unused."""
+        """Delete the object at `path`, and return the objects that used it.
+
+        If it is in use, the request fails unless `is_forced` is true.
+        """
         parameters = {} if is_forced else {"unused": "1"}
         answer = await self._transport.fetch_json(Request(method="DELETE", path=API + path, parameters=parameters))
         return list((answer or {}).get("used_by", []))

@@ -63,9 +63,10 @@ class Client(
     async def submit(
         self, body: Mapping[str, Any], *, request_key: str | None = None, may_replace: bool = True
     ) -> Run | Triggers:
-        """Start a run like `submit_run`, or, if the pipeline has triggers, register them without starting a run.
+        """Start a run like `submit_run`. If the pipeline declares triggers, register them instead of starting a run.
 
-        Unless `may_replace`, a change to existing triggers raises PistageError `conflict` with `details["changes"]`.
+        If `may_replace` is false and existing triggers would change, raises PistageError `conflict`, which lists the
+        changes in `details["changes"]`.
         """
         headers = {"Idempotency-Key": request_key or new_idempotency_key()}
         made = await self._post("/runs", body, headers=headers, parameters={} if may_replace else {"create_only": "1"})
@@ -348,7 +349,7 @@ class Client(
         return cast(dict[str, Any], await self._transport.fetch_json(request))
 
     async def accept_action(self, name: str, sha256: str) -> None:
-        """Accept the newest version of an action, so that it can use bound secrets.
+        """Accept the newest version of a registered action as reviewed, which lets it use bound secrets.
 
         Raises PistageError `conflict` if that version's SHA-256 is not `sha256`.
         """
@@ -464,7 +465,10 @@ class Client(
         return cast("AgentToken", await self._post("/agents/invitations", body))
 
     async def fetch_invitations(self, *, with_ended: bool = False) -> list[dict[str, Any]]:
-        """Fetch the valid join tokens. With `with_ended`, also fetch invalid ones that agents have joined with."""
+        """Fetch the valid join tokens.
+
+        With `with_ended`, also fetch those that agents have used but that are not valid anymore.
+        """
         parameters = {"all": "1"} if with_ended else {}
         request = Request(method="GET", path=f"{API}/agents/invitations", parameters=parameters)
         return list((await self._transport.fetch_json(request))["items"])
@@ -484,7 +488,10 @@ class Client(
         return cast("Page", await self._get("/agents"))
 
     async def fetch_demand(self, *, labels: Mapping[str, str] | None = None) -> FleetDemand:
-        """Fetch the tasks that wait only for a machine. With `labels`, only those that such an agent could run."""
+        """Fetch the tasks that are waiting only for an agent, for autoscaling.
+
+        With `labels`, include only the tasks that an agent with these labels could run.
+        """
         parameters = {} if labels is None else {"labels": ",".join(f"{key}={text}" for key, text in labels.items())}
         request = Request(method="GET", path=f"{API}/demand", parameters=parameters)
         return cast("FleetDemand", await self._transport.fetch_json(request))
@@ -557,7 +564,8 @@ class Client(
         """Return a new client for the same masters, for use in another thread or event loop."""
         patience_s = transport.PATIENCE_S  # use the longer retry time: the masters have responded before
         servers, network = self._transport.servers, self.network.another()
-        # Shared, so that streams that break together in several threads are reported only once.
+        # The new client reports disconnects through this client's transport, so that streams that break at the same
+        # time in several threads produce only one message.
         tell = self._transport.tell_of_loss
         return Client(
             servers,

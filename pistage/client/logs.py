@@ -32,11 +32,12 @@ class _Position(Protocol):
 
 
 class Output:
-    """A reader for the logs of the run at the API path `path`. When following, it continues until the run finishes.
+    """A reader for the logs of the run at the API path `path`.
 
-    A stream counts as complete only when the run has finished and a request from the current position returns nothing
-    new. That check is needed because a master that shuts down closes its streams just as it does at the end of the
-    logs.
+    When it follows the logs, it continues until the run finishes.
+
+    The end of a response does not prove that the logs are complete, because a master that shuts down ends its responses
+    in the same way. The logs count as complete only when the run has finished and another request returns nothing new.
     """
 
     def __init__(self, transport: Transport, path: str) -> None:
@@ -130,7 +131,8 @@ class Output:
         number = int(first["line"])
         if not first.get("is_open"):
             return number if tail else number + 1
-        # Unterminated lines are renumbered when they end, so include all unterminated lines before this one.
+        # This line has no newline yet. Such lines are renumbered when they end, so also include the unterminated lines
+        # directly before it.
         while number > 0 and (before := await self._fetch_one(selection, LinePosition(number - 1))) is not None:
             if not before.get("is_open"):
                 break

@@ -12,9 +12,11 @@ _REPLACED: Final = ("text", "data")
 class PiecePosition:
     """A reader's position in a run's log chunks ("pieces"), starting at chunk number `start`.
 
-    A large chunk arrives in parts, and no part is marked as the last, so the latest chunk is always requested again
-    after a disconnect. When logs are sorted by time, chunk numbers are not increasing. In that case everything is
-    requested again, and the position within each stream determines what is new.
+    A large chunk arrives in parts, and no part is marked as the last. After a disconnect, the latest chunk is therefore
+    always requested again.
+
+    When logs are sorted by time, the chunks do not arrive in the order of their numbers. In that case all chunks are
+    requested again, and the position within each stream determines which of them are new.
     """
 
     is_done = False
@@ -29,7 +31,7 @@ class PiecePosition:
         return {"offset": str(self._next)}
 
     def begin(self) -> None:
-        """Prepare for a new connection, which needs no change of state for chunks."""
+        """Prepare for a new connection. This does nothing, because no state depends on the connection."""
 
     def fresh(self, piece: Mapping[str, Any]) -> dict[str, Any] | None:
         """Return the part of a chunk or gap that has not been received before, or None."""
@@ -51,12 +53,15 @@ class PiecePosition:
 class LinePosition:
     """A reader's position in log lines, for at most `limit` lines from `offset`. A negative offset counts from the end.
 
-    `come_again` means that every request repeats all lines, as with logs sorted by time or a search of many runs. New
+    Set `come_again` if every response repeats all lines, as with logs sorted by time or a search of many runs. New
     lines are then recognized by their numbers, which increase within each stream.
 
-    An open (unterminated) line has no final number. Its new part is determined by how much of the stream was received
-    since the last complete line. A gap ends an open line, and what follows is a separate line. Searches return no gaps,
-    so there an open line that is not at the end of the response is treated as ended by a gap.
+    A line that has no newline yet is called open, and its number may still change. To find the new part of an open
+    line, this class counts the characters received on its stream since the last complete line.
+
+    A gap (missing output) ends an open line, and the text after the gap is a separate line. Search responses do not
+    report gaps. In a search, an open line that is followed by a complete line is therefore assumed to have been ended
+    by a gap.
     """
 
     def __init__(self, offset: int = 0, limit: int | None = None, *, come_again: bool = False) -> None:
@@ -95,7 +100,8 @@ class LinePosition:
         if number <= self._ended.get(origin, -1):
             return None
         if self._next < 0 and not self._comes_again:
-            self._next = number  # pin a negative offset to these lines, for later requests
+            # Replace the negative offset with a line number, so that later requests start at the same line.
+            self._next = number
         if not line.get("is_open"):
             for other in self._opened:
                 self._break_off(other)
@@ -138,7 +144,8 @@ class LinePosition:
             return
         self._left = None if self._left is None else self._left - 1
         self._next = max(self._next, number + 1)
-        for other in self._broken_off:  # from the new offset on, the text before a gap is not sent again
+        # Requests from the new offset do not repeat the text before a gap, so stop counting that text.
+        for other in self._broken_off:
             before = self._had[other].all - self._had[other].behind_gap
             self._had[other].all -= before
             self._come[other] = max(0, self._come.get(other, 0) - before)
@@ -156,9 +163,9 @@ class _Received:
 class BytePosition:
     """A reader's position in raw log bytes, for at most `lines_max` lines.
 
-    `offset` counts bytes, lines or chunks, depending on `by`. After a disconnect, only the remainder is requested. If
-    its start cannot be expressed as an offset (`must_repeat`), everything is requested again and the bytes already
-    received are dropped.
+    `offset` counts bytes, lines or chunks, depending on `by`. After a disconnect, only the remaining bytes are
+    requested. Set `must_repeat` if no offset can express where they start. Everything is then requested again, and the
+    bytes that were already received are dropped.
     """
 
     def __init__(

@@ -17,7 +17,7 @@ _CUT_OFF: Final = "the connection was cut off"
 def read_head(stream: BinaryIO) -> client.HTTPResponse:
     """Read the next response's status and headers, skipping 1xx responses. Raise BrokenError on EOF or bad HTTP."""
     while True:
-        # HTTPResponse only calls `makefile`.
+        # `HTTPResponse` expects a socket, but calls only its `makefile` method.
         response = client.HTTPResponse(_BorrowedStream(stream))  # type: ignore[arg-type]
         try:
             response.begin()
@@ -33,8 +33,8 @@ def read_head(stream: BinaryIO) -> client.HTTPResponse:
 
 def read_body(response: client.HTTPResponse) -> Iterator[bytes]:
     """Yield the body, passing on each HTTP chunk as soon as it is complete. Raise BrokenError if it is truncated."""
-    # TLS delivers 16 KiB at a time, and chunks that small double the CPU time, so join parts while more of the same
-    # chunk is expected.
+    # TLS delivers 16 KiB at a time, and yielding parts that small doubles the CPU time. So join the parts as long as
+    # more of the same HTTP chunk is expected.
     parts: list[bytes] = []
     room = PIECE_BYTES_MAX
     try:
@@ -54,9 +54,9 @@ def read_body(response: client.HTTPResponse) -> Iterator[bytes]:
 
 
 def _flaw_of(response: client.HTTPResponse) -> str:
-    """Return why the body's length cannot be determined from the headers, or "".
+    """Return the reason why a response's headers do not determine the length of its body, or "" if they do.
 
-    `http.client` would guess in these cases, and could mistake part of a body for all of it.
+    Without this check, `http.client` would guess the length, and could mistake part of a body for all of it.
     """
     if any(isinstance(one, MissingHeaderBodySeparatorDefect) for one in response.headers.defects):
         return "a header line is invalid"  # the headers after that line are lost
@@ -90,7 +90,10 @@ class _BorrowedStream:
         return line
 
     def read(self, count: int) -> bytes:
-        """Read and verify the CRLF after an HTTP chunk, which `http.client` discards unchecked. Bodies use `read1`."""
+        """Read the CRLF after an HTTP chunk, and verify it, because `http.client` discards it unchecked.
+
+        This method is used for nothing else, since bodies are read with `read1`.
+        """
         end = self._stream.read(count)
         if not b"\r\n".startswith(end):
             raise BrokenError("the response is malformed: a chunk does not have its declared length")

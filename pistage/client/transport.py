@@ -168,7 +168,10 @@ class Transport:
             self._tell("lost the connection to the master; reconnecting")
 
     def patience(self, seconds: float | None = None) -> RetryDeadline:
-        """Return a new retry deadline, by default short until a master has responded once and long afterwards."""
+        """Return a new retry deadline that is `seconds` away.
+
+        By default, the deadline is short as long as no master has ever responded, and long afterwards.
+        """
         usual_s = self._patience_s if self._has_answered else self._first_patience_s
         return RetryDeadline(seconds or usual_s, self.network.sleep)
 
@@ -187,8 +190,8 @@ class Transport:
             answer.close()
 
     async def _answered(self, request: Request, patience: RetryDeadline, silence_s: float) -> Response:
-        # Prefer the leader only if its URL is a known one, since others may be unreachable from here. Do so only for
-        # the first try, since the leader may be down.
+        # Prefer the leader only if its URL is among this client's servers, since other URLs may be unreachable from
+        # here. Do so only for the first try, since the leader may be down.
         if request.is_for_leader and self._leader in self._servers:
             self._prefer(self._leader)
         tries = 0

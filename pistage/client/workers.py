@@ -18,8 +18,8 @@ from pistage.client.sockets import SocketNetwork
 #: Capacity of the result queue. A worker blocks while the queue is full.
 _TOLD_MAX: Final = 64
 _LEAVING_S: Final = 1.0
-#: Longest single wait. A signal that arrives just before a wait, or in another thread, does not interrupt it: Python
-#: runs the handler only afterwards.
+#: The longest time that one wait for a result may block, which limits how long a signal handler is delayed. A signal
+#: does not interrupt the wait if it arrives just before the wait or in another thread.
 _SIGNAL_S: Final = 0.25
 
 SendResult = Callable[[object], None]
@@ -68,7 +68,10 @@ class Worker:
 
 
 class Workers:
-    """A group of worker threads that are stopped when the `with` block exits. `told_until` raises their errors."""
+    """A group of worker threads that are stopped when the `with` block exits.
+
+    Read their results with `told_until`, which also re-raises their errors.
+    """
 
     def __init__(self, client: Client) -> None:
         self.client = client
@@ -104,7 +107,10 @@ class Workers:
                 yield told
 
     def _next(self, timeout_s: float) -> tuple[Worker, object] | None:
-        """Return the next worker and result, or None on timeout. A worker sends itself as its last result."""
+        """Return the next result and the worker that sent it, or None on timeout.
+
+        To signal that it has finished, a worker sends its own `Worker` object as the result.
+        """
         try:
             worker, told = self._told.get(timeout=timeout_s)
         except queue.Empty:

@@ -24,7 +24,9 @@ def expand_home(value: Path) -> Path:
 
 
 def absolute_path(value: Path) -> Path:
-    """Return the absolute path with `~` expanded, because sandboxes and engines have another working directory."""
+    """Expand `~` and make the path absolute, because sandboxes and container engines have a different working
+    directory.
+    """
     return expand_home(value).absolute()
 
 

@@ -38,7 +38,10 @@ def opened_trees(data_dir: Path) -> tuple[str, ...]:
 
 
 def open_tree(data_dir: Path, top: Path) -> None:
-    """Allow tasks to start from a copy of a working tree. This is permanent, so later retries and approvals work."""
+    """Allow the agent in `data_dir` to copy the working tree at `top` for its tasks.
+
+    The permission is permanent, so that it also covers tasks that start later, after a retry or an approval.
+    """
     _add(data_dir / _TREES, [str(top)])
 
 

@@ -31,11 +31,12 @@ class SavedLogin(NamedTuple):
 
 
 def with_login(config: Config[ClientConfig], file: Path, *, weaker_origin: str) -> Config[ClientConfig]:
-    """Return the configuration completed from a saved login in `file`.
+    """Fill in the servers, CA certificate and token of `config` from a login that is saved in `file`, and return the
+    result.
 
     A saved token is used only for the masters that issued it. If neither a server nor a data directory is configured,
-    the newest login's servers are used. The saved token overrides a configured one only if that comes from
-    `weaker_origin`, the user's own configuration file.
+    the newest login's servers are used. A configured token takes precedence over the saved one, unless it comes from
+    `weaker_origin`, which is the user's own configuration file.
     """
     origins = dict(config.origins)
     if not config.settings.server and {origins["server"], origins["data_dir"]} != {"default"}:

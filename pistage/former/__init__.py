@@ -69,7 +69,11 @@ class _Loader:
 
 
 def _find(module: ModuleType, own: Callable[[str], Any] | None, name: str) -> Any:
-    """Resolve a former name of `module`. This is its `__getattr__`, and first tries the module's `own` one."""
+    """Look up a name that `module` had in an earlier release, and return the object from its current location.
+
+    This function serves as the module's `__getattr__`. `own` is the module's original `__getattr__`, if any, and is
+    tried first.
+    """
     words = _table()[module.__name__]
     places = [word for word in words if "=" not in word]
     elsewhere = dict(word.split("=") for word in words if "=" in word)
@@ -81,8 +85,8 @@ def _find(module: ModuleType, own: Callable[[str], Any] | None, name: str) -> An
     if own is not None:
         with suppress(AttributeError):
             return own(name)
-    # The import system probes a module for `__path__`, and a package for a submodule before it loads that. These
-    # lookups must fail normally.
+    # The import system looks up `__path__` on a module, and a submodule's name on its package before loading the
+    # submodule. These lookups must fail normally.
     is_asked_by_import = name.startswith("__") or PathFinder.find_spec(name, vars(module).get("__path__", []))
     if not is_asked_by_import:
         inner = f"{module.__name__}.{name}"

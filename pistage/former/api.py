@@ -107,5 +107,8 @@ def names_in(summary: str) -> list[str]:
 
 @web.middleware
 async def refuse_query_slips(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Pass the request on unchanged, since each handler of `routes_of` validates its own query."""
+    """Pass the request on to `handler` unchanged.
+
+    This middleware exists only for compatibility, since each route checks its own query parameters.
+    """
     return await handler(request)

@@ -10,7 +10,10 @@ from pistage.master.state.queries.repositories.head_queries import runs_of_head
 
 
 async def newest_runs(snapshot: Snapshot, repository: Row, head: Row) -> dict[str, str]:
-    """Map each pipeline file to the ID of its newest run for the ref's latest commit, or else for the ref."""
+    """Map each pipeline file to the ID of its newest run on the ref `head`.
+
+    Runs for the ref's latest commit take precedence over other runs.
+    """
     return {run.file: run.id for run in await runs_of_head(snapshot, repository, head)}
 
 

@@ -27,7 +27,10 @@ def unchanged() -> AbstractContextManager[None]:
 
 
 def first_init(cls: type, *, is_keyword_only: bool, real: Callable[[], Callable[..., None]]) -> Callable[..., None]:
-    """Return the real `__init__`, without any special case for a class's first instances."""
+    """Return the `__init__` method that `real` builds.
+
+    The other arguments are ignored, and exist only for compatibility.
+    """
     return real()
 
 
@@ -42,10 +45,15 @@ def as_sent(name: str, content: bytes) -> bytes:
 
 
 def one_script(first: str, modules: Mapping[str, bytes]) -> bytes:
-    """Return the JavaScript module `first` unbundled; it imports the other modules itself."""
+    """Return the source of the JavaScript module named `first`.
+
+    The other modules are not bundled with it, because it imports them itself.
+    """
     return modules[first]
 
 
 def two_scripts(first: str, soon: str, rest: str, modules: Mapping[str, bytes]) -> tuple[bytes, bytes]:
-    """Return the JavaScript module `first` unbundled, and an empty second script."""
+    """Return the source of the JavaScript module named `first`, without bundling other modules, and an empty second
+    script.
+    """
     return modules[first], b""

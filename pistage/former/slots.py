@@ -1,4 +1,7 @@
-"""Compatibility shim that reads a schedule's results by the slots of its current cron expression, as 0.4.0 did."""
+"""Compatibility shim that reads a schedule's results in the way release 0.4.0 did: by time slot.
+
+The slots are the periods that the schedule's current cron expression defines.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,10 @@ SELECT nominal, run_id, state FROM time_result WHERE schedule_id = ? AND nominal
 
 
 async def results_of(snapshot: Snapshot, schedule_id: str, slots: Sequence[Slot]) -> list[tuple[TimeState, str]]:
-    """Return the result of each consecutive time slot, with the ID of the run that determines it, or ""."""
+    """Return a schedule's result for each of the consecutive time `slots`.
+
+    Each result comes with the ID of the run that determines it, or "" if the slot has no run.
+    """
     if not slots:
         return []
     forgotten = await snapshot.value("SELECT forgotten_until FROM schedule WHERE id = ?", (schedule_id,))

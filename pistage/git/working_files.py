@@ -16,11 +16,14 @@ _BOOLEAN: Final = ("config", "--default=true", "--get", "--bool")
 
 
 class TreeListing(Frozen):
-    """Git's view of a working tree.
+    """The files of a working tree, as listed by Git.
 
     `modes` maps each tracked path to its mode in the index. `others` holds the untracked files and `nested` the nested
-    repositories, excluding ignored ones. Git does not examine files that are `sparse` or `assumed` unchanged. On a file
-    system without modes or symbolic links, such as a Windows drive, Git takes them from the index.
+    repositories, excluding ignored ones. `sparse` and `assumed` hold the files that Git does not check for changes,
+    because of a sparse checkout or the assume-unchanged flag.
+
+    `has_modes` and `has_links` are false on a file system without file modes or symbolic links, such as a Windows
+    drive. Git then takes that information from the index.
     """
 
     modes: Mapping[str, str]

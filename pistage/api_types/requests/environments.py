@@ -26,6 +26,9 @@ class EnvironmentBody(Body):
 
 
 class RollbackBody(Body):
-    """The run to roll back to, whose deployment is repeated. The default is the previous successful deployment."""
+    """A request to roll back an environment.
+
+    `to` is the run whose deployment is repeated. By default, the previous successful deployment is repeated.
+    """
 
     to: Annotated[str, Meta(min_length=1)] | None = None

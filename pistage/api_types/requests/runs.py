@@ -87,7 +87,7 @@ class RefBody(Body):
     `commit` selects a commit on that ref by a prefix of its id.
     """
 
-    # Empty values are rejected, so that an unset variable in a script cannot release the default branch.
+    # Empty values are rejected, so that a script with an unset variable does not run on the default branch by accident.
     branch: Annotated[_GitName, Meta(min_length=1)] = ""
     tag: Annotated[_GitName, Meta(min_length=1)] = ""
     commit: Annotated[str, Meta(min_length=1), AfterValidator(_commit_prefix)] = ""
@@ -173,7 +173,7 @@ class ApprovalBody(Body):
 
 
 class AcceptanceBody(Body):
-    """A request to accept an action.
+    """A request to accept a version of a registered action as reviewed, which lets it use bound secrets.
 
     `sha256` identifies the text that was reviewed, so that a later version is not accepted by mistake.
     """

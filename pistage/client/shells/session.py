@@ -117,7 +117,10 @@ async def connected(url: str, headers: Mapping[str, str], tls_ca: str, about: Sh
 
 @asynccontextmanager
 async def started_session(line: ShellConnection, about: Shell) -> AsyncIterator[ShellSession]:
-    """Wait for the shell on `line` to start, and yield its session. The socket is closed when the block exits."""
+    """Wait until the debug shell on the connection `line` has started, and yield its session.
+
+    The connection is closed when the block exits.
+    """
     try:
         async with running(_ping(line)):
             if (first := await line.receive()).kind is not ShellAnswer.BEGUN:

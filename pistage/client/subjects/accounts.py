@@ -125,10 +125,10 @@ class AccountCalls(Calls):
         return cast("NewToken", await self._post("/tokens", body, headers={"Idempotency-Key": new_idempotency_key()}))
 
     async def revoke_token(self, token_id: str, *, ends_joins: bool = False) -> None:
-        """Revoke a token.
+        """Revoke an API token.
 
-        The id `cluster` retires the cluster token for clients. With `ends_joins`, new agents cannot join with the
-        cluster token either.
+        If `token_id` is `cluster`, retire the cluster token, so that API clients cannot use it anymore. With
+        `ends_joins`, new agents cannot join with the cluster token either.
         """
         await self._delete(f"/tokens/{quoted(token_id)}", {"end_joins": "1"} if ends_joins else None)
 

@@ -25,7 +25,10 @@ class ProjectCalls(Calls):
         return cast("ListedProject", await self._send("PUT", f"/projects/{quoted(name)}", body or {}))
 
     async def fetch_strictness(self, project: str | None = None) -> Strictness:
-        """Fetch the permissive defaults that strict mode turns off in a project, by default the client's project."""
+        """Fetch whether a project is strict, and the security risks that strict mode removes in it.
+
+        `project` defaults to the client's project.
+        """
         return cast("Strictness", await self._get("/strictness", None if project is None else {"project": project}))
 
     async def remove_project(self, name: str, *, is_purged: bool = False) -> None:

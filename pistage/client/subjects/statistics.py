@@ -23,6 +23,9 @@ class StatisticsCalls(Calls):
     async def fetch_statistics(
         self, pipeline: str, *, branch: str | None = None, last: int | None = None
     ) -> PipelineDetails:
-        """Fetch the statistics of a pipeline and its tasks, steps and tests. Raise PistageError `not_found` if none."""
+        """Fetch the statistics of a pipeline and its tasks, steps and tests.
+
+        Raise PistageError `not_found` if there are no statistics for this pipeline.
+        """
         asked = {key: str(value) for key, value in (("branch", branch), ("last", last)) if value is not None}
         return cast("PipelineDetails", await self._get(f"/statistics/{quoted(pipeline)}", asked))

@@ -26,7 +26,10 @@ class TriggerCalls(Calls):
         return await self._page("/schedules", {"limit": limit, "cursor": cursor})
 
     async def fetch_schedule(self, name: str, *, count: int = 10, gaps: int | None = None) -> Schedule:
-        """Fetch a schedule with its next `count` run times, and its latest `gaps` gaps (20 by default)."""
+        """Fetch a schedule with its next `count` run times, and its latest gaps (periods without a successful run).
+
+        `gaps` is the number of gaps to return, by default 20.
+        """
         query = {"next": str(count)} | ({} if gaps is None else {"gaps": str(gaps)})
         return cast("Schedule", await self._get(f"/schedules/{quoted(name)}", query))
 
@@ -60,7 +63,10 @@ class TriggerCalls(Calls):
         return cast("Backfill", await self._send("DELETE", f"/schedules/{quoted(name)}/backfill", {}))
 
     async def fetch_days(self, name: str, *, limit: int | None = None, cursor: str | None = None) -> Page:
-        """Fetch a schedule's results per local date, newest first, for `limit` days back from the date `cursor`."""
+        """Fetch one page of a schedule's results, grouped by date in its time zone, newest first.
+
+        The page covers `limit` days back from the date `cursor`.
+        """
         return await self._page(f"/schedules/{quoted(name)}/days", {"limit": limit, "cursor": cursor})
 
     # --- repository status ---------------------------------------------------------------------------------

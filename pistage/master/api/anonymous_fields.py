@@ -20,10 +20,11 @@ FieldFilter = Callable[[Any], Any]
 
 
 def _only(shown: str, blank: Mapping[str, object] | None = None, /, **nested: FieldFilter) -> FieldFilter:
-    """Build a filter for an object, or a list of objects, that passes the space-separated fields in `shown`.
+    """Build a filter that removes all but the allowed fields from a JSON object, or from each object in a list.
 
-    Fields in `nested` go through their own filter. Fields that clients expect get the empty value from `blank`. All
-    other fields are dropped.
+    `shown` lists the fields that pass unchanged, separated by spaces. Each field in `nested` goes through its own
+    filter. Each field in `blank` is replaced with the empty value given there, because clients expect the field to be
+    present.
     """
     names, blanks = frozenset(shown.split()), blank or {}
 

@@ -39,7 +39,10 @@ class Admission:
 
     @property
     def finishes_gangs(self) -> bool:
-        """Return whether the agent still accepts tasks of runs whose volumes are on this machine."""
+        """Return whether the agent accepts further tasks of runs that already have volumes on this machine.
+
+        It does so unless it rejects tasks for a reason other than low disk space.
+        """
         return self._refusals.keys() <= {"disk"}
 
     @property
@@ -85,10 +88,11 @@ class Admission:
         return self._told
 
     async def announce(self, send: Send) -> None:
-        """Report each new rejection reason to the master, unless the hello message already contained it.
+        """Notify the master whenever the agent's reason for rejecting tasks changes.
 
-        Returns once a reason was reported and admission is open again. This ends the session, so that the agent
-        registers as available in a new one.
+        A reason that the session's hello message already contained is not repeated. The method returns when the agent
+        accepts tasks again after a reason was reported. Returning ends the session, so that the agent registers as
+        available in a new one.
         """
         while self.is_closed or not self._told:
             if self.refusal != self._told:

@@ -90,7 +90,8 @@ def _groups(root: Path, controller: str) -> Iterator[Path]:
 
 def _memory_to_offer(settings: AgentConfig, root: Path) -> int:
     total = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    # These containers run outside the agent's cgroup, so a memory limit on the agent's service does not apply to them.
+    # Docker and rootful OCI containers run outside the agent's cgroup, so a memory limit on the agent's service does
+    # not apply to them.
     has_own_groups = settings.runtime == "docker" or (settings.runtime == "oci" and os.geteuid() == 0)
     for controller, file in (("", "memory.max"), ("memory", "memory.limit_in_bytes")):
         top, *own = _groups(root, controller)

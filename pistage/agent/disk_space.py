@@ -28,11 +28,11 @@ from pistage.value import Frozen
 
 log = logging.getLogger(__name__)
 
-#: The default minimum of free space, and the extra space freed for tasks above that minimum. On small disks they are
-#: capped at a tenth and a half of the disk size.
+#: The default minimum of free disk space, and how much space eviction frees for tasks on top of that minimum. On a
+#: small disk, the minimum is capped at a tenth of the disk's size, and the extra space at a half.
 _MINIMUM_BYTES, _HEADROOM_BYTES = limits.GIB, limits.GIB
-#: A disk with this much free space cannot have been full since the last measurement, and recently used items are not
-#: evicted from it.
+#: A disk with at least this much free space is assumed not to have been full since the last measurement. Recently used
+#: cache items are not evicted from such a disk.
 _AMPLE_BYTES: Final = limits.GIB
 _RECENT_NS: Final = 600 * 10**9
 _POLL_BUSY_S, _POLL_IDLE_S = 0.1, 1.0
@@ -127,9 +127,11 @@ class Housekeeper:
     async def free_more(self, began_ns: int, is_said_by_step: bool) -> bool:
         """Free extra space after an attempt failed on a full disk, and return whether a retry may help.
 
-        A retry may help if items that the attempt never used were evicted since it started. A step's error may refer to
-        any disk, such as /dev/shm or a remote server, so it only counts if one of the agent's disks was low during the
-        attempt.
+        A retry may help if cache items that the attempt never used were evicted after it started at `began_ns`.
+
+        `is_said_by_step` means that the disk-full error came from a step's log. Such an error may refer to any disk,
+        such as /dev/shm or a remote server. It therefore counts only if one of the agent's disks was low on space
+        during the attempt.
         """
         self._note_if_low()
         is_believed = not is_said_by_step or self._low_ns >= began_ns
@@ -159,7 +161,8 @@ class Housekeeper:
                 return was_full
             if was_full:
                 return disk.free < 2 * self._goal_of(disk)
-            # Otherwise each task would download what the previous one used.
+            # Spare recently used items if possible. Otherwise each task would download again what the previous task
+            # used.
             is_recent = time.time_ns() - used_ns < _RECENT_NS
             is_spared = is_recent and disk.free >= max(_AMPLE_BYTES, self._minimum_of(disk) + _AMPLE_BYTES // 4)
             return disk.free < self._goal_of(disk) and not is_spared

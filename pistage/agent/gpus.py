@@ -1,4 +1,4 @@
-"""GPU detection and allocation. A GPU is never shared between two execution contexts."""
+"""GPU detection and allocation. A GPU is allocated to one container (or one context of host processes) at a time."""
 
 from __future__ import annotations
 
@@ -69,7 +69,10 @@ def _text(file: Path) -> str:
 
 
 def with_cdi_name(gpu: Gpu, described: Collection[str]) -> Gpu:
-    """Return `gpu` with its CDI name as its id if that name is in `described`, otherwise unchanged."""
+    """Return `gpu` with its id replaced by its CDI (Container Device Interface) name.
+
+    If `described` contains no CDI name of this GPU, return it unchanged.
+    """
     return next((replace(gpu, id=name) for name in _cdi_names(gpu) if name in described), gpu)
 
 

@@ -43,7 +43,10 @@ class Idleness:
         return is_due and not self._has_work()
 
     async def until_alone(self, is_needed: Callable[[], bool]) -> None:
-        """Wait until the agent has had no work, and `is_needed` has been false, for `disconnected_timeout_s`."""
+        """Wait until the agent has been unneeded for the whole of `disconnected_timeout_s`.
+
+        The timer restarts whenever the agent has a task or `is_needed` returns True.
+        """
         needed_at = time.monotonic()
         while time.monotonic() - needed_at < disconnected_timeout_s(self._limit_s):
             await asyncio.sleep(_CHECK_EVERY_S)

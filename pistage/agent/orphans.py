@@ -24,8 +24,8 @@ _BEFORE_RETRY_S: Final = 10.0
 class OrphanFinder(Protocol):
     """A runtime that can list and remove the resources that other agents left on this machine.
 
-    Only containers can outlive an agent's data directory. Processes stop with their agent, and pods when their lease
-    expires.
+    Only containers need this cleanup, because they can remain after an agent and its data directory are gone. Host
+    processes stop with their agent, and Kubernetes pods stop when their lease expires.
     """
 
     async def other_owners(self, cluster_id: str) -> Collection[WorkOwner]:

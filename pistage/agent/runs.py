@@ -17,11 +17,13 @@ _ASK_AGAIN_S: Final = 60.0
 
 
 class LocalRuns:
-    """The runs that have attempts, networks or volumes on this machine.
+    """Tracks the runs that have attempts, networks or volumes on this machine, and removes their resources afterwards.
 
-    `held` returns the attempts that the agent still holds. Resources are never removed based on information from a
-    different cluster, or from a cluster whose restore from a backup is not confirmed yet. `calls` is used to query the
-    restore state.
+    `held` returns the assignments of the attempts that are still on this agent.
+
+    Two kinds of cluster cannot cause a removal: a cluster that the resources do not belong to, and one that was
+    restored from a backup and whose restore is not confirmed yet. `calls` is used to ask the masters about such a
+    restore.
     """
 
     def __init__(
@@ -79,11 +81,16 @@ class LocalRuns:
             )
 
     def tidy(self, welcome: Welcome, attempts: Collection[str]) -> None:
-        """Remove the resources of runs that a new session's `welcome` does not list. See `sweep` for `attempts`."""
+        """Remove the resources of finished runs in the background, at the start of a session with the leader.
+
+        The leader's `welcome` message lists the active runs, so all other runs have finished. The resources of
+        `attempts` are preserved; see `sweep`.
+        """
         self._live = set(welcome.live_runs)
         if welcome.cluster_id != self._cluster_id:
             self._cluster_id, self._is_swept = welcome.cluster_id, False
-            self._runs = set(self._live)  # a sweep rediscovers the previous cluster's runs if it returns
+            # If the agent reconnects to the previous cluster, a sweep finds that cluster's runs again.
+            self._runs = set(self._live)
         if not self._is_tidying and (not self._is_swept or self._runs - self._live):
             self._is_tidying = True
             self._run_in_background(self._tidy(attempts))
@@ -128,9 +135,10 @@ class LocalRuns:
             self._run_in_background(self._release(run_id))
 
     async def sweep(self, cluster_id: str, attempts: Collection[str]) -> None:
-        """Remove resources left by earlier agent processes, except those of `attempts` and of tracked runs.
+        """Remove the resources that earlier agent processes left, except those of `attempts` and of the tracked runs.
 
-        `attempts` must be a live view, so that work arriving during the sweep is not mistaken for a leftover.
+        `attempts` must be a live view of the agent's attempt ids, not a copy. Otherwise an attempt that arrives during
+        the sweep would be mistaken for a leftover.
         """
         runs = self._runs  # keep using this cluster's set if the agent connects to another one meanwhile
         await retry_until_done(lambda: self._runtime.sweep(cluster_id, attempts, runs), "sweep")

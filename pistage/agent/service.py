@@ -72,8 +72,8 @@ log = logging.getLogger(__name__)
 
 _OPENING_S = 5.0  # the engine may still be starting after a boot
 _TIDY_S = 3.0  # at shutdown: time to remove the networks and volumes of just-finished runs
-_LAST_TIDY_S = 60.0  # cleanup time for a retired agent, which has no later process to do it
-_LAST_WORDS_S = 5.0  # after the stop grace: time for the last results to reach a master
+_LAST_TIDY_S = 60.0  # cleanup time when the agent exits permanently, since no later agent process will clean up
+_LAST_WORDS_S = 5.0  # time for the last results to reach a master after the steps' grace period
 
 
 class AgentService:
@@ -230,7 +230,8 @@ class AgentService:
                 await self._housekeeper.free_at_start(self._own_caches())
                 self._journal = Journal(self._settings.data_dir / "journal")
                 self._entries = {entry.attempt_id: entry for entry in self._journal.load()}
-                # The lease on an earlier process's attempts may expire before a master is found.
+                # Track the lease before connecting: it may expire on the attempts of an earlier agent process before a
+                # master is found.
                 self._lease = Lease(self._settings.data_dir / "lease", self._fence)
                 self._lease.resume()
                 session = await self._open_runtime(group)
@@ -330,8 +331,8 @@ class AgentService:
         # The registration was committed before this welcome, so it renews the lease like a heartbeat response.
         self._lease.renew(sent_s, length_s=welcome.lease_s)
         self._name = welcome.name or self._name  # a join token may assign a different name
-        # Report opened shells first. Masters that reverted to an older state must mark the run before they learn about
-        # its caches or its result.
+        # Report the opened debug shells first. If the masters have reverted to an older state, they must learn that a
+        # run had a debug shell before they receive its caches or its result.
         self._reports.begin_session(first=[one for runner in self._runners.values() for one in runner.shells_opened])
         self._outbox.begin_session()
         for attempt_id, entry in list(self._entries.items()):
@@ -353,7 +354,7 @@ class AgentService:
         for attempt_id, entry in list(self._entries.items()):
             if attempt_id in self._runners:
                 self._abandon(attempt_id, reason)
-            else:  # only in the copied journal: it belongs to the other agent, even if parts of it run here
+            else:  # the attempt is only in the copied journal, so it belongs to the other agent, even if parts run here
                 devices.release(self._gpus, attempt_id)
                 self._forget(entry)
         old, self._id = self._id, renew_id(self._settings)
@@ -414,7 +415,8 @@ class AgentService:
         if not (ids.is_id(attempt_id) and ids.is_id(assign.run_id)):
             raise PistageError(Code.INVALID, "an assignment with malformed ids")
         if self._admission.is_closed and not (self._runs.is_bound(assign.run_id) and self._admission.finishes_gangs):
-            self._refuse(assign, self._admission.refusal)  # assigned before the master learned of the closure
+            # The master sent this before it learned that the agent rejects tasks.
+            self._refuse(assign, self._admission.refusal)
             return
         self._runs.note_assigned(assign.run_id)
         self._run_in_background(self._begin(self._pending.add(assign)))
@@ -435,7 +437,8 @@ class AgentService:
         """Reject an assignment that has not started, so that the masters can reassign it immediately."""
         result = Result(state=State.LOST, failure=FailureClass.LOST, reason=reason)
         lost = Finished(at=now_ms(), attempt_id=assign.attempt_id, fence=assign.fence, result=result)
-        # Return the task only while admission is closed. Otherwise the masters would immediately assign it here again.
+        # Return the task to the queue only if the agent is rejecting all new tasks. Otherwise the masters would
+        # immediately assign it here again.
         self._reports.add(replace(lost, is_returned=self._admission.is_closed))
         self._pending.settle(assign.attempt_id)
 

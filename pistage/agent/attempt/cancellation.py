@@ -1,4 +1,8 @@
-"""Cancellation of an attempt: the reason for stopping it, and scopes that are interrupted by a stop or a deadline."""
+"""Cancellation of an attempt.
+
+A "stop" is a request to end the attempt early, for example because of a timeout or a user's cancellation. A "scope" is
+a block of code that is interrupted by a stop or by its own deadline.
+"""
 
 from __future__ import annotations
 
@@ -23,28 +27,38 @@ class Stop(Frozen):
     state: State
     reason: str
     failure: FailureClass | None = None
-    #: The stop was requested rather than caused by a failure. The attempt's processes must be confirmed gone before its
-    #: result is reported.
+    #: Whether the stop was requested, as opposed to caused by a failure. If so, the attempt's processes must be
+    #: confirmed gone before its result is reported.
     is_ordered: bool = False
     #: Steps with one of these `when` conditions are cleanup steps. They may continue or start until the cleanup time is
     #: up.
     spares: Cases = NO_CASES
 
     def result(self, cases: Cases = NO_CASES) -> Result:
-        """Return the result of the stopped attempt, or of a stopped step with the `when` conditions `cases`."""
+        """Return the result to report for the stopped attempt or for one of its steps.
+
+        For a step, pass its `when` conditions as `cases`. The reason then mentions if the step ran out of cleanup time.
+        """
         more = ", and the cleanup time ran out" if cases & self.spares else ""
         return Result(state=self.state, failure=self.failure, reason=self.reason + more)
 
 
 class StopConditions(NamedTuple):
-    """The conditions that interrupt a command: a deadline in event loop time, or a stop that does not spare `cases`."""
+    """Specifies when a step's command is interrupted.
+
+    `deadline` is the command's timeout, in event loop time. `cases` are the step's `when` conditions, such as `always`.
+    They determine whether the command may continue as a cleanup step when its attempt is stopped early.
+    """
 
     deadline: float | None = None
     cases: Cases = NO_CASES
 
 
 class StoppedError(Exception):
-    """A scope was interrupted by `stop`, or by its own deadline if `stop` is None."""
+    """Raised when code in a `StopController.scope` block is interrupted.
+
+    `stop` is the request to stop the attempt, or None if the block reached its own deadline.
+    """
 
     def __init__(self, stop: Stop | None) -> None:
         super().__init__(stop.reason if stop else "out of time")
@@ -52,10 +66,11 @@ class StoppedError(Exception):
 
 
 class StopController:
-    """Records the request to stop an attempt, and cancels all of the attempt's scopes when it arrives.
+    """Records the request to stop an attempt early, and interrupts the attempt's work when that request arrives.
 
-    The first stop determines the result. Later ones can only shorten the cleanup time. `check_lease` is called before
-    each scope is entered, and may itself request a stop.
+    Work that can be interrupted runs in a `scope` block. The first stop request determines the attempt's result. Later
+    requests can only shorten the time left for cleanup steps. `check_lease` is called before each scope is entered, and
+    may itself request a stop.
     """
 
     def __init__(self, check_lease: Callable[[], None] = lambda: None) -> None:
@@ -65,7 +80,10 @@ class StopController:
         self._scopes: dict[asyncio.Timeout, Cases] = {}
 
     def request(self, stop: Stop, *, cleanup_s: float = 0.0) -> None:
-        """Cancel all current and future scopes. Scopes of cleanup steps are cancelled after `cleanup_s`."""
+        """Stop the attempt by cancelling its current and future `scope` blocks.
+
+        The blocks of cleanup steps, such as those with `when: always`, are cancelled only after `cleanup_s` seconds.
+        """
         self.stop = self.stop or stop
         self._cleanup_until = min(self._cleanup_until, asyncio.get_running_loop().time() + cleanup_s)
         for scope, cases in self._scopes.items():
@@ -78,7 +96,10 @@ class StopController:
         return self._cleanup_until - asyncio.get_running_loop().time()
 
     def is_over(self, cases: Cases = NO_CASES) -> bool:
-        """Return whether a stop prevents steps with these `when` conditions from starting."""
+        """Return whether the attempt was stopped, so that a step with the `when` conditions `cases` may not start.
+
+        A cleanup step may still start until the cleanup time is up.
+        """
         return self._end_of(cases) <= asyncio.get_running_loop().time()
 
     def _end_of(self, cases: Cases) -> float:
@@ -89,7 +110,9 @@ class StopController:
 
     @asynccontextmanager
     async def scope(self, deadline: float | None = None, cases: Cases = NO_CASES) -> AsyncIterator[None]:
-        """Cancel the block and raise StoppedError on a stop or at `deadline` (event loop time)."""
+        """Cancel the block and raise StoppedError when the attempt is stopped or `deadline` (event loop time)
+        passes.
+        """
         self._check_lease()
         if self.is_over(cases):
             raise StoppedError(self.stop)

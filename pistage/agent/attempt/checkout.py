@@ -26,9 +26,10 @@ from pistage.core.values.sizes import size_text
 from pistage.wire.bundles import FileKind
 
 _DONE: Final = "checkout"  # journal key: the user-facing checkout summary
-_USERS: Final = "checkout-users"  # journal key
+_USERS: Final = "checkout-users"  # journal key: which users besides the owner can use the checkout
 _DIGESTS: Final = "checkout-digests"  # journal key: JSON digests of the files last copied from a working tree
-_EDITS: Final = "checkout-edits:"  # journal key prefix, plus the hold number: the removal script and the summary line
+# Journal key prefix, plus the pause number: the script that removes deleted files, and a summary of the edits.
+_EDITS: Final = "checkout-edits:"
 _INPUTS: Final = "checkout-inputs"  # journal key: the digest of a working tree's files, for `reuse`
 _SHORT_CHARS: Final = 7
 _REMOVED_AT_ONCE: Final = 100
@@ -41,7 +42,7 @@ def note_of(entry: JournalEntry) -> str:
 
 
 def users_in(entry: JournalEntry) -> StepUsers:
-    """Return which users other than its owner can use the checkout."""
+    """Return which users, besides the owner of its files, can use the attempt's Git checkout."""
     return StepUsers(entry.read(_USERS) or StepUsers.NOBODY)
 
 
@@ -72,7 +73,8 @@ class AttemptCheckout:
         assign = self._entry.assign
         if assign.task.checkout is None:
             return
-        if note_of(self._entry):  # a step may have started without being recorded
+        # Already checked out; do not repeat it, since a step may have started without being recorded.
+        if note_of(self._entry):
             if not self._entry.is_of_this_boot:
                 raise ExecutionError(FailureClass.LOST, "the machine was restarted right after the checkout")
             return

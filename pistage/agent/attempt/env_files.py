@@ -34,10 +34,11 @@ class ExportedVariables:
         self._steps = {step.id: step for step in self._task.steps()} if self._task.hands_on_variables else {}
 
     def for_step(self, step: Step) -> dict[str, str]:
-        """Return the variables that finished steps have set for `step`. The latest value wins.
+        """Return the variables that finished steps have set in $PISTAGE_ENV and that `step` receives.
 
-        A value overrides the step's `env` only if the step that set it had the same `env` value, usually the task-level
-        one.
+        If several steps set a variable, the latest value wins. A variable in the `env` of `step` is overridden only if
+        the step that set it had the same value in its own `env`. That is usually the case when both inherit it from the
+        task.
         """
         return {
             name: value

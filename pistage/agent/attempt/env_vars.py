@@ -89,7 +89,10 @@ def _of_run(assign: Assign, agent: str, own: Mapping[str, str], *, has_several_u
 
 
 def _of_date(assign: Assign) -> dict[str, str]:
-    """Return the variables of the run's logical date. The key of a task with `reuse` covers those that it gets."""
+    """Return the environment variables for the run's logical date and scheduled time.
+
+    A task with `reuse` gets only the date variables that its reuse key covers.
+    """
     if assign.task.reuse is not None:
         known = date_variables(assign.task, assign.scheduled, assign.git)
     else:

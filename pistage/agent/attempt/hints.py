@@ -70,7 +70,10 @@ def of_missing_file(task: Task, step: Step, last_words: str) -> str:
 
 
 def of_reuse(task: Task, step: Step, last_words: str) -> str:
-    """Return a hint if a task with `reuse` needed a variable or file that its reuse key excludes, otherwise ""."""
+    """Return a hint if a task with `reuse` seems to have failed for lack of a variable or file, otherwise "".
+
+    Such a task gets only the variables and files that its reuse key covers. `last_words` is the end of the step's log.
+    """
     if task.reuse is None:
         return ""
     if (found := RUN_VARIABLE.search(last_words)) is not None:
@@ -118,7 +121,7 @@ def _of_file_of_machine(task: Task, step: Step, path: PurePosixPath) -> str:
 
 
 def _shares(one: Context, other: Context, path: PurePosixPath) -> bool:
-    """Return whether both contexts mount the same volume or host directory at a parent of `path`."""
+    """Return whether two containers share `path`, because both mount the same volume or host directory above it."""
     shared = {(mount.kind, mount.source, mount.target) for mount in one.mounts}
     return any(
         (mount.kind, mount.source, mount.target) in shared and path.is_relative_to(mount.target)

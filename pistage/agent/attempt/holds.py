@@ -23,8 +23,10 @@ _NOTE = "hold:"  # journal key prefix, plus the hold number: the step's try coun
 
 
 class StepHold(Frozen):
-    """One pause of a step, with the state needed to continue it after an agent restart without revisiting earlier
-    tries.
+    """One pause of a failed step for debugging.
+
+    It records the step's number of tries and its log position. A restarted agent continues from there, without going
+    through the earlier tries again.
     """
 
     event: StepHeld
@@ -49,7 +51,8 @@ class AttemptHolds:
         self._changed = asyncio.Event()
         finished = {event.step for event in entry.events if isinstance(event, StepFinished)}
         last = {hold.event.step: self._ends.get(hold.event.number) for hold in self._holds}
-        #: Steps that block other steps from starting. A step blocks from its pause until it is resumed or has finished.
+        #: The ids of the steps that prevent other steps from starting. A step is in this set from the time it is paused
+        #: until it is resumed or has finished.
         self._pausing = {step for step, end in last.items() if not _is_resume(end)} - finished
 
     def _noted(self, event: StepHeld) -> StepHold:
@@ -86,7 +89,9 @@ class AttemptHolds:
         return next((hold for hold in reversed(self._holds) if hold.event.step == step.id), None)
 
     def is_left_to_fail(self, node: Node) -> bool:
-        """Return whether the pause of any step in `node` ended without a resume."""
+        """Return whether a step in `node` was paused for debugging and the pause ended without the step being
+        resumed.
+        """
         own = {step.id for step in node.steps()} if isinstance(node, Block) else {node.id}
         ends = (self._ends.get(hold.event.number) for hold in self._holds if hold.event.step in own)
         return any(end is not None and not _is_resume(end) for end in ends)

@@ -1,4 +1,7 @@
-"""Reports the digests of an attempt's images, and waits for the digest that all jobs of a matrix share."""
+"""Reports the digests of an attempt's container images to the masters.
+
+All jobs of a matrix must use the same image, so a matrix job waits for the masters to choose the digest.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +25,10 @@ class ImageReports:
         self._answers: dict[str, asyncio.Future[str]] = {}
 
     async def record(self, name: str, digest: str, is_shared: bool) -> str:
-        """Report an image's digest, and return the digest to use.
+        """Report an image's digest to the masters, and return the digest to use.
 
-        For a shared image this waits for the masters' choice, and raises ExecutionError if no master responds.
+        `is_shared` means that all jobs of a matrix must use the same digest. In that case, wait for the masters to
+        choose it, and raise ExecutionError if no master responds.
         """
         assign = self._assign
         if not assign.records_images:

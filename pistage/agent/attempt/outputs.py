@@ -14,7 +14,8 @@ from pistage.core import limits
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, Step, Task
 
-_NOTE = "outputs:"  # journal key prefix: a context's output files, whose container may be gone after a restart
+# Journal key prefix: a container's output files, stored because it may be gone after an agent restart.
+_NOTE = "outputs:"
 
 
 class AttemptOutputs:
@@ -38,8 +39,8 @@ class AttemptOutputs:
             return
         declared = {one.name for one in self._task.outputs}
         found = await self._executor.outputs(self._task.context_of(step))
-        # Only the names of undeclared files are stored, for a hint. The names may be invalid UTF-8, which neither the
-        # journal nor the masters accept.
+        # For files that are not declared outputs, store only the name, which is used in a hint. Invalid UTF-8 in a name
+        # is replaced, because neither the journal nor the masters accept it.
         files = {
             self.masks.in_text(name.encode(errors="replace").decode()): b"" for name in sorted(found.keys() - declared)
         } | {name: found[name] for name in sorted(found.keys() & declared)}

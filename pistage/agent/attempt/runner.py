@@ -83,7 +83,8 @@ class Runner:
         self.is_fenced = False  # the lease has expired
         self.is_done = False  # `run` has returned and all resources are removed
         self.is_acknowledged = False  # the masters have committed the result
-        self._is_unplaced = False  # the runtime has reported to this process that it is waiting for capacity
+        # Whether the runtime reported to this agent process that the attempt is waiting for capacity.
+        self._is_unplaced = False
         self._returns: set[FailureClass] = set()  # failures that return the task to the queue if no step has started
         self._masks = Masks(())  # set when the attempt starts
         self._secrets = AttemptSecrets(entry.assign, fetch_secrets, fetch_login)
@@ -179,9 +180,11 @@ class Runner:
             self.evict(f"rescheduled before it started: {self._waits_for()}"[: limits.REASON_CHARS_MAX])
 
     def fence_off(self, reason: str, *, grace_s: float) -> Awaitable[None]:
-        """Stop the attempt as lost because the lease expired. `run` retains its result and logs for the next master.
+        """Stop the attempt and mark it as lost, because the agent's lease has expired.
 
-        The caller must await the returned awaitable, which guarantees that nothing runs after `grace_s` and a kill.
+        `run` retains the attempt's result and logs until a master is reachable again. The caller must await the return
+        value. It gives the steps `grace_s` seconds to exit and then kills them, which guarantees that nothing is left
+        running.
         """
         self.is_fenced = True
         self._files.give_up()
@@ -237,10 +240,10 @@ class Runner:
             result, outputs = await self._outputs.with_values(result)
             reports = await self._reports.summary(result)
             result = await self._files.store(result)
-            # After a success only idle containers are left, so removal can wait. After any other result a new attempt
-            # may start immediately, so this one must be confirmed gone first. That is impossible for a lost attempt,
-            # unless it was stopped on request or only ran out of disk space. Its resources are removed when the engine
-            # is available again.
+            # After a success only idle containers are left, so they can be removed after the result is reported. After
+            # any other result a retry may start immediately, so this attempt's resources must be removed first. A lost
+            # attempt is the exception, since its engine may be unavailable: its resources are removed later. The
+            # exception does not apply if the attempt was stopped on request or only ran out of disk space.
             can_be_proven_gone = result.state is not State.LOST or self._is_ordered or has_failed
             if result.state is not State.SUCCEEDED and can_be_proven_gone:
                 await self._remove()
@@ -257,7 +260,7 @@ class Runner:
                     is_returned=result.failure in self._returns and not self._steps.has_begun(self._assign.task.body),
                 )
             )
-            # The log filter cannot know that the reason may be truncated.
+            # Mask the reason here. It may be truncated in the middle of a secret, which the log filter cannot know.
             reason = results.masked(result, self._masks).reason
             log.info("attempt=%s task=%s %s %s", self.attempt_id, self._assign.task.name, result.state, reason)
         await self._remove()
@@ -307,8 +310,8 @@ class Runner:
                 self._entry.add_event(lost)
             await self._entry.flush()
         except JournalError:
-            # If the next agent process does not know the attempt, the masters also treat it as lost. After `drop`, the
-            # attempt does not wait for the disk again.
+            # It is safe to drop the entry: if the next agent process does not know the attempt, the masters treat it as
+            # lost too. A dropped entry is not written to disk, so the attempt cannot block on the disk again.
             self._entry.drop()
             if is_unreported:
                 self._entry.add_event(lost)
@@ -355,13 +358,14 @@ class Runner:
 
     async def _execute(self) -> Result:
         self._steps.resume_stop()
-        # Do not return the task if the masters denied a secret, or if an earlier agent process may have started a step
-        # without recording it.
+        # A task that this agent rejects normally returns to the queue. It must not do so if the masters denied a
+        # secret, or if an earlier agent process may have started a step without recording it.
         if self._brake.stop is None and not self._entry.is_inherited:
             self._returns.add(FailureClass.REFUSED)
         if self._assign.shows_pulls:
             self._executor.pulls.tell = partial(self._tell_waiting, is_pull=True)
-            if self._steps.has_begun(self._assign.task.body):  # an earlier agent process may have exited during a pull
+            # Clear the pull status, which an earlier agent process may have left by exiting during a pull.
+            if self._steps.has_begun(self._assign.task.body):
                 await self._executor.pulls.tell("")
         self._check_alphabets()
         await self._wait_for_place()
@@ -408,10 +412,10 @@ class Runner:
         return results.failed(FailureClass.LOST, result.reason) if result.failure is FailureClass.PULL else result
 
     def _may_run_again(self) -> bool:
-        """Return whether the attempt may be retried as lost.
+        """Return whether a failed attempt may be reclassified as lost, so that it is retried.
 
-        A deployment or an approved task that has started may have had side effects, so its log output alone never
-        causes a retry.
+        The task must allow retries of lost attempts. A deployment or an approved task is excluded once a step has
+        started. It may have had side effects, so an error message in its log is not enough to justify a retry.
         """
         task = self._assign.task
         has_effects = task.deploys is not None or any(APPROVED_BY in step.env for step in task.steps())

@@ -29,7 +29,8 @@ from pistage.wire.secrets import (
 )
 from pistage.wire.stored_files import pack_fields, unpack_fields
 
-_TOGETHER_S: Final = 0.05  # longest wait for a batch; the previous request may be stuck on a slow Vault
+# Longest time to collect a batch while the previous request is pending, for example on a slow Vault.
+_TOGETHER_S: Final = 0.05
 _TOGETHER_MAX: Final = 100
 
 #: Fetches the values of all secrets that an attempt uses. Raises PistageError if the masters deny them.
@@ -69,7 +70,11 @@ class _SecretCalls:
         return await self._ask(assign) if values is None else values
 
     async def _begin(self, assign: Assign) -> Mapping[str, str] | None:
-        """Start a batch, collect attempts until the previous request completes, then fetch all their secrets."""
+        """Start a batch of secret requests, and return the secrets of `assign`.
+
+        Other attempts can join the batch until the previous request completes or a short timeout passes. Return None if
+        the batch did not fetch this attempt's secrets, for example because no other attempt joined.
+        """
         together = self._next = _Together({assign.attempt_id: assign.fence})
         values: Mapping[str, Mapping[str, str]] = {}
         try:
@@ -108,7 +113,10 @@ class _SecretCalls:
 
 
 class _Together(Frozen, kw_only=False):
-    """A batch of secret requests: the attempts with their fences, and the future for the secrets that are granted."""
+    """A batch of attempts whose secrets are fetched from the masters in one request.
+
+    `attempts` maps each attempt id to its fencing token. `answer` receives the granted secrets, keyed by attempt id.
+    """
 
     attempts: dict[str, int]
     answer: asyncio.Future[Mapping[str, Mapping[str, str]]] = field(
@@ -164,7 +172,10 @@ class AttemptSecrets:
             raise ExecutionError(FailureClass.LOST if is_over else FailureClass.REFUSED, str(refusal)) from None
 
     async def login(self, assign: Assign, registry: str) -> RegistryLogin | None:
-        """Return the credentials that the masters store for `registry`, or the fetched password with that name."""
+        """Return the credentials that the masters store for a container registry.
+
+        If `registry` is instead the name of a secret that was already fetched, return that secret as the password.
+        """
         if registry in self._values:
             return RegistryLogin(username="", password=self._values[registry])
         return await self._fetch_login(assign, registry)

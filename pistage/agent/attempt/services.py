@@ -168,7 +168,7 @@ class AttemptServices:
             return
         log.output.is_cut_off = log.reading.cancel() or log.reading.result() is None
         await asyncio.wait([log.reading])
-        with suppress(OutputRefusedError):  # the stream ends record what is missing
+        with suppress(OutputRefusedError):  # `log.output.ends()` reports how much of the log is missing
             await log.output.complete(commands=0)
         stdout, stderr = log.output.ends()
         assign, result = self._entry.assign, self._failures.get(index, result)

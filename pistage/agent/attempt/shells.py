@@ -18,9 +18,11 @@ from pistage.wire import OpenShell
 from pistage.wire.shells import ShellAnswer, ShellFrame
 
 _START_S: Final = 30.0
-#: A shell's command may be what lets its step finish. It gets this long to exit and report its exit code.
+#: When a step finishes, its debug shells get this long to exit and report their exit codes. A command in the shell may
+#: be the very thing that made the step finish.
 _GRACE_S: Final = 1.0
-_REASON_S: Final = 3.0  # a container may disappear before its step is known to have finished
+# How long to wait for the reason why a shell broke off; a container may vanish before its step's end is known.
+_REASON_S: Final = 3.0
 _TIDY_S: Final = 10.0
 
 
@@ -53,11 +55,11 @@ class AttemptShells:
         self._has_secrets.set()
 
     async def serve(self, asked: OpenShell, line: ShellConnection) -> ShellFrame:
-        """Run a shell until it exits, and return its final frame without sending it.
+        """Run a debug shell until it exits, and return the final protocol frame for the caller to send.
 
-        Raises PistageError if the shell cannot be opened or is closed by something other than its own exit.
+        Raises PistageError if the shell cannot be opened, or if it is closed before it exits on its own.
         """
-        # after a timeout, `command_of` rejects a step that uses secrets
+        # If this wait times out, `command_of` rejects the shell for a step that uses secrets.
         await wait_at_most(self._has_secrets, _START_S)
         try:
             found = self._command_of(asked.step, f"{asked.step}-shell-{asked.shell_id}")

@@ -33,7 +33,7 @@ from pistage.core.wording import actor_name
 from pistage.value import replace
 from pistage.wire import now_ms
 
-_STOP = "stop"  # journal key: the stop that affected a step's result
+_STOP = "stop"  # journal key: the request to stop the attempt, once it has affected a step's result
 _COMMANDS = "commands:"  # journal key prefix, plus a step id: the number of commands started, if above one
 _KILL_AGAIN_S = 10.0
 _LAUNCH_S = 5.0  # time for the engine to confirm the start of a command that must be stopped
@@ -83,7 +83,7 @@ class StepRunner:
         self._finished = {event.step: event for event in entry.events if isinstance(event, StepFinished)}
         steps = list(self._assign.task.steps())
         self._left = Counter(step.context for step in steps if step.id not in self._finished)
-        #: Whether every step so far ran or was skipped exactly as it would have without a stop.
+        #: Whether stopping the attempt has had no effect so far: every step ran or was skipped as it would have anyway.
         self.was_untouched = entry.read(_STOP) is None
 
     def stream_keys(self) -> Iterator[StreamKey]:
@@ -131,9 +131,9 @@ class StepRunner:
         return any(step.id not in self._finished and step.skip_reason is None for step in _steps_of(node))
 
     def resume_stop(self) -> None:
-        """Restore a stop that an earlier agent process recorded.
+        """Restore the request to stop the attempt, if an earlier agent process recorded one in the journal.
 
-        The masters resend their stops with the remaining time.
+        If the masters requested the stop, they send their request again with the remaining cleanup time.
         """
         if (note := self._entry.read(_STOP)) is not None:
             stop, until = note
@@ -160,7 +160,8 @@ class StepRunner:
         try:
             result = await self._outcome(step, output, cases)
             result = await self._with_outputs(step, result)
-            # Cache keys may predate the edits.
+            # Do not store caches after the user's edits were copied into the workspace, because the cache keys may have
+            # been computed before the edits.
             if result.state is State.SUCCEEDED and not checkout.has_edits(self._entry):
                 with suppress(StoppedError):  # the next step handles the stop
                     async with self._brake.scope(cases=cases):
@@ -171,7 +172,10 @@ class StepRunner:
             self._outbox.drop(output.keys)
 
     async def _outcome(self, step: Step, output: StepOutput, cases: Cases) -> Result:
-        """Run the step, and return its result once the master has stored as much of its log as it will accept."""
+        """Run the step and return its result.
+
+        Before returning, wait until the master has stored the step's log, or as much of it as the master accepts.
+        """
         result: Result | None = None
         try:
             result = await self._tries(step, output, cases)
@@ -224,7 +228,9 @@ class StepRunner:
         return results.failed(FailureClass.TIMEOUT, f"exceeded its timeout of {results.seconds(step.timeout_s)}")
 
     def note_stop(self) -> Stop:
-        """Record in the journal that the stop has affected a step's result, and return the stop."""
+        """Record in the journal that stopping the attempt early has affected a step's result. Return the stop
+        request.
+        """
         stop = self._brake.stop
         assert stop is not None, "a stop must have been requested"
         if self.was_untouched:
@@ -263,7 +269,10 @@ class StepRunner:
     # --- retries and hooks ----------------------------------------------------------------------------------
 
     async def _tries(self, step: Step, output: StepOutput, cases: Cases) -> Result:
-        """Run the command and its hooks, repeating it for each retry and each resume. Return the last result."""
+        """Run the step's command and hooks, and return the last result.
+
+        The command runs again for each retry, and each time a user resumes the step from a debugging pause.
+        """
         if (hold := self.holds.last_of(step)) is not None:  # paused by an earlier agent process
             output.skip_to(hold.output)
             result = hold.event.result
@@ -382,7 +391,8 @@ class StepRunner:
             secret_files=self._secrets.files(step),
             workdir=step.workdir,
             user=step.user,
-            # Commands after a pause are not reported.
+            # Commands that follow a pause are not reported as started, so they never count as resumed after an agent
+            # restart.
             is_resumed=step.id in self._resumed and self.holds.last_of(step) is None,
             variables_of=step.id if self._assign.task.hands_on_variables else "",
         )

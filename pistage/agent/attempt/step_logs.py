@@ -125,7 +125,11 @@ class StepOutput:
                 self._outbox.note_gap(target.key, target.length, GapReason.ENGINE)
 
     async def complete(self, *, commands: int) -> None:
-        """Wait until the log is stored, and add a final gap unless the output of all `commands` commands was read."""
+        """Wait until the master has stored the step's log.
+
+        `commands` is the number of commands that the step has started. If some of their output was not read, a gap is
+        recorded at the end of the log.
+        """
         await self.kept()
         is_behind = any(self._outbox.kept_of(stream.key)[0] > stream.length for stream in self._streams.values())
         if self.is_cut_off or is_behind or self.commands < commands:

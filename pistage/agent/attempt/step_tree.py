@@ -1,7 +1,8 @@
-"""Walks the tree of a task's steps and decides which ones run, given earlier failures and stops.
+"""Walks the tree of a task's steps and decides which ones run, depending on earlier failures and on cancellation.
 
-Steps after an `async` step start immediately, and see its failure only if it has already failed. If only `when:
-failure` steps remain, they wait for the `async` steps, whose failures they would otherwise miss.
+An `async` step runs in the background, so the steps after it start immediately. They take its failure into account only
+if it has already failed by then. If only steps with `when: failure` remain, they wait for the `async` steps, because
+they would otherwise miss a failure.
 """
 
 from __future__ import annotations
@@ -53,10 +54,12 @@ class AttemptWalk:
         return not has_failed and all(task.result() for task in background)
 
     async def _wait_for_holds(self, children: Sequence[Node], place: int) -> bool:
-        """Wait while a step is paused before running `children[place]`, unless an earlier agent process got past it.
+        """Wait until no step is paused for debugging, so that `children[place]` can start.
 
-        Returns whether the pause of an earlier child ended without a resume. If that child is `async`, it may not have
-        finished yet, but it counts as failed.
+        There is no wait if an earlier agent process has already started that child or a later one.
+
+        Return True if the wait took place and an earlier child's pause ended without a resume. That child counts as
+        failed, even if it is `async` and has not finished yet.
         """
         if self._holds is None or not self._holds.is_pausing:
             return False

@@ -82,7 +82,7 @@ class WorkspaceFiles:
         there = {posixpath.normpath(files.directory) for files in self._assign.files if files.directory}
         for wanted in self._assign.task.files:
             directory = posixpath.normpath(wanted.directory)
-            # Or a matrix job's subdirectory.
+            # Warn unless an artifact is restored into this directory, or into a matrix job's subdirectory of it.
             if not any(directory in {one, posixpath.dirname(one) or "."} for one in there):
                 where = f"there is no directory {wanted.directory}" if wanted.directory else "files are missing"
                 self._remarks.add(f"{where}: {wanted.task} left no artifact {wanted.artifact}")
@@ -92,8 +92,9 @@ class WorkspaceFiles:
         for files in self._assign.files:
             try:
                 below = _clean(files.directory) if files.directory else None
-                # Artifacts get the current time, like a checkout: a reused one may be older than a cached build that
-                # was made from other contents. Only the task's own checkpoint keeps its times.
+                # Restored artifacts get the current time as their mtime, like a checkout. Otherwise an artifact of a
+                # reused task could seem older than a cached build that was made from other contents. Only the task's
+                # own checkpoint keeps its original times.
                 mtime_ns = now_ns if files.directory else None
                 await self._transfers.put(files.bundle, tree, directory=below, mtime_ns=mtime_ns)
             except ExecutionError as error:
@@ -123,9 +124,9 @@ class WorkspaceFiles:
                 self._remarks.add(f"artifact {artifact.name} was not stored while steps ran: {error.reason}")
 
     async def store(self, result: Result) -> Result:
-        """Store the artifacts that apply to `result`.
+        """Store the task's artifacts. Which ones are stored depends on whether `result` is a success.
 
-        Return the final result, which is a failure if a required upload fails.
+        Return the attempt's final result, which is a failure if a required upload fails.
         """
         if result.state is State.SUCCEEDED:
             due = [artifact for artifact in self._left() if artifact.when is not KeepWhen.FAILURE]
@@ -234,8 +235,8 @@ class WorkspaceFiles:
         found = await tree.find(Selection(artifact.paths, artifact.exclude))
         top = artifact_root(artifact.paths, found.entries)
         kept, lost = [], []
-        # Decide from the plan alone. Whether the checkout's permissions were really widened depends on the images that
-        # the agent had.
+        # Use only the plan to decide whether the checkout may have been made writable for other users. Whether that
+        # really happened depends on which images the agent had.
         may_be_open = self._assign.task.checkout is not None and len(kinds_of_steps(self._assign.task)) > 1
         for entry in map(_closed, found.entries) if may_be_open else found.entries:
             if entry.path == top:
@@ -254,7 +255,9 @@ class WorkspaceFiles:
 
 
 def in_checkpoint(last: Mapping[str, int], file: BundleEntry, sizes: Sequence[int]) -> BundleEntry | None:
-    """Decide what a checkpoint contains of a file that keeps changing. `last` has the sizes in the previous checkpoint.
+    """Decide what a checkpoint stores for a file that keeps changing. Return None to omit the file.
+
+    `sizes` are the file's earlier sizes during this upload, and `last` has the file sizes in the previous checkpoint.
 
     A file that only grows is stored up to the size that was found, as a power failure would leave it. A file that is
     being rewritten is omitted, unless the previous checkpoint has a complete version. In that case the upload fails and
@@ -295,7 +298,10 @@ def inner_target(link: BundleEntry, top: str, names: Sequence[str]) -> str | Non
 
 
 def _closed(entry: BundleEntry) -> BundleEntry:
-    """Remove the group and world write permissions that a checkout has only for the users of other steps."""
+    """Return `entry` without write permission for the group and others.
+
+    A checkout has these permissions only so that steps that run as different users can write to it.
+    """
     return entry if entry.kind is FileKind.LINK else replace(entry, mode=entry.mode & ~0o022)
 
 

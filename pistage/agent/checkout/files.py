@@ -125,7 +125,8 @@ class CheckoutFiles:
                 name = hashlib.file_digest(file, "sha256").hexdigest()
             if (place := f"{prefix}.git/lfs/objects/{name[:2]}/{name[2:4]}/{name}") not in self._entries:
                 self.add_parents(place)
-                self._bytes_max += entry.size  # the content is stored only once on the agent
+                # Does not count against the size limit, since the agent stores the content only once.
+                self._bytes_max += entry.size
                 self._add(BundleEntry(path=place, size=entry.size))
                 self._contents[place] = content
         return pointers
@@ -148,10 +149,10 @@ class CheckoutFiles:
         self.size += entry.size
 
     def keep_only(self, patterns: Sequence[str]) -> None:
-        """Remove every `.git`, the files that do not match `patterns`, and the directories that become empty.
+        """Keep only the files that match `patterns`. Every `.git` and all empty directories are removed too.
 
-        Raises ExecutionError if the selection is obviously incomplete, because a task that searches for files would
-        pass without them.
+        Raises ExecutionError if no file matches, or if a selected link points to a path that is not selected. Otherwise
+        a task that searches for files, such as tests, could pass because it finds none.
         """
         passes = expression_of_list(patterns).fullmatch
         own = (one for one in self._entries.values() if "/.git/" not in f"/{one.path}/")
@@ -166,7 +167,8 @@ class CheckoutFiles:
             kept = kept | parents
         for link in sorted(path for path in files if self._entries[path].kind is FileKind.LINK):
             target = posixpath.normpath(posixpath.join(posixpath.dirname(link), self._entries[link].target))
-            # The reuse key does not cover whether the target exists, so the outcome must not depend on that.
+            # Reject a link to an unselected path even if the target does not exist. The reuse key does not cover
+            # whether it exists, so the outcome must not depend on that.
             if target != "." and not leaves(target) and target not in kept and not passes(target):
                 raise refusal(
                     f"the link {display_path(link)} points to {display_path(target)}: "
@@ -175,9 +177,12 @@ class CheckoutFiles:
         self._entries, self.repositories = {path: self._entries[path] for path in kept}, {}
 
     def entries(self, *, at_s: int, is_open: bool, mounted: Collection[str] = ()) -> list[BundleEntry]:
-        """Return the entries to write, with the mtime `at_s`. With `is_open` they are writable by all users.
+        """Return the entries to write to the workspace, with the mtime `at_s`.
 
-        Entries inside the `mounted` directories are omitted, as are files that would replace their parent directories.
+        With `is_open`, all users may write to them.
+
+        Entries inside the `mounted` directories are omitted. So is a file whose path is a parent of a mounted
+        directory.
         """
         mode = 0o022 if is_open else 0
         return [

@@ -20,15 +20,16 @@ ANY_OWNER: Final = """\
 [safe]
 \tdirectory = *
 """
-#: The LFS clean filter. Without git-lfs, it returns the index's pointer if the file matches it, otherwise the file.
+#: The LFS clean filter. It uses git-lfs if that is installed. Otherwise it outputs the LFS pointer from the index if
+#: the file is unchanged, and the file's content if it has changed.
 _LFS_CLEAN: Final = (
     'f() { if command -v git-lfs >/dev/null; then exec git-lfs clean -- "$1"; fi; '
     'c=$(mktemp) && cat >"$c" || return; s=$(sha256sum <"$c"); '
     'if git cat-file blob ":0:$1" 2>/dev/null | grep -qx "oid sha256:$(echo $s | cut -c-64)"; '
     'then git cat-file blob ":0:$1"; else cat "$c"; fi; r=$?; rm -f "$c"; return $r; }; f %f'
 )
-#: The LFS smudge filter. It replaces a pointer with its object, or fails. Repositories without an LFS store keep
-#: pointers.
+#: The LFS smudge filter. It replaces an LFS pointer with the file's content, and fails if that is unavailable. In a
+#: repository without an LFS object store, pointers are left unchanged.
 _LFS_SMUDGE: Final = (
     "f() { d=$(git rev-parse --git-common-dir)/lfs/objects; "
     'if [ ! -d "$d" ] || [ "$GIT_LFS_SKIP_SMUDGE" = 1 ]; then exec cat; fi; '

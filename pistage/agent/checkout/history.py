@@ -73,10 +73,10 @@ def read_shallow_commits(shallow: Path) -> frozenset[str]:
 
 
 async def history_of(git: RunGit, commit: str, depth: int, cut: frozenset[str], places: Sequence[str]) -> History:
-    """Return the last `depth` generations of history up to `commit`.
+    """Return the history of `commit`, limited to `depth` generations as in `git clone --depth`.
 
-    A `depth` of 0 selects the full history and all refs under the prefixes `places`. `cut` is the result of
-    `read_shallow_commits`.
+    A `depth` of 0 selects the full history, and all refs whose names start with a prefix in `places`. `cut` lists the
+    commits whose parents the repository lacks, as returned by `read_shallow_commits`.
     """
     if depth:
         return await _generations(git, commit, depth, cut)
@@ -119,7 +119,7 @@ async def write_history(git: RunGit, history: History, directory: Path) -> None:
     await git(
         "pack-objects", "--revs", "--quiet", "--delta-base-offset", "--window=0", f"{directory}/pack", stdin=asked
     )
-    # The version that `refresh_indexes` can read.
+    # Use index format version 2, because `refresh_indexes` can read only that version.
     variables = {"GIT_INDEX_FILE": f"{directory}/index", "GIT_INDEX_VERSION": "2"}
     await git("read-tree", history.staged or history.commit, variables=variables)
 

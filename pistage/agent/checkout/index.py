@@ -49,9 +49,9 @@ async def refresh_indexes(
     if entries := [one for one in written if one.path in paths]:
         async with aclosing(files.contents(entries)) as contents:
             await tree.write(entries, contents)
-    # Git compares whole seconds. Suppose a file was written in a later second than its mtime. If a step then wrote the
-    # index and replaced the file with `cp -p` within that same second, Git would not notice, so wait for the next
-    # second.
+    # Wait for the next second if a file was just written with an mtime in an earlier second. Git compares timestamps in
+    # whole seconds. If a step wrote the index and then replaced that file with `cp -p`, all within the current second,
+    # Git would not notice the change.
     late = (one.inode.ctime_s for one in found if one.size and one.inode and one.inode.ctime_s > one.mtime_ns // 10**9)
     await asyncio.sleep(min(1, max(late, default=0) + 1 - time.time()) + _TICK_S)
 

@@ -1,4 +1,4 @@
-"""The cached last checkout of a mirror, so that the next checkout only has to write the files that differ."""
+"""Caches the most recent checkout of each Git mirror, so that the next one only has to write the files that differ."""
 
 from __future__ import annotations
 
@@ -101,7 +101,11 @@ def _stamp_of(made_for: object) -> bytes:
 
 
 def _begin(directory: Path, stamp: bytes) -> bool:
-    """Remove a directory's stamp, and empty the directory unless it equaled `stamp`. Return whether it did."""
+    """Prepare a cached directory for an update, and return whether its stamp file matched `stamp`.
+
+    The stamp identifies the inputs that the directory was built from. The stamp file is always removed. If it did not
+    match, the directory is emptied too.
+    """
     file = directory / _STAMP
     is_same = file.is_file() and file.read_bytes() == stamp
     file.unlink(missing_ok=True)

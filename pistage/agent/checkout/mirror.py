@@ -1,4 +1,7 @@
-"""A Git mirror: a bare repository that caches what checkouts have fetched, and is as shallow as they allow."""
+"""A Git mirror: a bare repository on the agent that caches the commits fetched for checkouts.
+
+A mirror is shallow unless a checkout has needed the full history.
+"""
 
 from __future__ import annotations
 
@@ -210,7 +213,10 @@ class Mirror:
             raise UnreachableError(Code.UNAVAILABLE, _in_plain_words(error.message)) from None
 
     async def fetch_refs(self, remote: GitRemote, *, with_default_branch: bool) -> NamedRefs:
-        """List the server's current tags, and optionally its default branch, which requires it to send all its refs."""
+        """Fetch the list of the server's current tags and, with `with_default_branch`, its default branch.
+
+        The default branch is optional because the server must then send all its refs.
+        """
         how, patterns = ("--symref", ("HEAD", f"{TAGS}*")) if with_default_branch else ("--tags", ())
         try:
             async with asyncio.timeout(_REFS_WAIT_S):
@@ -227,7 +233,10 @@ class Mirror:
         return NamedRefs.of(file.read_bytes() if file.exists() else b"")
 
     async def with_refs(self, remote: GitRemote, history: History, refs: NamedRefs) -> History:
-        """Return `history` with the refs that point into it, after fetching any missing annotated tag objects."""
+        """Return `history` with those of `refs` added that point to one of its commits.
+
+        The objects of annotated tags are fetched if the mirror lacks them.
+        """
         reached = refs.within(history.commits)
         if annotated := "".join(f"{one}\n" for name, one in reached.items() if name in refs.peeled):
             told = (await self.git("cat-file", "--batch-check", stdin=annotated.encode())).splitlines()

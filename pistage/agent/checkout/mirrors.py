@@ -46,10 +46,10 @@ class Mirrors:
 
     @asynccontextmanager
     async def held(self, access: CheckoutAccess, *, is_submodule: bool) -> AsyncIterator[Mirror]:
-        """Lock and yield the mirror for `access`.
+        """Lock and yield the Git mirror of the repository that `access` refers to.
 
-        An external contributor's mirror starts as a copy of the trusted one. Submodule mirrors do not, because the
-        contributor may not be allowed to read them.
+        An external contributor gets a separate mirror, which starts as a copy of the mirror for trusted runs. The
+        mirror of a submodule starts empty instead, because the contributor may not be allowed to read the submodule.
         """
         name, trusted = _name_of(access, access.stranger), _name_of(access, "")
         async with self._locked(name) as mirror:

@@ -169,7 +169,11 @@ async def _fetch_history(work: _Collection, part: _Part, mirror: Mirror, remote:
 
 
 async def _fetch_refs(work: _Collection, part: _Part, mirror: Mirror, remote: GitRemote) -> NamedRefs:
-    """Fetch the tags. If the server is unreachable, use its last response, unless that lacks the run's tag."""
+    """Fetch the list of the server's tags.
+
+    If the server is unreachable, use the list that it sent last time. Raise UnreachableError if the run is for a tag
+    that is not in that list.
+    """
     try:
         return await mirror.fetch_refs(remote, with_default_branch=bool(part.url))
     except UnreachableError as error:

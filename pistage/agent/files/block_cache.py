@@ -24,7 +24,8 @@ from pistage.wire.bundles import FileBlock
 
 log = logging.getLogger(__name__)
 
-_FREE_BYTES_MIN: Final = 1 * limits.GIB  # below this, the disk is left to tasks
+# With less free disk space than this, no blocks are cached, so that tasks can use the rest.
+_FREE_BYTES_MIN: Final = 1 * limits.GIB
 _LEFT: Final = 0.9  # trim to this fraction of the limit, so that not every new block causes a trim
 _DRAFT: Final = ".new"
 

@@ -8,7 +8,10 @@ from pistage.wire.bundles import BLOCK_BYTES_MAX
 
 
 def block_lengths(sizes: Iterable[int], *, most: int = BLOCK_BYTES_MAX) -> Iterator[int]:
-    """Yield the block lengths for files of these sizes. A file that fills a block shares no block with other files."""
+    """Yield the lengths of the blocks into which files of these sizes are packed, in order.
+
+    Small files share a block of at most `most` bytes. A file of at least that size gets blocks of its own.
+    """
     length = 0
     for size in sizes:
         if size >= most:

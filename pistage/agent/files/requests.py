@@ -90,7 +90,8 @@ class FileRequests:
         except PistageError as refusal:
             if refusal.code is not Code.UNAVAILABLE:
                 raise RefusedFilesError(refusal.message, refusal.code) from None
-            # Another agent may succeed with a download, so the attempt counts as lost. An upload would fail there too.
+            # A failed download marks the attempt as lost, because a retry on another agent may succeed. A failed upload
+            # fails the attempt, because it would fail on another agent too.
             failure = FailureClass.LOST if method == "GET" else FailureClass.FAILURE
             reason = f"no master responded to a file transfer for {self._wait_s:g} s: {refusal.message}"
             raise ExecutionError(failure, reason) from None

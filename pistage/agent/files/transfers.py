@@ -130,9 +130,9 @@ class FileTransfers:
             raise
 
     async def _some(self, contents: Contents) -> list[bytes | bytearray]:
-        """Read as many chunks as the memory limit allows, or none at the end.
+        """Read the next few chunks of `contents`, as far as the memory limit allows. Return an empty list at the end.
 
-        Each chunk holds a slot of the semaphore until it is stored.
+        Each chunk holds one slot of the semaphore that enforces the limit, until the chunk is stored.
         """
         pieces: list[bytes | bytearray] = []
         while len(pieces) < _ASKED_AT_ONCE and not (pieces and self._room.locked()):
@@ -218,9 +218,9 @@ class FileTransfers:
             await tree.write(entries, _arriving(pieces))
 
     async def _has_fetched(self, blocks: Sequence[FileBlock]) -> bool:
-        """Download missing blocks into the local cache.
+        """Download the missing blocks into the local cache, and return whether it then contains all of `blocks`.
 
-        Return whether all are cached, which fails if space is short.
+        Some may still be missing if space is low.
         """
         names = [block.name for block in blocks]
         here = await run_in_thread(self._kept.find_all, names)

@@ -32,13 +32,13 @@ from pistage.wire.clock import boot_id
 log = logging.getLogger(__name__)
 
 _SEGMENT_BYTES_MAX = 8 * limits.MIB
-_ROOM_BYTES = 256 * limits.KIB  # enough for a few assignments and their records
+_ROOM_BYTES = 256 * limits.KIB  # free space that the journal needs for a few assignments and their records
 _SUFFIX = ".journal"
 _DRAFT_SUFFIX = ".draft"
 
 
 class JournalError(Exception):
-    """The journal cannot be written. The record was not stored, or may not be durable."""
+    """Raised when the journal cannot be written. The record was not stored, or may not be durable."""
 
 
 def journal_error_in(error: Exception) -> JournalError | None:
@@ -83,7 +83,9 @@ class JournalEntry:
         return bool(self._boot) and self._boot == boot_id()
 
     def contexts_left(self) -> set[str]:
-        """Return the ids of the contexts that have unfinished steps."""
+        """Return the ids of the task's contexts (containers, or their equivalent on the host) that have unfinished
+        steps.
+        """
         ended = {event.step for event in self.events if isinstance(event, StepFinished)}
         return {step.context for step in self.assign.task.steps() if step.id not in ended}
 
@@ -184,9 +186,10 @@ class Journal:
         return [self._entries[attempt_id] for attempt_id in sorted(self._entries)]
 
     async def begin(self, assign: Assign) -> JournalEntry:
-        """Record an assignment durably.
+        """Record an assignment durably, and return its journal entry.
 
-        No resources may be created for it before this returns, or after a JournalError.
+        The caller may create resources for the attempt only after this has returned. It must not do so after a
+        JournalError.
         """
         assert ids.is_id(assign.attempt_id), "the attempt id must be valid"
         entry = JournalEntry(self, assign, boot=boot_id())

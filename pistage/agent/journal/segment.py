@@ -31,7 +31,7 @@ class Segment:
         self.records: list[Any] = []
         #: Whether the file's directory entry is durable.
         self._is_named = file.exists()
-        self._is_durable = self._is_named  # possibly only part of the file
+        self._is_durable = self._is_named  # whether at least part of the file is durable
         self._descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         for self.size, record in _records(file.read_bytes()):
             self.records.append(record)
@@ -146,7 +146,7 @@ def _flush(descriptor: int, directory: Path | None) -> None:
 
 
 def _close(descriptor: int) -> None:
-    with suppress(OSError):  # a delayed write error was reported by a flush, if one was requested
+    with suppress(OSError):  # safe to ignore: a caller that needed durability has seen any write error in its flush
         os.close(descriptor)
 
 

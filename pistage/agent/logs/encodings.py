@@ -22,7 +22,8 @@ _SHELL_SPECIAL = re.compile(r"""([ \t'"\\|&;()<>!{}*\[\]?^$`])""")
 _DOUBLE_QUOTED_SPECIAL = re.compile(r'([\\"$`])')
 _HTML_IN_JSON = str.maketrans({"<": "\\u003c", ">": "\\u003e", "&": "\\u0026"})
 _TO_URL_SAFE = str.maketrans("+/", "-_")
-#: How many leading characters of base64 also depend on the 0, 1 or 2 bytes before the secret.
+#: The number of leading base64 characters to skip if 0, 1 or 2 bytes precede the secret in a 3-byte group. These
+#: characters also depend on those preceding bytes.
 _FOREIGN_CHARS = (0, 2, 3)
 _BASE64_WIDTHS = (64, 76)  # line lengths: PEM (RFC 7468) and openssl, MIME (RFC 2045) and coreutils
 

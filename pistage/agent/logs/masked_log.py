@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from pistage.agent.logs.masking import Masks
 
-# The reference is weak because a connection opened by an attempt retains its context, and the secrets must be freed
-# with the attempt.
+# The reference is weak, so that the secrets are freed with the attempt. A connection that the attempt opened retains a
+# copy of the context variables, and may outlive the attempt.
 _MASKS: Final[ContextVar[weakref.ref[Masks] | None]] = ContextVar("masks", default=None)
 
 

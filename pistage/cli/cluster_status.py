@@ -147,7 +147,7 @@ def _is_plain_and_remote(url: str | None) -> bool:
 
 
 def _distinct(ids: Sequence[str]) -> int:
-    """Return the length of the shortest prefix that keeps these ids unique, at least `_ID_CHARS` for long ids."""
+    """Return how many leading characters are needed to tell these ids apart. Ids are never cut below `_ID_CHARS`."""
     longest = max(map(len, ids), default=0)
     return next((n for n in range(_ID_CHARS, longest) if len({one[:n] for one in ids}) == len(ids)), longest)
 
@@ -248,9 +248,10 @@ def find_alive(urls: Sequence[str], cluster_id: str, token: str | None, authorit
 async def refuse_if_alive(
     urls: Sequence[str], group_id: str, end: tuple[int, int], token: str | None, authorities: str = ""
 ) -> None:
-    """Raise PistageError `conflict` if the Raft group has a leader, or a master's log extends beyond `end`.
+    """Check that it is safe to recover the cluster from this master's data.
 
-    `end` is the term and index of this master's last log entry.
+    Raises PistageError `conflict` if the cluster still has a leader, or if another master has a newer Raft log. `end`
+    is the term and index of this master's last log entry.
     """
     answers = _fetch_all_at(urls, token, authorities)
     for url, answer in answers.items():

@@ -36,9 +36,10 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-#: The owner prints that it is waiting for guests only after this many seconds.
+#: A process that runs an embedded cluster waits this long for other connected commands before it prints a message about
+#: them.
 _QUIET_S: Final = 1.0
-#: How often a guest checks that the owner of its cluster is still running.
+#: How often a command checks that the process that runs its local cluster is still alive.
 _OWNER_S: Final = 0.5
 
 
@@ -58,7 +59,10 @@ class Connection:
         self.client.network.meanwhile = work
 
     def require_lasting_cluster(self, what: str) -> None:
-        """Raise PistageError `usage` if the cluster is embedded. `what` explains why it would have to keep running."""
+        """Raise PistageError `usage` if the cluster is embedded, and would therefore stop when this command exits.
+
+        `what` starts the error message. It explains why the command needs a cluster that keeps running.
+        """
         if self.is_embedded:
             raise PistageError(
                 Code.USAGE,
@@ -72,9 +76,11 @@ def connected(
 ) -> Callable[[Callable[Concatenate[Client, ...], Awaitable[T]]], Callable[..., T]]:
     """Decorate `async def command(client, ...)`: add the connection options, and call it with a connected client.
 
-    Use `call_cluster` instead for a command that first validates options or reads input, or that may print more than a
-    pipe holds. A usage error must not require a cluster, and neither a prompt nor a pager may keep the data directory
-    locked.
+    The connection is open for the whole command, and may lock the local data directory. Use `call_cluster` instead in
+    these cases:
+
+    - The command validates its options first. Reporting a usage error must not require a cluster.
+    - The command reads input, or may print more than a pipe holds. A prompt or a pager must not keep the lock held.
     """
 
     def decorate(verb: Callable[Concatenate[Client, ...], Awaitable[T]]) -> Callable[..., T]:
@@ -94,9 +100,10 @@ def call_cluster(
     may_found: bool = False,
     lasting: str = "",
 ) -> T:
-    """Connect, await `question(client)`, disconnect and return the result.
+    """Connect to the cluster, call the async function `question` with the client, disconnect, and return its result.
 
-    If `lasting` is set, an embedded cluster is rejected, with `lasting` as the reason.
+    If the command needs a cluster that keeps running after it exits, pass the reason as `lasting`. An embedded cluster
+    is then rejected with that reason.
     """
 
     async def answer() -> T:
@@ -211,7 +218,8 @@ async def _owned(
         embedded.load_services(needs_agent=needs_agent)
 
     start_logging(0, quiet=True, is_brief=True)
-    # Closed after the cluster, so that no new guest connects while the cluster shuts down.
+    # This stack will hold the lock that keeps other commands from connecting. It is closed after the cluster, so that
+    # none connects during the shutdown.
     leaving = stack.enter_context(ExitStack())
     choice = asyncio.run(embedded.choose_runtime(runtime, open_paths=open_paths, home=home)) if needs_agent else None
     if choice is not None and choice.note:
@@ -223,8 +231,8 @@ async def _owned(
     async def leave(kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
         if kind is None and needs_agent:
             await _finish_runs(client)
-        # A closed pipe (`pistage queue ls | head`) or a rejected request does not mean that the cluster failed, so
-        # guests may still finish.
+        # A closed pipe (`pistage queue ls | head`) or a rejected request does not mean that the cluster failed. So
+        # still wait for the other commands that are connected to it.
         is_refused = isinstance(error, PistageError) and error.code in {Code.NOT_FOUND, Code.CONFLICT}
         if kind is None or ((kind is BrokenPipeError or is_refused) and not needs_agent):
             await _wait_for_guests(leaving, home)
@@ -234,9 +242,10 @@ async def _owned(
 
 
 async def _finish_runs(client: Client) -> None:
-    """Wait for runs started by other processes or left by an earlier cluster, because they would stop with this one.
+    """Wait for the unfinished runs of the embedded cluster, because stopping the cluster would stop them too.
 
-    Runs that only await an approval are not waited for: a later cluster continues them.
+    These runs were started by other processes, or left over from an earlier command. Runs that only await an approval
+    are not waited for, since they continue the next time that the cluster starts.
     """
     told: set[str] = set()
     while True:
@@ -284,9 +293,10 @@ async def _wait_for_guests(leaving: ExitStack, home: LocalDataDir) -> None:
 
 @contextmanager
 def _watched_owner(home: LocalDataDir, endpoint: Endpoint, guest: ExitStack, connection: Connection) -> Iterator[None]:
-    """Watch the cluster's owner in a thread, and release the guest lock if it exits, so a new owner need not wait.
+    """Watch, in a background thread, the process that runs the local cluster (its "owner").
 
-    The connection is then marked as orphaned, unless the owner was `pistage dev`, which may be restarted.
+    If the owner exits, release this command's lock (`guest`), so that the next owner does not have to wait for it. Also
+    set `connection.orphaned`, unless the owner was `pistage dev`, which may be restarted.
     """
     is_left = threading.Event()
     orphaned = connection.orphaned = threading.Event()

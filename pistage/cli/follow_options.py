@@ -1,4 +1,8 @@
-"""Options shared by the commands that start a run: whether and how to follow it, `--hold` and `--fresh`."""
+"""Options shared by the commands that start a run.
+
+Most control whether and how the command follows the run. `--hold` pauses failed steps for debugging, and `--fresh`
+turns off the reuse of earlier results.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,8 @@ class FollowOptions:
     is_plain: bool = False
     runtime: str | None = None  # runtime of the agent, if the cluster is embedded
     screen: ScriptScreen | None = None  # replaces the default screen
-    # Appended to suggested commands so that they find the run, if the configuration names another cluster.
+    # An option that is appended to suggested commands, so that they reach this run's cluster even if another one is
+    # configured.
     server_hint: str = ""
     report: Callable[[Run], None] | None = None  # Prints the run. If set, nothing else is written to stdout.
 

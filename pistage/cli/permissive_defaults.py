@@ -1,4 +1,4 @@
-"""Lists the risks of permissive defaults in a project that is not a strict project, as warnings for its admins."""
+"""Warns a project's admins about the risks of its permissive default settings. Strict projects have no such risks."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ async def fetch_risks(client: Client, project: str | None = None) -> list[str]:
 
 
 def lines_of(items: Sequence[OpenDefault], aspect: Literal["risk", "effect"]) -> list[str]:
-    """Format the `risk` or `effect` of each item as a line. Items with the same kind and message share a line."""
+    """Format one line for each permissive default in `items`, showing its `risk` or its `effect` as chosen by `aspect`.
+
+    Items of the same kind with the same message share a line.
+    """
     names: dict[tuple[str, str], list[str]] = {}
     for item in items:
         names.setdefault((item["kind"], item[aspect]), []).append(item["name"])

@@ -32,8 +32,9 @@ def submission(
     """Build the request body that submits a run.
 
     `target` is a pipeline file or a script if such a file exists, otherwise the name of a registered action.
-    `script_name` names the runs of a script. For any other target it raises PistageError `usage`, because a pipeline
-    has its own name.
+
+    `script_name` sets the run name for a script. Raises PistageError `usage` if it is given and `target` is not a
+    script, because a pipeline defines its own name.
     """
     body: dict[str, Any] = {}
     is_script = False

@@ -21,10 +21,11 @@ _LAST_NUMBER = re.compile(r"#\d+$")
 
 
 async def with_run(call: Callable[[str], Awaitable[T]], reference: str, *, is_reading: bool = False) -> T:
-    """Call `call` with the user's run reference. If that fails, retry with the id of the only matching run.
+    """Call `call` with a run reference that the user typed, resolving an abbreviated reference if necessary.
 
-    For example, `CI#4` can match `shop/prices/CI#4`. Unless the command is read-only (`is_reading`), the user must
-    confirm the match at a terminal. A bare pipeline name means its newest run, but only for read-only commands.
+    If the call fails and exactly one run is a close match, it is repeated with that run's id. For example, `CI#4` can
+    match `shop/prices/CI#4`. Unless the command is read-only (`is_reading`), the user must confirm the match at a
+    terminal. A bare pipeline name means its newest run, but only for read-only commands.
     """
     try:
         return await call(reference)
@@ -33,9 +34,10 @@ async def with_run(call: Callable[[str], Awaitable[T]], reference: str, *, is_re
 
 
 async def find_run(client: Client, what: str, *, is_reading: bool = False) -> tuple[Run, str]:
-    """Split `what` into a run and the remaining path, and return the fetched run and that path ("" if none).
+    """Resolve a reference of the form RUN[/TASK[/STEP]]. Return the fetched run and the part after it ("" if none).
 
-    Exact names take precedence. Otherwise the longest prefix that can match a run is used, as in `with_run`.
+    A run's name may contain slashes, so each prefix of `what` is tried as the run. An exact match wins. Otherwise the
+    longest prefix that abbreviates a run's name is used, as in `with_run`.
     """
     parts = what.split("/")
     misses = []
@@ -54,10 +56,10 @@ async def find_run(client: Client, what: str, *, is_reading: bool = False) -> tu
 
 
 def _only_candidate(error: PistageError, reference: str, *, is_reading: bool) -> str:
-    """Return the id of the run that the masters suggest for a reference. Raise `error` unless there is exactly one.
+    """Return the id of the single close match that a "run not found" error suggests. Otherwise raise `error`.
 
-    A command that changes the run asks for confirmation first, because the only match may not be the intended run. The
-    intended run may have been deleted, or may be a run of the working tree on the local cluster.
+    A command that changes the run asks for confirmation first, because the match may be the wrong run. For example, the
+    intended run may have been deleted, or may exist only on the local cluster.
     """
     candidates = cast("list[dict[str, str]]", error.details.get("candidates") or [])
     if len(candidates) != 1:

@@ -47,7 +47,8 @@ class CommandEntry(NamedTuple):
     module: str
     summary: str
     family: str
-    # The name that a renamed command was first released with. It remains an alias, and names the object in `module`.
+    # The original name of a command that was renamed. It still works as an alias, and the click command in `module` is
+    # named after it.
     first_name: str = ""
 
 
@@ -133,7 +134,7 @@ CONNECTION_OPTIONS: Final = {
     "--data-dir DIR": "Data directory of the local cluster. Default: ~/.local/share/pistage.",
     "--config FILE": "Configuration file. Default: ~/.config/pistage/client.yaml.",
 }
-#: The names of these commands in other tools, used for "did you mean" suggestions.
+#: For each Pistage command, the names that other tools use for it. They are used for "did you mean" suggestions.
 _ALIASES_ELSEWHERE: Final = {
     "ps": ("list", "ls", "status", "runs"),
     "show": ("get", "describe", "inspect"),

@@ -76,8 +76,8 @@ async def show_until_finished(
 ) -> Run:
     """Show the run's progress and logs until it finishes, on `screen` if given. Return the finished run.
 
-    `is_alone` means that no further agent will register. In that case, raise PistageError `unplaceable` if no existing
-    agent can ever run a task.
+    `is_alone` means that no more agents will join the cluster. In that case, raise PistageError `unplaceable` if the
+    run has a task that none of the existing agents can ever run.
     """
     client, run_id = workers.client, run["id"]
     events = workers.start(lambda client, tell: _tell_events(client, run_id, tell))
@@ -128,10 +128,12 @@ async def wait_until_finished(
 ) -> Run:
     """Wait until the run finishes, reporting only approval requests and paused steps. Return the finished run.
 
-    Raises TimeoutError after `timeout_s`. Raises PistageError `unplaceable` as soon as no existing agent can ever run a
-    waiting task. With `is_alone`, the only agent is in this process, and it gets slightly longer to register.
+    Raises TimeoutError after `timeout_s`. By default, raises PistageError `unplaceable` as soon as a task is waiting
+    that no existing agent can ever run.
 
-    With `waits_for_agents`, print why a task is waiting instead, and give up only when `show_until_finished` would.
+    - `is_alone`: the only agent runs in this process. It is given slightly more time to register.
+    - `waits_for_agents`: print why a task is waiting, and keep waiting for a suitable agent. `unplaceable` is then
+      raised only with `is_alone`.
     """
     events = workers.start(lambda client, tell: _tell_events(client, run["id"], tell))
     if waits_for_agents:
@@ -173,7 +175,10 @@ def _is_decided(run: Run, asked: Event) -> bool:
 
 
 def _is_past(run: Run, held: Event) -> bool:
-    """Return whether the pause in the event `held` had ended, or was about to end, when `run` was fetched."""
+    """Return whether the event `held`, which reports that a failed step was paused, is out of date.
+
+    It is out of date if `run` shows that the pause has already ended, or that the run is being cancelled.
+    """
     attempts = (one for task in run.get("tasks") or [] for one in task.get("attempts") or [])
     holds = (hold for one in attempts if one["id"] == held.fields["attempt"] for hold in one.get("holds") or [])
     is_decided = any(hold["number"] == held.fields["number"] and hold["outcome"] for hold in holds)
@@ -285,7 +290,7 @@ async def _poll_waiting(client: Client, run_id: str, tell: SendResult, *, is_alo
             continue  # this poll is best-effort; the event stream reports the run's outcome
         waiting = [task for task in run["tasks"] if task["state"] == "queued" and task.get("waiting")]
         for task in run["tasks"]:
-            # A deployment that waits for its environment.
+            # A pending task that has a reason and does not await approval is a deployment waiting for its environment.
             is_held = task["state"] == "pending" and task["name"] not in run.get("awaits_approval", ())
             reason = task["reason"] if is_held else task["state"] == "queued" and task.get("waiting")
             if reason and said.get(task["name"]) != reason:

@@ -26,10 +26,11 @@ class TreeFiles:
 
 
 def chosen_files(top: Path, named: str | None, config: Config[ClientConfig], *, has_options: bool) -> TreeFiles:
-    """Select the file `named`, or else the files that a push would start, and print what runs where.
+    """Select the pipeline files for a local run, and print which commit will run and which files are skipped.
 
-    Raises PistageError `usage` if no file is selected, or if several are and the command has options that apply to a
-    single file (`has_options`).
+    The selection is the file `named` if given, otherwise the files that a push would start. Raises PistageError `usage`
+    if no file is selected. Also raises it if several are selected and the command has options that apply to a single
+    file (`has_options`).
     """
     here = _of_this_machine(config)
     tree = with_name(read_tree(top, named), LocalDataDir(here.settings.data_dir).agent_dir)
@@ -63,7 +64,8 @@ def _of_this_machine(config: Config[ClientConfig]) -> Config[ClientConfig]:
             f"--server: the files in {DIRECTORY}/ need this working tree, which only this machine has",
             hint="omit --server; a cluster runs these files when you push: see pistage repo add --help",
         )
-    # A configured project belongs to the remote cluster, so only a flag counts.
+    # A project in the configuration refers to the remote cluster. For the local cluster, use only an explicit
+    # `--project`.
     project = settings.project if config.origins.get("project") == "flag" else None
     return Config(ClientConfig(data_dir=settings.data_dir, project=project))
 

@@ -18,7 +18,10 @@ _SUMMARY_MAX: Final = 120
 
 
 class CommandGroup(click.Group):
-    """A click group whose commands have aliases: the explicit `aliases`, and `_SYNONYMS` of any name or alias."""
+    """A click group that accepts aliases for its commands.
+
+    Aliases come from the `aliases` argument and from `_SYNONYMS`, which makes `delete` work for `rm`, for example.
+    """
 
     def __init__(self, *args: Any, aliases: Mapping[str, str] | None = None, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)

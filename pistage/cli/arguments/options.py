@@ -52,10 +52,10 @@ def config_class_of(role: str) -> type[MasterConfig] | type[AgentConfig] | type[
 def keys_as_options(
     *sections: str, renamed: Mapping[str, str] | None = None, kind: type[click.Option] = click.Option
 ) -> Decorator:
-    """Return a decorator that adds a flag for each configuration key of `sections`.
+    """Return a decorator that adds a command-line flag for each configuration key of `sections`.
 
-    The command receives them as one mapping, `flags`, with None for omitted flags. `renamed` gives a key a different
-    flag if the command uses its usual flag for something else.
+    The command receives all values in one mapping, `flags`, with None for omitted flags. `renamed` maps a key to
+    another flag name, for commands that already use the usual name for something else.
     """
     fields: dict[str, Any] = {}
     owners: dict[str, list[str]] = {}

@@ -12,21 +12,26 @@ from typing import Final
 
 import click
 
-#: The project that the current command is about, if it may differ from the user's default, and the root context.
+#: The project to add to suggested commands, together with the root click context. Set only if the project may differ
+#: from the user's default.
 _CHOSEN: Final[ContextVar[tuple[str, click.Context] | None]] = ContextVar("chosen_project", default=None)
 #: Commands that take connection options, but work on the whole cluster or this machine.
 _OUTSIDE_PROJECTS: Final = "agent cluster config dev doctor invitation login logout project queue token user"
-#: A command, its possible subcommand, and the rest of the clause. After a quote, it is a name and not a suggestion.
+#: Matches a suggested `pistage` command in a message, and captures its name, any subcommand and the rest of the clause.
+#: `pistage` directly after a quotation mark is a quoted name, so it does not match.
 _COMMAND: Final = r"(?<![\w'\"/.-])pistage ([a-z]+)(?=( [a-z-]+)?((?:(?!pistage )[^`;\n])*))"
 
 
 def choose_project(project: str | None) -> None:
-    """Set the project that `with_project` adds from now on. None adds nothing."""
+    """Set the project that `with_project` adds to suggested commands as `--project`. Pass None to add nothing."""
     _CHOSEN.set((project, click.get_current_context().find_root()) if project else None)
 
 
 def with_project(text: str) -> str:
-    """Return a message with the chosen project in each command that it suggests. Do not pass logs or other data."""
+    """Add `--project NAME` to each `pistage` command that a message suggests, using the project from `choose_project`.
+
+    Use this only on Pistage's own messages, never on logs or other data.
+    """
     if (chosen := _CHOSEN.get()) is None:
         return text
     project, root = chosen
@@ -37,7 +42,7 @@ def with_project(text: str) -> str:
         command, end = root.command.get_command(root, found[1]), found.end()
         if isinstance(command, click.Group) and found[2]:
             command, end = command.get_command(root, found[2].strip()), found.end(2)
-        # The option follows the command's name, because prose does not show where the arguments end.
+        # Insert the option right after the command's name, because it is unclear where in a sentence the arguments end.
         if command and any("--project" in one.opts for one in command.params):
             text = f"{text[:end]} --project {shlex.quote(project)}{text[end:]}"
     return text

@@ -14,7 +14,8 @@ _EXPECTED = (
     "expected a time such as 2026-01-31T09:30:00Z, or how long ago: 90s, 10m, 2h, 1d, or a Unix time in seconds, "
     "or a date"
 )
-# A time in 2001. Read as an age, this many seconds would be 31 years, which no user means.
+# Numbers from this value up (the year 2001) are Unix times. As an age in seconds they would be over 31 years, which no
+# user means.
 _UNIX_TIME_MIN = 1_000_000_000
 
 

@@ -303,7 +303,7 @@ def _value_lines(task: Mapping[str, Any]) -> Iterator[str]:
         yield f"output {output['name']}{'' if output['declared'] == '{}' else ' ' + output['declared']}"
     yield from artifacts_and_caches.lines_of_task(task)
     for one in task.get("late") or []:
-        # The conditions of agent constraints ("a1", ...) only repeat those of steps.
+        # Skip the conditions of agent constraints (ids "a1", ...), because they only repeat the conditions of steps.
         if one["kind"] in {"env", "when"} and not one["at"].startswith("a"):
             where = f" of step {one['at']}" if one["at"] else ""
             named = f"{one['name']} = " if one["name"] else ""

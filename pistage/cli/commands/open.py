@@ -68,7 +68,11 @@ async def _make_link(client: Client, what: str | None, project: str | None) -> s
 
 
 def is_unknown_to_browsers(url: str, tls_ca: str) -> bool:
-    """Return whether a browser may distrust the URL's certificate, because this client trusts it through `tls_ca`."""
+    """Return whether a browser may reject the URL's certificate.
+
+    This is the case if the client needs a custom CA (`tls_ca`) to trust the server, since the browser may not have that
+    CA.
+    """
     return url.startswith("https:") and bool(tls_ca)
 
 

@@ -45,7 +45,7 @@ class RuntimeChoice(Frozen):
 
     runtime: RuntimeName
     ignores_images: bool
-    # The runtime was chosen automatically, so it must not reject a task that the sandbox would run.
+    # True if the runtime was chosen automatically. It must then accept every task that the sandbox runtime would run.
     is_best_effort: bool = False
     note: str = ""
     open_paths: tuple[str, ...] = ()  # host directories that steps may mount
@@ -193,11 +193,11 @@ async def choose_runtime(
 ) -> RuntimeChoice:
     """Choose the runtime for an embedded agent: `asked` if set, else the first of docker, oci and sandbox that works.
 
-    Steps may mount anything under `open_paths` and PISTAGE_BIND_PATHS. oci is chosen only if it works, can mount those
-    paths, and can get the default image into `home`. The caller must hold the lock of `home`.
+    Steps may mount anything under `open_paths` and PISTAGE_BIND_PATHS. oci is chosen only if it can mount those paths
+    and store the default image in the data directory `home`. The caller must hold the lock of `home`.
 
-    Raises PistageError `unavailable` if no runtime works. Also raises it if docker was requested and no engine
-    responds, unless the cluster `may_wait` for an engine.
+    Raises PistageError `unavailable` if no runtime works, or if docker was requested and no container engine responds.
+    With `may_wait`, a missing engine is accepted, because the cluster can wait for it.
     """
     known = load(AgentConfig, environ={key: os.environ[key] for key in ("PISTAGE_BIND_PATHS",) if key in os.environ})
     opened = (*known.settings.bind_paths, *open_paths)

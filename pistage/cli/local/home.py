@@ -60,22 +60,32 @@ class LocalDataDir:
         return self._locked("lock", fcntl.LOCK_EX)
 
     def guest_lock(self) -> AbstractContextManager[bool]:
-        """Take a shared lock that marks the owner's cluster as in use. Yield False if the owner is about to exit."""
+        """Take a shared lock that keeps the local cluster running while this process is connected to it.
+
+        Yield False if the process that runs the cluster is about to exit.
+        """
         return self._locked("guests", fcntl.LOCK_SH)
 
     def try_leave(self) -> int | None:
-        """Lock out new guests before the owner exits. Return the lock's descriptor, or None while guests remain."""
+        """Try to stop other processes from connecting to the local cluster, in preparation for shutting it down.
+
+        Return the file descriptor of the lock, or None if other processes are still connected.
+        """
         return self._try_lock("guests", fcntl.LOCK_EX)
 
     def is_owned_at(self, endpoint: Endpoint) -> bool:
-        """Return whether the directory has an owner that still publishes this endpoint."""
+        """Return whether a process still holds the directory's lock and publishes `endpoint` as its master's
+        address.
+        """
         with self.lock() as is_free:
             return not is_free and self._read() == endpoint
 
     async def endpoint(self, *, needs_agent: bool) -> Endpoint | None:
-        """Wait for the owner to publish its endpoint and return it. Return None as soon as there is no owner.
+        """Wait until the process that holds the directory's lock publishes its master's address, and return the
+        address.
 
-        An owner without an agent only reads and exits soon, so a caller that needs an agent waits for that exit.
+        Return None as soon as no process holds the lock. A read-only command runs no agent and exits soon, so with
+        `needs_agent` its address is ignored and the wait continues.
         """
         deadline = time.monotonic() + _START_S
         while time.monotonic() < deadline:

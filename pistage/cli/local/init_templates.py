@@ -56,7 +56,8 @@ _ROWS: Final[tuple[_Row, ...]] = (
     ("php", "composer.json", "", recipes.composer),
 )
 _RULE: Final = r"([-\w]+ +)*{}( +[-\w]+)* *:(?!:*=)"  # matches a Makefile rule that has the given target
-#: Fallback for projects that match none of `_ROWS`. In other projects, the Makefile would need the language's tools.
+#: Makefile recipes, used only if no row of `_ROWS` matches. The Makefile of a project in one of those languages would
+#: need tools that this image lacks.
 _LAST_ROWS: Final[tuple[_Row, ...]] = (
     *(
         ("make", "Makefile", _RULE.format(target), Recipe(image="gcc:14", build=("make",), test=(f"make {target}",)))

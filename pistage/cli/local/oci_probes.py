@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _VARIABLES: Final = ("PISTAGE_OCI_", "PISTAGE_IMAGES_", "PISTAGE_IMAGE_ARCHIVES", "PISTAGE_REGISTRY_MIRRORS")
 _TRIAL_S: Final = 60.0
 _PULL_S: Final = 120.0
-#: Short, because a user is waiting for a run, on a machine that may have no network at all.
+#: Timeout for reaching a registry. It is short because a user is waiting for a run, and the machine may be offline.
 _REGISTRY_S: Final = 2.0
 #: A failed probe is cached this long. A successful probe is cached until the next reboot.
 _REFUSAL_KEPT_S: Final = 300.0

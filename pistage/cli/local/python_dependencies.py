@@ -23,7 +23,8 @@ class DeclaredTestDependencies:
     extras: tuple[str, ...]
     groups: tuple[str, ...]  # PEP 735 dependency groups, or Poetry groups
     files: tuple[str, ...]
-    packages: tuple[str, ...] = ()  # packages from lists that the installers do not read themselves
+    # Packages to install by name, because installers do not read the lists that declare them.
+    packages: tuple[str, ...] = ()
 
     @property
     def rest(self) -> str:

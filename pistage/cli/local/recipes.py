@@ -20,7 +20,7 @@ _NODE_JUNIT: Final = "--test-reporter=junit --test-reporter-destination=junit.xm
 class Recipe:
     """The image, commands and caches for the install, build and test steps of one kind of project.
 
-    Caches belong to the steps before the tests, so they are saved even if a test fails.
+    Caches are attached to the install and build steps, so they are saved even if a test fails.
     """
 
     image: str
@@ -80,7 +80,8 @@ def node(read: Read, *, tool: str = "npm") -> Recipe:
         return recipe
     test = f"{tool} run test"
     with_options = f"{test} --" if tool == "npm" else test
-    # Extra options reach only the script's last command, and must not conflict with reporters that the script sets.
+    # Options that are appended to the npm script reach only its last command. Add none if the script sets its own
+    # reporter, since they could conflict.
     last = "" if "reporter" in script else re.split(r"[;&|]", script)[-1]
     if re.match(r"\s*(\w+=\S* +)*vitest(\s|$)", last):
         test = f"{with_options} --reporter=default --reporter=junit --outputFile=junit.xml"
@@ -140,12 +141,16 @@ def _python(read: Read, install: list[str], test: str, cached: str, locks: tuple
 
 
 def _allowed_python(read: Read) -> str:
-    """Return "3.13", or the nearest Python version that the project allows, because installers reject any other."""
+    """Return the Python version for the image: 3.13, or the nearest version that pyproject.toml allows.
+
+    Installers refuse to run on a version that the project does not allow.
+    """
     found = re.search(r"""(?m)^(?:requires-)?python *= *["'](.*?)["']""", read("pyproject.toml") or "")
     minor = 13
     for sign, number, patch in re.findall(r"([<>=~^!]*) *3\.([0-9]{1,2})(\.[0-9*]+)?", found[1] if found else ""):
         if sign.startswith("<"):
-            minor = min(minor, int(number) - 1)  # an image has the newest patch release, which even `<=` excludes
+            # The image has the newest patch release, and even `<=3.12` excludes 3.12.1.
+            minor = min(minor, int(number) - 1)
         elif sign in {"", "==", "~"} or (sign == "~=" and patch):
             minor = int(number)
         elif sign != "!=":
@@ -157,7 +162,8 @@ CARGO: Final = Recipe(
     image="rust:1",
     install=("cargo fetch",),
     install_cache="/usr/local/cargo/registry, /usr/local/cargo/git",
-    # Cargo compares modification times, and another commit may have been built and cached after this checkout.
+    # Touch the sources, because Cargo rebuilds by modification time. The cache may hold a build of another commit that
+    # is newer than this checkout.
     build=("git ls-files -z | xargs -0 touch -ch  # newer than the cache", "cargo test --workspace --no-run"),
     build_cache="target",
     locks=("Cargo.lock",),

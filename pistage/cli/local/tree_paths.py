@@ -8,8 +8,8 @@ from typing import Final
 
 from pistage.errors import Code, PistageError
 
-#: Repeats the constant in `core.repositories.commits`, so that a command with an ordinary file need not import that
-#: module.
+#: The directory of a repository's pipeline files. It duplicates the constant in `core.repositories.commits`, so that
+#: commands can avoid importing that module.
 DIRECTORY: Final = ".pistage"
 
 
@@ -28,10 +28,12 @@ def require_tree_root() -> Path:
 
 
 def tree_of(target: str | None) -> tuple[Path, str | None] | None:
-    """Return the working tree's root and the relative path for a `target` file in .pistage/.
+    """Locate a pipeline file in the .pistage/ directory of a Git working tree.
 
-    Returns None for any other file, and for an action name. If `target` is None, return the current working tree and no
-    path, or raise PistageError `usage` if the current directory is not in one.
+    Return the tree's root and the file's relative path.
+
+    Return None if `target` is any other file, or an action name. If `target` is None, return the root of the current
+    working tree and None, or raise PistageError `usage` if there is no such tree.
     """
     if target is None:
         return require_tree_root(), None

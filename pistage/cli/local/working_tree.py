@@ -49,7 +49,7 @@ def read_tree(top: Path, named: str | None = None) -> Commit:
 
 
 def with_name(commit: Commit, agent_dir: Path) -> Commit:
-    """Return `commit` with the name by which the agent in `agent_dir` knows its working tree."""
+    """Return a copy of `commit` that includes the name of its working tree, as known to the agent in `agent_dir`."""
     return replace(commit, git=replace(commit.git, tree=tree_name(agent_dir, Path(commit.git.directory))))
 
 
@@ -59,10 +59,12 @@ def for_file(commit: Commit, file: str) -> Commit:
 
 
 def reason_to_leave_out(commit: Commit) -> str | None:
-    """Return why neither a push of this branch nor its pull request would start `commit.git.file`, or None if one
-    would.
+    """Return the reason to skip the pipeline file `commit.git.file` in a local run, or None to run it.
+
+    A file is skipped if neither a push of the current branch nor a pull request from it would trigger the file.
     """
-    git = replace(commit.git, message="")  # a [skip ci] in the message applies only to the last commit
+    # Ignore a [skip ci] in the last commit's message, which is not about the working tree.
+    git = replace(commit.git, message="")
     about = PullRequest(number=0, branch=git.branch, base=git.default_branch or git.branch or "HEAD")
     push = replace(git, event=GitEvent.PUSH, branch=git.branch or "HEAD")
     if reason_for_no_run(replace(commit, git=replace(git, event=GitEvent.PULL_REQUEST, pull_request=about))) is None:

@@ -42,9 +42,10 @@ class JsonFormatter(logging.Formatter):
 
 
 def _fields_of(record: logging.LogRecord) -> Iterator[tuple[str, str]]:
-    """Yield a record's structured fields: each `key=%s` in its format string, and the pairs that start its message.
+    """Yield the structured fields of a log record as (key, value) pairs.
 
-    `key=value` pairs elsewhere in an argument are quoted text, not fields.
+    Each `key=%s` in the format string is a field. If the format string starts with `%s`, the `key=value` pairs at the
+    start of the message are fields too. Pairs anywhere else in an argument are treated as plain text.
     """
     template = str(record.msg).replace("%%", "")
     arguments = record.args if isinstance(record.args, tuple) else ()

@@ -29,10 +29,10 @@ def long_lived() -> Iterator[None]:
 
 
 def keep_freed_memory() -> None:
-    """Let malloc retain up to 32 MiB of freed memory. Do nothing without glibc.
+    """Let malloc retain up to 32 MiB of freed memory for reuse. Do nothing without glibc.
 
-    Frames of 256 KiB and bodies of 4 MiB exceed malloc's default threshold, so each would be mapped and unmapped. The
-    kernel then creates, zeroes and removes every page, which took a third of the CPU time of log transfer.
+    Log transfer allocates buffers of 256 KiB to 4 MiB. By default, malloc maps and unmaps each buffer of that size, so
+    the kernel must create, zero and remove every page. This was measured at a third of the CPU time of log transfer.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # musl has neither this call nor such a threshold
     if mallopt is not None:

@@ -19,7 +19,8 @@ def expected_error(error: BaseException) -> PistageError | None:
             return error
         case click.UsageError():
             return PistageError(Code.USAGE, error.message)
-        # This must be the command's output: errors on Pistage's own files are converted where those are written.
+        # This error must come from writing the command's output, because write errors on Pistage's own files become
+        # PistageError where they occur.
         case OSError(errno=errno.ENOSPC | errno.EDQUOT | errno.EIO):
             return PistageError(
                 Code.STORAGE, f"cannot write the output: {error.strerror}", hint="free some space on that disk"

@@ -41,7 +41,11 @@ def line(finding: Finding, file: str = "") -> str:
 
 
 def warning_lines(run: Mapping[str, Any]) -> list[str]:
-    """Format the warnings that are stored with a run. A submitted file has no path, so the run's name is used."""
+    """Format the pipeline warnings that are stored with a run, one per line.
+
+    Each line starts with the pipeline file's path in its repository, or with the run's name if the file was submitted
+    directly.
+    """
     file = (run.get("git") or {}).get("file") or run["name"]
     return [terminal.styled(f"  {line(finding, file)}", fg="yellow") for finding in run.get("warnings") or []]
 

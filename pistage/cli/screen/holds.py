@@ -50,7 +50,10 @@ def absent_agent(task: Mapping[str, Any]) -> str:
 
 
 def notes_of_step(holds: Sequence[Mapping[str, Any]], step: str) -> Iterator[str]:
-    """Yield a note for each way in which a step's past pauses ended, with a count for repeats."""
+    """Yield notes on how a step's earlier debugging pauses ended, such as "resumed by ada".
+
+    Identical notes are merged and counted.
+    """
     ended = [outcome_text(hold["outcome"], hold["by"]) for hold in holds if hold["step"] == step and hold["outcome"]]
     for text in dict.fromkeys(ended):
         yield text if ended.count(text) == 1 else f"{text} {ended.count(text)} times"

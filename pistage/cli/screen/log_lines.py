@@ -48,7 +48,10 @@ class Printer:
         self._streams: dict[tuple[str, int, str, str], tuple[terminal.TerminalLines, Source]] = {}
 
     def lines(self, item: Chunk | Gap | Line) -> Iterator[str]:
-        """Return the lines that `item` completes, each prefixed using the item's timestamp."""
+        """Add a log chunk, line or gap, and return the printable lines that are now complete.
+
+        Any timestamp in their prefix is that of `item`.
+        """
         lines = self._streams[item.origin][0] if item.origin in self._streams else terminal.TerminalLines(self._shown)
         self._streams[item.origin] = (lines, item)
         match item:
@@ -56,8 +59,8 @@ class Printer:
                 whole = lines.feed(item.data)
             case Line():
                 text = _in_one(item.text) if self._is_search else item.text
-                # An unterminated line continues after a reconnection. But a search match may be truncated without a gap
-                # following it, so end it here.
+                # Normally, leave an unterminated line open, since its remainder arrives after a reconnection. In a
+                # search, end it here, because a match may be truncated with no gap after it to end the line.
                 is_whole = not item.is_cut and (self._is_search or not item.is_open)
                 whole = lines.feed_text(f"{text}\n" if is_whole else text)
             case Gap():  # a gap terminates the preceding line

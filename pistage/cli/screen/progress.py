@@ -23,7 +23,7 @@ LABEL_CHARS_MAX: Final = 32
 _CLEANING_NAMED_MAX: Final = 5
 _QUOTED: Final = re.compile(r"""\\.|'[^']*'|"(?:[^"\\]|\\.)*"|\s#.*""")
 _OPENS: Final = re.compile(r"""['"]|<<|(?:[\\({|]|&&|; *(?:do|then))$""")
-#: Shown once, the first time that a task is retried because of this default.
+#: A hint about the default retry policy. It is shown once, the first time that the default causes a retry.
 RETRIES: Final = "a failed task is retried once by default; set `retry: 0` to turn this off"
 FINISHED_STATES: Final = frozenset({"succeeded", "failed", "cancelled", "lost", "skipped"})
 
@@ -88,8 +88,8 @@ class TaskProgress(ProgressItem):
 class RunProgress:
     """The known state of a run and its tasks. Pass each event to `apply` once, in order.
 
-    With `is_runtime_known`, the agent's notes about its runtime are omitted because they were already printed. Notes
-    from the `oci` runtime depend on the task, so they are always included.
+    `is_runtime_known` means that the command has already printed which runtime it uses, so the agent's notes about that
+    are omitted. Notes from the `oci` runtime depend on the task, so they are always included.
     """
 
     def __init__(self, run: Run, plan: Mapping[str, Any], *, is_runtime_known: bool = False) -> None:
@@ -293,7 +293,10 @@ def format_background_wait(background_steps: Sequence[str]) -> str:
 
 
 def format_cleanup(run: Run, task: str | None = None, *, ending: str = "cancel again to stop the cleanup too") -> str:
-    """Describe which tasks of a cancelled run (or only `task`) may still clean up, and for how long, or return ""."""
+    """Describe which tasks of a cancelled run may still be cleaning up, and for how much longer.
+
+    With `task`, consider only that task. Return "" if no cleanup time is left.
+    """
     tasks = [one for one in run.get("tasks") or [] if one.get("cleanup_until") and task in {None, one["name"]}]
     if cleanup_left_s(tasks) <= 0:
         return ""
@@ -320,7 +323,9 @@ def _apply_hold(event: Event, task: TaskProgress) -> None:
 
 
 def _is_cleanup(node: Mapping[str, Any]) -> bool:
-    """Return whether a task or step is cleanup: it follows others and runs `always`, even after a cancel."""
+    """Return whether a task or step counts as cleanup: it comes after others and has `when: always`, so it runs even
+    after a cancel.
+    """
     return node.get("when") == "always" and bool(node.get("needs", True))
 
 

@@ -71,8 +71,10 @@ def print_result(value: Any, *, fmt: str, text: str | None = None) -> None:
 def print_items(items: Sequence[Item], columns: Mapping[str, Cell], *, fmt: str, name: str = "id") -> None:
     """Print a list of items in the format `fmt`.
 
-    `columns` maps each heading to a function that formats a cell, and `name` is the key that `-o name` prints. The
-    reasons of `stopped` items are printed below the table, because a cell would truncate the command that they suggest.
+    `columns` maps each heading to a function that formats a cell, and `name` is the key that `-o name` prints.
+
+    An item's `stopped` field explains why it stopped working. It is printed below the table, because a cell would
+    truncate the command that it suggests.
     """
     match fmt:
         case "table":
@@ -110,7 +112,10 @@ def print_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
 
 
 def state_of(item: Any) -> str:
-    """Format a run's state, adding "(debugged)" if so marked. A run that waits for a user is shown as "waiting"."""
+    """Format a run's state for display.
+
+    A run that waits for a user is shown as "waiting", and a debugged run gets the suffix "(debugged)".
+    """
     state = "waiting" if item.get("awaits_person") else item.get("state", "")
     state = "not deployed" if item.get("is_undeployed") else state
     return f"{state}{' (debugged)' if item.get('debugged') else ''}"

@@ -19,7 +19,7 @@ class BackfillState(StrEnum):
 
 
 class TimeState(StrEnum):
-    """The result of a scheduled time, taken from the most recent run for that time."""
+    """The outcome of one occurrence of a schedule, taken from the most recent run for that occurrence."""
 
     MISSING = auto()
     RUNNING = auto()  # includes queued runs
@@ -39,10 +39,13 @@ _CHOSEN: Final = {
 
 
 class Backfill(Frozen):
-    """A backfill in progress or completed: it runs the scheduled times in (`cursor`, `until`], in milliseconds UTC.
+    """The state of a backfill, which runs a schedule for a range of past dates.
 
-    `first_day` and `last_day` are the dates that `owner` requested. `total` is the number of times selected at the
-    start. With `only`, other runs may change how many are actually run.
+    `first_day` and `last_day` are the dates that the user `owner` requested. The scheduled times that remain are in
+    (`cursor`, `until`], in milliseconds UTC. `only` restricts the backfill to missing or failed times.
+
+    `total` is the number of times selected at the start. With `only`, the actual number may differ, because other runs
+    can change a time's result in the meantime.
     """
 
     id: str
@@ -79,10 +82,11 @@ class Backfill(Frozen):
         return replace(fresh, resumed_at=max(self.cursor, self.resumed_at or self.cursor))
 
     def chooses(self, state: TimeState, nominal: int | None = None) -> bool:
-        """Return whether to run a scheduled time that has the result `state`.
+        """Return whether the backfill selects the scheduled time `nominal`, whose latest result is `state`.
 
-        Up to `resumed_at`, successful times are not repeated, and running times are selected so that the backfill waits
-        for their result.
+        A resumed backfill treats the times up to `resumed_at` differently, since it has been through them before. It
+        does not repeat those that succeeded. It selects those that are still running, in order to wait for their
+        result.
         """
         if nominal is None or self.resumed_at is None or nominal > self.resumed_at:
             return state in _CHOSEN[self.only]

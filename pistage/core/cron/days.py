@@ -25,9 +25,10 @@ _DAY_S: Final = 86_400
 
 
 class Slot(Frozen, kw_only=False):
-    """A scheduled time and the part of its `day` that it represents, [`since`, `until`).
+    """A scheduled time (`nominal`) and the interval of its day that belongs to it, [`since`, `until`).
 
-    The slots of a day cover the entire day, so a run created under an earlier cron expression still counts for its day.
+    Together, the slots of a day cover the whole day. So if the cron expression changes, a run from the old expression
+    still falls in a slot of its day.
     """
 
     nominal: int
@@ -101,9 +102,10 @@ def parse_scheduled_time(schedule: Schedule, text: str) -> int:
 
 
 def logical_time(schedule: Schedule | None, at: int) -> ScheduledTime:
-    """Return the logical date of a run at an arbitrary instant.
+    """Return the logical date (the date that a run is for) of a run at the instant `at`, which need not be a scheduled
+    time.
 
-    Without a schedule, the date is in UTC and has no previous time.
+    Without a schedule, the date is in UTC and there is no previous scheduled time.
     """
     if schedule is None:
         return ScheduledTime(at=local_time(at, "UTC"))
@@ -111,7 +113,10 @@ def logical_time(schedule: Schedule | None, at: int) -> ScheduledTime:
 
 
 def time_of(schedule: Schedule, schedule_id: str, nominal: int, *, is_backfill: bool = False) -> ScheduledTime:
-    """Return the logical date for a run whose result counts as the result of the scheduled time `nominal`."""
+    """Return the logical date of a run for the scheduled time `nominal`.
+
+    The value also identifies the schedule, so that the run's result is recorded for that scheduled time.
+    """
     return replace(logical_time(schedule, nominal), schedule_id=schedule_id, nominal=nominal, is_backfill=is_backfill)
 
 

@@ -43,10 +43,10 @@ class Field(Frozen):
 
 
 class DayRule(Frozen):
-    """A Quartz day of the month that varies from month to month: `L`, `L-3`, `LW` or `15W`.
+    """A Quartz rule for a day of the month that varies from month to month: `L`, `L-3`, `LW` or `15W`.
 
-    `day` counts from 1. With `is_from_end`, it counts backward from the last day, which is 0. The nearest weekday is
-    always in the same month.
+    `day` counts from 1. With `is_from_end`, it counts backward from the last day, which is 0. With `is_nearest_weekday`
+    (`W`), the rule selects the closest Monday to Friday within the same month.
     """
 
     day: int
@@ -65,10 +65,10 @@ class WeekdayRule(Frozen):
 
 
 class Cron(Frozen):
-    """A parsed cron expression that fires at least once. Day 0 of the week is Sunday in every dialect.
+    """A parsed cron expression that fires at least once.
 
-    `years` without bits means every year. If neither day field is a star, a day must match either field; otherwise it
-    must match both.
+    In `weekdays`, 0 is Sunday in every dialect. An empty `years` field means every year. If `days` or `weekdays` is a
+    star, a date must match both of these fields. Otherwise it is enough to match one of them.
     """
 
     text: str
@@ -87,6 +87,6 @@ class Cron(Frozen):
     def is_wildcard(self) -> bool:
         """Return whether the minute or hour field is a star, rather than naming fixed times of day.
 
-        `fire_times` describes how this affects clock changes.
+        Such expressions behave differently at daylight saving changes; see the module `fire_times`.
         """
         return self.minutes.is_star or self.hours.is_star

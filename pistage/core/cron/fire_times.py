@@ -27,7 +27,8 @@ from pistage.core.cron.expressions import YEAR_LAST, Cron
 from pistage.core.cron.local_times import at_or_after
 from pistage.core.cron.zones import change_between, first_instant_at, latest_local_time, offset_at
 
-#: The window searched for a clock change. It is larger than any change and smaller than the gap between two changes.
+#: How far to search for a clock change at a time. This is more than any change shifts the clock, and less than the time
+#: between two changes.
 _LOOK_S = 2 * 86_400
 #: Instants outside this range are not computed, since nothing fires before 1970 or after 2199.
 _AT_S_MIN, _AT_S_MAX = -1, (YEAR_LAST - 1969) * 366 * 86_400
@@ -64,7 +65,8 @@ def last_between(cron: Cron, zone: ZoneInfo, after_ms: int, until_ms: int) -> in
     last = next_after(cron, zone, after_ms)
     if last is None or last > until_ms:
         return None
-    # Binary search: the next occurrence is within the range exactly for the instants before the last occurrence.
+    # Binary search. If the next occurrence after `middle` is still in the range, the last occurrence is after `middle`;
+    # otherwise it is not.
     low, high = last, until_ms + 1
     while high - low > 1:
         middle = (low + high) // 2

@@ -36,9 +36,9 @@ class _LongStepError(CronError):
 
 
 class _Shape(Frozen, kw_only=False):
-    """The name and valid values of a cron field.
+    """The name and valid values of a cron field, and the syntax that it allows.
 
-    Only Quartz has ranges that wrap around, `/5` for `*/5`, and a maximum step.
+    Only Quartz fields allow ranges that wrap around, accept `/5` for `*/5`, and limit the size of a step.
     """
 
     name: str
@@ -303,10 +303,10 @@ def _weekdays(part: str) -> tuple[Field, tuple[WeekdayRule, ...]]:
 
 
 def _check_that_it_fires(cron: Cron, parts: list[str]) -> None:
-    """Reject an expression that matches no day, such as 30 February, or 29 February in non-leap years.
+    """Reject an expression that matches no date, such as 30 February, or 29 February in non-leap years.
 
-    There are fourteen kinds of year, by length and first weekday, and any 28 consecutive years from 2000 to 2099
-    contain them all.
+    A year's calendar depends only on its length and its first weekday, so there are only fourteen calendars to check.
+    The years 2000 to 2027 include all of them.
     """
     kinds: set[tuple[int, int]] = set()
     for year in cron.years.values or range(2000, 2028):

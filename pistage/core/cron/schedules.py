@@ -15,7 +15,8 @@ from pistage.core.cron.zones import zone_named
 from pistage.core.field_versions import Since
 from pistage.value import Frozen, field
 
-#: A time this recent fires even without catch-up, since the masters may have been electing a leader.
+#: A scheduled time that is at most this late still fires without catch-up, since the masters may have been electing a
+#: leader.
 LATE_MS: Final = 60_000
 #: Missed times are counted up to this limit. Beyond it, the exact number does not matter.
 COUNTED_MAX: Final = 100
@@ -35,7 +36,9 @@ class Overlap(StrEnum):
 
 
 class CatchUp(StrEnum):
-    """The policy for scheduled times that passed while no master could start runs: which of them still fire."""
+    """The catch-up policy: which missed times of a schedule still run after a period in which no master could start
+    runs.
+    """
 
     NONE = "none"  # only the last time, and only if it is at most LATE_MS old
     LAST = "last"
@@ -45,10 +48,11 @@ class CatchUp(StrEnum):
 class Schedule(Frozen):
     """A cron schedule: when a pipeline runs, and how overlapping runs and missed times are handled.
 
-    Catch-up fires at most the latest `limit` times, and none older than `window_ms`. Every time is delayed by up to
-    `jitter_ms`; the delay is constant for each schedule. With `is_once`, the schedule is paused after its first run.
-    `parameters` are passed to each run, and `written` holds their original spelling (see
-    `core.values.parameters.to_stored`).
+    - Catch-up runs at most the latest `limit` missed times, and none older than `window_ms`.
+    - Every run is delayed by up to `jitter_ms`. The delay is constant for each schedule.
+    - With `is_once`, the schedule is paused after its first run.
+    - `parameters` are passed to each run. `written` records how the user wrote their values (see
+      `core.values.parameters.to_stored`).
     """
 
     cron: str
@@ -65,9 +69,10 @@ class Schedule(Frozen):
 
     @property
     def catch_up_bounds(self) -> tuple[int, int]:
-        """Return the effective `limit` and `window_ms`.
+        """Return the effective catch-up `limit` and `window_ms`.
 
-        For the mode `all`, release 0.3.0 stored the defaults of the other modes, so those are replaced.
+        Release 0.3.0 stored the wrong defaults for the catch-up mode `all`, namely those of the other modes. Such
+        values are replaced with the defaults of `all`.
         """
         bounds = (self.limit, self.window_ms)
         return default_bounds(self.catch_up) if bounds == default_bounds(CatchUp.NONE) else bounds
@@ -111,12 +116,18 @@ class Timer(Frozen, kw_only=False):
         return cls(schedule, parse_cron(schedule.cron), zone_named(schedule.timezone), delay_ms)
 
     def next_due(self, decided_until: int) -> int | None:
-        """Return when the first time after `decided_until` fires, including the jitter delay, or None."""
+        """Return when the next run is due: the first scheduled time after `decided_until`, plus the jitter delay.
+
+        Return None if there is none.
+        """
         nominal = next_after(self.cron, self.zone, decided_until)
         return None if nominal is None else nominal + self.delay_ms
 
     def due(self, decided_until: int, now: int) -> DueOccurrences:
-        """Split the times after `decided_until` that are due by `now` into missed times and times to run."""
+        """Return the scheduled times that are due by `now`, split into missed times and times to run.
+
+        Times up to `decided_until` have already been handled and are left out.
+        """
         until = now - self.delay_ms
         first = next_after(self.cron, self.zone, decided_until)
         if first is None or first > until:

@@ -62,10 +62,10 @@ def cron_step_warnings(cron: Cron) -> tuple[CronStepWarning, ...]:
 
 
 def interval_hint(parts: Sequence[str], place: int, step: int, dialect: Dialect = Dialect.QUARTZ) -> str | None:
-    """Return a hint with cron expressions that together fire every `step` seconds or minutes.
+    """Return a hint that suggests cron expressions for a true interval of `step` seconds or minutes.
 
-    Return None if more than a few expressions are needed. `parts` starts with the seconds, and `place` is the index of
-    the field with the step.
+    One interval may need several expressions. Return None if it needs more than a few. `parts` holds the original
+    fields, starting with the seconds, and `place` is the index of the field that has the step.
     """
     if place > 1 or parts[place + 1] != "*":
         return None

@@ -26,8 +26,8 @@ def offboarding_command(
 ) -> options.Decorator:
     """Return a decorator that turns `async def remove(client, name, heir)` into a command for removing users.
 
-    For each name, the command lists what depends on the user and then calls `remove`. `heir` is the user given by
-    `--transfer-to`, and `remove` returns the objects that were transferred to that user.
+    For each user, the command lists the objects that depend on that user, such as triggers and tokens, and then calls
+    `remove`. `heir` is the new owner given by `--transfer-to`. `remove` must return the objects that were transferred.
     """
 
     def decorate(remove: Callable[..., Awaitable[Sequence[UserDependent]]]) -> Callable[..., Any]:

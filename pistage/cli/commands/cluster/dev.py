@@ -133,9 +133,10 @@ async def _dev(
 
 
 async def _own(stack: AsyncExitStack, home: LocalDataDir) -> None:
-    """Take ownership of the data directory, waiting for a current owner that has no agent to exit.
+    """Lock the data directory, so that this process can run the cluster there.
 
-    Raises PistageError `conflict` if another process runs a cluster with an agent there.
+    If a read-only command holds the lock, wait for it to exit. Raises PistageError `conflict` if another process
+    already runs a cluster with an agent in the directory.
     """
     while not stack.enter_context(home.lock()):
         if endpoint := await home.endpoint(needs_agent=True):

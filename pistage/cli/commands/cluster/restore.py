@@ -109,7 +109,10 @@ def _tell_of_contents(data_dir: Path, source: Path, contents: RestoredContents) 
 
 
 def _living_master(snapshot: Path, settings: MasterConfig, authorities: str) -> str | None:
-    """Return the URL of a master from the snapshot whose cluster is still running with a leader, or None."""
+    """Check whether the cluster that the snapshot was taken from is still running.
+
+    Return the URL of one of its masters that reports a leader, or None.
+    """
     try:
         with closing(backup_queries.open_snapshot(snapshot)) as db:
             cluster_id = meta.get(db, "cluster_id") or ""
@@ -120,9 +123,9 @@ def _living_master(snapshot: Path, settings: MasterConfig, authorities: str) -> 
 
 
 def _try_cluster_key(state: Path, *, settings: MasterConfig, is_lost: bool) -> None:
-    """Raise PistageError `usage` if the state has secrets that the configured cluster key cannot decrypt.
+    """Check that the configured cluster key can decrypt the secrets in a backup, or raise PistageError `usage`.
 
-    With `is_lost`, print how to start without the key instead.
+    `is_lost` means that the user declared the key lost. In that case, only print how to start the master without it.
     """
 
     if settings.cluster_key_file is not None and not is_lost:

@@ -55,7 +55,8 @@ def serve_verb(role: str, config_file: Path | None, flags: Mapping[str, object],
     try:
         settings = _load_settings(role, config_file, flags)
         start_logging(verbose, is_json=settings.log_format == "json")
-        # A Kubernetes agent holds a connection for each pod, and its steps do not inherit the raised limit.
+        # Raise the open file limit for a master, and for a Kubernetes agent, which holds a connection for each pod. Its
+        # steps run in pods, so they do not inherit the raised limit.
         if isinstance(settings, MasterConfig) or settings.runtime == "kubernetes":
             allow_many_open_files()
         asyncio.run(serve_master(settings) if isinstance(settings, MasterConfig) else serve_agent(settings))
@@ -96,7 +97,7 @@ async def serve_master(settings: MasterConfig) -> None:
     with long_lived():
         from pistage.master.service import Master
 
-    # The event loop responds to heartbeats, so CPU-bound threads must release the GIL sooner.
+    # Switch threads more often, so that CPU-bound threads do not delay the event loop's responses to heartbeats.
     sys.setswitchinterval(0.001)
     async with until_stopped(), Master(settings, token=token) as master:
         log.info("master listens url=%s data_dir=%s", master.url, settings.data_dir)

@@ -95,7 +95,11 @@ def _owner_of(waiting: Any) -> str:
 
 
 def _approvers_of(waiting: Any) -> str:
-    """Format who may approve. An approver must match the pipeline's list and the list of every secret involved."""
+    """Format who may approve a task.
+
+    The pipeline and each secret that the task uses can have a list of approvers. An approver must be on all of these
+    lists.
+    """
     lists = dict.fromkeys(", ".join(by) for by in (waiting["by"], *waiting.get("demands", {}).values()) if by)
     return " and ".join(f"({one})" if len(lists) > 1 else one for one in lists) or "role:runner"
 

@@ -209,10 +209,10 @@ def _columns_of(runs: Sequence[Any], *, is_wide: bool) -> dict[str, stdio.Cell]:
 
 
 def _owner_of(run: Any) -> str:
-    """Return the name for the OWNER column.
+    """Return the name for the OWNER column of a run.
 
-    A repository's runs are owned by the user who added it, who did not start them. For those runs, show the login of
-    the pusher or the pull request's author instead.
+    A run that a repository triggered is owned by the user who added the repository, but that user did not start it. For
+    such a run, return the login of the pusher or the pull request's author instead.
     """
     git = run.get("git") if (run.get("started_by") or {}).get("kind") == "repository" else None
     login = git and (git["sender"] or (git["pull_request"] or {}).get("author"))

@@ -59,7 +59,10 @@ class LogOptions:
 
     @property
     def shown(self) -> LineSanitizer:
-        """Return the function that strips control sequences from a line, as far as `--ansi` and `--raw` allow."""
+        """Return the function that sanitizes a log line for printing.
+
+        By default it strips all control sequences. `--ansi` keeps colours, and `--raw` keeps everything.
+        """
         if self.is_raw:
             return str
         return terminal.coloured if self.has_colours else terminal.clean

@@ -160,7 +160,10 @@ async def _print_json(client: Client, progress: RunProgress, selection: Selectio
 
 
 def _select(progress: RunProgress, rest: str, wanted: LogOptions) -> tuple[Selection, bool]:
-    """Return the log selection for TASK/STEP (`rest`) and the options, and whether it covers a single step."""
+    """Build the selection of logs to fetch from the command's options and `rest`, the TASK/STEP part of its argument.
+
+    Return the selection, and whether it covers only a single step.
+    """
     task, step = _task_and_step(progress, rest) if rest else (None, None)
     is_single = progress.is_single(task, step)
     # For human readers, logs from several agents are merged by timestamp. Logs that are followed, searched or copied

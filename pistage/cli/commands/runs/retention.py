@@ -213,7 +213,10 @@ async def unpin_verb(client: Client, run: str, fmt: str = "table") -> None:
 
 
 def _chosen(value: Any, known: Any) -> Any:
-    """Return an option's value, None if it is `none`, or the current setting `known` if it was omitted."""
+    """Return the new value of a setting, given the value of its command-line option.
+
+    An omitted option keeps the current value `known`, and `none` clears the setting.
+    """
     if value is None:
         return known
     return None if value == _NONE else value

@@ -189,7 +189,11 @@ async def _run(
 
 
 async def _start_instead(client: Client, body: dict[str, Any], refusal: PistageError) -> Run:
-    """Start the repository pipeline with the name of an action that was not found, or else raise `refusal`."""
+    """Start a repository's pipeline as a fallback, after submitting a registered action failed with `refusal`.
+
+    This applies if the action was not found and its name has the form REPOSITORY/PIPELINE. Otherwise `refusal` is
+    raised.
+    """
     if refusal.code is Code.NOT_FOUND and "/" in body.get("action", ""):
         from pistage.cli.commands.repositories.manual_runs import start_repository_pipeline
 
@@ -200,9 +204,10 @@ async def _start_instead(client: Client, body: dict[str, Any], refusal: PistageE
 
 
 async def _submit(client: Client, body: dict[str, Any], again: str) -> Run | Triggers | None:
-    """Submit the pipeline, and return the run or the registered triggers. Return None if the user declines.
+    """Submit the pipeline, and return the new run or the registered triggers.
 
-    On a terminal, ask before replacing existing triggers if the request has parameters or another user owns them.
+    Submitting may replace the pipeline's existing triggers. On a terminal, ask for confirmation first if the request
+    has parameters or the triggers belong to another user. Return None if the user declines.
     """
     if not terminal.is_interactive():
         return await client.submit(body)
@@ -234,7 +239,7 @@ async def _run_tree(top: Path, files: TreeFiles, more: dict[str, Any], follow: F
         _check_options(connection, follow)
         open_tree(
             agent_dir := LocalDataDir(files.config.settings.data_dir).agent_dir, top
-        )  # this also fixes the tree's name
+        )  # this also settles the working tree's name, which `with_name` reads below
         bodies = {file: body_of(with_name(commit, agent_dir)) | more for file, commit in files.commits.items()}
         for file, body in bodies.items() if len(bodies) > 1 else ():  # validate all files before starting any
             with pipeline_files.naming_file_in_errors(file):
@@ -267,7 +272,11 @@ def _load_screen() -> None:
 
 
 def _refuse_triggers(target: str, body: dict[str, Any], again: str) -> None:
-    """Raise PistageError `usage` if the pipeline has a schedule or `after`. The hint suggests the command `again`."""
+    """Raise PistageError `usage` if the pipeline has a schedule or an `after` trigger, which an embedded cluster cannot
+    serve.
+
+    `again` is the command line that the error suggests for running the pipeline once.
+    """
     from pistage.core.definition import lint
 
     found = lint(body.get("definition", ""), actions=None)

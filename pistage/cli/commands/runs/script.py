@@ -173,7 +173,11 @@ def _code(file: str) -> tuple[str, str]:
 
 
 def _standard_input(has_stdin: bool | None) -> bytes:
-    """Read the data for the script's stdin. By default only a file or a pipe is read, because those reach EOF."""
+    """Read the data to pass to the script as its stdin.
+
+    If `has_stdin` is None, this process's stdin is read only if it is a file or a pipe, because other kinds may never
+    reach EOF.
+    """
     if has_stdin is None:
         try:
             mode = os.fstat(0).st_mode

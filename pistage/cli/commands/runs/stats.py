@@ -81,7 +81,7 @@ def _print_details(pipeline: PipelineDetails) -> None:
 
 
 def _used(columns: dict[str, stdio.Cell], items: Sequence[Any]) -> dict[str, stdio.Cell]:
-    """Return `columns` without the result reuse columns that would be empty for all `items`."""
+    """Return the table columns to show, omitting any column about result reuse that is empty for all `items`."""
     optional = {"WITH HITS", *_REUSE}
     return {name: cell for name, cell in columns.items() if name not in optional or set(map(cell, items)) - {"-"}}
 

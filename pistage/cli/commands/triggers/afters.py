@@ -50,9 +50,9 @@ async def remove_after(client: Client, *, name: str, fmt: str = "table") -> None
 
 
 def print_registered(after: Mapping[str, Any] | None, target: str, *, again: str = "", fmt: str = "table") -> None:
-    """Print a newly registered `after` trigger, if any, and how to run the pipeline now.
+    """Print a newly registered `after` trigger, if any, and suggest a command that runs the pipeline immediately.
 
-    The suggested command is `again`, or else one that is built from `target`.
+    The suggestion is the command line `again` if given, otherwise `pistage run --now` with `target`.
     """
     if after is not None:
         stdio.print_message(f"{after['name']}: runs after {_afters(after)}")

@@ -142,9 +142,11 @@ def add_schedule(
 
 
 def print_registered(schedules: Sequence[Schedule], target: str = "-", *, again: str = "", fmt: str = "table") -> None:
-    """Print newly registered schedules with their next run times, and how to run the pipeline now.
+    """Print newly registered schedules with their next run times, and suggest a command that runs the pipeline
+    immediately.
 
-    The suggested command is `again`, or else one that is built from `target`.
+    The suggestion is the command line `again` if given. Otherwise it is built from `target` or the first schedule's
+    name.
     """
     for one in schedules:
         upcoming = one["next"]
@@ -275,7 +277,9 @@ async def show_history(client: Client, *, name: str, count: int, fmt: str) -> No
 
 
 def _suggest_backfills(schedule: Schedule) -> None:
-    """Print the backfill commands that fill the schedule's latest gaps, because no regular run covers them."""
+    """Suggest `schedule backfill` commands for the schedule's recent missed or failed times, which no regular run will
+    repeat.
+    """
     for only in ("missing", "failed"):
         gaps = [
             gap for gap in schedule.get("gaps", [])[-_GAPS_SHOWN:] if (gap["state"] == "missing") == (only == "missing")

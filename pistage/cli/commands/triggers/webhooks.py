@@ -195,10 +195,10 @@ def _wanted(option: str, pairs: tuple[str, ...]) -> dict[str, list[Any]]:
 
 
 def _values_matching(text: str) -> list[Any]:
-    """Return the payload values that match the VALUE of a condition.
+    """Return the JSON values in a webhook payload that satisfy a PATH=VALUE condition, given its VALUE.
 
-    VALUE matches both the typed value that `--with` would parse, and the literal string. `true`, `false` and `null`
-    match only the JSON value, and a double-quoted VALUE matches only that string.
+    VALUE matches both as a string and as the typed value that `--with` would parse, so `1` matches `"1"` and `1`.
+    `true`, `false` and `null` match only the JSON value, and a double-quoted VALUE matches only that string.
     """
     from pistage.core.values.parameters import value_of_flag
     from pistage.core.values.scalars import Boolean, Number

@@ -30,8 +30,8 @@ from pistage.master.state.queries import backup_queries
 from pistage.master.state.snapshots import copy_state, read_position
 from pistage.value import Frozen, replace
 
-#: It is unknown how many runs a pipeline had after the state was saved. To avoid reusing run numbers, skip this minimum
-#: plus this many for each second since then.
+#: A pipeline may have had more runs after the snapshot was saved. So that their numbers are not reused, a restore skips
+#: `_SKIPPED_MIN` run numbers, plus `_SKIPPED_PER_S` for each second of the snapshot's age.
 _SKIPPED_MIN, _SKIPPED_PER_S = 10_000, 10
 _COPY_BYTES: Final = 1 << 20
 _SHA256_BYTES: Final = 32  # size of the checksum that the API appends to snapshots; smaller than any SQLite page
@@ -327,11 +327,13 @@ def _found_new_group(path: Path, url: str, *, term: int, choices: RestoreChoices
 
 
 def _beyond(last: int, then_ms: int, now_ms: int) -> int:
-    """Return a Raft index or term above any that a cluster can have reached since `last`, at one per millisecond.
+    """Return a Raft index or term that is higher than any that the cluster can have reached before it was restored.
 
-    This ensures that an index remembered by a client never refers to a different entry, and that masters which still
-    have their step logs accept logs from the new term. The value is derived from the clock because the same backup, or
-    an older one, may be restored again.
+    `last` is the index or term at the time `then_ms`. It is assumed to have grown by at most one per millisecond.
+
+    Skipping ahead ensures that an index remembered by a client never refers to a different entry. It also lets masters
+    that still have their step logs accept logs from the new term. The value is derived from the clock because the same
+    backup, or an older one, may be restored again.
     """
     return max(now_ms, last + now_ms - then_ms) + 1
 
@@ -363,7 +365,7 @@ def recover(data_dir: Path, url: str) -> PreparedMaster:
     sync_directory(aside)
     # This replaces the Raft log atomically: from here on, the directory belongs to the new cluster.
     RaftLog.create(MasterPath.RAFT_LOG.within(data_dir), identity, base, term=base.term, generation=generation)
-    # An interrupted attempt may have left several generations.
+    # An interrupted recovery may have left several generations of the state database. Move all old ones aside.
     for other in sorted(set(states.iterdir()) - {path.parent}):
         (aside / states.name).mkdir(exist_ok=True)
         other.rename(aside / states.name / other.name)

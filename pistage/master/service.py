@@ -282,7 +282,10 @@ class Master:
         return listening([*served(self.routes), *console], middlewares, host, port, port_tls)
 
     async def _leader_work(self, context: ApiContext) -> list[_Work]:
-        """Return the leader's services that no route needs and that are therefore not part of the `ApiContext`."""
+        """Return the leader's background services for result reuse and trace export.
+
+        No HTTP route uses them, so they are not part of the `ApiContext`.
+        """
         work: list[_Work] = [self._reuser(context).serve]
         if self._collector is not None:
             exporter = TraceExporter(context.replica, self._collector, context.trace_status, self._url_of_run)
@@ -297,9 +300,10 @@ class Master:
         return ReuseDecider(context.replica, contents, image_check)
 
     def _key_proofs(self) -> tuple[str, ...]:
-        """Return a proof of possession for each cluster key.
+        """Return, for each cluster key, a value that proves to other masters that this master has the key.
 
-        The proofs change with the cluster token, because both may have been sent over the network unencrypted.
+        The proofs are also derived from the cluster token. If the token and the proofs were sent over the network
+        unencrypted, changing the token therefore replaces both.
         """
         return tuple(key.derive(f"masters {credential_of(self._token)}").hex() for key in self._cluster_keys)
 

@@ -1,7 +1,8 @@
 """Authentication and authorization of client requests.
 
-Resolves a credential (API token, session cookie or cluster token) to a caller, checks the permission that the route
-requires, and disconnects streaming readers who lose that permission.
+Resolves a credential (API token, session cookie or cluster token) to a caller, such as a project member or a cluster
+administrator, and checks the permission that the route requires. A client that is reading a streamed response is
+disconnected if it loses that permission.
 """
 
 from __future__ import annotations
@@ -168,11 +169,11 @@ class ClientGate:
         raise PistageError(Code.UNAUTHENTICATED, "this session has ended", hint="log in again")
 
     def refuse_if_cut_off(self, caller: Caller, needed: Permission) -> None:
-        """Raise PistageError `unavailable` if this master has had no leader for so long that it may have missed a
-        revocation.
+        """Raise PistageError `unavailable` if this master's view of permissions may be out of date.
 
-        The cluster token is exempt, and so are cluster administrators on routes outside projects, because they must be
-        able to diagnose the fault and back up the state.
+        A master that has had no leader for a long time may have missed a revocation. Two kinds of request are still
+        allowed: those with the cluster token, and those of cluster administrators on routes outside projects.
+        Administrators must be able to diagnose the fault and back up the state.
         """
         is_exempt = caller.name in {CLUSTER, LOCAL} or (caller.is_operator and needed not in LEAST_ROLE)
         if not is_exempt and self._is_cut_off():

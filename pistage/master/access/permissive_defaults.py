@@ -19,9 +19,9 @@ from pistage.master.state.queries.access import strictness_queries as queries
 
 
 async def load_open_defaults(snapshot: Snapshot, project: str) -> list[OpenDefault]:
-    """Return the project's risks from permissive defaults.
+    """Return the security risks that a project has under the default settings, with the effect of making it strict.
 
-    The list is the same whether or not the project is strict.
+    The list is the same whether or not the project is already strict.
     """
     rules = {name: codec.from_json(SecretRule, rule) for name, rule in await queries.secret_rules(snapshot, project)}
     found: list[OpenDefault] = []

@@ -28,7 +28,11 @@ class Grant(Frozen):
 
     @property
     def allows(self) -> str | None:
-        """Return the token's current access level: "operator" (cluster administrator), its highest role, or None."""
+        """Return the highest access that the token currently grants.
+
+        The result is "operator" for a cluster administrator, otherwise the token's highest role, or None if it has
+        none.
+        """
         if self.account.is_operator and self.project is None and self.role is None:
             return "operator"
         held = _highest_role(self.account, self.project)
@@ -73,10 +77,10 @@ def grant_for(
 
 
 def refuse_foreign_service(accounts: Mapping[str, Account], name: str, project: str, caller: Caller) -> None:
-    """Raise PistageError `forbidden` if a new member is a service account of a project that the caller does not
-    administer.
+    """Raise PistageError `forbidden` if the caller may not add the service account `name` to `project`.
 
-    Otherwise, a project admin could add the account and then act in its name.
+    The caller must be an admin of every project that the account already belongs to. Otherwise, the admin of one
+    project could add another project's account and then act in its name.
     """
     account, own = accounts.get(name), accounts.get(caller.name)
     if account is None or own is None or account.kind is not UserKind.SERVICE or project in account.roles:

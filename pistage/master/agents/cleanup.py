@@ -36,7 +36,7 @@ class Cleanup:
     ) -> None:
         self._replica, self._sessions, self._earliest_ms = replica, sessions, earliest_ms
         self._lost_agents_kept_ms = round(lost_agents_kept_s * 1000)
-        self._left: dict[str, int] = {}  # epoch by id, for agents that have left permanently
+        self._left: dict[str, int] = {}  # agents that have left permanently: registration epoch by agent id
         self._wake_up = asyncio.Event()
         sessions.on_left(self._on_left)
 
@@ -70,7 +70,7 @@ class Cleanup:
         for agent_id, epoch in (left | lost).items():
             try:
                 await self._replica.propose(RemoveAgent(agent_id=agent_id, epoch=epoch))
-            except PistageError as refusal:  # the agent has returned, or has attempts that must be marked lost first
+            except PistageError as refusal:  # the agent has reconnected, or its attempts must be marked lost first
                 log.info("agent=%s not removed: %s", agent_id, refusal)
             else:
                 self._sessions.forget(agent_id)

@@ -71,11 +71,13 @@ class AgentCredentials:
             await asyncio.sleep(_LOOK_EVERY_S)
 
     async def described(self, request: web.Request, claimed: AgentInfo) -> AgentInfo:
-        """Return the description of a connecting agent that the cluster accepts.
+        """Check what a connecting agent claims about itself, and return the description to register for it.
 
-        An agent with the cluster token is described as it claims; other agents are limited by their join token. Raises
-        PistageError `forbidden` if the agent claims another agent's id, was revoked, or is new and uses a retired
-        cluster token. Raises `TakenIdError` if its id belongs to an agent that used a join token.
+        An agent that uses the cluster token is trusted as it is. Any other agent is limited to what its join token
+        grants.
+
+        Raises PistageError `forbidden` if the agent claims another agent's id, was revoked, or is new and uses a
+        retired cluster token. Raises `TakenIdError` if its id belongs to an agent that used a join token.
         """
         refuse_other_agent(request, claimed.id)
         if (invited := invited_in(request)) is not None:
@@ -90,8 +92,8 @@ class AgentCredentials:
             return claimed
         if not self._token:  # without a cluster token, secrets are not checked
             return await self._grants.described(claimed, credential)
-        # Otherwise this agent's tasks would go to the holder of that credential, or to any agent that takes the id
-        # after the credential is revoked.
+        # The id already has a credential from a join token. If this agent were accepted, its tasks would go to the
+        # holder of that credential, or to any agent that takes the id after the credential is revoked.
         raise TakenIdError(Code.CONFLICT, f"the id {claimed.id} belongs to an agent that used a join token")
 
     async def find(self, secret: str) -> str | None:
@@ -107,9 +109,10 @@ class AgentCredentials:
         return agent_id
 
     async def former(self, agent_id: str, invitation: str, proof: str) -> str | None:
-        """Return the digest of the previous credential that a joining agent proves it holds, or "" if it proves none.
+        """Identify the earlier credential of an agent that joins again under the same id.
 
-        Returns None if the proof is for the cluster token, which may claim any agent id.
+        Returns the digest of the valid credential that `proof` matches, or "" if it matches none. Returns None if
+        `proof` matches the cluster token, which may claim any agent id.
         """
         async with self._replica.reader.single() as snapshot:
             credentials = await invitation_queries.credentials_of(snapshot, agent_id)

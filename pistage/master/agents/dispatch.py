@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 _CHECK_EVERY_S = 1.0
 _RECALL_EVERY_S = 2.0
 _REFUSED_WAIT_S = 0.05  # delay before rescheduling a rejected assignment, which may be rejected again
-_EXPLAINED_FOR_S = 0.5  # how long explanations are cached; in a busy cluster the view changes on every call
+_EXPLAINED_FOR_S = 0.5  # how long to cache the reasons why tasks wait; a busy cluster changes between any two calls
 
 
 class Dispatcher:
@@ -49,7 +49,8 @@ class Dispatcher:
         self._sessions = sessions
         self._store = store
         self._outcomes: deque[Outcome] = deque()
-        self._effects: list[Effect] = []  # pending effects of the outcomes already applied to the view
+        # Effects of applied Raft commands, such as sending an assignment, still to carry out.
+        self._effects: list[Effect] = []
         self._wake_up = asyncio.Event()
         self._has_unplaced = asyncio.Event()
         self._view: View | None = None
@@ -69,9 +70,10 @@ class Dispatcher:
         return self._explainer[1].explain(task)
 
     async def load_shortages(self, *, is_detailed: bool = False) -> list[Shortage] | None:
-        """Return the work that is waiting only for a machine, either in the queue or already assigned to an agent.
+        """Return the capacity shortages: tasks that are waiting only because no machine is available for them.
 
-        Returns None if this master is not (yet) the leader.
+        This covers queued tasks, and tasks that are assigned to an agent which cannot start them yet. Returns None if
+        this master is not (yet) the leader.
         """
         async with self._replica.reader.single() as snapshot:
             unplaced = await placement_queries.unplaced_work(snapshot)
@@ -105,8 +107,10 @@ class Dispatcher:
             self._effects.clear()
 
     async def _load_view(self) -> tuple[View, list[Effect]]:
-        """Load the scheduler's view from the state, and return it with the effects of the changes that it already
-        includes.
+        """Load the scheduler's in-memory view of tasks and agents from the state.
+
+        Buffered changes that the loaded state already includes must not be applied again. They are removed from the
+        buffer, and their effects are returned with the view, for the caller to carry out.
         """
         view, effects = View(), list[Effect]()
         async with self._replica.reader.snapshot() as snapshot:
@@ -185,7 +189,7 @@ class Dispatcher:
         if released:
             try:
                 await self._store.end(*released)
-            except PistageError as error:  # the logs of these runs can still be read
+            except PistageError as error:  # not fatal: the logs can be read even if they were not closed
                 log.error("could not close the logs of %d runs: %s", len(released), error)
 
     async def _send_assignments(self, effects: Iterable[SendAssignment]) -> None:
@@ -207,7 +211,9 @@ class Dispatcher:
     def _decide(self, view: View, group: asyncio.TaskGroup) -> float:
         """Assign the tasks that can be placed, and return the seconds to wait before retrying if nothing changes."""
         if self._is_assigning:
-            return _CHECK_EVERY_S  # the command's result wakes the loop; meanwhile tasks accumulate for the next one
+            # The result of the pending assignment command wakes the loop. Until then, tasks accumulate for the next
+            # command.
+            return _CHECK_EVERY_S
         now = self._replica.now_ms()
         decision = scheduler.decide(view, now)
         if decision.placements:
@@ -248,9 +254,10 @@ class Dispatcher:
         self._wake_up.set()
 
     async def _recall(self, view: View) -> None:
-        """Request that agents give back attempts which they cannot place but other agents could run.
+        """Ask agents to give back attempts that they cannot start yet, if another agent could run them.
 
-        The agent has the final decision, because the attempt's pod may have just started.
+        An example is an attempt whose Kubernetes pod is waiting for a node. The agent has the final decision, because
+        the pod may have just started.
         """
         while True:
             self._has_unplaced.clear()

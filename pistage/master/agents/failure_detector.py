@@ -87,7 +87,10 @@ class FailureDetector:
         return self._sessions.silent_s(agent.agent_id) > max(self._patience_s, patience_s(agent.lease_s))
 
     async def _suspect_this_master(self, silent: int, up: int) -> None:
-        """Pause declaring agents lost for a while, and transfer leadership to another master if there is one."""
+        """Handle many agents going silent at once, which suggests that this master is cut off from the network.
+
+        No agent is declared lost for a while, and leadership is transferred to another master if there is one.
+        """
         reason = f"{silent} of {up} agents stopped responding at once: this master may be cut off from the network"
         log.warning("%s; no agent is declared lost for %.0f s", reason, self._patience_s)
         until = self._replica.now_ms() + round(self._patience_s * 1000)

@@ -69,14 +69,18 @@ class AgentFileAccess:
             raise PistageError(Code.FORBIDDEN, "no step of this task has a cache with this key")
 
     async def let_read(self, attempt_id: str, bundle: str) -> None:
-        """Allow an attempt to finish reading a bundle, even if a newer bundle replaces it in the meantime."""
+        """Grant an attempt read access to all blocks of a bundle (the files of one artifact or cache).
+
+        The attempt can then finish its download even if a newer bundle replaces this one in the meantime.
+        """
         readable = self._readable.setdefault(attempt_id, _Readable())
         self._readable.move_to_end(attempt_id)
         if len(self._readable) > _ATTEMPTS_KEPT:
             self._readable.popitem(last=False)
         if bundle not in readable.bundles:
             with suppress(ValueError):
-                # If the root block is lost, the agent must be able to find that out.
+                # Allow the root block even if it is lost, so that the agent learns of the loss instead of being denied
+                # access.
                 readable.digests.add(bytes.fromhex(bundle))
             readable.digests.update(await self._digests_in(bundle))
             readable.bundles.add(bundle)
@@ -96,7 +100,10 @@ class AgentFileAccess:
         return attempt_id in self._readable and digest in self._readable[attempt_id].digests
 
     async def _bundles_of(self, attempt: Row) -> list[str]:
-        """Return the bundles that an attempt starts with, and those of the caches that its steps may restore."""
+        """Return the bundles (sets of stored files) that an attempt may read.
+
+        These are the files that the attempt starts with, and the caches that its steps may restore.
+        """
         task = await self._task_of(attempt["id"])
         if task is None or not (task.files or task.artifacts or _cache_keys(task)):
             return []
@@ -148,11 +155,12 @@ class AgentFileAccess:
     # --- referencing files in events ---
 
     async def checked(self, agent: InvitedAgent, events: Sequence[AttemptEvent]) -> tuple[AttemptEvent, ...]:
-        """Return the events to record, after checking that the agent owns the files that they reference.
+        """Filter an agent's events so that they refer only to artifacts and caches that the agent owns.
 
-        An event for a cache that the agent does not own is dropped. For such an artifact, the attempt is marked lost,
-        because it must not succeed without the artifact. Raises PistageError `unavailable` if ownership cannot be
-        checked at the moment.
+        An event that stores a cache which the agent does not own is dropped. An event that stores such an artifact is
+        replaced with one that marks the attempt lost, because the attempt must not succeed without its artifact.
+
+        Raises PistageError `unavailable` if ownership cannot be checked at the moment.
         """
         return tuple([one for event in events if (one := await self._checked(agent, event)) is not None])
 
@@ -184,7 +192,7 @@ class AgentFileAccess:
         async with self._replica.reader.single() as snapshot:
             credential = await invitation_queries.credential(snapshot, agent.credential)
         granted_from = None if credential is None else credential["granted_from"]
-        # It may have uploaded to older masters, which stored no receipts.
+        # The agent may have uploaded these files to masters of an older version, which stored no upload receipts.
         if granted_from is None or attempt["fence"] < granted_from:
             return True
         digests = await self._digests_in(event.bundle)
@@ -196,7 +204,9 @@ class AgentFileAccess:
     async def _has_sent(self, agent: InvitedAgent, digests: Sequence[bytes]) -> bool:
         receipts = await self._blocks.run(self._receipts, agent, digests)
         try:
-            for receipt in await self._blocks.missing(receipts.values()):  # while a master is down, one copy is enough
+            # A receipt also counts as missing if it has too few copies, as when a master is down. One readable copy is
+            # enough.
+            for receipt in await self._blocks.missing(receipts.values()):
                 await self._blocks.get(receipt)
         except PistageError as refusal:
             if refusal.code is not Code.NOT_FOUND:

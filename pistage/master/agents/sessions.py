@@ -98,13 +98,17 @@ class Sessions:
             session.is_closing.set()
 
     def retire(self, agent_id: str, epoch: int, reason: str) -> None:
-        """Ask a removed agent to exit, if its session still has this epoch."""
+        """Ask an agent that was removed from the cluster to exit.
+
+        `epoch` identifies the registration that was removed. If the agent has registered again since then, nothing
+        happens.
+        """
         if (session := self._sessions.get(agent_id)) and session.epoch == epoch:
             session.retirement = reason
             session.is_closing.set()
 
     def idle(self) -> set[str]:
-        """Return the ids of the idle agents that request retirement."""
+        """Return the ids of the connected agents that have reported being idle and want to exit."""
         return {one.agent_id for one in self._sessions.values() if one.is_idle}
 
     def forget(self, agent_id: str) -> None:
@@ -241,7 +245,7 @@ class Sessions:
         if is_understated:
             info = replace(info, is_ephemeral=False, features=())
         is_early = self._replica.command_version < versions.OFFERS_SINCE and bool(info.lease_s or info.refuses)
-        if is_early:  # an older leader would ignore the agent's lease, and assign tasks that it rejects
+        if is_early:  # an older leader would ignore the agent's lease and assign it tasks that it cannot accept
             info = replace(info, lease_s=0, refuses=(), runtimes=(), capacity=replace(info.capacity, slots=0))
         await self._refuse_twin(info)
         self._last_heard[info.id] = time.monotonic()  # even if a full disk prevents registration

@@ -38,7 +38,8 @@ class RequestedShell(Mutable, eq=False):
     project: str = DEFAULT_PROJECT
     asked_at: float = field(default_factory=time.monotonic)
     is_allowed: bool = False  # set once the shell is recorded on its run
-    agent_line: asyncio.Future[ShellConnection] | None = None  # set when the user connects
+    # Future for the agent's socket; created when the user connects.
+    agent_line: asyncio.Future[ShellConnection] | None = None
     is_over: asyncio.Event = field(default_factory=asyncio.Event)
 
     @property
@@ -129,9 +130,10 @@ class ShellRelay:
 
 
 async def relay_frames(person: ShellConnection, far: ShellConnection) -> ShellFrame:
-    """Relay frames between the user and `far`, and return the final frame from `far` without sending it.
+    """Relay a debug shell's frames in both directions, between the user's connection and the remote end `far`.
 
-    Raises PistageError if a connection fails or the shell is idle for too long.
+    Returns the final frame from `far` without sending it to the user. Raises PistageError if a connection fails or the
+    shell is idle for too long.
     """
     active_at = time.monotonic()
 

@@ -46,7 +46,7 @@ class AgentSession(Mutable, kw_only=False):
     is_leaving: bool = False  # the agent accepts no more work
     refusal: str = ""  # the agent's reason for not accepting work, if it gave one
     is_ephemeral: bool = False  # the agent will not return once it has left
-    is_idle: bool = False  # the agent requests retirement
+    is_idle: bool = False  # the agent is idle and wants to exit
     is_understated: bool = False  # registered without the fields that first-release masters do not support
     is_early: bool = False  # registered without its runtime, which some masters do not support yet
     lease_s: float = 0.0
@@ -164,7 +164,8 @@ class SessionTraffic:
             digests: tuple[tuple[str, str, str], ...] = ()
             if self._session.invited is not None and self._own_files is not None:
                 own, sent = await self._own_files.checked(self._session.invited, own), own
-                # The masters terminate these attempts.
+                # Events that the ownership check replaced mark their attempts lost, so report those attempts as
+                # refused.
                 refused += [event.attempt_id for event in own if event not in sent]
             if own:
                 outcome = await self._replica.propose(RecordEvents(events=own))
@@ -176,10 +177,11 @@ class SessionTraffic:
                     self._session.run_of.pop(event.attempt_id, None)
 
     async def _checked_return(self, event: AttemptEvent) -> AttemptEvent:
-        """Decide whether an attempt that the agent gave back can be returned to the queue, and adjust the event.
+        """Decide whether a task that an agent gave back may be queued again, and set the event's `is_returned` to
+        match.
 
-        If the agent rejected the task, the task is returned only if another agent matches it. Older masters do not
-        support returning attempts at all.
+        If the agent rejected the task, it is queued again only if another agent can run it. It is never queued again
+        while a master is too old to support this. All other events are returned unchanged.
         """
         if not (isinstance(event, Finished) and event.is_returned):
             return event

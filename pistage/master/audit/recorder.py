@@ -48,7 +48,8 @@ class RequestAuditEntry:
     def __init__(self, describe: Callable[[Command], AuditEntry]) -> None:
         self._describe = describe
         self._carried: AuditEntry | None = None
-        self.written: AuditEntry | None = None  # has `replaces` set, so that it can be rewritten
+        # The stored entry; its `replaces` field lets a later version overwrite it.
+        self.written: AuditEntry | None = None
 
     def entry_for(self, command: Command) -> AuditEntry | None:
         """Return the audit log entry updated with this command, or None if the command is not audited."""
@@ -138,11 +139,11 @@ class AuditRecorder:
             self._has_news.set()
 
     async def write_refused(self, secrets: Sequence[AuditEntry]) -> bool:
-        """Write entries for secrets that were denied to an attempt, once per attempt and secret.
+        """Write audit log entries for secrets that were denied to an attempt, at most once per attempt and secret.
 
-        Returns False if all of them were written before; the caller should then only count the rejection. Repeated
-        requests thus add no entries, and denied secrets produce no more entries than granted ones could. Raises like
-        `write`.
+        Repeated requests therefore add no entries, and denials cannot fill the audit log faster than granted requests
+        could. Returns False if every entry had been written before; the caller should then only count the rejection.
+        Raises the same errors as `write`.
         """
         new = {key: one for one in secrets if not self._refused.get(key := (one.details["attempt"], one.target))}
         is_written = False

@@ -60,9 +60,10 @@ class RejectionCounter:
         return len(self._tallies)
 
     def count(self, entry: AuditEntry, now_ms: int) -> None:
-        """Count a rejected request.
+        """Count a rejected request for a later audit log entry.
 
-        Above the per-sender limit, the requested action is not recorded. Above the pool's limit, neither is the sender.
+        To bound memory, details are dropped when there are too many counters. If the sender has too many, the requested
+        action is not recorded. If its whole class of senders (`_Pool`) has too many, the sender is not recorded either.
         """
         tally = self._tallies.get(_kind_of(entry)) or self._new_tally(entry)
         if not tally.count:

@@ -53,9 +53,9 @@ class AuditedRoute(Frozen):
 
     @property
     def is_witnessed(self) -> bool:
-        """Return whether the route's Raft commands carry an audit log entry.
+        """Return whether an audit log entry is attached to the Raft commands that this route proposes.
 
-        The commands of an agent session do not, and a webhook delivery writes its own entry.
+        Commands from an agent session have no such entry, and a webhook delivery writes its entry separately.
         """
         return self.is_by_leader or self.permission not in {*INTERNAL, Permission.WEBHOOK}
 
@@ -81,7 +81,8 @@ def record_requests(trail: AuditRecorder, directory: Directory, routes: Mapping[
         except Exception as error:
             await audited.record(row, _status_of(error))
             raise
-        if not response.prepared:  # otherwise it is a stream, or was forwarded to the leader, which recorded it
+        # A response that has already started is a stream, or was forwarded to the leader, which recorded the request.
+        if not response.prepared:
             await audited.record(row, response.status)
         return response
 
@@ -96,7 +97,7 @@ def entry_of(request: web.Request, action: str) -> AuditEntry:
 
 def row_of_agent(request: web.Request, info: AgentInfo) -> RequestAuditEntry:
     """Return the audit log entry for a connecting agent, to be written only if it is new or its description changed."""
-    is_invited = AGENT in request  # its join was a separate request, with its own entry
+    is_invited = AGENT in request  # an agent with a join token was already audited when it joined
     entry = entry_of_agent(request, "agents.register" if is_invited else AGENT_JOIN_ACTION, info.name)
     return RequestAuditEntry(lambda _: replace(entry, target=printable(info.id)))
 

@@ -48,10 +48,11 @@ async def refusal_noted(
     asked: SecretsRequest | RegistryLoginRequest,
     explain: Callable[[Row], Awaitable[Mapping[str, str]]] | None = None,
 ) -> AsyncIterator[None]:
-    """Add the attempt's project and run to the audit log entry if the block denies a secret to the attempt.
+    """Prepare audit log entries if the `async with` block denies an attempt access to secrets.
 
-    `explain` returns the reason for each denied secret. Without it, the secret is taken from the error's `secret`
-    detail.
+    If the block raises PistageError `forbidden`, an entry with the attempt's project and run is attached to the request
+    for each denied secret, and the error is re-raised. `explain` returns the reason for each denied secret. Without
+    `explain`, the secret's name is taken from the error's `secret` detail.
     """
     try:
         yield

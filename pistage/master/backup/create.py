@@ -75,9 +75,10 @@ async def take_backup(client: Client, directory: Path) -> TakenBackup:
 
 
 async def _record(client: Client) -> None:
-    """Report the finished backup to the masters, without failing on errors.
+    """Report to the masters that a backup has finished, for the metric `pistage_backup_age_seconds`.
 
-    The backup is valid even if the masters are older, a test restore, or unreachable.
+    Errors are not raised, because the backup is valid even if it cannot be reported. The masters may be unreachable,
+    run an older version, or be a read-only test restore.
     """
     try:
         await BackupCalls(client).record_backup()
@@ -132,7 +133,8 @@ class _Backup:
     def _ended_earlier(self, cluster_id: str | None) -> set[str]:
         """Return the ids of the runs that were already finished in the previous backup.
 
-        Reject a backup of another cluster, so that a recreated cluster cannot displace the old one's backups.
+        Raises PistageError `conflict` if that backup is of another cluster. Otherwise, backups of a newly created
+        cluster could displace those of the cluster that it replaced.
         """
         if self._previous is None:
             return set()

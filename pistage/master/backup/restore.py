@@ -108,9 +108,10 @@ class RestoredContents:
                         restores.note_archived(db, run.id, self._url, place)
 
     def _bring_run(self, run: RunWithOutput, archived: tuple[str, str] | None) -> tuple[str, str]:
-        """Restore one run's logs.
+        """Restore one run's logs, and return a pair of strings.
 
-        Return the reason if they are incomplete, and their archive location if the state does not have it yet.
+        The first is the reason why the logs are incomplete, or "" if they are complete. The second is their location in
+        the archive if the state does not record it yet, otherwise "".
         """
         target = MasterPath.OUTPUT.within(self._data_dir) / run.id
         saved = None if self._backup is None else self._backup / "logs" / run.id

@@ -146,7 +146,7 @@ async def open_log(founder: Founder) -> RaftLog:
         is_founder = identity.node_id in identity.founders  # otherwise it cannot vote until the leader promotes it
         base = raft.Base(config=raft.Membership(voters=tuple(identity.founders))) if is_founder else raft.Base()
         await asyncio.to_thread(RaftLog.create, path, identity, base)
-    # From here on this id may vote, so it must never be reused without its log.
+    # From here on, this master may vote. Delete the saved node id, so that it is never reused without this Raft log.
     candidacy.unlink(missing_ok=True)
     opening = asyncio.get_running_loop().run_in_executor(None, RaftLog, path)
     return await finish_even_if_cancelled(opening, discard=RaftLog.close)
@@ -221,7 +221,7 @@ async def _agree_on_founders(founder: Founder, hello: PeerHello, session: aiohtt
 
 
 async def _fetch_founder(session: aiohttp.ClientSession, url: str, ours: PeerHello) -> PeerHello | PistageError:
-    """Return a peer's hello, or the error that makes it unusable.
+    """Fetch the handshake message ("hello") of another initial master, or return the error that rules that master out.
 
     A cluster key mismatch is returned instead of raised, because either master may have the wrong key.
     """

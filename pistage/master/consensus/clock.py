@@ -40,7 +40,10 @@ class Machine(Protocol):
         """Return an id that is unique to the machine's current boot."""
 
     def go_by(self, base_ms: int | None) -> None:
-        """Make this process compute its time from the boot time `base_ms`, or from its own clock if None."""
+        """Make this process compute the current time as `base_ms` plus the time since the machine booted.
+
+        If `base_ms` is None, use the machine's own wall clock instead.
+        """
 
 
 class MasterClock:
@@ -99,7 +102,10 @@ class MasterClock:
             self._log_is_wrong.set()
 
     def _load(self) -> int | None:
-        """Return the time base that the previous master process saved, unless the machine has rebooted since."""
+        """Return the machine's boot time in agreed cluster time (ms UTC), as saved by the previous master process.
+
+        Returns None if nothing was saved, or if the machine has rebooted since.
+        """
         with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
             known = json.loads(self._file.read_text(encoding="utf-8"))
             if known["boot_id"] == self._machine.boot_id() != "":
@@ -146,7 +152,7 @@ class MasterClock:
     # --- on the leader -------------------------------------------------------------------------------------------
 
     async def correct_log(self) -> None:
-        """Propose `TurnBack` if the Raft log's newest timestamp is in the future."""
+        """Correct the Raft log's time if its newest timestamp is in the future, by proposing a `TurnBack` command."""
         self._log_is_wrong.clear()
         if self._is_log_wrong():
             now, was = self.now_ms(), self._replica.newest_ms

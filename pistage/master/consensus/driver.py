@@ -327,7 +327,11 @@ class Driver:
                     assert_never(action)
 
     def call_when_log_idle(self, call: Callable[[], None]) -> None:
-        """Schedule `call`. On the leader, wait until the log thread is idle, so that proposals share one write."""
+        """Run `call` now, unless this master is the leader and a Raft log write is in progress.
+
+        In that case, `call` runs after the write, so that the proposals which arrive in the meantime share the next
+        write.
+        """
         self._deferred_calls.append(call)
         if not self._writing or self.node.leadership is None:
             self._run_deferred_calls()
@@ -393,10 +397,13 @@ class Driver:
         asyncio.get_running_loop().call_soon(self._prepare, batch, self._applying_since)
 
     def _prepare(self, batch: Sequence[raft.Entry], queued_at: float) -> None:
-        """Apply small commands of a batch on the event loop, then pass the batch to the apply thread.
+        """Apply the small commands of a batch on the event loop, then pass the batch to the apply thread.
 
-        On the thread, every SQL statement would hand over the GIL and back. Each time slice is about as long as the
-        wait before it, so that new requests cannot starve those that are waiting for their outcome.
+        Small commands are cheaper on the event loop, because on a thread each SQL statement would release and reacquire
+        the GIL.
+
+        The work is split into time slices. Each slice lasts about as long as it waited for the event loop, so that new
+        requests cannot starve the requests whose commands are in the batch.
         """
         if self.is_closed:
             return
@@ -468,7 +475,10 @@ class Driver:
             return None
 
     async def _install(self, path: Path, fetched: raft.SnapInstalled) -> None:
-        """Offer a fetched snapshot to the node. If it accepts, switch to it once the log durably records that."""
+        """Offer a downloaded snapshot to the Raft node, and replace the state with it if the node accepts it.
+
+        The state is replaced only after the installation is durably recorded in the Raft log.
+        """
         self._is_installing = True
         try:
             await self._apply_idle.wait()
@@ -478,12 +488,14 @@ class Driver:
             if not taken:
                 await asyncio.to_thread(shutil.rmtree, path.parent, ignore_errors=True)
                 return
-            self._applies.clear()  # the snapshot covers them, or the node emits them again once it is durable
+            # Drop the queued entries. Each is either in the snapshot, or is queued again once the snapshot is durable.
+            self._applies.clear()
             while self._durable_seq < taken[0]:
                 await self._durable.wait()
             state = await self._run_on(self._apply_thread, lambda: StateDatabase.open_fetched(path))
             await self.reader.move(path)
-            # Switch only after the reader has, because `applied_index` must never be ahead of what a read sees.
+            # Switch to the new state only after the reader has switched, so that `applied_index` is never ahead of what
+            # a read sees.
             former, self.state = self.state, state
             await self._run_on(self._apply_thread, former.close)
             await asyncio.to_thread(shutil.rmtree, former.path.parent, ignore_errors=True)

@@ -87,10 +87,10 @@ class Members:
                 await self._pause(index)
 
     async def _pause(self, index: int) -> None:
-        """Wait before the next membership check, after the state was checked at `index`.
+        """Wait until the next membership check is due. `index` is the Raft index at which the last check was made.
 
-        The leader of a single-master cluster whose state is unchanged waits for a role or membership change instead of
-        polling.
+        Normally this sleeps for a fixed interval. The leader of a single-master cluster need not poll if nothing was
+        applied since `index`, so it waits for a role or membership change instead.
         """
         replica = self._replica
         if replica.is_leading and len(replica.membership.members) == 1 and replica.applied_index == index:
@@ -103,9 +103,10 @@ class Members:
         return self._replica.leader is None and (contact_s is None or contact_s > _ASK_EVERY_S)
 
     async def _query_known_masters(self) -> None:
-        """Query every known URL to find the other masters and to check that this one is still a member.
+        """Query every known URL to find the other masters, and to check that this master is still a member.
 
-        The others may all have moved, and a removed master may never receive the entry that removes it (§4.2.2).
+        The Raft log alone is not enough. All other masters may have changed their URLs, and a removed master may never
+        receive the entry that removes it (§4.2.2).
         """
         urls = ({one.url for one in self.registered.values()} | self._seeds) - {self._peers.hello().url}
         hellos = await asyncio.gather(*(fetch_hello(self._peers.http, url) for url in sorted(urls)))
@@ -122,14 +123,19 @@ class Members:
             rows = await cluster_queries.masters(snapshot)
         before = self.registered
         self.registered = {row["id"]: Registration(row["url"], row["version"], row["command_version"]) for row in rows}
-        # Only new registrations: a master may have announced a newer URL itself since it was registered.
+        # Use only registrations that have changed. An unchanged one may be older than the URL that the master has
+        # announced directly.
         self._peers.learn_urls(
             {node_id: one.url for node_id, one in self.registered.items() if before.get(node_id) != one}
         )
         self._peers.connect(self._replica.membership.members)
 
     async def _key_refusal(self) -> PistageError | None:
-        """Return an error if peers have cluster keys but none shares one with this master, which must not join."""
+        """Return an error if this master must not join the cluster because it has the wrong cluster key.
+
+        That is the case if this master and some of its peers have cluster keys, but no peer shares a key with this
+        master.
+        """
         ours = self._peers.hello()
         if not ours.cluster_keys:
             return None
@@ -191,7 +197,10 @@ class Members:
                 await self._pause(index)
 
     async def found_cluster(self) -> None:
-        """Assign the cluster id if there is none, and enable the newest command version on a single master."""
+        """Initialize the cluster: assign its id if it has none.
+
+        If this master is the only voter, also enable the newest Raft command version.
+        """
         async with self._replica.reader.snapshot() as snapshot:
             is_founded = bool(await cluster_queries.cluster_id(snapshot))
         if not is_founded:
@@ -226,7 +235,7 @@ class Members:
         await wait_at_most(self._is_introduced, _INTRODUCTION_S)
 
     async def until_news(self) -> None:
-        """Sleep for one election timeout, after which a master that has just died counts as unreachable."""
+        """Sleep for one election timeout, so that a master that has just died is detected as unreachable."""
         node = self._replica.node
         await asyncio.sleep(self._replica.elapsed_ms(node.now - node.settings.election_ticks) / 1000)
 

@@ -131,10 +131,11 @@ class Peers:
             link.send(pack_peer_message(message))
 
     def connect(self, members: Iterable[str]) -> None:
-        """Open a link to each member in advance, so that a candidate's first vote request is not delayed.
+        """Open a connection to each Raft member in advance, so that the first vote request of an election is not
+        delayed.
 
-        Links to non-members stay open while they are in use. They may lead to a leader that is not in this master's log
-        yet, or to a removed master that still sends requests.
+        Connections to non-members are closed only once they are idle. A non-member may be a leader that is not in this
+        master's Raft log yet, or a removed master that still sends requests.
         """
         wanted = frozenset(members)
         for node_id in wanted:

@@ -202,9 +202,9 @@ class RaftLog:
         self._has_traces, self._unmoved_bytes = False, _CHECKPOINT_BYTES
 
     def _leave_no_trace(self) -> None:
-        """Securely erase what this transaction deletes, and schedule the erasure of earlier deletions.
+        """Make SQLite overwrite the data that this transaction deletes, and schedule the same for data deleted earlier.
 
-        The `zeros` table marks that erasure as pending until it is done.
+        The `zeros` table is created as a marker, and exists until that earlier data has been overwritten.
         """
         self._db.execute("PRAGMA secure_delete = ON")
         self._db.execute("CREATE TABLE IF NOT EXISTS zeros (filling BLOB NOT NULL)")
@@ -214,7 +214,8 @@ class RaftLog:
         try:
             os.pwrite(self._mark_fd, self._writes.to_bytes(8, "little"), 0)
         except OSError as error:
-            # The write itself is durable. An outdated mark may miss a loss, but never reports a false one.
+            # A full disk is tolerated here, because the log write is already durable. An outdated count in `raft.mark`
+            # may miss a lost write, but never reports a false loss.
             if not is_disk_full(error, self._path):
                 raise
 

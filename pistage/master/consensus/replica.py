@@ -60,9 +60,10 @@ class LogClock:
         self._void_ms = math.inf  # timestamps at or after this were wrong and have been turned back
 
     def now_ms(self, least_ms: int) -> int:
-        """Return the next timestamp.
+        """Return the timestamp for the next Raft command, in milliseconds UTC.
 
-        Except after `turn_back`, it is never below an earlier result or `least_ms`, the log's newest timestamp.
+        It is never lower than an earlier result or than `least_ms`, the newest timestamp in the Raft log. The only
+        exception is after `turn_back` has corrected the time.
         """
         wall_ms, now_s = self._wall_ms(), self._monotonic_s()
         if wall_ms >= self._void_ms:
@@ -80,7 +81,9 @@ class LogClock:
         return newest_ms
 
     def turn_back(self, to_ms: int, was_ms: int) -> None:
-        """Continue from `to_ms`, although the log's newest timestamp is the later `was_ms`."""
+        """Set this clock back to `to_ms`, because the Raft log's newest timestamp, `was_ms`, is wrongly in the
+        future.
+        """
         self._newest_ms, self._since_s, self._least_ms = to_ms, self._monotonic_s(), to_ms
         self._void_ms = (to_ms + was_ms) // 2
 
@@ -134,7 +137,7 @@ class Replica:
         self._queued: list[Proposal] = []
         self._waiting_bytes = 0
         self._clock = LogClock(wire.now_ms, time.monotonic)
-        self._led_term = 0  # the last term in which this master led, until its proposals are abandoned
+        self._led_term = 0  # this master's latest term as leader; reset to 0 when it steps down
         self._listeners: list[Listener] = []
         self._snapshot_listeners: list[Callable[[], None]] = []
         self._witnesses: dict[object, AuditEntrySource] = {}  # keyed by asyncio task
@@ -499,7 +502,8 @@ class Replica:
         if self.node.leadership is not None:
             self._led_term = self.node.term
         elif self._led_term and not self._driver.is_closed:
-            # Most outcomes become known within a moment. After that, proposers should retry with the next leader.
+            # This master has lost leadership. Wait briefly, because most pending proposals still get an outcome. Then
+            # fail the rest, so that their callers can retry with the next leader.
             asyncio.get_running_loop().call_later(_DOUBT_AFTER_S, self._pending.fail_unapplied, self._led_term)
             self._led_term = 0
         self._role_changed.set()

@@ -12,8 +12,8 @@ from pistage import raft
 from pistage.core import limits
 from pistage.raft.log import Log
 
-#: The average size budget of a retained entry. The entry for a single run needs half of this, but one for a batch can
-#: have megabytes.
+#: The memory budget per retained Raft log entry, on average. An entry that submits one run needs half of this, but an
+#: entry that submits a batch can take megabytes.
 _ENTRY_BYTES: Final = 2 * limits.KIB
 
 
@@ -31,9 +31,10 @@ class LogTrimming:
         self._grown_bytes = self._bytes_kept
 
     def cut(self, log: Log, applied: Sequence[raft.Entry], *, durable: int, forgotten: int) -> int | None:
-        """Return the index through which to compact the log after applying `applied`, or None to leave it.
+        """Return the index up to which the Raft log should be compacted, or None if no compaction is due.
 
-        The state is durable up to index `durable`. Entries up to index `forgotten` must not be retained.
+        `applied` holds the entries that were just applied. The state is durable up to index `durable`. Entries up to
+        index `forgotten` must be removed in any case.
         """
         self._grown_bytes += sum(len(entry.payload) for entry in applied)
         base, through = log.base.index, durable - self._entries_kept

@@ -1,4 +1,9 @@
-"""Reads artifacts and caches from blocks: lists the files of a bundle, and streams any range of their content."""
+"""Reads stored artifacts and caches.
+
+Each is a bundle: a list of files and their concatenated content, split into blocks.
+
+A reader can list the files of a bundle, and stream any byte range of their content.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,8 @@ from pistage.master.files.store import BlockStore
 from pistage.value import Frozen
 from pistage.wire.bundles import BundleEntry, BundleRoot, unpack_entries, unpack_root
 
-#: How many file offsets are cached in memory. The pages of a report request many files from the same bundle.
+#: How many file offsets are cached in memory. A user who browses an HTML report requests many files of the same
+#: artifact.
 _INDEXED_MAX: Final = 50_000
 
 
@@ -95,7 +101,10 @@ class BundleReader:
 
 
 def _placed(entries: list[BundleEntry], offset: int) -> tuple[dict[str, PlacedEntry], int]:
-    """Return the entries with their offsets by path, and the offset that follows the last entry."""
+    """Compute the content offset of each bundle entry, starting at `offset`.
+
+    Returns a mapping from path to entry and offset, and the offset just after the last entry.
+    """
     placed = {}
     for entry in entries:
         placed[entry.path] = PlacedEntry(entry, offset)

@@ -64,11 +64,13 @@ class Callers(Frozen):
     async def run_of(
         self, request: web.Request, snapshot: Snapshot, reference: str | None = None, *, task: str | None = None
     ) -> str:
-        """Resolve `reference`, or by default the run in the request path, to a run id.
+        """Return the id of the run that `reference` names. By default, the reference comes from the request path.
 
-        Raises PistageError `not_found` if the run does not exist or is in another project. However, a cluster
-        administrator in the `default` project finds the runs of all projects. The request then belongs to the run's
-        project. If `task` is given, the run must have a task with that name.
+        Raises PistageError `not_found` if the run does not exist or is in another project. If `task` is given, the run
+        must also have a task with that name.
+
+        As an exception, a cluster administrator who uses the `default` project can refer to the runs of all projects.
+        The request is then attributed to the run's project.
         """
         project = self.project_of(request)
         is_anywhere = project == DEFAULT_PROJECT and self.caller_of(request).is_operator

@@ -139,7 +139,7 @@ class ApiContext(Masters, kw_only=False):
         """Raise PistageError `storage` if the master's disk is nearly full. See `state.directories`."""
         refuse_unless_space(self.settings)
 
-    # These exist for programs written against earlier releases. Route classes use `callers` instead.
+    # The following helpers exist for programs written against earlier releases. Route classes use `callers` instead.
     @property
     def cluster_owner(self) -> str:
         return self.callers.cluster_owner

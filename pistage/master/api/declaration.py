@@ -64,7 +64,7 @@ class Route(Frozen, kw_only=False):
     path: str
     permission: Permission
     by: By
-    query: str = ""  # excludes the parameters that `permission` and `by` imply
+    query: str = ""  # the route's query parameters, apart from those that `permission` and `by` imply
     ignored: str = ""  # parameters that have no effect but appear in released OpenAPI documents
     not_in_query: str = ""  # body keys that a modifying request rejects as query parameters
     body: Any = None
@@ -72,9 +72,10 @@ class Route(Frozen, kw_only=False):
     body_bytes_max: int = limits.REQUEST_BODY_BYTES_MAX  # limit for a body that is forwarded to the leader
     answers: Mapping[int, Any] = field(default_factory=dict)  # response type by status code
     changes_nothing: bool = False  # the route is read-only although its method is not GET
-    is_in_trial: bool = False  # a test restore allows this change
+    is_in_trial: bool = False  # the route is allowed during a test restore, although it changes something
     aliases: tuple[str, ...] = ()  # other spellings of the path
-    before: Callable[[Any], Awaitable[None]] | None = None  # runs first on the receiving master
+    # A check that runs on the master that received the request, before any forwarding.
+    before: Callable[[Any], Awaitable[None]] | None = None
     summary: str = ""  # the decorators set this and `handler`
     handler: AnyHandler = NotImplemented
 

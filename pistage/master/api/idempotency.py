@@ -26,9 +26,9 @@ def idempotency_key(request: web.Request) -> str | None:
 
 
 def digest_of_request(request: web.Request, *about: str | bool) -> str:
-    """Return a digest of the idempotency key and the values in `about`, which must all be equal in a retry.
+    """Return a digest that is the same for a request and its retries, or "" if the request has no idempotency key.
 
-    Returns "" if the request has no key.
+    The digest covers the idempotency key and the values in `about`.
     """
     key = idempotency_key(request)
     return "" if key is None else hashlib.sha256(json.dumps([key, *about]).encode()).hexdigest()

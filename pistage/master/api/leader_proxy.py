@@ -56,9 +56,10 @@ _OF_HANDSHAKE: Final = frozenset(f"sec-websocket-{name}" for name in ("extension
 def proxy_to_leader(context: Masters, handler: Handler, *, bytes_max: int = limits.REQUEST_BODY_BYTES_MAX) -> Handler:
     """Wrap `handler` so that it runs on the leader.
 
-    Any other master forwards the request, at most one hop, and relays the response. Ongaro prefers a redirect, but curl
-    and browsers drop their credentials when redirected to another host. The response names the leader, so that the
-    client can contact it directly afterwards. A read with ?stale=1 is handled locally if there is no leader.
+    Any other master forwards the request, at most one hop, and relays the response. Ongaro's Raft dissertation prefers
+    a redirect, but curl and browsers drop their credentials when redirected to another host. The response names the
+    leader, so that the client can contact it directly afterwards. A read with ?stale=1 is handled locally if there is
+    no leader.
     """
 
     async def answer(request: web.Request) -> web.StreamResponse:
@@ -107,8 +108,8 @@ def redirect_to_leader(context: Masters, handler: Handler) -> Handler:
 async def leader_url(context: Masters) -> str | None:
     """Return the leader's URL, or None if this master is the leader.
 
-    Waits during an election. Also waits until a new leader knows which Raft commands all masters support, because until
-    then it would treat agents and requests as the oldest release does.
+    During an election, this waits for a leader. If this master has just become the leader, it also waits until it knows
+    which Raft commands all masters support. Until then, it would have to assume that they run the oldest release.
 
     Raises PistageError `unavailable` if there is no leader, or `storage` if a full disk is the cause.
     """
@@ -260,7 +261,8 @@ def _headers_for_leader(context: Masters, request: web.Request, left_out: frozen
     headers |= {FORWARDED: context.replica.node_id} | client_address_header(request)
     if FORWARDED_HOST not in request.headers:  # the leader compares this with the browser's origin
         headers[FORWARDED_HOST] = request.host
-    # Webhook deliveries have no such header. Without it, the HTTP session would add the masters' own credential.
+    # Some requests, such as webhook deliveries, have no Authorization header. Send an empty one, or the HTTP session
+    # would add the masters' own credential.
     if "Authorization" not in request.headers:
         headers["Authorization"] = ""
     return headers

@@ -23,9 +23,9 @@ from pistage.master.web.permissions import INTERNAL, Permission
 #: Parameters that request a dry run in other APIs.
 _DRY_RUNS: Final = frozenset({"dry", "dryrun", "noop", "preview", "simulate", "validateonly"})
 _DENIALS: Final = frozenset({"0", "false", "no", "off"})
-#: Parameters that narrow the scope of a request on other routes.
+#: Parameters with which some routes limit a request to part of a resource, such as one task of a run.
 _NARROWING: Final = frozenset({"task", "step", "attempt", "version", "output"})
-_SHORT_CHARS: Final = 3  # names this short resemble too many others
+_SHORT_CHARS: Final = 3  # names up to this length resemble too many other names to be taken for typos
 
 
 def with_query_check(route: Route, handler: Handler) -> Handler:

@@ -169,9 +169,10 @@ def _handler_of(route: declaration.Route, owner: object, context: ApiContext) ->
 
 
 def _confirmed(handler: Handler) -> Handler:
-    """Wrap `handler` so that it first checks the caller's access again.
+    """Wrap `handler` so that the caller's access is checked again just before it runs.
 
-    While a request waits for a leader, this master may learn of a revocation that happened earlier.
+    The first check may have used stale state: while the request waited for a leader, this master may have learned that
+    the access was already revoked.
     """
 
     async def answer(request: web.Request) -> web.StreamResponse:

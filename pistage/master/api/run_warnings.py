@@ -24,7 +24,10 @@ from pistage.master.state.queries import action_queries, notice_queries, secret_
 
 
 async def without_missing_secrets(replica: Replica, planned: PlanningResult, project: str) -> PlanningResult:
-    """Adjust the plan of a working tree run to skip steps whose secrets are unavailable, with a warning."""
+    """Change a plan so that it skips the steps whose secrets are unavailable, and add a warning about them.
+
+    This is for runs of a local working tree. Such a run cannot use secrets that are bound to repositories.
+    """
     async with replica.reader.single() as snapshot:
         rules = await secret_queries.rules(snapshot, project)
     reserved = {name for name, rule in rules.items() if codec.from_json(SecretRule, rule).repositories}

@@ -1,9 +1,11 @@
 """Page checksums for a SQLite database, stored in a separate file, to detect disk corruption at the next start.
 
-SQLite verifies its write-ahead log (WAL), but not the database file. That file changes only during a checkpoint, which
-only its owner runs, through `PageChecksums.checkpoint`. Checksums are written before the WAL is truncated, so at any
-moment each page either has a valid checksum or is in the WAL. A page counts as being in the WAL if SQLite will read it
-from there: its frame belongs to a transaction that was committed before the first corrupt frame.
+SQLite verifies its write-ahead log (WAL), but not the database file. That file changes only during a checkpoint, and
+all checkpoints run through `PageChecksums.checkpoint`.
+
+Checksums are written before the WAL is truncated, so at any moment each page either has a valid checksum or is in the
+WAL. A page counts as being in the WAL only if SQLite will read it from there. That is the case if its transaction was
+committed before the first corrupt frame of the WAL.
 """
 
 from __future__ import annotations
@@ -21,7 +23,8 @@ from tempfile import TemporaryFile
 from pistage.errors import Code, PistageError
 from pistage.master.state.directories import sync_directory
 
-# Header: magic, page size, mark, page count. It is followed by one checksum per page and a checksum of the whole file.
+# The header of the checksum file: magic bytes, page size, progress marker (see `checkpoint`) and page count. It is
+# followed by one checksum per page and a checksum of the whole file.
 _HEAD = struct.Struct("<8sIQI")
 _MAGIC = b"pistage1"
 _WAL_MAGIC, _WAL_HEAD, _FRAME_HEAD = 0x377F0682, 32, 24  # https://www.sqlite.org/fileformat2.html#walformat
@@ -37,7 +40,8 @@ _NO_SHARED_MEMORY = {sqlite3.SQLITE_IOERR_SHMOPEN, sqlite3.SQLITE_IOERR_SHMSIZE,
 _NO_SPACE = {errno.ENOSPC, errno.EDQUOT}
 #: Errors of writes that had no effect. After a failed sync, in contrast, it is unknown what was written.
 _REFUSED_WRITES = {sqlite3.SQLITE_IOERR_WRITE, *_NO_SHARED_MEMORY}
-# Larger than any write, so that a little space freed by other processes does not change the result.
+# How much space `_has_no_space` tries to allocate. This is larger than any write, so that a little space freed by other
+# processes does not hide a full disk.
 _PROBE_BYTES = 16 << 20
 REPLACE_HINT = (
     "this master cannot vote with damaged data; the others continue. `pistage cluster join` with "
@@ -47,11 +51,13 @@ REPLACE_HINT = (
 
 
 class ChecksummedConnection(sqlite3.Connection):
-    """A connection to a checksummed database, which deletes the checksums unless it is closed by `PageChecksums.close`.
+    """A SQLite connection to a database with page checksums.
+
+    Closing it other than with `PageChecksums.close` deletes the checksum file.
 
     SQLite runs its own checkpoint when the last connection closes, after which the old checksums would report every
-    moved page as corrupt. Without them, the next start computes new ones. That is safe because the file was intact when
-    it was opened.
+    updated page as corrupt. If the checksum file is missing, the next start computes new checksums. That is safe
+    because the database was intact when it was opened.
     """
 
     sums_path: Path | None = None  # checksum file to delete on close; None if it is up to date
@@ -96,11 +102,10 @@ class PageChecksums:
         self._page_size = 0
 
     def verify(self) -> int:
-        """Verify every page before the database is opened.
+        """Verify the checksum of every page. Call this before the database is opened.
 
-        Return the mark of the latest checkpoint, or 0 if there was none.
-
-        Raise DamagedError, with the file name and a remedy, if a page is corrupt.
+        Return the progress marker (`mark`) that was passed to the latest `checkpoint`, or 0 if there was none. Raise
+        DamagedError, with the file name and a remedy, if a page is corrupt.
         """
         if not self._sums_path.exists():
             return 0
@@ -143,8 +148,8 @@ class PageChecksums:
 
         Return False if a reader blocks the checkpoint.
 
-        `mark` records the database's progress. `verify` returns it, and a database that is behind its mark has lost
-        data.
+        `mark` is a number that measures the database's progress, such as a Raft log index. It is stored with the
+        checksums, and `verify` returns it at the next start. A database that is then behind its mark has lost data.
         """
         self._page_size = self._page_size or int(db.execute("PRAGMA page_size").fetchone()[0])
         changed = self._pages_in_log()
@@ -164,7 +169,8 @@ class PageChecksums:
             self._write(mark)
             sync_directory(self.path.parent)  # some file systems make later writes durable before an earlier rename
         except OSError:
-            # The old checksums are stale, and the next write will overwrite the WAL frames that compensated for them.
+            # Delete the old checksums. They are stale for the pages that were just checkpointed, and the next write
+            # will remove these pages from the WAL.
             self._sums_path.unlink(missing_ok=True)
             raise
         db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
@@ -310,7 +316,8 @@ def _has_no_space(beside: Path) -> bool:
     SQLite reports an exhausted quota as a generic I/O error, without the errno.
     """
     try:
-        # Without support for unnamed files, a killed process may leave this file behind, so name it after the database.
+        # If the file system does not support unnamed files, a killed process may leave this file behind. Name it after
+        # the database, so that it can be recognized.
         with TemporaryFile(dir=beside.parent, prefix=f"{beside.name}-probe-") as file:
             os.posix_fallocate(file.fileno(), 0, _PROBE_BYTES)
     except OSError as error:

@@ -103,7 +103,10 @@ def _filter_in(request: web.Request, project: str | None) -> AuditFilter:
 
 
 def _details(row: Row) -> dict[str, str | int | bool]:
-    """Return the details of an entry, with those that the state machine wrote reworded for display."""
+    """Return the details of an audit log entry for display.
+
+    Messages that the state machine wrote are reworded for users.
+    """
     is_own_reason = row["action"] in {"tokens.remove", "secrets.suspend"}  # other reasons are written by users
     return displayed_fields(json.loads(row["details"]), "reason" if is_own_reason else "unknown_starter")
 

@@ -69,7 +69,7 @@ class JoinTokenHandlers(Mutable, kw_only=False):
         sent = await bodies.read(request, InvitationBody, expected=f"{expected}, or nothing")
         refuse_unknown_projects(self.directory, sent.projects)
         secret = secrets.token_urlsafe(_SECRET_BYTES)
-        # Otherwise the join token is bound to the cluster token later.
+        # If the masters are too old to record the cluster token with the join token, the two are linked later.
         knows_token = self.replica.command_version >= versions.SINCE[RevokeInvitation]
         age_ms = round(1000 * sent.age_s)
         if (token := self.callers.caller_of(request).token) is not None:
@@ -97,7 +97,9 @@ class JoinTokenHandlers(Mutable, kw_only=False):
         )
 
     def _maker_of(self, request: web.Request) -> str:
-        """Return the digest of the request's API token or session, or "" for the cluster token."""
+        """Return the digest of the API token or session that authenticated the request, or "" if it used the cluster
+        token.
+        """
         caller = self.callers.caller_of(request)
         credential = caller.token or caller.session
         return "" if credential is None else credential.digest
@@ -157,7 +159,8 @@ class JoinTokenHandlers(Mutable, kw_only=False):
             await asyncio.sleep(limits.LOGIN_REFUSAL_S)  # delay failed attempts only
             raise displayed_error(used_invitation())
         former = None
-        if self.replica.command_version >= versions.SINCE[RefreshCredentials]:  # older masters ignore the field
+        # Older masters ignore the `former` field of `AdmitAgent`.
+        if self.replica.command_version >= versions.SINCE[RefreshCredentials]:
             proof = request.headers.get(PROOF, "")
             former = await self.agent_credentials.former(sent.agent_id, sent.invitation, proof)
         if former == "":

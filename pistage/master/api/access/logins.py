@@ -51,7 +51,8 @@ class LoginHandlers(ClientHandlers, kw_only=False):
     async def refuse_until_upgraded(self) -> None:
         """Raise PistageError `unavailable` until all masters support logins. An older leader would respond with 404."""
         if self.callers.has_token and self.replica.command_version == versions.FIRST:
-            await self.members.until_known()  # a new cluster is ready shortly before it knows its version
+            # A new cluster accepts requests shortly before it knows its Raft command version.
+            await self.members.until_known()
         if self.callers.has_token and self.replica.command_version == versions.FIRST:
             raise PistageError(
                 Code.UNAVAILABLE,

@@ -28,7 +28,7 @@ from pistage.value import replace
 class MemberHandlers(ClientHandlers, kw_only=False):
     """The routes under /api/v1/members, which manage the roles of users in a project."""
 
-    # These have defaults for programs that were written against earlier releases.
+    # The following fields have defaults, because programs written against earlier releases do not pass them.
     credentials: Credentials | None = None
     directory: Directory | None = None
 

@@ -85,7 +85,8 @@ class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
     @summary("Give an agent the secrets of an attempt that it is about to start.")
     async def give(self, request: web.Request) -> web.Response:
         asked = unpack_fields(SecretsRequest, await http.read_body(request, bytes_max=limits.MIB))
-        # A transaction would cost two more thread switches, and a concurrent change to a secret is harmless.
+        # Read without a transaction. It would cost two more thread switches, and a concurrent change to a secret is
+        # harmless.
         agent_id = request.get(AGENT)
         async with self._room, self.replica.reader.single() as snapshot:
             decide = partial(secrets_for, self.secrets, self.id_tokens, snapshot, asked, agent_id)
@@ -114,7 +115,8 @@ class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
                 room -= sum(len(value) for value in granted.values.values())
                 if room < 0 or len(entries) > _AUDITED_AT_ONCE:
                     break
-                if not granted.places:  # external sources may be slow, and must not delay other attempts
+                # Skip attempts with external secret sources, which may be slow and would delay the other attempts.
+                if not granted.places:
                     given[attempt_id] = granted.values
                     entries += handout_entries(request, granted.attempt, granted.values)
         await self.audit.write(entries)
@@ -220,7 +222,11 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         return fields | {"repository_ids": tuple(ids)}
 
     async def _refuse_predefined(self, actions: Iterable[str], project: str) -> None:
-        """Reject binding a secret to a predefined action, because its callers choose where it sends the secret."""
+        """Raise PistageError `invalid` if a secret would be bound to a predefined action.
+
+        Such a binding would not protect the secret, because any pipeline can call the action and choose where it sends
+        the secret.
+        """
         for action in (name for name in actions if name in predefined_actions()):
             if (await self.planner.find_action(action, project)).is_predefined:
                 hint = "register an action that calls it with a fixed address, and bind the secret to that action"
@@ -320,7 +326,7 @@ def _view(row: Row) -> ShownSecret:
 
 
 async def _refusals(decide: Callable[..., Awaitable[object]], attempt: Row) -> dict[str, str]:
-    """Return the reason for each secret that is denied to an attempt, by secret name.
+    """Map the name of each secret that an attempt may not use to the reason for the denial.
 
     Each secret is checked separately, because a combined check stops at the first denial.
     """

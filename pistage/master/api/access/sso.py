@@ -57,7 +57,8 @@ class SsoHandlers(Mutable, kw_only=False):
         """Raise PistageError `not_found` if SSO is not configured, or `unavailable` until all masters support it."""
         self._provider()
         if self.replica.command_version < versions.SINCE[SyncSsoUser]:
-            await self.members.until_known()  # a new cluster is ready shortly before it knows its version
+            # A new cluster accepts requests shortly before it knows its Raft command version.
+            await self.members.until_known()
         if self.replica.command_version < versions.SINCE[SyncSsoUser]:
             raise PistageError(
                 Code.UNAVAILABLE,

@@ -136,7 +136,7 @@ class TokenHandlers(ClientHandlers, kw_only=False):
         async with self.replica.reader.single() as snapshot:
             row = await account_queries.token(snapshot, self.callers.caller_of(request), token_id)
         if row is None:
-            # The caller may have sent a secret.
+            # Do not repeat the id in the error if the caller sent a whole token, which is a secret.
             named = "with this id" if token_id.startswith(TOKEN_PREFIX) else repr(token_id[:50])
             hint = f"`pistage token ls` lists yours; the id is what follows {TOKEN_PREFIX} in a token, up to the next _"
             raise PistageError(Code.NOT_FOUND, f"no token {named}", hint=hint)

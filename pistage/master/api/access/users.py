@@ -64,7 +64,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
     logins: Logins
     passwords: Passwords
     identity_provider: IdentityProvider | None
-    # These have defaults for programs that were written against earlier releases.
+    # The following fields have defaults, because programs written against earlier releases do not pass them.
     credentials: Credentials | None = None
     directory: Directory | None = None
 
@@ -168,7 +168,8 @@ class UserHandlers(ClientHandlers, kw_only=False):
         await self.replica.propose(RenameUser(name=request.match_info["name"], new_name=sent.name))
         return http.answer(_shown(await self._load(sent.name)))
 
-    # Account links apply to all projects and decide who may not approve in them, so project admins cannot change them.
+    # Only cluster administrators may link accounts. A link applies to all projects, and determines which runs the user
+    # may not approve in them.
     @Route("POST", "/api/v1/users/{name}/link", Permission.OPERATOR, By.LEADER, body=LinkBody, answers={200: User})
     @summary("""Link an external account to a user. For a Git provider, give its URL as {"forge"}, and the
     {"account_id"}, the {"login"} or both. For single sign-on, give the user's {"subject"}.""")

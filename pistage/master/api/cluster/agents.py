@@ -118,7 +118,7 @@ class AgentHandlers(Mutable, kw_only=False):
     @summary("Report which containers, networks and volumes of lost agents an agent can remove from its machine.")
     async def orphans(self, request: web.Request) -> web.Response:
         asked = unpack_fields(WorkOwners, await http.read_body(request, bytes_max=limits.MIB)).owners
-        # A restored state may not know about running work.
+        # After a restore, report no orphans, because the restored state may not know about work that is still running.
         is_restored = await unconfirmed_restore(self.replica.reader) is not None
         async with self.replica.reader.snapshot() as snapshot:
             cluster_id = await cluster_queries.cluster_id(snapshot)

@@ -41,7 +41,10 @@ class DemandHandlers(Mutable, kw_only=False):
 
 
 def waiting_work(found: Iterable[Shortage]) -> list[WaitingWork]:
-    """Sum the shortages that have the same project, label selectors and agent size, largest task count first."""
+    """Group the tasks that are waiting for an agent by project, label selectors and required agent size.
+
+    Each group has its total task count and resources. The group with the most tasks comes first.
+    """
     sums: dict[tuple[str, tuple[str, ...], tuple[int, int, int]], list[int]] = {}
     for one in found:
         key = (one.project, tuple(sorted(map(constraint_text, one.demand.constraints))), amounts_of(one.demand.whole))

@@ -34,7 +34,8 @@ _RESOURCES: Final = {
     "cpus": ("cpus_milli", 1000, "CPUs"),
     "memory_bytes": ("memory_bytes", 1, "Memory"),
 }
-#: Each entry produces one metric per resource.
+#: The kinds of resource usage, each with its help text and labels. Each kind produces one metric for every entry of
+#: `_RESOURCES`.
 _USES: Final = {
     "used": ("reserved by tasks", _OF_TASK),
     "offered": ("that agents offer", ("projects",)),
@@ -46,7 +47,8 @@ _DEMANDS: Final[dict[str, tuple[Literal["tasks", "cpus_milli", "memory_bytes"], 
     "cpus": ("cpus_milli", 1000, "CPUs of the tasks"),
     "memory_bytes": ("memory_bytes", 1, "Memory of the tasks"),
 }
-#: Reasons for refusing work that are not faults. Released agents send only the message text.
+#: Maps the normal reasons why an agent refuses work, as opposed to faults, to a status label. The keys are message
+#: texts, because released agents send nothing else.
 _ORDINARY: Final = {"": "accepting", STARTING: "starting", STOPPING: "stopping"}
 _STATUSES: Final = (*_ORDINARY.values(), "draining", "spent", "disconnected", "refusing")
 
@@ -165,10 +167,10 @@ def _projects_label(projects_json: str | None) -> str:
 
 
 def _by_label(agents: Iterable[Row]) -> dict[str, list[str]]:
-    """Return the ids of the agents that have each label.
+    """Map each agent label, as `key=value`, to the ids of the agents that have it.
 
-    The `host` label is omitted, because it would add a series for every ephemeral agent. Keys with few values come
-    first, so that another key with one value per agent cannot displace them.
+    The `host` label is omitted, because it would add a metric series for every ephemeral agent. Keys with few distinct
+    values come first, so that a key with a different value for each agent cannot displace them from the metrics.
     """
     keys: dict[str, dict[str, list[str]]] = {}
     for agent in agents:

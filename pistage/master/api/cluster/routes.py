@@ -51,7 +51,8 @@ class ClusterHandlers(Mutable, kw_only=False):
     snapshots: Snapshots
     audit: AuditRecorder
     refuse_unless_space: Callable[[], None]
-    #: Allows one copy at a time, because the small thread pool also resolves the host names of masters.
+    #: Allows only one copy of the state at a time. Copies run in a small thread pool, which is also needed to resolve
+    #: the host names of masters.
     _copying: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @Route("GET", "/api/v1/cluster", Permission.USER, By.THIS_MASTER, query="each", answers={200: ClusterAnswer})
@@ -192,11 +193,12 @@ class ClusterHandlers(Mutable, kw_only=False):
         if not reference:
             raise PistageError(Code.INVALID, "no master is named", hint='send {"master": id or URL}')
         replica = self.replica
-        # A retried request; the master is already removed.
+        # If the id is not a member, assume that this is a retry and that the master has already been removed.
         is_out = ids.is_id(reference) and reference not in replica.membership.members
         node_id = reference if is_out else self.members.resolve(reference)
         removed = Member(id=node_id, url=self.masters.url_of(node_id))
-        await self.members.until_news()  # the remaining masters must still have a quorum
+        # Get current information on the other masters, because those that remain must form a quorum.
+        await self.members.until_news()
         if node_id == replica.node_id:
             successor = self._successor(is_leader_removed=True)
             await replica.transfer(successor)

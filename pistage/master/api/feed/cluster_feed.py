@@ -20,7 +20,8 @@ from pistage.master.consensus.replica import Replica
 from pistage.value import Frozen
 
 _PACE_S: Final = 0.25  # minimum interval between two events of a busy run
-_PACE_OF_EACH_S: Final = 0.001  # interval per listener, which limits their total cost to a few percent of a core
+# Interval between updates for each listener, so that many listeners together use only a few percent of a core.
+_PACE_OF_EACH_S: Final = 0.001
 _READ_AT_ONCE: Final = 128
 _BATCH_BYTES: Final = 64 * limits.KIB  # maximum sent to a listener at once
 _BATCHES_KEPT: Final = 64
@@ -42,10 +43,10 @@ class FeedStatus(Frozen, kw_only=False):
 
 
 class Audience(Frozen):
-    """Determines which changes a listener may see.
+    """The access rights of a listener on the change feed, which determine the changes that it may see.
 
-    A listener sees the changes in its project, or only the runs if it is a visitor. A cluster administrator also sees
-    cluster-wide changes.
+    A listener sees the changes in its project. A visitor of a public project sees only changes to runs. A cluster
+    administrator also sees cluster-wide changes.
     """
 
     project: str
@@ -53,7 +54,10 @@ class Audience(Frozen):
     is_operator: bool = False
 
     def hears(self, change: RecentChange) -> bool:
-        """Return whether this audience may see a change. The change must already be encoded, which sets its project."""
+        """Return whether this audience may see a change.
+
+        Call this only after the change has been encoded as an event, because its project may be unknown until then.
+        """
         if not change.project:
             return self.is_operator
         return change.project == self.project and (change.thing.kind == "run" or not self.is_visitor)

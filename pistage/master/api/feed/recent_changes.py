@@ -16,8 +16,8 @@ _BYTES_MAX: Final = 16 * limits.MIB  # total size of the encoded events
 class FeedPosition(NamedTuple):
     """A listener's progress in the change feed.
 
-    The listener has all changes up to the sequence `number`, and therefore all changes up to the Raft log index
-    `entry`.
+    `number` is the sequence number of the last change that the listener has received. `entry` is the Raft log index up
+    to which the listener therefore has all changes.
     """
 
     number: int

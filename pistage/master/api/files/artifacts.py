@@ -141,7 +141,8 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
             return await page(snapshot, items)
 
     def _shown_path(self, request: web.Request, artifact: StoredArtifact, path: str) -> str:
-        # Older masters reject tickets that have a holder. While any of them remains, the cluster has no users.
+        # Older masters reject signed URLs that name a credential (the holder). Omitting it is safe, because the cluster
+        # has no users as long as it has such a master.
         holder = None
         if self.replica.command_version >= versions.BOUND_TICKETS_SINCE:
             holder = holder_of(self.callers.caller_of(request), self.callers.project_of(request))

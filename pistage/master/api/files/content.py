@@ -29,7 +29,10 @@ Headers = Mapping[str, str]
 async def send_part(
     request: web.Request, reader: BundleReader, root: BundleRoot, place: tuple[int, int], headers: Headers
 ) -> web.StreamResponse:
-    """Stream part of a bundle's content, honoring the request's Range header. `place` is the part's offset and size."""
+    """Stream part of a bundle (a stored set of files), such as one file, honoring the request's Range header.
+
+    `place` is the offset and size of the part within the bundle's content.
+    """
     offset, size = place
     if request.headers.get("If-Match", etag := headers.get("ETag", "")) != etag:
         raise PistageError(Code.CONFLICT, "the artifact has been replaced", hint="read its list again")
@@ -68,7 +71,7 @@ def _range_in(request: web.Request, size: int, etag: str) -> tuple[int, int] | N
 async def send_archive(
     request: web.Request, reader: BundleReader, root: BundleRoot, headers: Headers
 ) -> web.StreamResponse:
-    """Stream all files of a bundle as a tar archive that is built on the fly."""
+    """Stream all files of a bundle (a stored set of files) as a tar archive that is built on the fly."""
     await reader.refuse_unless_whole(root)
     response = web.StreamResponse(headers=headers)
     response.content_type = "application/x-tar"

@@ -37,7 +37,8 @@ _HEADERS: Final = {
 }
 _INDEX: Final = "index.html"
 _TEXTS: Final = frozenset({"", "cfg", "conf", "csv", "ini", "log", "lock", "md", "out", "toml", "txt", "yaml", "yml"})
-_SHOWN: Final = {"text/html": str, **TEXT, **BYTES}  # plus any other type that a report contains
+# The declared response types; a report's files may also have any other type.
+_SHOWN: Final = {"text/html": str, **TEXT, **BYTES}
 _TYPES: Final = mimetypes.MimeTypes()  # ignores the machine's MIME types, so that all masters respond alike
 
 
@@ -102,9 +103,10 @@ class PreviewHandlers(Mutable, kw_only=False):
                 assert_never(other)
 
     async def _is_kept(self, bundle: str, holder: TicketHolder | None) -> bool:
-        """Return whether the holder's project still has the bundle.
+        """Return whether an artifact still has the files (`bundle`) that a signed URL refers to.
 
-        Only that project is checked, so that the response does not reveal that another project has the same files.
+        Only the project of the URL's `holder` is checked, so that the response does not reveal that another project has
+        the same files.
         """
         async with self.replica.reader.single() as snapshot:
             return await artifact_queries.has_bundle(snapshot, bundle, None if holder is None else holder.project)

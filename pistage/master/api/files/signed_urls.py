@@ -59,7 +59,7 @@ class FileTickets:
         self._now_ms = now_ms
 
     def make(self, bundle: str, holder: TicketHolder | None = None) -> str:
-        """Create a ticket for the files of a bundle.
+        """Create a ticket: the signed part of a URL, which grants temporary access to an artifact's files (`bundle`).
 
         Tickets created in the same hour are identical, so that browsers can cache the files.
         """
@@ -70,9 +70,11 @@ class FileTickets:
         return urlsafe_b64encode(said + self._sign(said)).decode().rstrip("=")
 
     def read(self, ticket: str) -> tuple[str, TicketHolder | None]:
-        """Verify a ticket, and return its bundle and holder.
+        """Verify the ticket in a signed URL.
 
-        Raises PistageError `forbidden` if it is expired or forged.
+        Return the digest of the artifact's files, and the credential that the URL was issued for.
+
+        Raises PistageError `forbidden` if the ticket is expired or forged.
         """
         try:
             raw = urlsafe_b64decode(ticket + "=" * (-len(ticket) % 4))

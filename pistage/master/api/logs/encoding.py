@@ -20,7 +20,10 @@ _PART_BYTES: Final = 8 * limits.KIB  # chunk bytes per event; the JSON then usua
 
 
 class LineWriter:
-    """Writes log lines and gaps to a response as JSON, text or raw bytes. `more` is passed to `JsonFormat`."""
+    """Writes log lines, and markers for missing output, to a response as JSON, text or raw bytes.
+
+    `more` holds extra JSON members to add to each line.
+    """
 
     def __init__(
         self,

@@ -36,7 +36,9 @@ Event = tuple[int, bytes]  # the event's end offset within its chunk, and the en
 
 
 class EventPage(Mutable, kw_only=False):
-    """A cached page of consecutive log records from one source, with the events that have been encoded so far."""
+    """A cached page of consecutive log records of one run, with the server-sent events that have been encoded from them
+    so far.
+    """
 
     start: int
     items: Sequence[OutputPiece]
@@ -100,7 +102,11 @@ class RunEvents:
         self._has_watcher = False
 
     def include(self, other: StreamSelection) -> None:
-        """Adopt any log sources that a follower has discovered since this object was created."""
+        """Add the log sources of the selection `other`, if it has more than this object.
+
+        A source is a run whose logs are shown as part of this run. A client may discover more of them while it follows
+        the logs.
+        """
         if len(other.sources) > len(self.selection.sources):
             self.selection.sources = other.sources
             self.selection.set_attempts({**self.selection.attempts, **other.attempts})
@@ -110,9 +116,10 @@ class RunEvents:
         return self._cache.page(self._name_of(source), start)
 
     def _name_of(self, source: int) -> str:
-        """Return the cache key of a source.
+        """Return the cache key for the logs of a source, which is this run or another run whose logs it shows.
 
-        Events contain the index of their source, so two runs that show the same logs cannot share pages.
+        The encoded events contain the index of their source, which differs between runs. Two runs that show the same
+        logs therefore cannot share cached pages.
         """
         run_id = self.selection.sources[source]
         return run_id if run_id == self.selection.run_id else f"{run_id} in {self.selection.run_id}"
@@ -126,7 +133,8 @@ class RunEvents:
         """
         page = self.cached_page(source, start)
         if page is None:
-            # `news` is part of the key, so that a follower that saw a newer signal does not get an older, shorter page.
+            # Share a read only with followers that have the same `news` event. An earlier read could return a shorter
+            # page, without the newest output.
             page = await self.share((source, start, news), lambda: self._load(source, start, live, count))
         return page
 
@@ -183,14 +191,20 @@ class RunEvents:
                 pending.cancel()
 
     async def is_over(self, live: LiveRuns, news: asyncio.Event) -> bool:
-        """Return whether the run has finished, based on a check made after `news` was obtained."""
+        """Return whether the run has finished.
+
+        Followers that pass the same `news` event share one check, so the result is never older than that event.
+        """
         run_id = self.selection.run_id
         if not self._has_ended:
             self._has_ended = await self.share(("over", news), lambda: live.is_over(run_id, news))
         return self._has_ended
 
     async def gaps(self, what: str, source: int, live: LiveRuns) -> Gaps:
-        """Return the gaps of a source that its records do not contain. `what` is "dropped" or "lost"."""
+        """Return the gaps in a source's logs that are not stored as log records.
+
+        `what` selects the kind of gap: "dropped" for logs that were deleted, or "lost" for logs that were lost.
+        """
         found = self._gaps.get((what, source))
         if found is None:
             make = live.dropped if what == "dropped" else live.lost
@@ -215,10 +229,11 @@ class RunEvents:
         ]
 
     async def wait(self, news: asyncio.Event) -> None:
-        """Wait until there is new output or a heartbeat is due, then acquire a turn on the event loop.
+        """Wait until there is new log output or a heartbeat is due, and then for this follower's turn on the event
+        loop.
 
-        Only one follower waits for `news` itself, and then admits the others in turns. Waking a thousand tasks at once
-        for each line would block the event loop.
+        Only one follower waits for the `news` event itself, and it then wakes the others in turn. Waking a thousand
+        tasks at once for each line would block the event loop.
         """
         turns = self._cache.turns
         if self._has_watcher and not news.is_set():

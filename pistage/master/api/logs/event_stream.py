@@ -20,9 +20,10 @@ _HEARTBEAT: Final = b": still here\n\n"
 
 
 class EventStream:
-    """Sends log events to one client, from `start` until the run finishes.
+    """Sends a run's logs to one client as server-sent events, from the position `start` until the run finishes.
 
-    It sends one slice per turn on the event loop, and holds no log data while it waits.
+    Clients take turns on the event loop, and each turn sends only a small slice of the logs. The stream holds no log
+    data while it waits.
     """
 
     def __init__(
@@ -56,7 +57,10 @@ class EventStream:
         await self._sender.end_events()
 
     async def _write_source(self) -> None:
-        """Send the logs of the current source. If the source is the run itself, continue until the run finishes."""
+        """Send the logs of the current source, which is this run or another run whose logs it shows.
+
+        For this run's own logs, continue until it finishes.
+        """
         run_id = self._selection.sources[self._source]
         is_growing = self._selection.is_growing(self._source)
         count = None if is_growing else await self._live.readable(run_id)
@@ -89,7 +93,9 @@ class EventStream:
             await self._turns.take()
 
     async def _send_slice(self, page: EventPage) -> None:
-        """Send the next slice without waiting for the client, and release the turn."""
+        """Send the next few events of `page` without waiting for the client, and end this client's turn on the event
+        loop.
+        """
         try:
             if events := self._slice_of(page):
                 await self._sender.write(b"".join(events))
@@ -135,7 +141,10 @@ class EventStream:
         return self._run_events.encode(OutputPiece(self._source, self._at, record, 0, self._part, len(data)), data)
 
     async def _write_gaps(self, what: str, first: int) -> None:
-        """Send the gaps that the records do not contain, starting at number `first`."""
+        """Send events for the gaps of one kind ("dropped" or "lost") that are not stored as log records.
+
+        Gaps with a number below `first` are skipped.
+        """
         number = 0 if what == "dropped" else SOURCE_RECORDS_MAX // 2
         for record, missing in await self._run_events.gaps(what, self._source, self._live):
             if number >= first and self._includes_gap(record):
@@ -153,7 +162,10 @@ class EventStream:
         return self._selection.origin(gap.attempt_id).is_of(self._selection.query.task)
 
     async def _send_heartbeat(self) -> None:
-        """Send a heartbeat comment if the stream has been idle. The caller must hold a turn, and keeps it."""
+        """Send a heartbeat comment if the stream has been idle.
+
+        Call this during the client's turn on the event loop; it does not end the turn.
+        """
         if time.monotonic() - self._sent_at >= limits.SSE_HEARTBEAT_S / 2:
             try:
                 await self._sender.write(_HEARTBEAT)

@@ -136,7 +136,9 @@ class LiveRunStatus(Frozen):
         ]
 
     def is_read(self, selection: StreamSelection, source: int) -> bool:
-        """Return whether a source is included: always for the run's own logs, and on request for tasks from earlier
-        runs.
+        """Return whether the response includes the logs of the run at index `source` of the selection.
+
+        The requested run's own logs are always included. The logs of tasks that it reuses from earlier runs are
+        included only if the client asked for them.
         """
         return self.includes_kept or selection.sources[source] == selection.run_id

@@ -75,7 +75,10 @@ class LogRequestOptions(Frozen):
 
     @property
     def is_simple_stream(self) -> bool:
-        """Return whether this is an event stream from a known chunk onward, whose start position needs no search."""
+        """Return whether the request is for an unlimited event stream that starts at a given chunk number.
+
+        The start position of such a stream needs no search.
+        """
         is_all = self.by is OutputUnit.PIECE and self.offset >= 0 and self.limit == WITHOUT_LIMIT
         return self.form is LogResponseFormat.EVENTS and is_all and not self.query.since
 

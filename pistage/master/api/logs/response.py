@@ -174,7 +174,8 @@ class LogResponse:
                 yield batch
 
     def _read(self, batches: AsyncIterator[PieceBatch]) -> AsyncIterator[list[tuple[OutputPiece, bytes]]]:
-        # A chunk of up to 256 KiB stays in memory while a client is slow. Bytes and text allow smaller chunks.
+        # A chunk of up to 256 KiB stays in memory while a client is slow. To save memory, chunks can be split, but only
+        # for responses in raw bytes or text.
         is_divisible = not self._options.has_lines and self._options.form in {
             LogResponseFormat.BYTES,
             LogResponseFormat.TEXT,
@@ -324,9 +325,10 @@ class LogResponse:
         return await self._files.do(lambda: line_starts_of(directory, keys, self._start.record))
 
     async def _open_lines(self, read: LineSplitter | LineSearch) -> list[LineSpan]:
-        """Return the unfinished last line of each stream.
+        """Return the last line of each log stream if it has no newline yet.
 
-        For streams that were read, this is the line as it was when read. For other streams, it is the current line.
+        For a stream that `read` has seen, the line is returned as it was read. For other streams, it is returned as it
+        is currently stored.
         """
         options, until = self._options, self._selection.query.until
         is_counted = options.limit < WITHOUT_LIMIT and not options.counts_lines

@@ -49,7 +49,8 @@ class LogHandlers(Mutable, kw_only=False):
     callers: Callers
     readers: ReaderResources
     output_context: OutputContext
-    #: The error and monotonic time of each aborted response. The client retries at once, and then receives the error.
+    #: The error and monotonic time of each response that was aborted midway. Such a response cannot report its error,
+    #: so the error is returned when the client retries, which it does at once.
     _unreadable: dict[tuple[str, OutputQuery], tuple[PistageError, float]] = field(default_factory=dict)
 
     @Route(
@@ -82,7 +83,8 @@ class LogHandlers(Mutable, kw_only=False):
         if known is not None and time.monotonic() < known[1] + _ASKED_AGAIN_S:
             raise known[0]
         if not options.is_stale:
-            await self.replica.read_barrier()  # an unknowingly deposed leader has incomplete logs
+            # Confirm leadership, because a leader that was deposed without noticing has incomplete logs.
+            await self.replica.read_barrier()
         sender = SlicedResponse(request, _CONTENT_TYPES[options.form], self.readers.turns)
         if options.form is LogResponseFormat.BYTES:
             sender.headers["Content-Disposition"] = attachment(_names_of(title, options.query))

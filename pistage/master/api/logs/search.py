@@ -42,9 +42,10 @@ _CURSOR = re.compile(r"([0-9a-z]{26})(?:\.(\d{1,18})(?:\.(\d{1,18}))?)?", re.ASC
 
 
 class _Cursor(Frozen, kw_only=False):
-    """The run and line number at which a search continues.
+    """The run and line number at which a log search continues.
 
-    The parts of a line around a gap share one number, so `sent` counts how many of them were already sent.
+    If missing output splits a line into several parts, they all have the same line number. `sent` counts how many of
+    these parts were already sent.
     """
 
     run_id: str

@@ -22,9 +22,9 @@ _EVENTS: Final = "text/event-stream"
 class SlicedResponse:
     """A streaming response that is sent in small slices. Call `begin`, then any of the write methods, then `end`.
 
-    Without `begin`, the headers are sent with the first bytes, so an earlier error can still become an error response.
-    With `turns`, each slice waits for its turn among all readers. Every method raises ConnectionError once the client
-    has disconnected.
+    `begin` is optional. Without it, the headers are sent with the first bytes, so an error before then can still become
+    an error response. If `turns` is given, all responses that share it take turns sending their slices. Every method
+    raises ConnectionError once the client has disconnected.
     """
 
     def __init__(self, request: web.Request, content_type: str, turns: FairShare | None = None) -> None:
@@ -122,7 +122,10 @@ class SlicedResponse:
         return self._response
 
     async def wait(self, news: asyncio.Event) -> None:
-        """Wait for `news`, or until a heartbeat is due. An event stream sends the heartbeat as a comment."""
+        """Flush the buffer, then wait until the event `news` is set or a heartbeat is due.
+
+        The heartbeat is sent, as a comment, only in a stream of server-sent events.
+        """
         await self.flush()
         try:
             async with asyncio.timeout(limits.SSE_HEARTBEAT_S):

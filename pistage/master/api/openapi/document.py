@@ -37,9 +37,10 @@ def openapi(routes: Sequence[Route]) -> dict[str, Any]:
 
 
 def _query(routes: Sequence[Route]) -> list[dict[str, Any]]:
-    """Return the query parameters of a path, each with the methods that use it.
+    """Return the OpenAPI query parameters of the routes on one path, each with the HTTP methods that use it.
 
-    They are declared on the path, because operations had no query parameters in the documents of earlier releases.
+    The parameters are declared on the path instead of its operations, so that the operations stay as they were in the
+    documents of earlier releases.
     """
     methods: dict[str, list[str]] = {}
     for route in routes:

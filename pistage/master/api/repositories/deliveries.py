@@ -1,7 +1,7 @@
 """The API route that receives webhook deliveries from Git providers.
 
-Any master verifies the signature and asks the leader to poll the repository. Only the record of who pushed which commit
-is stored. The rest can be lost safely, because a new leader polls every repository.
+Any master verifies the signature and asks the leader to poll the repository. The only part of a delivery that is stored
+is who pushed which commit. Losing the request to poll is harmless, because a new leader polls every repository.
 """
 
 from __future__ import annotations
@@ -154,7 +154,10 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
 
 
 def _wake_of(repository: StoredRepository, delivery: Delivery) -> _Wake | None:
-    """Return the poll request for a delivery, or None if it cannot change a ref. Large payloads are not parsed."""
+    """Convert a webhook delivery to a request to poll its repository, or return None if its event cannot change a ref.
+
+    Large payloads are not parsed.
+    """
     payload = ForgePayload()
     if len(delivery.body) <= limits.WEBHOOK_SMALL_BYTES_MAX:
         with suppress(InvalidValueError):

@@ -206,7 +206,7 @@ async def _target_of(snapshot: Snapshot, project: str, name: str, run: str | Non
         is_allowed, allowed = rule.allows(target["repository_id"], target["ref"] or ""), rule.text
     else:
         is_allowed, allowed = target["is_protected"] or environment["home_id"] is None, "a default branch"
-    if not is_allowed:  # the rejected deployment would mark its commit as failed
+    if not is_allowed:  # fail here, because a deployment that is rejected later would mark its commit as failed
         message = f"{title} may no longer deploy to {name!r}, which is for {allowed}"
         raise PistageError(Code.CONFLICT, message, hint=f"{hint}, or allow its ref with pistage environment set")
     return target

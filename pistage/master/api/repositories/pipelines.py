@@ -69,7 +69,10 @@ class RepositoryPipelineHandlers(ClientHandlers, kw_only=False):
 async def fetch_commit(
     replica: Replica, watcher: Watcher, project: str, name: str, at: RefBody, *, is_viewer: bool = False
 ) -> tuple[str, Commit]:
-    """Return the repository's id and the commit that a manual run of `at` would use. Call this only on the leader."""
+    """Return a repository's id, and the commit that a manual run would use for the branch, tag or commit in `at`.
+
+    Call this only on the leader.
+    """
     if at.branch and at.tag:
         raise PistageError(Code.INVALID, "expected a branch or a tag, got both")
     if replica.command_version < versions.MANUAL_RUNS_SINCE:
@@ -95,7 +98,8 @@ def _pipelines_of(commit: Commit) -> Iterator[RepositoryPipeline]:
             "file": file,
             "is_manual": reason_for_no_run(of_file) is None,
             "definition": with_masked_passwords(submission_of(of_file).text),
-            # Undeclared inputs cannot be passed in `with`.
+            # If the pipeline does not declare its inputs, return an empty schema, because they cannot be passed in
+            # `with`.
             "schema": schema if schema.get("additionalProperties") is False else {},
             "problem": problem,
         }

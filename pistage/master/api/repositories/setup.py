@@ -73,9 +73,9 @@ class _Addition(Frozen):
     forge_id: str = ""  # the provider's id for the repository at the requested URL
 
     def is_other_at(self, url: str) -> bool:
-        """Return whether the repository at `url` is a different one than the stored repository.
+        """Return whether the Git provider's id for the repository at `url` differs from that of the stored repository.
 
-        Ids from different servers are not comparable, so the result is then False.
+        Return False if the two are on different servers, whose ids are not comparable.
         """
         if self.known is None or not is_same_server(url, self.known.settings.url):
             return False
@@ -223,9 +223,11 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         return {"hook": None, "warnings": warnings + ([] if known is None else await self._remove_hook(known))}
 
     async def _give_up(self, known: StoredRepository, *, is_asked_for: bool, is_elsewhere: bool) -> list[str]:
-        """Delete the stored repository so that a different one can take its name without inheriting anything.
+        """Delete a stored repository, so that a different one can take its name without inheriting anything.
 
-        Returns warnings. Raises PistageError unless the caller requested the move.
+        Return warnings for the user.
+
+        Raises PistageError unless the caller explicitly requested the move (`is_asked_for`).
         """
         if not is_asked_for:
             raise replaced_error(known)
@@ -239,7 +241,8 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
     async def _add_with_hook(
         self, addition: _Addition, settings: Repository, at_forge: ForgeRepository, *, can_test: bool
     ) -> AddedHook:
-        # At a new URL, the old id means another webhook.
+        # If the repository moves to a new URL, ignore its stored webhook id, which would refer to an unrelated webhook
+        # there.
         same = None if addition.is_move_to(settings) else addition.known
         hook = self._hook_of(at_forge, addition.project, addition.name, same)
         secret = secrets.token_urlsafe(32)

@@ -191,7 +191,7 @@ def _inputs_in(sent: ApprovalBody, task: Task | None) -> dict[str, str]:
         if sent.parameters:
             raise PistageError(Code.INVALID, "a rejection takes no inputs", hint="give the reason in the comment")
         return {}
-    # Each step's share of the assignment size limit.
+    # Divide the size limit among the task's steps, because the inputs count once for each step.
     share = limits.PARAMETERS_SPREAD_BYTES_MAX // 2 // max(1, sum(1 for _ in task.steps()))
     bytes_max = min(limits.APPROVAL_INPUTS_BYTES_MAX, share)
     return checked_inputs(declared_inputs(task.approval.inputs), sent.parameters, bytes_max)

@@ -153,7 +153,8 @@ class RunHandlers(Mutable, kw_only=False):
         project, name = self.callers.project_of(request), request.match_info["name"]
         sent = await self._read_request(request, kind=f"schedule\0{name}\0".encode())
         refuse_in_body(sent.body, ("start_node", "date"), f"send {_EXPECTED_SCHEDULE_RUN}")
-        is_read = b'"at"' in sent.body or b'"with"' in sent.body  # earlier releases ignored any other body
+        # For compatibility, ignore a body without these keys, as earlier releases did.
+        is_read = b'"at"' in sent.body or b'"with"' in sent.body
         asked = bodies.parse(sent.body if is_read else b"", ScheduleRunBody, expected=_EXPECTED_SCHEDULE_RUN)
         refresh = None if self.watcher is None else self.watcher.refresh
         submission = await scheduled.load_scheduled_submission(self.replica, project, name, refresh)
@@ -209,7 +210,8 @@ class RunHandlers(Mutable, kw_only=False):
     ) -> web.Response:
         """Plan and create a run, and build the response.
 
-        Pass the request as `by` if its body is a pipeline file, which may set up triggers instead of running.
+        If the body is a pipeline file, pass the HTTP request as `by`. If that file declares triggers, they may then be
+        set up instead of starting a run.
         """
         if (earlier := await self._earlier_runs(sent)) is not None:
             return await self._answer_run(earlier[0][0], [], status=200)
@@ -345,10 +347,10 @@ class RunHandlers(Mutable, kw_only=False):
             return await run_queries.earlier_request(snapshot, sent.key, digests, wire.now_ms())
 
     def _digest_of(self, sent: _RunRequest, secrets: Mapping[str, str], source: str) -> str:
-        """Return the digest that identifies a retry of this request.
+        """Return the digest of a request, by which a retry of it is recognized.
 
-        If the request contains a secret, the digest is keyed. Someone who knows the rest of the body could otherwise
-        guess the secret from it.
+        If the request contains a secret, the digest is computed with a key. With a plain hash, someone who knows the
+        rest of the body could use the digest to check guesses of the secret.
         """
         has_secret = bool(secrets) or KEPT_PASSWORD in source
         return self.given_values.name(sent.sha256) if has_secret else sent.sha256
@@ -440,7 +442,8 @@ class RunHandlers(Mutable, kw_only=False):
             run_id = await self.callers.run_of(request, snapshot, task=task)
         at, owner = wire.now_ms(), self.callers.owner_of(request)
         reason = request.query.get("reason", "")[: limits.REASON_CHARS_MAX] or f"cancelled by {owner}"
-        # The first Raft command version has no `is_final`. With that version, only agents limit the cleanup time.
+        # The first Raft command version does not support `is_final`. While a cluster uses that version, only the agents
+        # limit the cleanup time.
         is_final = http.is_set(request, "now") and self.replica.command_version > versions.FIRST
         await self.replica.propose(
             CancelRun(at=at, run_id=run_id, owner=owner, reason=reason, is_final=is_final)

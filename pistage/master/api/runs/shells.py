@@ -42,8 +42,8 @@ from pistage.value import Mutable
 from pistage.wire.shells import AGENT_SHELLS_PATH, MESSAGE_BYTES_MAX, ShellAnswer, ShellFrame, ShellOrder, error_frame
 
 _EXPECTED: Final = '{"task": name, "step": id or name, "command": [words], "terminal": {"rows", "columns", "name"}}'
-# Time for a client to read a rejection. Other final frames get longer, because they may queue behind output that a
-# pager has not read.
+# Time for a client to read the frame that rejects its shell. Other final frames get more time, because they may be
+# queued behind output that a pager has not read.
 _REFUSAL_S: Final = 10.0
 _NAMED_MAX: Final = 10
 
@@ -117,9 +117,10 @@ class ShellHandlers(Mutable, kw_only=False):
         return attempt
 
     async def _mark(self, shell: RequestedShell, attempt: Row) -> None:
-        """Mark the run as debugged, then check again that the shell is allowed.
+        """Mark the run as debugged, then check again that the debug shell is allowed.
 
-        A task that started in the meantime may have received its secrets before the run was marked.
+        The second check is needed because a task may have started and received its secrets between the first check and
+        the marking.
         """
         await self.replica.propose(
             MarkDebugged(

@@ -51,7 +51,7 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
             found = []
             for name in names[:limit]:
                 branch = await queries.default_branch(snapshot, project, name)
-                # Empty if all runs were partial.
+                # Skip a pipeline whose runs were all partial, since `last_runs` omits those.
                 if runs := await queries.last_runs(snapshot, project, name, branch, last):
                     found.append((name, branch, runs))
             applied_index = await snapshot.applied_index()

@@ -94,7 +94,10 @@ class WhyHandlers(ClientHandlers, kw_only=False):
 
 
 def _reason_of_leg(row: Row, facts: _RunFacts) -> str:
-    """Return why a pending task has not started, if the cause is its matrix or a result reuse lookup; otherwise ""."""
+    """Return why a pending task has not started, or "" if there is no reason that this function covers.
+
+    It covers a task that waits for the lookup of a reusable result, and waits between a matrix and its jobs.
+    """
     if row["state"] != State.PENDING:
         return ""
     if row["reuse_state"] == "due":
@@ -184,7 +187,10 @@ async def _read_facts(snapshot: Snapshot, head: Row) -> _RunFacts:
 
 
 def _state_of(row: Row) -> State:
-    """Return the state to display for a task. A matrix is `running` while it has unfinished jobs and is not blocked."""
+    """Return the state to display for a task.
+
+    A pending matrix task is shown as `running` if it has unfinished jobs and nothing blocks it.
+    """
     if row["unplaced_at"] is not None:
         return State.QUEUED
     is_split = row["legs_open"] and row["state"] == State.PENDING and not row["reason"]

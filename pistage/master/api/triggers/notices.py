@@ -90,16 +90,17 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
         await self.credentials.put_receiver(command)
         async with self.replica.reader.snapshot() as snapshot:
             shown = await _view(snapshot, await notice_queries.receiver(snapshot, project, name))
-        if mistake := receiver.body and mistake_in_body(receiver.body):  # only a warning: it may be in an unused branch
+        # Only warn, because the mistake may be in a branch of the template that is never used.
+        if mistake := receiver.body and mistake_in_body(receiver.body):
             finding = Finding(severity="warning", code="bad-body", message=f"the body {mistake}", path="body")
             shown["warnings"] = [finding_view(finding)]
         return http.answer(shown)
 
     async def _format_at(self, url: str, project: str, name: str) -> NoticeFormat:
-        """Return the default message format for a channel's URL.
+        """Return the default message format for a notification channel, based on its URL.
 
-        An existing channel that gets JSON at the same host keeps getting it, so that a script that sets the channel
-        again does not change the payload.
+        If the channel already exists with the same host and the JSON format, the format stays JSON. A script that sets
+        the channel again therefore does not change the payload.
         """
         async with self.replica.reader.snapshot() as snapshot:
             rows = [row for row in await notice_queries.receivers(snapshot, project) if row["name"] == name]

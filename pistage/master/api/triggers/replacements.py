@@ -94,7 +94,7 @@ def _rule(rule: AfterRule, owner: str, source: str) -> _Trigger:
 
 
 def _differences(old: _Trigger | None, new: _Trigger | None, owner: str) -> Iterator[tuple[str, str]]:
-    # These two owners are equivalent.
+    # A change between the owners `CLUSTER` and `LOCAL` is not reported, because the two are equivalent.
     if old is not None and old.owner != owner and not {old.owner, owner} <= {CLUSTER, LOCAL}:
         yield "owner", f"{old.owner} -> {_UNSET if new is None else owner}"
     if old is None or new is None:
@@ -119,9 +119,10 @@ def _text_of(parameters: Mapping[str, Any], name: str) -> str:
 
 
 def _without_secrets(values: list[str]) -> Iterator[str]:
-    """Yield a parameter's old and new values for display, hiding a literal value if the other refers to a secret.
+    """Yield the old and new values of a trigger's parameter for display.
 
-    Triggers store only the names of secrets, but a literal value that such a name replaces may be the secret itself.
+    If one of them refers to a secret by name, a literal value in the other is hidden. Triggers store only the names of
+    secrets, but the literal value that such a name replaces may be the secret itself.
     """
     reference = f'{{"{FROM_SECRET}": '
     is_secret = any(reference in value for value in values)

@@ -186,7 +186,10 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
 
 
 def _odd_steps(schedule: Schedule) -> list[FindingAnswer]:
-    """Return warnings about uneven steps in a cron expression, the same ones that a pipeline file would get."""
+    """Return warnings about step values that give uneven intervals in a cron expression, such as `*/7` for minutes.
+
+    A pipeline file would get the same warnings.
+    """
     remarks = cron_step_warnings(parse_cron(schedule.cron))
     return [_warning(ODD_STEP, one.message, one.hint, path="schedule.cron") for one in remarks]
 

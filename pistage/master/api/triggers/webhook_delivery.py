@@ -80,10 +80,10 @@ class Delivery(Frozen):
         return f"{self.signed_at}.".encode() if self.signed_at else b""
 
     def keys(self) -> tuple[str, ...]:
-        """Return the keys that identify a redelivery of this delivery.
+        """Return the deduplication keys of this delivery, by which a redelivery is recognized.
 
-        They are digests of the sender's delivery id and of the content. The content key is omitted if there is an id
-        but no signed timestamp.
+        One key is a digest of the sender's delivery id, if there is one. The other is a digest of the body and the
+        signed timestamp. It is omitted if the delivery has an id but no signed timestamp.
         """
         named = hashlib.sha256(b"named\0" + _bytes_of(self.name)).hexdigest()
         if self.name and not self.signed_at:
@@ -215,12 +215,13 @@ def _cause_of(error: json.JSONDecodeError) -> str:
 
 
 def _form_payload(body: bytes) -> bytes:
-    # Require this prefix. Otherwise a signed timestamp and body could be replayed as a form without a timestamp.
+    # Require the body to start with `payload=`. Otherwise an attacker could replay a signed timestamp and body together
+    # as one form body, and so avoid the check of the timestamp.
     if not body.startswith(b"payload="):
         return b""
     value = _LONE_PERCENT.sub(b"%25", body.removeprefix(b"payload=").partition(b"&")[0])
-    # Percent-encoding is quoted-printable with another escape character, and this decoder is 30 times as fast as
-    # urllib's.
+    # Decode the percent-encoding as quoted-printable, which differs only in its escape character. This decoder is 30
+    # times as fast as urllib's.
     return binascii.a2b_qp(value.replace(b"+", b" ").replace(b"=", b"=3D").replace(b"%", b"="))
 
 

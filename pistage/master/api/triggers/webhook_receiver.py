@@ -46,7 +46,8 @@ from pistage.wire.deliveries import AcceptedDelivery, unpack_accepted
 
 _DUMMY_SECRET: Final = "\0" * 32  # used for unknown webhooks, so that timing does not reveal which exist
 _FRESH_WAIT_S: Final = 1.5  # time to catch up with a quorum; an election takes about one second
-# Additional wait for a leader. A master that has had no leader for longer does not wait at all.
+# How long a delivery waits for a leader, in addition to `_FRESH_WAIT_S`. If this master has already had no leader for
+# longer, the delivery does not wait.
 _LEADER_WAIT_S: Final = 2.0
 _RETRY_S: Final = 0.1
 
@@ -104,10 +105,10 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
         return http.answer(asdict(answer))
 
     async def _accept(self, request: web.Request) -> tuple[AcceptedDelivery, OriginalDelivery | None, float]:
-        """Read and verify a delivery.
+        """Read a webhook delivery and verify its signature.
 
-        Returns the accepted delivery, the original request if an older leader needs it, and how many seconds to wait
-        for the run.
+        Return the accepted delivery, the original HTTP request, and how many seconds to wait for the run. The original
+        request is None unless the leader may be of an older version that needs it.
         """
         proof = proof_in(request.headers)
         async with self._slots.of(request):

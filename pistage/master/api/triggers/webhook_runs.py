@@ -177,8 +177,8 @@ class DeliveryRuns(Frozen, kw_only=False):
         )
         if plan is not None:
             keys = tuple(f"refused {key}" for key in accepted.keys)
-            # A failed run can also trigger downstream runs, and a rejected delivery may be from an external
-            # contributor.
+            # Pass on `is_untrusted` even for this failed run. It can trigger downstream runs, and the rejected delivery
+            # may be from an external contributor.
             command = DeliverWebhook(
                 webhook_id=known.id,
                 fence=known.fence,

@@ -143,9 +143,11 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
         return web.Response(status=204)
 
     async def _needs_new_secret(self, project: str, name: str, sent: str | None) -> bool:
-        """Return whether a new secret must be generated because a stopped webhook is taken over without one.
+        """Return whether a new secret must be generated for an existing webhook.
 
-        Raises PistageError `conflict` if the request reuses the stopped webhook's secret.
+        That is the case if the webhook is stopped because its owner lost their role, and the request supplies no secret
+        (`sent`). Raises PistageError `conflict` if the request reuses the stopped webhook's secret, which the former
+        owner knows.
         """
         async with self.replica.reader.snapshot() as snapshot:
             row = await webhook_queries.webhook(snapshot, project, name)

@@ -155,9 +155,9 @@ def warnings_view(head: Row) -> list[Finding]:
 
 
 def _former_caption(tasks: Sequence[Row]) -> Caption | None:
-    """Build the caption of a run from an earlier release.
+    """Build the caption (the displayed parameters) of a run that an earlier release created.
 
-    Such a run has its parameters only in the steps of its tasks, which run lists do not read.
+    Such a run stores its parameters only in the steps of its tasks, which run lists do not read.
     """
     first = [with_shared_parameters(codec.from_json(Task, row["spec"]), has_origins=True) for row in tasks[:1]]
     return caption_of("", {name: value for name, value in supplied_parameters(first).items() if isinstance(value, str)})
@@ -385,7 +385,8 @@ def usage_by_step(spec: Task, steps: Mapping[str, Row], attempt_state: str) -> d
     most: dict[Resources, StepLoad] = defaultdict(StepLoad)
     for step_id, resources in reserved.items():
         most[resources] = most[resources].or_more(loads[step_id])
-    is_whole = attempt_state == State.SUCCEEDED  # otherwise a step that needs more may not have run
+    # In an unsuccessful attempt, the step that needs the most resources may not have run.
+    is_whole = attempt_state == State.SUCCEEDED
     return {
         step_id: {
             "cpu_s": measured[step_id].cpu_ms / 1000,

@@ -27,7 +27,8 @@ from pistage.master.api.views.triggers import next_times
 from pistage.master.state.timestamps import rfc3339
 
 _TASKS_SHOWN, _STEPS_SHOWN, _TESTS_SHOWN = 100, 10, 20
-_PASSED = Timing(state=State.SUCCEEDED, took_ms=None)  # a run that skipped its deployment is unusually short
+# A run that skipped its deployment counts as a success without a duration, since it is unusually short.
+_PASSED = Timing(state=State.SUCCEEDED, took_ms=None)
 
 
 def pipeline_view(

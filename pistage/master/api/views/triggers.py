@@ -27,8 +27,8 @@ from pistage.master.state.queries import after_queries, schedule_queries
 from pistage.master.state.queries.access import dependent_queries
 from pistage.master.state.timestamps import rfc3339
 
-#: A schedule that was not declared in a pipeline file has its own name plus this suffix as its `definition`. Pipeline
-#: names never end in a space, so the two cannot collide.
+#: The `definition` column of a schedule normally names its pipeline. A schedule that was not declared in a pipeline
+#: file uses its own name plus this suffix instead. Pipeline names never end in a space, so the two cannot collide.
 STANDALONE_SCHEDULE_SUFFIX: Final = " (by hand) "
 _FOLLOWED_SHOWN: Final = 20
 GAPS_SHOWN: Final = 20

@@ -60,7 +60,7 @@ async def test_tasks_that_share_volumes_start_one_machine(tmp_path):
         assert (await api.call("GET", "/api/v1/demand"))[1]["tasks"] == 10
 
 
-async def test_full_pool_grows_for_a_task_that_its_agents_wait_for(tmp_path):
+async def test_full_pool_grows_for_a_task_that_blocks_its_reserved_agents(tmp_path):
     text = HEAD + f"tasks: {{a: {{{SHARING}}}, between: {{needs: a, run: x}}, b: {{needs: between, {SHARING}}}}}"
     async with a_pool(tmp_path, 1) as (pool, api, stack):
         for _ in range(3):
@@ -72,7 +72,7 @@ async def test_full_pool_grows_for_a_task_that_its_agents_wait_for(tmp_path):
         assert await pool.settled() == 2
 
 
-async def test_a_full_pool_that_waits_for_an_approval_does_not_grow(tmp_path):
+async def test_full_pool_does_not_grow_while_runs_wait_for_approval(tmp_path):
     async with a_pool(tmp_path, 1) as (pool, api, stack):
         for _ in range(2):
             await api.submit(HEAD + f"tasks: {{a: {{{SHARING}}}, b: {{needs: a, approve: true, {SHARING}}}}}")

@@ -42,7 +42,7 @@ def test_whitespace_and_bom_around_a_variable_are_ignored() -> None:
     assert config.origins["advertise"] == "default"
 
 
-def test_values_in_a_file_keep_their_spelling(tmp_path: Path) -> None:
+def test_number_like_strings_in_a_config_file_are_read_as_written(tmp_path: Path) -> None:
     file = tmp_path / "agent.yaml"
     file.write_text("labels: {rack: 010, version: 1.10, shift: 12:30, gpu: True, ssd:}\nname: 0815\nslots: 2\n")
     settings = load(AgentConfig, environ={}, file=file).settings

@@ -1,4 +1,7 @@
-"""Source, scripts and tests use current names. The aliases in `pistage.former` are for users' programs only."""
+"""Tests that the source, scripts and tests do not use the former names of renamed modules, classes and functions.
+
+The aliases in `pistage.former` are for users' programs only.
+"""
 
 import ast
 import re
@@ -27,7 +30,7 @@ def test_nothing_uses_a_former_name() -> None:
     )
 
 
-def test_a_former_name_is_recognized() -> None:
+def test_check_distinguishes_former_names_from_current_names() -> None:
     assert is_current("pistage.agent.housekeeping.log_errors")
     assert not is_current("pistage.agent.chores.log_errors")
     assert not is_current("pistage.agent.directory.held")

@@ -51,7 +51,7 @@ assert USED == ("é", Id, KIB, "pistage.values.ulids.Ulid") and Id is Ulid and I
     assert (checkout / "tests/released/names-1.txt").read_text() == "pistage.ids Ulid\n"
 
 
-def test_alias_through_a_released_module_survives_a_move(checkout: Path) -> None:
+def test_existing_aliases_still_work_after_their_target_module_moves(checkout: Path) -> None:
     (checkout / "pistage/former/names.txt").write_text("pistage.first pistage.ids\npistage.ids Id=Ulid pistage.ids\n")
     assert move(checkout, "pistage/ids.py pistage/ulids.py").returncode == 0
     subprocess.run([sys.executable, "-c", "from pistage.first import Id, Ulid"], cwd=checkout, check=True)

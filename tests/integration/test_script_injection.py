@@ -106,7 +106,7 @@ def shell(request: pytest.FixtureRequest) -> str:
     return shutil.which(request.param) or pytest.skip(f"needs {request.param}")
 
 
-def test_oracle_detects_an_injected_command(shell: str, tmp_path: Path) -> None:
+def test_injection_check_detects_an_injected_command(shell: str, tmp_path: Path) -> None:
     assert [hits(shell, script, tmp_path) for script in ("echo x;hit", "echo 'x;hit'")] == [True, False]
 
 

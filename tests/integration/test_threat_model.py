@@ -1,5 +1,6 @@
-"""Tests that the threat model's tables are complete: the explorer can evaluate them, and they classify every route and
-key.
+"""Tests that the tables in the threat model are complete.
+
+The access control simulator must be able to evaluate them, and they must classify every API route and pipeline key.
 """
 
 import re

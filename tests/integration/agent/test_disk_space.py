@@ -84,7 +84,7 @@ async def test_caches_are_evicted_while_a_step_writes(disk: Path, master: FakeMa
     assert (await master.run(task(script(text)))).result.state is State.SUCCEEDED
 
 
-async def test_step_out_of_space_is_lost_only_if_idle_caches_used_the_space(
+async def test_step_out_of_space_counts_as_lost_only_if_idle_caches_used_the_space(
     disk: Path, master: FakeMaster, start_agent: StartAgent
 ) -> None:
     plant(disk, "files", "idle", mib=14)
@@ -107,7 +107,7 @@ FILLS = task(script("fallocate -l 30M a"))
     ],
     ids=["deployment", "approved", "only failures are retried"],
 )
-async def test_step_out_of_space_stays_failed_if_lost_tasks_may_not_rerun(
+async def test_step_out_of_space_stays_failed_if_its_task_forbids_a_rerun(
     disk: Path, master: FakeMaster, start_agent: StartAgent, work: Task
 ) -> None:
     item = plant(disk, "files", "idle", mib=14)
@@ -146,7 +146,7 @@ async def test_agent_on_a_full_disk_rejects_work_until_space_is_freed(
     assert (await master.run(task(script("true")))).result.state is State.SUCCEEDED
 
 
-async def test_agent_on_a_full_disk_accepts_only_runs_with_volumes_on_it(
+async def test_agent_with_a_full_disk_accepts_only_runs_whose_volumes_it_has(
     disk: Path, master: FakeMaster, start_agent: StartAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.agent.disk_space._POLL_IDLE_S", 3600)  # only an assignment detects the full disk
@@ -165,7 +165,7 @@ async def test_agent_on_a_full_disk_accepts_only_runs_with_volumes_on_it(
     assert (await master.run(plain, **old)).result.state is State.SUCCEEDED
 
 
-async def test_eviction_is_per_file_system_despite_a_broken_cache(disk: Path, tmp_path: Path) -> None:
+async def test_eviction_frees_only_the_full_file_system_even_if_a_cache_is_broken(disk: Path, tmp_path: Path) -> None:
     async def broken() -> list[CachedItem]:
         raise PermissionError
 
@@ -223,7 +223,7 @@ async def test_step_that_fills_another_disk_fails_without_eviction(
     assert result.state is State.FAILED and "no space left" in result.reason and item.exists()
 
 
-async def test_unmeasurable_disk_is_freed_without_excusing_a_failed_step(
+async def test_cache_on_an_unknown_disk_is_evicted_but_not_blamed_for_a_step_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pretend_terabyte(monkeypatch, free_mib=9000)

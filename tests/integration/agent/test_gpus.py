@@ -1,4 +1,8 @@
-"""Tests of GPU detection and allocation: a GPU belongs to one context at a time, also across agent restarts."""
+"""Tests of GPU detection and allocation on an agent.
+
+A GPU is allocated to only one context (the container or process environment in which steps run) at a time, also across
+agent restarts.
+"""
 
 import asyncio
 from collections.abc import Mapping
@@ -174,7 +178,7 @@ async def test_gpus_are_requested_by_the_names_that_the_engine_uses(
     assert own.container_environment({}, found) == {"NVIDIA_VISIBLE_DEVICES": "GPU-0c1d2e3f"}
 
 
-def test_undetected_gpus_are_named_like_the_detected_gpus() -> None:
+def test_extra_configured_gpus_follow_the_naming_of_detected_gpus() -> None:
     found = Gpu(vendor="nvidia", id="GPU-0c1d2e3f", index=0, engine_name="nvidia.com/gpu=0")
     (request,) = ContainerSpec(image="x", gpus=gpus_to_offer([found], 2)).render()["HostConfig"]["DeviceRequests"]
     assert request["DeviceIDs"] == ["nvidia.com/gpu=0", "nvidia.com/gpu=1"]

@@ -78,7 +78,7 @@ def test_second_execution_after_a_lost_attempt_is_valid(state: State) -> None:
     assert state.violations("k1 r1 1\nk2 r2 2\nk2 r2 3\n") == []
 
 
-def test_execution_with_an_unknown_fence_is_detected(state: State) -> None:
+def test_execution_with_an_unknown_fencing_token_is_detected(state: State) -> None:
     (said,) = state.violations("k1 r1 1\nk2 r2 2\nk2 r2 7\n")
     assert "that the state does not know" in said
 
@@ -118,7 +118,9 @@ def test_tables_hash_detects_a_one_byte_difference(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_violations_in_started_tasks_are_detected(state: State, change: str, side: str, said: list[str]) -> None:
+def test_mismatches_between_recorded_task_starts_and_the_state_are_detected(
+    state: State, change: str, side: str, said: list[str]
+) -> None:
     state.db.execute(change)
     side_file = state.path.with_name("starts")
     side_file.write_text(side)

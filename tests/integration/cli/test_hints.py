@@ -1,6 +1,7 @@
-"""A command that a refusal suggests works as printed, fixes the refusal, and allows nothing else.
+"""Tests of the commands that error hints suggest.
 
-Everything happens in the project `shop`, which is not the caller's default project.
+Each command must work as printed, fix the error, and grant nothing else. The tests use the project `shop`, which is not
+the caller's default project.
 """
 
 import asyncio
@@ -120,7 +121,7 @@ def test_the_hint_for_a_missing_secret_sets_it_in_the_project(shop: Shop, tmp_pa
     assert not shop.type("secret ls -o name")
 
 
-def test_the_preview_of_strict_binds_a_secret_to_the_repositories_that_use_it(shop: Shop) -> None:
+def test_strict_dry_run_suggests_binding_a_secret_to_repositories_that_use_it(shop: Shop) -> None:
     shop.call("PUT", "secrets/key", value="the deploy key")
     assert not shop.refusal_of(a_push())
     shop.follow(shop.type("project set shop --strict --dry-run"))
@@ -148,7 +149,7 @@ def test_the_hint_for_another_repository_keeps_the_rest_of_the_rule(shop: Shop) 
     assert shop.refusal_of(a_push("topic", repository=OTHER))
 
 
-def test_an_untrusted_run_is_never_told_to_open_the_secret_to_forks(shop: Shop) -> None:
+def test_hint_never_suggests_giving_a_secret_to_untrusted_runs(shop: Shop) -> None:
     shop.call("PUT", "secrets/key", value="the deploy key")
     manual = shop.refusal_of(a_push(event=GitEvent.MANUAL, is_marked_untrusted=True))
     fork = shop.refusal_of(FORK)

@@ -26,7 +26,7 @@ def has_json(command: click.Command) -> bool:
     return {"--json", "-o"} <= set(options) and "json" in getattr(options["-o"].type, "choices", ())
 
 
-def test_every_command_has_json_or_a_reason() -> None:
+def test_every_command_supports_json_or_is_a_listed_exception() -> None:
     commands: dict[str, click.Command] = {}
     for name in COMMAND_TABLE:
         found = load_command(name)

@@ -35,7 +35,7 @@ def test_a_short_name_finds_its_run(call: Verb, command: str, reference: str, me
     assert f"{run['name']}#{run['number']}" == meant
 
 
-def test_logs_names_the_newest_run_that_it_selects(call: Verb) -> None:
+def test_logs_of_a_pipeline_name_reports_which_run_it_selected(call: Verb) -> None:
     said = call("logs Orders")
     assert (said.code, said.err) == (0, "note: using the newest run, Orders#2\n")
     assert "no task 'nothing'" in call("logs CI#2/nothing").err
@@ -48,7 +48,7 @@ def test_modifying_command_does_not_select_the_newest_run(call: Verb, line: str)
 
 
 @pytest.mark.parametrize("line", ["cancel {}", "retry {}", "approve {}", "resume {}", "unpin {}", "rm {}"])
-def test_a_script_needs_the_full_name_to_change_a_run(call: Verb, line: str) -> None:
+def test_non_interactive_command_needs_the_full_name_to_change_a_run(call: Verb, line: str) -> None:
     said = call(line.format("CI#2"))
     assert said.code == 5 and "did you mean shop/prices/CI#2?" in said.err
 
@@ -64,7 +64,7 @@ def test_modifying_a_run_by_short_name_asks_for_confirmation(
     assert json.loads(call("show shop/prices/CI#2 --json").out)["state"] == state
 
 
-def test_a_number_inside_a_pipeline_name_is_no_run_number(
+def test_number_inside_a_pipeline_name_is_not_read_as_a_run_number(
     served: Served,  # noqa: F811
     verb: Verb,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,

@@ -222,7 +222,7 @@ def test_events_of_a_newer_master_change_nothing() -> None:
     assert {work.state for work in progress.tasks.values()} == {"pending"}
 
 
-def test_off_a_terminal_events_go_to_stderr_and_output_to_stdout(
+def test_without_a_terminal_events_go_to_stderr_and_logs_to_stdout(
     pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     master.state = "failed"

@@ -17,7 +17,7 @@ def test_last_column_is_truncated_by_display_width(
     assert lines[1:] == [f"夜间构建#1  {'x' * 67}…", "Build#2     short"]
 
 
-def test_a_pipe_gets_every_character(capsys: pytest.CaptureFixture[str]) -> None:
+def test_table_written_to_a_pipe_is_not_truncated(capsys: pytest.CaptureFixture[str]) -> None:
     stdio.print_table(["REASON"], [["x" * 200]])
     assert capsys.readouterr().out.splitlines()[1] == "x" * 200
 

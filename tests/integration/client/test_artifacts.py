@@ -102,7 +102,7 @@ async def called(api: Api, directory: Path, *words: str) -> tuple[int, str]:
         ("a", "", False),
     ],
 )
-def test_a_link_stays_inside_if_it_goes_up_only_through_directories(path: str, target: str, *, stays: bool) -> None:
+def test_symlink_target_that_could_escape_the_directory_is_detected(path: str, target: str, *, stays: bool) -> None:
     assert stays_inside(path, target) is stays
 
 

@@ -62,7 +62,7 @@ async def hello(request: web.Request) -> web.Response:
 
 
 @on_each_network
-async def test_the_token_travels_in_a_header_and_never_in_the_url(serve: Serve) -> None:
+async def test_token_is_sent_in_a_header_and_never_in_the_url(serve: Serve) -> None:
     seen: list[web.Request] = []
 
     async def cluster(request: web.Request) -> web.Response:
@@ -107,7 +107,7 @@ async def test_dead_master_is_skipped(serve: Serve) -> None:
 
 
 @on_each_network
-async def test_a_redirect_and_a_hint_lead_to_the_leader_with_the_token(serve: Serve) -> None:
+async def test_client_follows_a_redirect_or_leader_hint_and_resends_the_token(serve: Serve) -> None:
     asked: list[str | None] = []
 
     async def leader(request: web.Request) -> web.Response:

@@ -15,7 +15,7 @@ class StoppedError(Exception):
     pass
 
 
-def test_cut_aborts_a_pending_connect(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupt_aborts_a_pending_connection_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sockets, "CONNECT_S", 3600.0)
     with ExitStack() as stack:
         silent = stack.enter_context(socket.socket())

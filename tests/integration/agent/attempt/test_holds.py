@@ -152,7 +152,7 @@ async def test_later_steps_wait_for_a_held_async_step(tmp_path: Path, is_restart
 
 
 @pytest.mark.parametrize(("outcome", "state"), [(HoldOutcome.FAILED, "skipped"), (HoldOutcome.RESUMED, "succeeded")])
-async def test_later_steps_see_a_hold_outcome_before_its_async_block_ends(
+async def test_outcome_of_a_hold_in_an_async_block_applies_to_later_steps_at_once(
     tmp_path: Path, outcome: HoldOutcome, state: str
 ) -> None:
     block = Block(kind="sequence", children=(script("make"), script("tidy", id="2", when=When.ALWAYS)), is_async=True)
@@ -167,7 +167,7 @@ async def test_later_steps_see_a_hold_outcome_before_its_async_block_ends(
     assert attempt.states()["4"] == state
 
 
-async def test_restarted_agent_finds_a_hold_after_skipped_steps(tmp_path: Path) -> None:
+async def test_restarted_agent_resumes_a_held_step_that_follows_a_skipped_step(tmp_path: Path) -> None:
     attempt = await an_attempt(tmp_path, script("no", skip_reason="not today"), script("make", id="2"))
     async with running(attempt):
         await held(attempt)

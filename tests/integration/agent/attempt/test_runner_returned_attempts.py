@@ -1,5 +1,7 @@
-"""Tests that the runner returns an attempt to the masters for rescheduling only if none of its commands can have
-run.
+"""Tests of when an agent hands an attempt back to the masters, so that they can reschedule it.
+
+This is allowed only if none of the attempt's commands can have run. The masters can also request it, which is called a
+recall.
 """
 
 import asyncio
@@ -21,7 +23,7 @@ async def attempt(tmp_path):
 
 
 @pytest.mark.parametrize("gets_place", [True, False])
-async def test_recalled_attempt_is_returned_without_running_a_step(attempt, gets_place):
+async def test_recalled_attempt_is_handed_back_without_running_a_step(attempt, gets_place):
     async def wait_for_place(tell):
         await tell("no node")
         attempt.runner.recall()
@@ -36,7 +38,7 @@ async def test_recalled_attempt_is_returned_without_running_a_step(attempt, gets
     assert (attempt.runner.finished.is_returned, attempt.machine.ran, ends_at_removal[0]) == (True, [], None)
 
 
-async def test_recall_is_ignored_once_the_attempt_is_placed(attempt):
+async def test_recall_is_ignored_once_the_attempt_has_a_node(attempt):
     async def recall():
         attempt.runner.recall()
 
@@ -55,7 +57,7 @@ async def test_recall_is_ignored_once_the_attempt_is_placed(attempt):
         (None, False, False),
     ],
 )
-async def test_refused_attempt_is_not_returned_if_a_step_may_have_run(attempt, second, is_inherited, is_returned):
+async def test_refused_attempt_is_not_handed_back_if_a_step_may_have_run(attempt, second, is_inherited, is_returned):
     async def start(context, command):
         command.launch.begin()
         if failure := FailureClass.REFUSED if command.script == "make" else second:

@@ -229,7 +229,7 @@ async def test_failing_disk_is_retried_without_accumulating_segments(
     journal.close()
 
 
-async def test_a_torn_record_that_cannot_be_truncated_ends_the_segment(
+async def test_new_segment_is_started_if_a_torn_record_cannot_be_truncated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     journal = Journal(tmp_path)

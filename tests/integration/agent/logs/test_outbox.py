@@ -1,4 +1,8 @@
-"""Tests of the agent's outbox for step logs, against a fake socket and store: framing, resends, limits and gaps."""
+"""Tests of the outbox, in which an agent buffers step logs until a master acknowledges them.
+
+They use a fake socket and log store, and cover framing, resends, size limits and gaps (markers for missing bytes). A
+stream that reaches its size limit is "full": only its last bytes, the tail, are still stored.
+"""
 
 import asyncio
 import math
@@ -112,7 +116,7 @@ async def test_unacknowledged_output_is_resent_from_the_next_masters_position() 
     assert (rest.offset, rest.data) == (4, b"456789")
 
 
-async def test_inherited_stream_skips_bytes_that_the_master_has() -> None:
+async def test_stream_resumed_after_a_restart_skips_bytes_that_the_master_has() -> None:
     outbox = Outbox(wait_s=1)
     outbox.open(KEY, is_new=False)
     await outbox.put(KEY, 0, b"0123456789")
@@ -134,7 +138,7 @@ async def test_gap_acknowledgement_resends_from_the_reported_length() -> None:
         assert (await wire.get()).data == b"3456789"
 
 
-async def test_rejection_fails_the_step_only_after_the_wait() -> None:
+async def test_rejected_logs_fail_the_step_only_after_a_timeout() -> None:
     outbox = Outbox(wait_s=0.05)
     outbox.open(KEY, is_new=True)
     await outbox.put(KEY, 0, b"x")
@@ -183,7 +187,7 @@ async def test_stream_continues_after_a_gap_for_bytes_that_masters_lost() -> Non
     assert outbox.kept_of(KEY) == (10, 3)
 
 
-async def test_output_lost_twice_is_one_gap() -> None:
+async def test_repeated_loss_of_output_is_reported_as_one_gap() -> None:
     outbox = Outbox(wait_s=1)
     outbox.open(KEY, is_new=True)
     await outbox.put(KEY, 0, b"0123456789")
@@ -311,7 +315,7 @@ async def test_tail_keeps_its_timestamps() -> None:
     assert len({frame.at for frame in frames}) == 6
 
 
-async def test_short_tail_loses_one_byte_to_form_a_gap() -> None:
+async def test_short_tail_drops_one_byte_because_a_gap_must_precede_it() -> None:
     # The master accepts a tail only after a gap.
     store = FakeStore(step_bytes_max=10)
     outbox = Outbox(wait_s=1)
@@ -378,7 +382,7 @@ async def test_restarted_agent_sends_the_same_tail(sent: int, monkeypatch: pytes
 # --- gaps caused by the container engine ---
 
 
-async def test_engine_gap_is_stored_at_the_offset_where_it_was_noted() -> None:
+async def test_gap_from_an_engine_outage_is_stored_at_the_right_offset() -> None:
     store = FakeStore()
     outbox = Outbox(wait_s=1)
     outbox.open(KEY, is_new=True)
@@ -429,7 +433,7 @@ async def _put_or_refused(outbox: Outbox) -> bool:
     return False
 
 
-async def test_streams_take_turns() -> None:
+async def test_frames_of_two_streams_are_sent_alternately() -> None:
     outbox = Outbox(wait_s=1)
     for key in (KEY, OTHER):
         outbox.open(key, is_new=True)

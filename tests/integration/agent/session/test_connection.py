@@ -87,7 +87,7 @@ async def test_reconnecting_agent_reports_its_running_attempts(master: FakeMaste
     assert master.end_of(assign) is None
 
 
-async def test_missed_run_release_is_applied_at_the_next_session(
+async def test_run_that_finished_during_a_disconnect_is_cleaned_up_on_reconnect(
     master: FakeMaster, start_agent: StartAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent = await start_agent()

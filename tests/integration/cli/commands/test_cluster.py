@@ -350,7 +350,7 @@ def test_master_without_peers_can_be_recovered(data: Path, capsys: pytest.Captur
     assert "the only master of its cluster" in said(capsys)
 
 
-def test_recover_refuses_no_data_a_live_cluster_or_a_shorter_log(
+def test_recover_is_refused_without_data_or_if_peers_are_running_or_ahead(
     master: Group, data: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert offline("recover", data, "--force-new") == 5

@@ -50,7 +50,7 @@ def verb(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capture
         thread.join(60)
 
 
-def test_strict_first_lists_what_would_stop_working(verb: Verb, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_enabling_strict_first_lists_what_would_stop_working(verb: Verb, monkeypatch: pytest.MonkeyPatch) -> None:
     effect = "agent fake: shells are refused until the agent has `allow_host_shells: true`"
     assert "--dry-run needs --strict" in verb("project set default --public --dry-run", is_refused=True)
     assert effect in verb("project set default --strict --dry-run")

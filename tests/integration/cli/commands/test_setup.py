@@ -67,7 +67,7 @@ def test_serve_refuses_a_network_address_without_a_token(capsys: pytest.CaptureF
     assert not (tmp_path / "data").exists()
 
 
-def test_a_key_of_the_other_role_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+def test_serve_rejects_a_master_setting_for_the_agent_role(capsys: pytest.CaptureFixture[str]) -> None:
     assert execute(["serve", "--role", "agent", "--lease", "3s"]) == 2
     assert "--lease is not a setting of the agent" in capsys.readouterr().err
 

@@ -101,7 +101,7 @@ def test_cache_precedes_the_tests_and_is_keyed_by_existing_files(tmp_path: Path)
     assert "files: [setup.py, requirements-dev.txt]" in before and "cache" not in tests
 
 
-def test_a_task_without_a_recipe_is_one_step_with_its_cache() -> None:
+def test_starter_task_without_a_template_is_one_step_with_a_cache() -> None:
     text = definition_of([StarterTask("zig", "build.zig", "zig", ("zig build", "zig test"), "~/.cache")])
     assert lint(text, actions=None).findings == () and "paths: [~/.cache]" in text and text.count("run:") == 1
 

@@ -106,7 +106,7 @@ async def test_authorizing_a_request_does_not_access_the_database(api: Api, monk
             assert [(await one.call("GET", SESSION))[0] for one in (ada, browser)] == [200, 200]
 
 
-async def test_the_last_use_of_a_token_is_recorded_with_the_next_report(api: Api) -> None:
+async def test_last_use_of_a_token_is_stored_with_the_next_usage_report(api: Api) -> None:
     ada, unused = await a_user(api, "ada"), await a_token(api, "ada")
     await ada.call("GET", SESSION)
     context = api.master.context

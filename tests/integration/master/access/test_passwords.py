@@ -58,7 +58,7 @@ async def test_new_password_must_have_12_to_256_characters(password: str) -> Non
         await Passwords().hash(password)
 
 
-def test_missing_hash_is_replaced_by_a_dummy_of_equal_cost() -> None:
+def test_missing_password_hash_is_replaced_by_an_equally_slow_dummy() -> None:
     real, stand_in = passwords.hash_of(RIGHT).split("$"), passwords._hash_of_nothing().split("$")
     assert (real[:4], [len(part) for part in real]) == (stand_in[:4], [len(part) for part in stand_in])
     assert not any(passwords.verify_password(password, stored) for password in ("", RIGHT) for stored in ("", None))

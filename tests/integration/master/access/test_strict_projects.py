@@ -1,5 +1,7 @@
-"""Strict projects on a real master: the permissive defaults are turned off, and the API previews the effects of doing
-so.
+"""Tests of strict projects on a real master.
+
+A strict project turns off the permissive defaults. The API can preview what would stop working if a project became
+strict.
 """
 
 import asyncio
@@ -95,7 +97,7 @@ async def test_repository_runs_get_only_secrets_bound_to_the_repository(api: Api
         assert await effects(api) == []
 
 
-async def test_only_labels_of_a_join_token_count_for_secrets(api: Api) -> None:
+async def test_agent_labels_unlock_secrets_only_if_a_join_token_granted_them(api: Api) -> None:
     await a_project(api, "default", is_strict=True)
     await put_secret(api, agents=["zone=prod"])
     async with connected(api, "own-word", labels={"zone": "prod"}) as (agent, _):
@@ -140,7 +142,7 @@ async def test_agents_never_get_the_git_provider_api_token(api: Api, git: GitSer
     assert (await remotes.remote_of(await at_a_forge(api, git, "reads"), is_strict=True)).password == "reads"
 
 
-async def test_outage_sends_credentials_only_for_known_private_repositories(
+async def test_credentials_are_sent_in_an_outage_only_for_known_private_repositories(
     api: Api, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(agent_remotes, "_ANSWER_KEPT_S", 0)

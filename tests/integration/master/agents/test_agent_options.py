@@ -54,7 +54,7 @@ async def test_old_agent_gets_only_basic_services_without_service_logs(tmp_path:
             assert (assign.run_name, assign.keeps_service_logs) == ("Ports", True)
 
 
-async def test_agent_with_a_longer_lease_is_not_lost_with_the_others(tmp_path: Path) -> None:
+async def test_agent_with_a_longer_lease_is_not_marked_lost_after_the_default_lease(tmp_path: Path) -> None:
     async with a_master(tmp_path, lease=0.5, heartbeat=0.1) as api:
         async with an_agent(api, lease_s=3_000) as (patient, long), an_agent(api) as (_, short):
             assert (long.lease_s, short.lease_s) == (3_000, 0.5)

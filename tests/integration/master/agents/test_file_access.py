@@ -122,7 +122,7 @@ async def test_upload_skips_only_blocks_that_the_same_agent_sent(tmp_path: Path)
 
 
 @pytest.mark.parametrize("how", ["a foreign bundle", "a foreign block", "another name", "no bundle"])
-async def test_attempt_that_reports_a_foreign_artifact_is_lost(tmp_path: Path, how: str) -> None:
+async def test_attempt_is_marked_lost_if_it_reports_files_it_did_not_upload(tmp_path: Path, how: str) -> None:
     async with a_master(tmp_path) as api, an_invited(api) as agent:
         bundle, root = await store_bundle(api, {"pin": PIN})
         run = await api.submit(PASSED_ON)
@@ -139,7 +139,7 @@ async def test_attempt_that_reports_a_foreign_artifact_is_lost(tmp_path: Path, h
         assert attempt["state"] == "lost" and "files that it did not upload" in attempt["reason"]
 
 
-async def test_repeated_checkpoint_without_receipts_is_ignored(tmp_path: Path) -> None:
+async def test_resent_older_checkpoint_without_upload_receipts_is_ignored(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_invited(api) as agent:
         await api.submit(PASSED_ON)
         make = await agent.begin()

@@ -112,7 +112,7 @@ async def test_reused_id_of_a_revoked_agent_inherits_no_tasks_or_labels(tmp_path
         assert await registered(api, "a", "new", "next", zone="prod") == ("new", {})
 
 
-async def test_an_agent_that_is_revoked_before_its_hello_gets_no_session(tmp_path: Path) -> None:
+async def test_agent_revoked_during_its_handshake_gets_no_session(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await join(api, await a_line(api), "a")
         async with shown(api, "a") as own, own.session.ws_connect(api.url + "/agent/v1/session") as socket:

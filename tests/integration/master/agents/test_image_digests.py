@@ -80,7 +80,7 @@ async def test_digests_are_requested_only_from_agents_that_support_them(tmp_path
         assert (await accepted(agent)).records_images is is_new
 
 
-async def test_reuse_misses_if_no_matching_agent_can_resolve_the_tag(tmp_path: Path) -> None:
+async def test_result_is_not_reused_if_no_matching_agent_can_resolve_the_image_tag(tmp_path: Path) -> None:
     text = "name: a\nimage: i\nreuse: true\nagent: trusted\nrun: x"
     passed, observed = Result(state=State.SUCCEEDED, exit_code=0), ObservedInputs(images={"i": f"i@{OLD}"})
     async with a_master(tmp_path) as api, an_agent(api, features=ALL):

@@ -17,7 +17,7 @@ async def orphans_of(api: Api, *owners: WorkOwner) -> tuple[WorkOwner, ...]:
         return unpack_fields(WorkOwners, await answer.read()).owners
 
 
-async def test_live_foreign_or_uncertain_work_is_not_an_orphan(tmp_path: Path) -> None:
+async def test_resources_in_use_or_of_other_clusters_or_unknown_status_are_not_orphans(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, welcome):
         run = await api.submit()
         await agent.accept(assign := await agent.receive(wire.Assign))

@@ -1,4 +1,7 @@
-"""Returned assignments, with fake agents: a task that has not started moves to another agent without using a retry."""
+"""Tests of fake agents that hand an assigned task back to the master before it has started.
+
+The task then moves to another agent without using up a retry.
+"""
 
 import json
 import os
@@ -32,7 +35,7 @@ async def give_back(agent, assign, result):
 
 
 @pytest.mark.parametrize(("text", "tasks"), [(ONE, 1), (GANG, 2)])
-async def test_waiting_task_is_recalled_for_an_agent_with_capacity(tmp_path, monkeypatch, text, tasks):
+async def test_waiting_task_is_moved_to_another_agent_with_capacity(tmp_path, monkeypatch, text, tasks):
     monkeypatch.setattr(recalls, "RECALL_AFTER_MS", 0)
     async with a_master(tmp_path, lease=600) as api, an_agent(api, features=tuple(Feature)) as (first, _):
         run_id = (await api.submit(text))["id"]
@@ -108,7 +111,7 @@ async def test_returned_attempt_is_shown_as_moved_not_failed(tmp_path):
 
 
 @pytest.mark.parametrize("are_both_refused", [True, False])
-async def test_parallel_tasks_with_one_volume_move_only_if_all_are_refused(tmp_path, are_both_refused):
+async def test_parallel_tasks_sharing_a_volume_move_only_if_the_agent_refuses_all(tmp_path, are_both_refused):
     async with a_master(tmp_path, lease=600) as api, an_agent(api) as (first, _):
         run_id = (await api.submit(GANG.replace("needs: a, ", "")))["id"]
         one, other = [await first.receive(wire.Assign) for _ in range(2)]
@@ -124,7 +127,7 @@ async def test_parallel_tasks_with_one_volume_move_only_if_all_are_refused(tmp_p
             assert (await api.ended(run_id))["state"] == ("succeeded" if are_both_refused else "failed")
 
 
-async def test_started_task_cannot_be_returned(tmp_path):
+async def test_started_task_cannot_be_handed_back(tmp_path):
     async with a_master(tmp_path, lease=600) as api, an_agent(api) as (agent, _):
         run_id = (await api.submit(ONE))["id"]
         await agent.accept(assign := await agent.receive(wire.Assign))
@@ -132,7 +135,7 @@ async def test_started_task_cannot_be_returned(tmp_path):
         assert (await api.ended(run_id))["state"] == "lost"
 
 
-async def test_task_returned_too_often_is_lost(tmp_path):
+async def test_task_handed_back_too_often_is_marked_lost(tmp_path):
     async with a_master(tmp_path, lease=600) as api, an_agent(api) as (agent, _):
         run_id = (await api.submit(ONE))["id"]
         for _ in range(21):

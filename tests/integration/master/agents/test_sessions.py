@@ -313,7 +313,7 @@ async def test_invalid_hello_is_rejected_with_a_reason(tmp_path: Path, raw: byte
         assert isinstance(goodbye, wire.Goodbye) and goodbye.reason
 
 
-async def test_cancel_before_a_new_leader_schedules_reaches_the_agent(
+async def test_cancellation_right_after_a_leader_change_reaches_the_agent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with a_master(tmp_path) as api, an_agent(api, "a" * 26) as (agent, _):

@@ -18,7 +18,7 @@ from pistage.master.state.queries import assignment_queries, attempt_queries
 from tests.support.master.fakes import a_master, an_agent, an_info
 
 
-async def test_a_cancellation_during_the_welcome_comes_after_the_assignment(
+async def test_cancellation_during_the_handshake_is_sent_after_the_assignment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     load_assignments = assignment_queries.assignments

@@ -47,7 +47,7 @@ async def test_listening_beyond_loopback_without_a_token_is_refused(tmp_path: Pa
     assert list(tmp_path.iterdir()) == []
 
 
-async def test_a_lease_shorter_than_the_heartbeats_allow_is_refused(tmp_path: Path) -> None:
+async def test_lease_too_short_for_the_heartbeat_interval_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(PistageError, match="every agent would be marked lost"):
         async with a_master(tmp_path, lease=2.0, heartbeat=1.0):
             pass

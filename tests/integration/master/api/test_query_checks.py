@@ -18,7 +18,7 @@ REFUSED = {
 }
 
 
-async def test_misspelled_parameter_is_rejected_but_unrelated_is_ignored(tmp_path: Path) -> None:
+async def test_misspelled_parameter_is_rejected_but_an_unrelated_one_is_ignored(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         for query, hint in REFUSED.items():
             status, problem = await api.call("POST", f"/api/v1/runs?{query}", data=HELLO_YAML)

@@ -1,4 +1,7 @@
-"""The API returns stored reasons and errors in their display wording, while the state retains the stored wording."""
+"""Tests that the API translates stored reasons and errors into the wording shown to users.
+
+The replicated state must keep the original wording.
+"""
 
 from pathlib import Path
 
@@ -6,7 +9,7 @@ from tests.support.master.approvals import waiting
 from tests.support.master.fakes import HELLO_YAML, a_master
 
 
-async def test_a_reason_is_reworded_in_the_run_its_events_and_why_but_not_in_the_state(tmp_path: Path) -> None:
+async def test_reason_is_reworded_in_api_responses_but_not_in_the_stored_state(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         run_id = (await api.submit(HELLO_YAML + "approve: {timeout: 0.001}\n"))["id"]
         run, shown = await api.ended(run_id), "the approval timed out"

@@ -246,7 +246,7 @@ async def test_requests_succeed_without_audit_rows_before_an_upgrade(
         assert await rows_of(api) == []
 
 
-async def test_trial_restore_shows_backed_up_rows_and_adds_none(tmp_path: Path) -> None:
+async def test_restore_in_trial_mode_shows_old_audit_rows_and_adds_none(tmp_path: Path) -> None:
     async with a_master(tmp_path / "old") as api:
         await api.call("PUT", "/api/v1/queues/fast", json={"priority": 5})
         await back_up(api, tmp_path / "backups")

@@ -122,7 +122,7 @@ async def test_backup_into_another_clusters_directory_is_rejected(tmp_path: Path
     assert newest_backup(tmp_path / "backups") == first.path
 
 
-def test_attempt_compacted_during_packing_is_unpacked_as_compacted(tmp_path: Path) -> None:
+def test_logs_compacted_during_a_backup_are_restored_in_compacted_form(tmp_path: Path) -> None:
     attempt = tmp_path / "run" / wire.new_id()
     attempt.mkdir(parents=True)
     for name in ("1.1", "2.1"):

@@ -192,7 +192,7 @@ async def test_restore_lists_reverted_changes_and_unreadable_data(
 
 
 @pytest.mark.parametrize(("flags", "decided"), [((), 200), (("--trial",), 409), (("--cancel-unfinished",), 409)])
-async def test_restore_reverts_a_later_revocation_and_rejection(
+async def test_restore_undoes_token_revocations_and_rejections_made_after_the_backup(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], flags: tuple[str, ...], decided: int
 ) -> None:
     async with a_master(tmp_path / "old") as api:
@@ -212,7 +212,7 @@ async def test_restore_reverts_a_later_revocation_and_rejection(
         assert (await decide(bob, run_id))[0] == decided
 
 
-async def test_restore_is_a_trial_while_the_original_cluster_runs(
+async def test_restore_becomes_a_test_restore_if_the_original_cluster_is_running(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PISTAGE_TOKEN", TOKEN)

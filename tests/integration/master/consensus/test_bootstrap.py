@@ -23,7 +23,7 @@ from tests.support.master.fakes import TOKEN, a_log, a_master, write
 from tests.support.ports import free_ports
 
 
-async def test_founders_log_a_token_mismatch(
+async def test_bootstrapping_masters_log_a_token_mismatch(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bootstrap, "_ASK_EVERY_S", 0.05)
@@ -46,7 +46,7 @@ async def test_founders_log_a_token_mismatch(
 
 
 @pytest.mark.parametrize("tls", ["off", "on"])
-async def test_founders_with_different_cluster_keys_do_not_start(
+async def test_bootstrapping_masters_with_different_cluster_keys_do_not_start(
     tmp_path: Path, tls: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bootstrap, "_ASK_EVERY_S", 0.05)

@@ -35,7 +35,7 @@ class PreciseMachine:
 
 
 @pytest.mark.parametrize("read_at_us", [100, 700])
-async def test_rounding_never_puts_the_earliest_time_ahead_of_the_clock(tmp_path: Path, read_at_us: int) -> None:
+async def test_rounding_never_puts_the_lower_time_bound_ahead_of_the_clock(tmp_path: Path, read_at_us: int) -> None:
     async with a_master(tmp_path / "master") as api:
         machine = PreciseMachine(started_us=wire.now_ms() * 1000 + 500, up_us=read_at_us)
         clock = MasterClock(context_of(api).replica, dict, tmp_path / "clock", machine=machine)

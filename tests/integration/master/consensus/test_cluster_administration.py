@@ -36,7 +36,7 @@ URL = "http://127.0.0.1:8470"
 GROUP = recovery.GroupDescription(group_id="g", members={"m2": "http://m2"})
 
 
-async def test_recovery_accepts_the_directory_that_a_master_leaves(tmp_path: Path) -> None:
+async def test_recovery_accepts_all_files_that_a_stopped_master_leaves_behind(tmp_path: Path) -> None:
     async with a_master(tmp_path / "data"):
         await until((tmp_path / "data" / "clock").exists)
     # As if two masters had been started from copies of one directory.
@@ -339,7 +339,7 @@ async def test_state_that_does_not_match_its_raft_log_is_rejected(tmp_path: Path
         recovery.inspect_directory(tmp_path)
 
 
-def test_directory_of_a_waiting_founder_counts_as_empty(tmp_path: Path) -> None:
+def test_directory_of_a_master_waiting_to_bootstrap_counts_as_empty(tmp_path: Path) -> None:
     (tmp_path / "founding").write_text("01hq\n")
     assert recovery.inspect_directory(tmp_path) is None
     made = recovery.join(tmp_path, GROUP, is_replaced=False)

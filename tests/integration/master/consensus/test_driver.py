@@ -128,7 +128,7 @@ async def test_a_master_can_stop_while_its_state_waits_for_disk_space(
         assert await fresh_index(replica) > 1  # it was committed
 
 
-async def test_reader_can_be_closed_after_a_cancelled_move(tmp_path: Path) -> None:
+async def test_state_reader_can_be_closed_after_a_cancelled_switch_of_files(tmp_path: Path) -> None:
     async with a_replica(tmp_path) as replica:
         reader = Reader(replica.reader.path)
         await reader.open()

@@ -51,7 +51,7 @@ def test_compaction_removes_covered_entries_and_keeps_the_crc_chain(tmp_path: Pa
     store.close()
 
 
-def test_an_installed_snapshot_empties_the_log_and_moves_to_the_next_generation(tmp_path: Path) -> None:
+def test_installing_a_snapshot_empties_the_log_and_increments_its_generation(tmp_path: Path) -> None:
     store = a_log(tmp_path)
     write(store, entries(1, 3))
     write(store, [], install=raft.Base(index=50, term=4, config=raft.Membership(voters=("m2",))))
@@ -106,7 +106,9 @@ def test_unclosed_raft_log_is_intact_at_the_next_start(killed: Path) -> None:
     assert (killed / "raft.db-sums").exists()
 
 
-def test_failed_close_does_not_remove_later_checksums(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_log_that_failed_to_close_does_not_delete_checksums_of_the_reopened_log(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     former = a_log(tmp_path)
     write(former, entries(1, 3))
 

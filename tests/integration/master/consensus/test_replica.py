@@ -50,7 +50,7 @@ async def test_unapplied_entries_are_applied_after_a_restart(tmp_path: Path) -> 
         assert await run_ids(replica) == ["r1", "r2"]
 
 
-async def test_a_state_ahead_of_its_log_is_refused(tmp_path: Path) -> None:
+async def test_master_does_not_start_if_its_state_is_ahead_of_its_raft_log(tmp_path: Path) -> None:
     async with a_replica(tmp_path) as replica:
         await replica.propose(a_run("r1"))
     for file in tmp_path.glob("raft.*"):
@@ -60,7 +60,7 @@ async def test_a_state_ahead_of_its_log_is_refused(tmp_path: Path) -> None:
             pass
 
 
-async def test_a_log_without_its_state_is_refused(tmp_path: Path) -> None:
+async def test_master_does_not_start_with_a_raft_log_but_no_state(tmp_path: Path) -> None:
     async with a_replica(tmp_path) as replica:
         await replica.propose(a_run("r1"))
     shutil.rmtree(tmp_path / "state")
@@ -154,7 +154,7 @@ async def test_cancelled_proposal_counts_against_the_limit_until_applied(
         await replica.propose(a_run("r5"))
 
 
-async def test_the_log_is_trimmed_behind_a_durable_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_raft_log_is_trimmed_once_the_state_is_durable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pistage.master.state.database._CHECKPOINT_ENTRIES", 3)
     async with a_replica(tmp_path, entries_kept=10) as replica:
         for n in range(40):
@@ -213,7 +213,7 @@ async def test_command_of_a_later_version_stops_the_master(tmp_path: Path) -> No
             pass
 
 
-def test_log_time_continues_from_an_earlier_clock_that_was_ahead() -> None:
+def test_log_time_does_not_go_back_after_a_clock_that_ran_ahead() -> None:
     wall_ms, monotonic_s = [1_000], [0.0]
     clock = LogClock(lambda: wall_ms[0], lambda: monotonic_s[0])
     assert clock.now_ms(0) == 1_000

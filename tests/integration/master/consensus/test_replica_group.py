@@ -72,7 +72,9 @@ async def test_deposed_leader_fails_pending_reads_and_writes(tmp_path: Path) -> 
         assert await run_ids(old) == ["kept"]
 
 
-async def test_a_follower_behind_the_log_receives_a_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_follower_that_needs_trimmed_entries_receives_a_snapshot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("pistage.master.state.database._CHECKPOINT_ENTRIES", 5)
     async with a_group(tmp_path, entries_kept=10) as group:
         leader = await group.leader()

@@ -134,7 +134,7 @@ async def test_damaged_response_falls_back_to_the_next_master(tmp_path: Path) ->
             await group[reader].get(block.digest)
 
 
-async def test_block_with_unreachable_holders_is_unavailable_not_lost(tmp_path: Path) -> None:
+async def test_block_on_unreachable_masters_is_reported_as_unavailable_not_lost(tmp_path: Path) -> None:
     [(block, data)] = some_blocks(1).items()
     with a_store_group(tmp_path) as group:
         with pytest.raises(PistageError) as refusal:

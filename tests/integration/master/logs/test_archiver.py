@@ -1,6 +1,7 @@
 """Tests of log archiving, with real masters and a directory as the archive.
 
-Compacted logs are uploaded once, read from the archive when they are old, and deleted when retention drops them.
+Compacted logs are uploaded once and deleted when retention drops them. When they are old, the master replaces its copy
+with a stub (a small file that points to the archive) and reads them from the archive.
 """
 
 import asyncio
@@ -103,7 +104,7 @@ async def test_recent_logs_also_stay_on_the_master(tmp_path: Path, url: str) -> 
         assert await read(api, run) == LINES
 
 
-async def test_file_becomes_a_stub_only_if_the_archive_has_the_same_logs(tmp_path: Path, url: str) -> None:
+async def test_local_file_is_replaced_by_a_stub_only_if_the_archive_has_the_same_logs(tmp_path: Path, url: str) -> None:
     data_dir = tmp_path / "m1"
     async with a_master(data_dir, archive=url) as api, an_agent(api) as (agent, _):
         run = await a_run(api, agent)

@@ -178,7 +178,7 @@ async def test_finished_attempt_becomes_one_smaller_equivalent_file(tmp_path: Pa
         assert place.sealer.sealed_count == 1
 
 
-async def test_closed_run_is_compacted_from_its_index(tmp_path: Path) -> None:
+async def test_run_whose_log_files_are_closed_can_be_compacted(tmp_path: Path) -> None:
     async with a_place(tmp_path) as place:
         await place.put(b"before a restart")
         await place.store.end(RUN)
@@ -222,7 +222,7 @@ async def test_stored_part_of_a_stream_with_a_gap_is_compacted(tmp_path: Path) -
         assert await place.read() == b"headtail"
 
 
-async def test_unreported_logs_are_compacted_after_an_hour(tmp_path: Path) -> None:
+async def test_logs_without_a_final_report_are_compacted_after_an_hour(tmp_path: Path) -> None:
     async with a_place(tmp_path) as place:
         await place.put(b"then the agent was gone")
         place.tables.attempt(ATTEMPT, state="lost", finished_at=wire.now_ms())
@@ -240,7 +240,9 @@ async def test_attempt_without_logs_is_not_compacted(tmp_path: Path) -> None:
         assert await place.seal() is CompactionOutcome.NOTHING
 
 
-async def test_logs_that_change_during_compaction_stay_plain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_logs_that_change_during_compaction_stay_uncompacted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with a_place(tmp_path) as place:
         await place.put(b"so far")
         place.tables.attempt(ATTEMPT, state="lost")
@@ -458,7 +460,7 @@ def spoil(path: Path, at: int = -5) -> None:
 # --- writes after compaction ---
 
 
-async def test_new_data_expands_a_compacted_attempt(tmp_path: Path) -> None:
+async def test_appending_to_compacted_logs_decompresses_them_first(tmp_path: Path) -> None:
     async with a_place(tmp_path) as place:
         await place.put(b"hello")
         place.tables.attempt(ATTEMPT, state="lost")

@@ -124,7 +124,7 @@ async def test_logs_only_on_a_deposed_leader_are_truncated(tmp_path: Path) -> No
         assert await group.until_alike() == b"hello world"
 
 
-async def test_a_leader_that_promised_a_later_term_acknowledges_nothing_more(tmp_path: Path) -> None:
+async def test_old_leader_stops_acknowledging_logs_once_it_learns_of_a_later_term(tmp_path: Path) -> None:
     async with a_group(tmp_path) as group:
         old = await group.elect("m1")
         await put(old, b"hello")
@@ -180,7 +180,7 @@ async def test_diverging_unacknowledged_tails_converge(tmp_path: Path) -> None:
         await asyncio.gather(*waiting, return_exceptions=True)
 
 
-async def test_a_promise_to_a_later_term_survives_a_restart(tmp_path: Path) -> None:
+async def test_requests_from_earlier_terms_are_still_rejected_after_a_restart(tmp_path: Path) -> None:
     store = OutputStore(tmp_path, OutputLimits(1 << 30, 1 << 30, 0))
     async with running(store.serve()):
         await store.promise(7)
@@ -275,7 +275,9 @@ async def test_unindexed_data_after_a_crash_is_resent(tmp_path: Path) -> None:
         assert await group.until_alike() == b"hello world"
 
 
-async def test_logs_appended_while_a_feed_reads_are_also_sent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_logs_appended_while_replication_reads_a_batch_are_also_sent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     read = OutputStore.read_batch
 
     async def read_slowly(*asked: Any) -> RecordBatch:
@@ -366,7 +368,7 @@ async def test_recovered_cluster_starts_in_a_later_term_than_its_logs(tmp_path: 
 
 
 @pytest.mark.parametrize("is_another_due", [False, True])
-async def test_run_discarded_during_a_rejected_batch_skips_no_other_run(is_another_due: bool) -> None:
+async def test_discarding_a_run_during_a_rejected_batch_does_not_skip_other_runs(is_another_due: bool) -> None:
     class Store:
         async def read_batch(self, run_id: str, start: int, end: int, most: int) -> RecordBatch:
             return RecordBatch(run_id, start, b"", b"x" * RECORD_BYTES, b"")

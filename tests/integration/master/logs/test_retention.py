@@ -111,7 +111,7 @@ async def test_a_pinned_run_stays_until_it_is_unpinned(tmp_path: Path) -> None:
         await until(lambda: not has_output(tmp_path, old))
 
 
-async def test_logs_of_kept_tasks_stay_until_the_retry_has_finished(tmp_path: Path) -> None:
+async def test_logs_of_tasks_that_a_retry_reuses_stay_until_it_has_finished(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         old = await failed_chain(api, agent)
         _, again = await retry(api, old["id"], {"failed": True})
@@ -176,7 +176,7 @@ async def test_reading_dropped_logs_returns_404_with_time_and_reason(tmp_path: P
             assert told.startswith("the logs of Hello#1 were deleted at 20") and told.endswith("1 run is kept")
 
 
-async def test_retry_shows_a_gap_for_dropped_logs_of_kept_tasks(tmp_path: Path) -> None:
+async def test_retry_shows_a_gap_if_the_logs_of_its_reused_tasks_were_deleted(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         old = await failed_chain(api, agent)
         _, again = await retry(api, old["id"], {"failed": True})

@@ -155,7 +155,7 @@ async def test_logs_are_rejected_below_the_free_space_reserve(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("bound", ["run_bytes_max", "step_bytes_max"])
-async def test_stream_at_its_limit_accepts_a_gap_and_then_a_tail(tmp_path: Path, bound: str) -> None:
+async def test_stream_at_its_size_limit_accepts_its_last_bytes_after_a_gap(tmp_path: Path, bound: str) -> None:
     async with a_store(tmp_path, **{bound: 1_000}) as store:
         await put(store, a_frame(b"x" * 800))
         assert await put(store, a_frame(b"y" * 300, 800)) == AppendResult(800, is_full=True)
@@ -185,7 +185,7 @@ async def test_the_log_of_a_service_has_a_lower_limit_than_that_of_a_step(
         assert [(await put(store, frame)).is_full for frame in frames] == [False, True]
 
 
-async def test_a_tail_has_a_limit_of_its_own(tmp_path: Path) -> None:
+async def test_tail_of_an_oversized_stream_has_its_own_size_limit(tmp_path: Path) -> None:
     async with a_store(tmp_path, step_bytes_max=10) as store:
         await put(store, a_gap(0, 5))
         size = limits.LOG_TAIL_BYTES_MAX // 4

@@ -41,7 +41,7 @@ async def test_line_found_by_time_has_its_line_number(tmp_path: Path) -> None:
         assert found["line"] == 3
 
 
-async def test_hits_are_the_numbers_of_the_lines_that_a_search_finds(tmp_path: Path) -> None:
+async def test_search_hits_list_the_numbers_of_the_matching_lines(tmp_path: Path) -> None:
     chance = random.Random(7)
     async with printed_runs(tmp_path, expected_logs.some_frames(chance, 60)) as (api, [run], _):
         for text in ("a", "e", "no such text", ""):

@@ -26,7 +26,7 @@ async def work(agent: FakeAgent) -> tuple[str, str, str]:
     return assign.git.commit, step.script, next(one.value for one in step.parameters if one.name == "note")
 
 
-async def test_runner_can_backfill_the_newest_commit_with_literal_values(tmp_path: Path) -> None:
+async def test_runner_role_can_backfill_the_newest_commit_with_literal_parameters(tmp_path: Path) -> None:
     async with a_watched(tmp_path, TEXT) as watched, an_agent(watched.api, features=tuple(Feature)) as (agent, _):
         rita, fixed = await a_user(watched.api, "rita", default="runner"), TEXT.replace("load", "fixed")
         commit = watched.tree.commit({FILE: fixed})  # no webhook announces this commit

@@ -1,5 +1,7 @@
-"""The combined commit status of several runs: only a run that proves success replaces a failure, and each (fake) Git
-provider gets statuses in the form that it evaluates correctly.
+"""Tests of the commit status that combines several runs of one commit, against fake Git providers.
+
+A failure is replaced only by a later run that shows that the failed steps pass. Each provider gets the statuses in a
+form that it evaluates correctly.
 """
 
 from dataclasses import replace
@@ -80,7 +82,7 @@ async def test_failure_is_replaced_only_by_a_run_of_the_same_ref(tmp_path: Path)
         assert (await ci.status()).startswith("success #5")
 
 
-async def test_a_cancelled_run_counts_until_its_ref_has_left_the_commit(tmp_path: Path) -> None:
+async def test_cancelled_run_affects_the_status_while_its_ref_points_to_the_commit(tmp_path: Path) -> None:
     async with a_checked(tmp_path, BY_EVENT.replace("run: test", "agent: {is: missing}, run: test")) as ci:
         a_pull_request(ci)
         await ci.watched.look()
@@ -93,7 +95,7 @@ async def test_a_cancelled_run_counts_until_its_ref_has_left_the_commit(tmp_path
         assert (await ci.status()).startswith("success #2")
 
 
-async def test_fork_failure_counts_until_a_trusted_run_covers_its_steps(tmp_path: Path) -> None:
+async def test_failed_fork_run_affects_the_status_until_a_trusted_run_passes_its_steps(tmp_path: Path) -> None:
     async with a_checked(tmp_path, BY_EVENT) as ci:
         await set_forks(ci, ForkRule.RUN)
         commit = a_pull_request(ci, is_fork=True)
@@ -144,7 +146,7 @@ async def test_run_for_the_old_base_does_not_count_after_a_base_change(tmp_path:
         assert [(one["pull_request"]["base"], one["state"]) for one in heads["items"]] == [("main", "failed")]
 
 
-async def test_base_change_with_a_push_skips_no_tasks(tmp_path: Path) -> None:
+async def test_push_that_also_changes_the_base_branch_skips_no_tasks(tmp_path: Path) -> None:
     async with a_checked(tmp_path, BY_BASE.replace("{run: quick", "{paths: [src], run: quick")) as ci:
         a_pull_request(ci, base="lower")
         await ci.work()
@@ -277,7 +279,7 @@ async def test_merge_queue_branch_is_not_green_after_its_run_is_removed(tmp_path
         assert (await ci.head(branch))["summary"] == "not run"
 
 
-async def test_merge_queue_entry_behind_a_fork_is_untrusted(tmp_path: Path) -> None:
+async def test_merge_queue_entry_queued_after_a_fork_pull_request_is_untrusted(tmp_path: Path) -> None:
     async with a_checked(tmp_path, a_file("{push: [main], pull_request: main}"), kind=ForgeKind.GITHUB) as ci:
         tree = ci.watched.tree
         for number in (1, 2, 3):

@@ -59,7 +59,7 @@ def test_path_that_escapes_the_allowed_directory_is_rejected(policy: BindPolicy,
     assert "bind_paths" in refusal(policy, source.format(allowed))
 
 
-def test_listed_directory_itself_needs_no_pinning_mount(policy: BindPolicy, allowed: Path) -> None:
+def test_allowed_directory_itself_is_mounted_without_an_intermediate_mount(policy: BindPolicy, allowed: Path) -> None:
     assert policy.pin(new_id(), f"{allowed}/") == str(allowed.resolve())
 
 
@@ -89,7 +89,7 @@ def test_binds_are_rejected_for_a_remote_engine(tmp_path: Path, allowed: Path) -
 
 
 @needs_root
-def test_pinned_directory_is_unaffected_by_a_later_swap(policy: BindPolicy, allowed: Path) -> None:
+def test_checked_directory_stays_mounted_if_its_path_is_swapped_later(policy: BindPolicy, allowed: Path) -> None:
     attempt = new_id()
     pinned = Path(policy.pin(attempt, str(allowed / "inner")))
     (allowed / "inner").rename(allowed / "moved")
@@ -145,7 +145,7 @@ sys.stdin.read()
 
 
 @needs_root
-def test_bind_is_pinned_in_the_mount_namespace_of_the_engine(tmp_path: Path, allowed: Path) -> None:
+def test_checked_directory_is_mounted_in_the_mount_namespace_of_the_engine(tmp_path: Path, allowed: Path) -> None:
     socket_path = str(tmp_path / "engine.sock")
     words = ["unshare", "--mount", "--propagation", "private", "/bin/sh", "-c", ENGINE, "sh", allowed, sys.executable]
     with subprocess.Popen([*words, socket_path], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as engine:
@@ -198,7 +198,7 @@ def test_symlink_race_cannot_escape_the_allowed_directory(policy: BindPolicy, al
     assert pinned and refused, "the race must be one"
 
 
-def test_path_opened_at_runtime_is_mountable_until_closed(tmp_path: Path, allowed: Path) -> None:
+def test_temporarily_allowed_path_is_mountable_until_it_is_withdrawn(tmp_path: Path, allowed: Path) -> None:
     agent = tmp_path / "agent"
     policy = BindPolicy([], tmp_path / "pins", "/run/docker.sock", lambda: opened_paths(agent))
     assert "bind_paths" in refusal(policy, str(allowed))

@@ -207,7 +207,7 @@ async def test_engine_clock_offset_is_compensated(ahead_s: int) -> None:
     assert (kept.kept, kept.gaps) == (b"before\nafter\n", [(GapReason.ENGINE, 7, 0)])
 
 
-async def test_silent_stream_gets_its_gap_before_the_container_exits() -> None:
+async def test_stream_without_output_reports_an_outage_gap_before_the_container_exits() -> None:
     world = World(random.Random(1))
     world.engine.write(STDERR, world.at_ns, b"a warning\n")
     world.agent.log.note_absence(world.at_ns + 1, {})
@@ -217,7 +217,7 @@ async def test_silent_stream_gets_its_gap_before_the_container_exits() -> None:
     assert world.agent.store.streams["attempt", "1", STDERR].gaps == [(GapReason.ENGINE, 10, 0)]
 
 
-async def test_log_that_outlives_the_engine_has_no_gaps() -> None:
+async def test_log_has_no_gaps_if_logging_continues_during_an_engine_outage() -> None:
     world = World(random.Random(1))
     world.agent.log.outlives_engine = True
     heard = await world.hear({STDOUT: b"one"})

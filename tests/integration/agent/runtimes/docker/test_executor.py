@@ -169,7 +169,7 @@ async def test_a_network_created_by_a_cancelled_call_can_be_removed(tmp_path: Pa
     assert not engine.networks
 
 
-async def test_previous_attempt_does_not_kill_a_taken_over_installation(tmp_path: Path) -> None:
+async def test_cancelled_attempt_does_not_kill_a_package_install_that_another_took_over(tmp_path: Path) -> None:
     engine = SlowEngine()
     program = Program(
         language="python", text="x", command=("python",), requirements=("requests",), installer=Installer.PIP

@@ -60,7 +60,7 @@ async def test_ten_concurrent_requests_cause_one_pull() -> None:
     assert registry.pulls == ["a"]
 
 
-async def test_a_cancelled_pull_is_left_to_the_next_request() -> None:
+async def test_waiting_request_takes_over_a_cancelled_pull() -> None:
     registry = Registry(has=set(), can_have={"a"})
     known = images(registry)
     async with asyncio.TaskGroup() as group:
@@ -123,7 +123,7 @@ async def test_step_credentials_take_precedence_over_stored_logins() -> None:
     assert masters.asked == ["ghcr.io"]
 
 
-async def test_stored_password_replaces_its_placeholder() -> None:
+async def test_password_placeholder_is_replaced_by_the_stored_password() -> None:
     registry = Registry(has=set(), can_have={"ghcr.io/a"})
     await Masters().images(registry).ensure("ghcr.io/a", RegistryAuth(username="u", password=KEPT_PASSWORD + "0"))
     assert registry.auths == [RegistryAuth(username="u", password="s3cret")]

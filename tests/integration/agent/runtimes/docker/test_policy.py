@@ -332,7 +332,7 @@ def test_keys_outside_the_host_config_are_also_checked() -> None:
         refuse_unless_allowed(ALLOWED | {"ExposedPorts": {"80/tcp": {}}})
 
 
-def test_a_bind_is_allowed_only_where_it_was_vetted() -> None:
+def test_bind_mount_is_allowed_only_if_its_source_was_checked() -> None:
     body = ContainerSpec(image="x", mounts=[VolumeMount(source="/data", target="/d", is_bind=True)]).render()
     refuse_unless_allowed(body, vetted_binds=("/data",))
     with pytest.raises(ExecutionError):

@@ -1,4 +1,4 @@
-"""Tests of reading spool files through a fake Docker engine.
+"""Tests of reading spool files, in which a container records the output of a step, through a fake Docker engine.
 
 Engine messages and tar headers must not end up in step logs.
 """

@@ -1,4 +1,8 @@
-"""Tests of pod logs that end in what may be the start of the supervisor's trailer, against a simulated API server."""
+"""Tests of step output in a pod that ends with an incomplete trailer, against a simulated Kubernetes API server.
+
+The trailer is the marker that the supervisor process in the container appends to a command's output to report the exit
+code.
+"""
 
 from pathlib import Path
 

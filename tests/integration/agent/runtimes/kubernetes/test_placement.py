@@ -92,7 +92,7 @@ def ended(code: int, restarts: int) -> dict[str, Any]:
     return {"state": {"terminated": {"reason": "Error", "exitCode": code}}, "restartCount": restarts}
 
 
-async def test_only_an_init_container_that_keeps_blocking_ends_the_wait() -> None:
+async def test_init_container_fails_the_pod_start_only_if_it_keeps_exiting() -> None:
     up, later = {"state": {"running": {}}, "started": True}, {"state": {"waiting": {"reason": "PodInitializing"}}}
     harmless = with_init(up, ended(1, 1)), with_init(ended(1, 9), up), with_init(up, ended(0, 9))
     assert (await placed(*harmless, ContainerState(is_running=True))).node == "n1"
@@ -121,7 +121,7 @@ async def test_a_container_that_ends_at_its_start_is_reported_with_its_code_and_
         ("The node was low on resource: ephemeral-storage. Container c1 was using 5Mi, request is 0", ()),
     ],
 )
-def test_an_eviction_is_traced_to_the_containers_that_have_the_limit(message: str, expected: tuple[str, ...]) -> None:
+def test_disk_limit_eviction_names_the_containers_that_have_the_limit(message: str, expected: tuple[str, ...]) -> None:
     own = {"name": "c1", "volumeMounts": [{"name": "workspace-c1"}]}
     proxy = {"name": "proxy", "resources": {"limits": {"ephemeral-storage": "5Mi"}}}
     status = {"phase": "Failed", "reason": "Evicted", "message": message}

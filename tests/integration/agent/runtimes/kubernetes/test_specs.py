@@ -129,7 +129,7 @@ def test_invalid_template_is_rejected_with_the_key_path(document: dict[str, Any]
         parse_pod_template(document)
 
 
-def test_pods_with_a_run_volume_share_a_node_unless_read_write_many() -> None:
+def test_pods_sharing_a_volume_use_one_node_unless_it_is_read_write_many() -> None:
     context = Context(id="c1", image="i", mounts=(Mount(kind="volume", source="v", target="/v"),))
     work, many = task(script("x"), contexts=(context,)), AgentConfig(kubernetes_volume_access="ReadWriteMany")
     assert "podAffinity" in pod_of(work, volumes=(Volume(name="v"),))["spec"]["affinity"]

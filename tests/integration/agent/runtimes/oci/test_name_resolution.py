@@ -58,7 +58,7 @@ def test_hosts_entries_added_by_a_container_are_preserved(tmp_path: Path) -> Non
     assert names_in(members, first) == {"c1", "mine"}
 
 
-def test_half_created_member_is_removed_after_an_agent_restart(tmp_path: Path) -> None:
+def test_half_created_network_member_is_removed_after_an_agent_restart(tmp_path: Path) -> None:
     members = NetworkMembers(tmp_path)
     whole = added(members, 1, net=["web"])
     members.record(whole)

@@ -117,7 +117,7 @@ def test_unsupported_resources_are_rejected(sizes: Resources, host: ContainerHos
         written(OciContainerOptions(resources=sizes), host)
 
 
-def test_scheduler_explains_traits_that_the_agent_rejects() -> None:
+def test_scheduler_explains_which_task_features_the_agent_rejects() -> None:
     room, refuses = Capacity(cpus_milli=1_000, memory_bytes=MIB), (Trait.LIMITS, Trait.OTHER_USERS)
     agent = AgentInfo(id="a", name="a", incarnation="", version="", runtimes=("oci",), capacity=room, refuses=refuses)
     tasks = [
@@ -171,7 +171,7 @@ def test_root_agent_denies_devices_even_without_limit_controllers(
 
 
 @pytest.mark.parametrize("do_move", [True, False])
-def test_limits_in_a_container_require_emptying_the_root_cgroup(tmp_path: Path, do_move: bool) -> None:
+def test_containerized_agent_must_empty_the_root_cgroup_to_enforce_limits(tmp_path: Path, do_move: bool) -> None:
     files = {"cgroup.controllers": "cpu memory pids", "cgroup.type": "domain", "cgroup.procs": "1\n7\n"}
     top = a_machine(tmp_path / "sys/fs/cgroup", files)
     moved, write = [], Path.write_text

@@ -48,7 +48,7 @@ async def test_a_kill_reaches_processes_that_left_their_group(tmp_path: Path, is
         assert (await ended).code == 137
 
 
-async def test_pipe_grows_to_one_frame_for_heavy_output(tmp_path: Path) -> None:
+async def test_pipe_buffer_grows_to_the_log_frame_size_for_heavy_output(tmp_path: Path) -> None:
     text = "import fcntl, os; print('x' * 1_000_000, flush=True); print(fcntl.fcntl(1, fcntl.F_GETPIPE_SZ))"
     command = ProcessSpec(argv=[sys.executable, "-c", text], env=dict(os.environ), directory=tmp_path)
     heard = Heard()
@@ -122,7 +122,7 @@ def descriptors() -> int:
     return len(list(Path("/proc/self/fd").iterdir()))
 
 
-async def test_a_failed_connection_leaves_no_descriptor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_pipe_setup_leaks_no_file_descriptor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def broken(child: ChildProcess, number: int, read_end: int) -> None:
         os.close(read_end)
         raise OSError("no")

@@ -103,7 +103,7 @@ def test_new_token_is_printed_alone_and_scoped_to_its_project(served: Served, ve
     assert verb("whoami", token).code == 4
 
 
-def test_cluster_administrator_token_is_narrowed_only_by_the_option(
+def test_cluster_administrator_token_is_scoped_only_by_the_project_option(
     served: Served, verb: Verb, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     served.do(a_project(served.api, "data"))

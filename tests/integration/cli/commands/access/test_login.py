@@ -216,7 +216,7 @@ def test_saved_login_is_ignored_by_dev_and_explicit_config_files(
         pytest.param("[" * 100_000, id="deep"),
     ],
 )
-def test_a_damaged_file_of_logins_is_named_but_not_quoted(text: str) -> None:
+def test_damaged_logins_file_error_shows_the_path_but_not_the_content(text: str) -> None:
     write_logins(options.logins_file(), [])
     options.logins_file().write_text(text)
     with pytest.raises(PistageError, match=r"^\S+logins.json is damaged \(remove it, and run `pistage login` again\)$"):

@@ -151,7 +151,7 @@ def test_output_of_several_steps_is_sorted_by_time_unless_followed(
     assert master.queries[-1]["order"] == "time"
 
 
-def test_a_gap_of_a_whole_task_names_no_step(
+def test_gap_covering_a_whole_task_is_printed_without_a_step_name(
     shown: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     dropped = gap("a", "", "the logs of demo#0 were deleted", missing=None, reason="retention")
@@ -161,7 +161,7 @@ def test_a_gap_of_a_whole_task_names_no_step(
     assert capsys.readouterr().out == "a | [the logs of demo#0 were deleted]\na/one | hello\n"
 
 
-def test_lines_off_a_terminal_are_clean_too(
+def test_escape_sequences_are_also_removed_without_a_terminal(
     pistage: Pistage, master: FakeMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     master.printed.pieces = [Piece("a", "1", "stdout", b"one\n\x1b[1mTwo\n"), Piece("b", "1", "stderr", b"two\n")]

@@ -68,7 +68,7 @@ def test_replacement_lists_its_changes_without_starting_a_run(verb: Verb, write:
 
 @pytest.mark.parametrize(("typed", "code", "day"), [("n\n", 3, None), ("\n", 3, None), ("", 3, None), ("y\n", 0, "x")])
 @pytest.mark.parametrize("path", ["schedules/Sales", "afters/Sales"])
-def test_a_terminal_asks_before_parameters_are_stored_for_all_runs(  # noqa: PLR0917 - fixtures
+def test_storing_parameters_for_all_future_runs_asks_for_confirmation(  # noqa: PLR0917 - fixtures
     verb: Verb, write: Write, answer: Write, served: Served, path: str, typed: str, code: int, day: str | None
 ) -> None:
     write(SALES if path.startswith("schedules") else SALES.replace("schedule: '15 4 1 1 *'", "after: Build"))
@@ -81,7 +81,7 @@ def test_a_terminal_asks_before_parameters_are_stored_for_all_runs(  # noqa: PLR
 
 
 @pytest.mark.parametrize("text", [SALES, SALES.replace("'15 4 1 1 *'", "{name: Other, cron: '@yearly'}")])
-def test_terminal_asks_before_replacing_another_users_schedule(
+def test_replacing_another_users_schedule_asks_for_confirmation(
     verb: Verb, write: Write, answer: Write, served: Served, text: str
 ) -> None:
     ada, bob = (served.do(a_user(served.api, name, default="editor")).token for name in ("ada", "bob"))
@@ -94,9 +94,7 @@ def test_terminal_asks_before_replacing_another_users_schedule(
     assert [(one["name"], one["owner"]) for one in stored(served, "schedules")["items"]] == [("Sales", "ada")]
 
 
-def test_terminal_does_not_ask_for_a_new_or_own_schedule(
-    verb: Verb, write: Write, answer: Write, served: Served
-) -> None:
+def test_new_or_own_schedule_needs_no_confirmation(verb: Verb, write: Write, answer: Write, served: Served) -> None:
     answer("n\n")
     write(SALES)
     assert verb("run sales.yaml --with day=x").code == 0
@@ -106,7 +104,7 @@ def test_terminal_does_not_ask_for_a_new_or_own_schedule(
     assert stored(served)["cron"] == "16 4 1 1 *"
 
 
-def test_preserved_pause_is_not_reported_as_a_change(verb: Verb, write: Write) -> None:
+def test_resubmitting_a_paused_schedule_reports_no_change(verb: Verb, write: Write) -> None:
     write(SALES)
     verb("run sales.yaml")
     verb("cron pause Sales")

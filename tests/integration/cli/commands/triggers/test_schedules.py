@@ -122,7 +122,9 @@ def test_the_runs_of_a_scheduled_script_can_be_named(pistage: Pistage, master: C
     assert pistage("cron", "add", "beat", "An Action", "--cron", "@daily", "--run-name", "beat") == 2
 
 
-def test_a_schedule_is_run_at_once(pistage: Pistage, master: ClockMaster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_cron_run_starts_a_schedule_immediately(
+    pistage: Pistage, master: ClockMaster, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert pistage("cron", "run", "night") == 0
     assert master.requests[-1][:2] == ("POST", "/schedules/night/run")
     told = capsys.readouterr()

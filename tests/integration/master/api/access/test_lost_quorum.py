@@ -7,7 +7,7 @@ from tests.support.master.users import a_user
 from tests.support.waiting import until
 
 
-async def test_master_without_quorum_serves_only_administrator_recovery(tmp_path: Path) -> None:
+async def test_master_without_quorum_serves_only_recovery_requests_of_administrators(tmp_path: Path) -> None:
     async with three_masters(tmp_path) as masters:
         leader = await masters.leader()
         leader.master = masters.up[leader.url]

@@ -104,7 +104,7 @@ async def test_downstream_run_fails_if_its_creator_was_removed(api: Api) -> None
 
 
 @pytest.mark.parametrize("path", ["/api/v1/users/ada", "/api/v1/members/ada"])
-async def test_dependents_of_a_removed_user_stop_with_a_takeover_hint(api: Api, path: str) -> None:
+async def test_triggers_and_tokens_of_a_removed_user_stop_with_a_hint_to_take_over(api: Api, path: str) -> None:
     ci = await set_up_by_ada(api)
     items = (await api.call("GET", f"{path}/dependents"))[1]["items"]
     assert [one["kind"] for one in items] == ["after", "receiver", "repository", "run", "schedule", "token", "webhook"]
@@ -147,14 +147,14 @@ async def test_transfer_keeps_triggers_running_with_new_credentials(api: Api, pa
     assert [secret for secret in new.values() if secret in json.dumps(rows)] == []
 
 
-async def test_user_cannot_transfer_their_own_dependents(api: Api) -> None:
+async def test_user_cannot_transfer_their_own_triggers_and_tokens(api: Api) -> None:
     ada = await a_user(api, "ada", default="admin")
     await a_user(api, "bob", default="admin")
     assert (await ada.call("DELETE", "/api/v1/members/ada?transfer_to=bob"))[0] == 409
     assert (await api.call("DELETE", "/api/v1/members/ada?transfer_to="))[0] == 400
 
 
-async def test_indirect_credentials_of_a_removed_user_stop_working(api: Api) -> None:
+async def test_credentials_derived_from_a_removed_user_stop_working(api: Api) -> None:
     child = await token_for_ci(api, await token_for_ci(api, await set_up_by_ada(api)))
     await deliveries.put(await a_user(api, "bob", default="editor"), secret=None)
     assert await deliver(api, deliveries.SECRET) == 201

@@ -380,7 +380,7 @@ async def test_external_volumes_and_networks_are_prefixed_by_project(api: Api) -
             assert [one.name for one in assign.networks] == [one.network for one in context.networks] == [f"{start}db"]
 
 
-async def test_configured_projects_share_external_volumes_until_there_is_a_user(tmp_path: Path) -> None:
+async def test_configured_projects_share_external_volumes_until_a_user_is_created(tmp_path: Path) -> None:
     async with a_master(tmp_path, projects=("default", "shop")) as api, an_agent(api) as (agent, _):
         await InProject(api, "shop").submit(WITH_EXTERNALS)
         assert "deps" in {one.name for one in (await agent.receive(wire.Assign)).volumes}

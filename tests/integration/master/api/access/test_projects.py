@@ -84,7 +84,7 @@ async def test_configured_project_accepts_a_quota_but_cannot_be_removed(tmp_path
         assert (await api.call("DELETE", f"{PROJECTS}/nothing"))[0] == 404
 
 
-async def test_purged_project_leaves_nothing_for_a_successor(tmp_path: Path) -> None:
+async def test_recreated_project_inherits_nothing_from_a_purged_one(tmp_path: Path) -> None:
     make_key_file(tmp_path / "key")
     async with a_master(tmp_path / "master", cluster_key_file=tmp_path / "key") as api, an_agent(api) as (agent, _):
         await put(api, "doomed")

@@ -1,5 +1,6 @@
-"""The demand API for autoscaling, checked against the scheduler: the reported number of tasks must start when a large
-enough (fake) agent connects.
+"""Tests of the autoscaling API that reports demand, which is the number of tasks that wait for an agent.
+
+When a large enough (fake) agent connects, the scheduler must start exactly that many tasks.
 """
 
 import pytest

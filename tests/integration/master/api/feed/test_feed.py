@@ -231,7 +231,7 @@ async def test_stopping_master_closes_its_streams_immediately(tmp_path: Path) ->
         assert reading.done()
 
 
-async def test_an_election_before_the_feed_is_served_is_not_missed(tmp_path: Path) -> None:
+async def test_feed_notices_an_election_that_happened_before_it_started(tmp_path: Path) -> None:
     async with Replica(a_log(tmp_path), tmp_path, entries_kept=100).running() as replica:
         feed = ClusterFeed(replica)
         assert feed.status.is_stale

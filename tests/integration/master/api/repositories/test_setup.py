@@ -68,7 +68,7 @@ async def test_a_strict_project_warns_of_a_private_repository_without_a_clone_to
     assert warning.startswith("checkouts will fail") and "--clone-token-file" in warning
 
 
-async def test_a_repository_is_polled_until_a_delivery_has_arrived(
+async def test_repository_is_polled_until_its_first_webhook_delivery_arrives(
     forge: FakeGitHub, api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     forge.delivers = False
@@ -87,7 +87,7 @@ async def test_switch_to_polling_removes_the_webhook_but_keeps_the_fork_rule(for
     assert (added["hook"], added["poll_s"], added["forks"], forge.repositories[PATH].hooks) == (None, 120, "ignore", {})
 
 
-async def test_untrusted_branches_and_authors_stay_until_they_are_replaced(api: Api) -> None:
+async def test_update_keeps_untrusted_branches_and_authors_if_omitted(api: Api) -> None:
     await add_repository(api, PATH, untrusted_branches=["try/**"], untrusted_authors=["intern", "bot[bot]"])
     await add_repository(api, PATH, untrusted_authors=[])
     for wrong in ({"untrusted_branches": ["refs/heads/x"]}, {"untrusted_authors": ["a@example.org"]}):
@@ -232,7 +232,7 @@ async def test_credentials_cannot_be_added_without_a_cluster_key(forge: FakeGitH
             assert (status, added["hook"], added["poll_s"], len(added["files"])) == (expected, None, 30, 1)
 
 
-async def test_only_a_signed_delivery_about_refs_wakes_the_watcher(
+async def test_only_a_signed_delivery_about_refs_triggers_a_poll(
     forge: FakeGitHub, api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await add_repository(api, PATH)

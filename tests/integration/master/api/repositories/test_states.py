@@ -186,7 +186,7 @@ async def test_delivery_lists_its_runs_or_the_reason_for_having_none(api: Api) -
     ]
 
 
-async def test_unposted_status_is_shown_until_its_ref_moves(api: Api) -> None:
+async def test_failure_to_post_a_commit_status_is_shown_until_the_ref_moves(api: Api) -> None:
     forge = Forge(kind=ForgeKind.GITEA, url="http://127.0.0.1:0")  # nothing listens there
     await propose(api, c.PutForge(project="default", owner="cluster", name="git", forge=forge))
     await a_repository(api, forge="git", path=NAME)
@@ -228,7 +228,7 @@ async def test_badge_needs_its_branch_key_unless_the_project_is_public(api: Api)
     assert "key" not in (await read(api, PRICES))["head"]["badge"]["path"]
 
 
-async def test_badge_and_list_mark_a_debugged_success(api: Api) -> None:
+async def test_badge_and_run_list_show_that_a_successful_run_was_debugged(api: Api) -> None:
     async with an_agent(api, **FEATURES) as (agent, _):
         await queued(api, a_push())
         await agent.accept(assign := await agent.receive(wire.Assign))

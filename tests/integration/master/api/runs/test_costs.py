@@ -67,7 +67,7 @@ async def test_submission_costs_one_append_and_one_commit(api: Api) -> None:
     assert not above(costs, appends=1, commits=1, hand_overs=3, off_loop=1, reads=4, writes=15)
 
 
-async def test_action_with_an_idempotency_key_stays_within_its_budget(api: Api) -> None:
+async def test_submission_with_an_idempotency_key_stays_within_the_operation_budget(api: Api) -> None:
     await api.submit('{"action": "Hello"}')
     with costs_of(api.master.context.replica) as costs:
         for n in range(RUNS):

@@ -66,7 +66,7 @@ async def test_held_task_is_shown_as_running_and_held_until_resumed(api: Api) ->
     ]
 
 
-async def test_end_hold_is_resent_in_each_session_until_confirmed(api: Api) -> None:
+async def test_order_to_end_a_hold_is_resent_on_reconnect_until_confirmed(api: Api) -> None:
     async with an_agent(api, **NEW) as (agent, _):
         assign = await a_held_run(api, agent)
     await resume(api, assign.run_id, fail=True)
@@ -118,7 +118,9 @@ async def test_a_task_that_is_cancelled_or_lost_cannot_be_resumed(api: Api) -> N
 
 
 @pytest.mark.parametrize(("outcome", "hold_s"), [("expired", 0), ("failed", 0), ("drained", 600)])
-async def test_task_is_retried_without_a_hold_unless_it_was_drained(api: Api, outcome: str, hold_s: int) -> None:
+async def test_automatic_retry_is_held_again_only_if_a_drain_ended_the_hold(
+    api: Api, outcome: str, hold_s: int
+) -> None:
     async with an_agent(api, **NEW) as (agent, _):
         assign = await a_held_run(api, agent, RETRIED)
         key = key_of(assign)
@@ -127,7 +129,7 @@ async def test_task_is_retried_without_a_hold_unless_it_was_drained(api: Api, ou
 
 
 @pytest.mark.parametrize("text", [HELLO_YAML, LEGS], ids=["task", "legs"])
-async def test_retry_holds_only_on_request_and_on_a_capable_agent(api: Api, text: str) -> None:
+async def test_retried_run_is_held_only_on_request_and_on_an_agent_that_supports_holds(api: Api, text: str) -> None:
     run = await api.submit(text)
     async with an_agent(api, features=tuple(set(Feature) - {Feature.HOLD})) as (old, _):
         await work(old, b"no\n", exit_code=1)

@@ -126,7 +126,7 @@ async def test_stalled_followers_do_not_delay_others(tmp_path: Path) -> None:
             connection.close()
 
 
-async def test_follower_that_fails_a_heartbeat_releases_its_turn(
+async def test_reader_that_disconnects_during_a_heartbeat_releases_its_turn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made: list[FairShare] = []
@@ -193,7 +193,7 @@ async def test_a_hundred_readers_get_turns_in_order() -> None:
 
 
 @pytest.mark.parametrize(("busy", "share"), [(0.0, 0.6), (0.3, 0.3), (0.7, 0.05), (1.9, 0.05)])
-async def test_the_share_of_readers_shrinks_while_the_process_is_busy(busy: float, share: float) -> None:
+async def test_time_share_of_readers_shrinks_while_the_process_is_busy(busy: float, share: float) -> None:
     clock = Clock()
     turns = FairShare(lambda: clock.now, lambda: clock.cpu)
     turns.readers = 100

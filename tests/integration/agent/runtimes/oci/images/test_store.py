@@ -120,7 +120,7 @@ async def test_layers_may_be_plain_or_compressed_in_several_frames(stores: Store
 
 
 @pytest.mark.parametrize("is_rootless", [False, True])
-async def test_an_overlay_of_the_layers_is_the_image(
+async def test_overlay_mount_of_the_layers_shows_the_files_of_the_image(
     stores: Stores, registry: FakeRegistry, tmp_path: Path, is_rootless: bool
 ) -> None:
     class OneId(Privileges):
@@ -323,7 +323,7 @@ async def test_killed_pull_leaves_no_usable_partial_layer(
     assert left_in(tmp_path) == ["large"]
 
 
-async def test_full_disk_loses_the_attempt_and_evicts_layers(
+async def test_pull_to_a_full_disk_marks_the_attempt_lost_and_evicts_layers(
     stores: Stores, registry: FakeRegistry, tmp_path: Path
 ) -> None:
     (disk := tmp_path / "images").mkdir()

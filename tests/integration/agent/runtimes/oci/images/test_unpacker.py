@@ -90,7 +90,7 @@ def test_devices_are_skipped_except_overlay_whiteouts(tmp_path: Path) -> None:
     assert (unpacked(tmp_path, tar).refusal, tree_of(tmp_path)) == ("", {"dev": {}, "deleted": None})
 
 
-def test_a_sparse_file_counts_with_its_holes(tmp_path: Path) -> None:
+def test_holes_of_a_sparse_file_count_towards_the_size_limit(tmp_path: Path) -> None:
     headers = {"GNU.sparse.map": "5000,4", "GNU.sparse.size": "5004"}
     tar = tar_of(entry("holes", b"last", pax_headers=headers), entry("next", b"x"))
     assert not unpacked(tmp_path / "a", tar).refusal

@@ -18,11 +18,12 @@ from pistage.core.values.plaintext import to_plain_text
 
 MASK = b"***"
 _KEY_BYTES = limits.MASK_CHARS_MIN  # no encoding is shorter
-#: The length of the prefixes that are searched for. Most encodings are no longer. A match is then compared with the
-#: full encoding.
+#: The search uses only this many leading bytes of each encoded secret, which for most is the whole of it. A match is
+#: then compared with the full encoded secret.
 _SOUGHT_BYTES = 64
-#: The total size limit for all prefixes. Above it they are shortened, so that the automaton stays within its memory
-#: limit. It builds its states lazily, and needs only a few hundred for input without secrets.
+#: The limit on the total size of the searched prefixes. If they exceed it, they are shortened, so that RE2's automaton
+#: stays within its memory limit. The automaton builds its states lazily, and needs only a few hundred for input without
+#: secrets.
 _PROGRAM_BYTES = 1 * limits.MIB
 _AUTOMATON_BYTES_MAX = 256 * limits.MIB
 #: Code that truncates a step's string must insert this marker (see `truncate_end` and `end_of`), so that a fragment of
@@ -178,8 +179,8 @@ class Masker:
 
     def _masked(self, data: bytes, *, is_last: bool) -> bytes:
         masked, self._held = self._masks.scan(self._held + data if self._held else data, is_last=is_last)
-        # The start of a secret is withheld until the color sequence after it has arrived, so both reach this point
-        # together.
+        # If a color sequence interrupts a secret, the scan above withholds the secret's start until that sequence
+        # arrives. The start and the escape byte are therefore always in the same `masked` chunk.
         if self._held_coloured or b"\x1b" in masked:
             masked, self._held_coloured = self._masks.scan_coloured(self._held_coloured + masked, is_last=is_last)
         return masked

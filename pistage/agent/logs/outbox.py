@@ -1,9 +1,12 @@
 """The outbox: buffers step logs until the master acknowledges them, with one size limit for all attempts.
 
-When it is full, `put` waits. The agent then stops reading from the engine or pipe, and eventually the command itself
-blocks (backpressure). The only data that is dropped is data that the master will not store: once a stream exceeds its
-size limit, only its last bytes (the tail) are buffered until the step finishes. Tails have their own shared limit. A
-stream is identified by attempt, step and stream number.
+When the outbox is full, `put` waits. The agent then stops reading from the engine or pipe, and eventually the command
+itself blocks (backpressure).
+
+Data is dropped only if the master would not store it. Once a stream exceeds the master's size limit, only its last
+bytes (the tail) are buffered until the step finishes. The tails of all streams share a separate size limit.
+
+A stream is the stdout or stderr of one step. It is identified by attempt, step and stream number.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ class OutputRefusedError(Exception):
 
 
 class _WaitingPut(Mutable, kw_only=False, eq=False):
-    """A `put` call that is waiting for buffer space. `is_in` is set once the space has been reserved."""
+    """A call of `Outbox.put` that is waiting for buffer space. `is_in` is set once the space has been reserved."""
 
     key: StreamKey
     length: int
@@ -79,9 +82,10 @@ class Outbox:
     # --- called by attempts ------------------------------------------------------------------------------------
 
     def open(self, key: StreamKey, *, is_new: bool, kept: tuple[int, int] = (0, 0)) -> None:
-        """Open a stream. Unless `is_new`, the master may already have part of it, and is queried for its length.
+        """Open a log stream.
 
-        `kept` is the position to continue from, as `kept_of` returned it to an earlier agent process.
+        Unless `is_new` is set, the master may already have part of the stream, so it is asked for its length. `kept` is
+        the position to continue from after an agent restart. Pass the value that `kept_of` returned before the restart.
         """
         self._streams[key] = OutputStream(key, is_new=is_new, kept=kept)
 
@@ -126,7 +130,7 @@ class Outbox:
             self._changed(stream, held)
 
     async def kept(self, key: StreamKey) -> None:
-        """End the stream, and wait until the master has durably stored all of it that it will accept.
+        """End a log stream, and wait until the master has stored it durably, or as much of it as the master accepts.
 
         Raises OutputRefusedError if the master rejects the stream.
         """

@@ -147,8 +147,8 @@ def _of_line(line: str, depth: int) -> set[str]:
         if "\\" in value:  # dotenv and TOML use JSON's escapes
             with suppress(ValueError):  # also raised for a lone surrogate
                 parts |= _of_field(key, json.loads(f'"{value}"').encode().decode(), depth)
-        # `ada=swordfish` cannot be distinguished from `tier=frontend`. The line is masked, but not the word alone,
-        # which may occur in unrelated output.
+        # A password such as `ada=swordfish` cannot be distinguished from a setting such as `tier=frontend`. The whole
+        # line is therefore masked. Its value is not masked on its own, because the word may occur in unrelated output.
         is_ordinary = key is not _Key.NOTHING or len(value) < limits.MASK_CHARS_MIN or not _WORDS.fullmatch(value)
     else:
         item = _ITEM.fullmatch(line)

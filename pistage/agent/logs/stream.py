@@ -1,8 +1,11 @@
 """The sender's state machine for one log stream: queued data, unacknowledged frames and the master's responses.
 
-This is pure logic. The outbox does all waiting and reads the clock. The master responds to every message exactly once
-and in order, so counting matches responses to messages. A gap is sent alone, after all earlier messages are
-acknowledged, and later data waits for its response. That response can therefore never be confused with a frame's.
+This is pure logic. The outbox does all waiting and reads the clock.
+
+The master responds to every message exactly once and in order, so responses are matched to messages by counting. A
+message is either a frame of log data or a gap, which marks missing output. A gap is sent only after all earlier
+messages are acknowledged, and later data waits for the response to it. That response can therefore never be confused
+with the response to a frame.
 """
 
 from __future__ import annotations
@@ -15,7 +18,8 @@ from pistage.core import limits
 from pistage.value import Mutable
 from pistage.wire import GapReason, OutputAck, OutputFrame, OutputGap
 
-#: A tail may be buffered for a long time. Smaller writes are merged under one timestamp to bound the number of chunks.
+#: The tail of an oversized log may be buffered for a long time. To bound its number of chunks, writes are merged under
+#: one timestamp until a chunk has this size.
 _TAIL_CHUNK_BYTES_MIN = 4 * limits.KIB
 #: The limit of unacknowledged frames per stream (up to 4 MiB). More would only occupy the master's memory.
 _UNDER_WAY_MAX = 16
@@ -125,7 +129,9 @@ class OutputStream:
 
     @property
     def is_over(self) -> bool:
-        """Return whether the master accepts nothing more, not even gaps."""
+        """Return whether the master accepts nothing more for this log stream, not even markers for missing output
+        (gaps).
+        """
         return self._standing is StreamSendState.CLOSED
 
     @property
@@ -140,18 +146,23 @@ class OutputStream:
 
     @property
     def takes_all(self) -> bool:
-        """Return whether new output can skip waiting for buffer space, because little or none of it is buffered."""
+        """Return whether new output can be added without waiting for buffer space.
+
+        That is the case once the master's size limit is reached or the stream is closed. From then on, at most the last
+        bytes of the output are buffered.
+        """
         return self.is_full or self.is_over
 
     @property
     def is_settled(self) -> bool:
-        """Return whether the master has received everything that it will accept of the stream."""
+        """Return whether the master has received the whole stream, or as much of it as the master accepts."""
         if self.is_over:
             return True
         if self._waiting or self._under_way or self.tail is not None or self.acked < self.end:
             return False
         is_known = self._standing is StreamSendState.KNOWN
-        return is_known or (self._is_new and not self.end)  # a new master may lack data that the previous one had
+        # Wait for a new master to report its length, since it may lack data that the previous one had.
+        return is_known or (self._is_new and not self.end)
 
     # --- input --------------------------------------------------------------------------------------------------
 
@@ -191,7 +202,9 @@ class OutputStream:
     # --- the tail -----------------------------------------------------------------------------------------------
 
     def trim_tail(self, bytes_max: int) -> None:
-        """Keep only the last `bytes_max` of the tail."""
+        """Keep only the last `bytes_max` bytes of the output that was printed after the master's size limit was
+        reached.
+        """
         while self.tail and self.held_back > bytes_max:
             first, excess = self.tail[0], self.held_back - bytes_max
             if first.length <= excess:
@@ -202,7 +215,10 @@ class OutputStream:
                 self.held_back -= excess
 
     def end_tail(self, at: int) -> None:
-        """Queue the tail for sending, preceded by a gap for the omitted bytes."""
+        """Queue the tail for sending, preceded by a gap that marks the omitted bytes.
+
+        The tail is the end of the output that was printed after the master's size limit was reached.
+        """
         assert self.tail is not None, "the stream is not full"
         base = self._waiting[-1].end if self._waiting else self.acked
         if self.end - self.held_back == base:
@@ -317,7 +333,11 @@ class OutputStream:
                 self._fill()
 
     def _on_gap_ack(self, gap: QueuedGap, ack: OutputAck) -> None:
-        """Handle the response to a gap. If the gap has a length and the master is full, it accepts nothing more."""
+        """Handle the master's response to a gap, which is a marker for missing log output.
+
+        If the master reports that it is full in response to a gap of known length, it accepts nothing more and the
+        stream is closed.
+        """
         self.refusal = ""
         if gap.length and ack.is_full:
             self._give_up(ack)
@@ -337,7 +357,11 @@ class OutputStream:
         self._retry_at = now + retry_s
 
     def _forget(self, ack: OutputAck) -> None:
-        """Drop acknowledged data. A gap of unknown length counts as acknowledged once the data after it is."""
+        """Drop the data that the master has acknowledged.
+
+        A gap (a marker for missing output) of unknown length counts as acknowledged once the data after it is
+        acknowledged.
+        """
         self.acked, self.missing = ack.length, ack.missing
         for queue in (self._under_way, self._waiting):
             while queue and queue[0].offset < self.acked:
@@ -351,7 +375,10 @@ class OutputStream:
                 queue.popleft()
 
     def _lose(self, ack: OutputAck, at: int) -> None:
-        """Record a gap for acknowledged data that the master lacks, which happens when masters were lost."""
+        """Queue a gap for data that was acknowledged earlier but that the master lacks.
+
+        This happens if the masters that stored the data were lost.
+        """
         self._rewind()
         first = self._waiting[0] if self._waiting else None
         if isinstance(first, QueuedGap) and first.reason is GapReason.LOST and first.offset == self.acked:
@@ -361,7 +388,10 @@ class OutputStream:
         self.acked, self.missing = ack.length, ack.missing
 
     def _give_up(self, ack: OutputAck) -> None:
-        """Close the stream because the master does not even accept a gap. All further output counts as missing."""
+        """Close the stream, because the master has rejected even a marker for missing output (a gap).
+
+        All further output counts as missing.
+        """
         self.acked, self.missing = ack.length, ack.missing
         self._waiting.clear()
         self._under_way.clear()

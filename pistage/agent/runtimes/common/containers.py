@@ -15,7 +15,7 @@ from pistage.core.values.text import end_of, truncate_end
 WORKSPACE: Final = "/workspace"
 #: The directory for secret files. It is backed by memory.
 SECRETS: Final = "/dev/shm"
-#: Where a service with links mounts its task's workspace, read-only.
+#: The read-only mount point of the task's workspace in a service container that has symbolic links into it.
 SERVICE_WORKSPACE: Final = "/.workspace"
 #: How much of a failed service's log is quoted in the error.
 LOG_EXCERPT_CHARS: Final = 1_200
@@ -55,13 +55,19 @@ def secret_paths(command: StepCommand) -> dict[str, str]:
 
 
 def owner_of(users: Iterable[str | None]) -> str:
-    """Return the owner of the directories in a container with these users: root, the only user, or `SEVERAL`."""
+    """Return who should own the directories of a container whose steps run as `users`.
+
+    If all steps run as one user, return that user, or "" for root. Otherwise return `DirectoryOwner.SEVERAL`.
+    """
     owners = {"" if is_root(user) else user or "" for user in users}
     return owners.pop() if len(owners) == 1 else DirectoryOwner.SEVERAL
 
 
 def own_check(interval_s: float, retries: int) -> HealthCheck:
-    """Adapt an image's own health check to run more often with the same total timeout. 0 selects Docker's default."""
+    """Adapt an image's own health check so that it runs more often but allows the same total time.
+
+    If `interval_s` or `retries` is 0, Docker's default is used.
+    """
     interval_s = interval_s or _CHECK_INTERVAL_S
     every_s = min(interval_s, _CHECK_EVERY_S)
     patience_s = interval_s * (retries or _CHECK_RETRIES)

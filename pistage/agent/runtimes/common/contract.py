@@ -28,7 +28,8 @@ STDERR = 2
 SHORTAGE_ERRNOS = frozenset(
     {errno.ENOSPC, errno.EDQUOT, errno.ENOMEM, errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.EIO, errno.EROFS}
 )
-_WORD_BYTES_MAX = 120_000  # size limit of one argument; a quarter as many 4-byte characters stay within it
+# Size limit of one argument; a character takes up to 4 bytes, so a quarter as many characters are safe.
+_WORD_BYTES_MAX = 120_000
 
 #: Fetches the credentials that the masters store for a registry, on behalf of an attempt. Returns None if they were
 #: deleted, and raises PistageError if access is denied.
@@ -115,7 +116,7 @@ class StepCommand(Frozen, not_compared="launch"):
     input: str = ""
     binds: tuple[tuple[Path, str], ...] = ()
     has_secrets: bool = False  # in `env` or in files; the command must never be written to disk
-    # contents, keyed by the variable that receives the file's path.
+    # The content of each secret file, keyed by the environment variable that receives the file's path.
     secret_files: Hidden[Mapping[str, str]] = field(default_factory=dict)
     outputs: Path | None = None  # sandbox only: the directory mounted as PISTAGE_OUTPUTS
     variables_of: str = ""  # id of the step whose directory is PISTAGE_ENV, or ""
@@ -148,10 +149,11 @@ class Exit(Frozen, not_compared="usage"):
 
 
 class RuntimeOffer(Frozen):
-    """The capacity, labels and restrictions of a runtime whose steps do not run on the agent's own machine.
+    """The capacity, labels and restrictions that a runtime reports if its steps run on other machines, as in
+    Kubernetes.
 
-    For other runtimes the agent measures its machine. `lease_s` is the minimum lease that the agent requests from the
-    masters.
+    If the steps run locally, the agent measures its own machine instead. `lease_s` is the minimum lease duration that
+    the agent requests from the masters.
     """
 
     capacity: Capacity | None = None
@@ -246,9 +248,10 @@ class AttemptNotes(Protocol):
         """Store a value. It immediately survives an agent restart, but survives a reboot only after `flush`."""
 
     async def flush(self) -> None:
-        """Make the stored values durable.
+        """Make the stored values durable, so that they survive a reboot.
 
-        Call this before an effect that cannot be discovered without them, or that removes the object they describe.
+        Call this before an action that a restarted agent could learn about only from these values. Also call it before
+        removing an object that they describe, such as a container.
         """
 
 
@@ -272,7 +275,9 @@ class Executor(Protocol):
         """
 
     async def prepare(self) -> None:
-        """Create the networks and volumes that all contexts share. Raises ExecutionError on failure."""
+        """Create the networks and volumes that all of the attempt's containers share. Raises ExecutionError on
+        failure.
+        """
 
     async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
         """Start or reattach to the task's service at `index`, and wait until it is ready.
@@ -323,7 +328,10 @@ class Executor(Protocol):
         """Return messages for failures outside the steps, such as of a service. Call this before removing anything."""
 
     def retire(self, context: Context) -> None:
-        """Remove `context` in the background. Its steps must have finished, with their results in the journal."""
+        """Remove the container of `context` in the background.
+
+        Its steps must have finished, and their results must be in the journal.
+        """
 
     async def kill(self) -> None:
         """Kill all processes of the attempt, leaving their output readable. This can be called repeatedly.

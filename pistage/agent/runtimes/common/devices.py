@@ -1,4 +1,7 @@
-"""GPU allocation for one attempt. Each context retains its GPUs while it exists, even across agent restarts."""
+"""GPU allocation for one attempt.
+
+Each context (a container in which steps run) retains its GPUs while it exists, even across agent restarts.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Responds to the leader's queries about which images the names in a task with `reuse` resolve to on this agent."""
+"""Responds to the leader's queries about which image an image name resolves to on this agent.
+
+The leader needs this to decide whether a task with `reuse` can reuse an earlier result.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +20,8 @@ from pistage.value import replace
 from pistage.wire import AskImages, ImageIds
 
 _WAITING_MAX: Final = 1_000  # further queries get no response, so their tasks run instead of being reused
-_AT_ONCE: Final = 16  # matches the leader's concurrency, so that no query waits behind another's registry
-_RESOLVE_S: Final = 4.0  # below the leader's timeout; a slower engine is downloading a new image
+_AT_ONCE: Final = 16  # matches the leader's concurrency, so that a slow registry does not delay other queries
+_RESOLVE_S: Final = 4.0  # below the leader's timeout; an engine that takes longer is downloading a new image
 
 
 class ImageQueryResponder:

@@ -105,7 +105,10 @@ class LinkedTree:
 
 
 def named_by(selection: Selection) -> set[str]:
-    """Return the paths at which links are followed: each pattern's start, and its selected ancestors."""
+    """Return the paths at which symbolic links are followed for `selection`.
+
+    These are the starting path of each pattern, and those of its ancestors that the selection includes.
+    """
     return {part for start in selection.starts for part in _way_to(start) if part == start or selection.takes(part)}
 
 

@@ -12,7 +12,8 @@ from pistage.background import running
 from pistage.core.values.sizes import size_text
 
 _FIRST_REPORT_S: Final = 1.0
-#: Each report becomes an entry in the Raft log, so the interval between reports grows up to a maximum.
+#: The interval between progress reports grows by this factor, up to this maximum, because each report becomes an entry
+#: in the Raft log.
 _SLOWER, _REPORT_MAX_S = 1.5, 20.0
 
 

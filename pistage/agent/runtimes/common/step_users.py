@@ -21,7 +21,10 @@ class StepUsers(StrEnum):
 
 
 def kinds_of_steps(task: Task) -> dict[tuple[str | None, str], Step]:
-    """Return one step for each distinct (user, image) pair. With a single pair, the workspace stays private."""
+    """Return one step for each distinct (user, image) pair in the task.
+
+    If there is only one pair, the workspace does not have to be writable for other users.
+    """
     return {(step.user, task.context_of(step).image): step for step in task.steps() if step.skip_reason is None}
 
 

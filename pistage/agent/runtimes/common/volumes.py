@@ -40,7 +40,10 @@ def own_volumes(assign: Assign, context: Context | Service) -> tuple[str, ...]:
 
 
 def declared_name(names: Mapping[str, str], name: str, kind: str) -> str:
-    """Return the machine's name for a volume or network. An undeclared one is rejected, as it may belong to others."""
+    """Return the name that a volume or network of the plan has on this machine.
+
+    Raises ExecutionError if the plan does not declare it, because it may belong to someone else.
+    """
     if name not in names:
         raise ExecutionError(FailureClass.REFUSED, f"the plan declares no {kind} {name!r}")
     return names[name]

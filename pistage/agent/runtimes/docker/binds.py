@@ -71,7 +71,10 @@ class BindPolicy:
             raise refused(f"{source} cannot be mounted: {cause}") from None
 
     def _home(self) -> tuple[int, int] | None:
-        """Return the device and inode of the pinned mounts' parent directory, to identify it across namespaces."""
+        """Return the device and inode of the directory that contains the agent's intermediate bind mounts.
+
+        The pair identifies that directory across mount namespaces.
+        """
         try:
             known = self._pins.parent.stat()
         except OSError:
@@ -79,9 +82,9 @@ class BindPolicy:
         return known.st_dev, known.st_ino
 
     def _pinned(self, wish: _BindRequest, home: tuple[int, int] | None) -> str:
-        """Open, check and pin the requested path. Must run in the engine's mount namespace.
+        """Open and check the requested host path, and bind-mount it at a path that the agent owns.
 
-        `home` is the result of `_home` in the agent's namespace.
+        This must run in the engine's mount namespace. `home` is the result of `_home` in the agent's namespace.
         """
         descriptor = open_bind(wish.root, wish.path, wish.source)
         try:
@@ -115,7 +118,10 @@ class BindPolicy:
         return str(target)
 
     def unpin(self, attempt_id: str) -> None:
-        """Remove the attempt's pinned mounts. Call this once its containers have their own mounts or are gone."""
+        """Remove the intermediate bind mounts that `pin` created for an attempt.
+
+        Call this once the attempt's containers have their own mounts or are gone.
+        """
         if (self._pins / attempt_id).is_dir():
             with contextlib.suppress(OSError):  # the engine is gone; the next sweep removes them
                 mounts.call_in_engine_namespace(self._engine_socket, lambda: self._let_go(self._pins / attempt_id))

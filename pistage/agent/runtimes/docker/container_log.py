@@ -63,10 +63,11 @@ class _Walk(Mutable, kw_only=False):
 
 
 class ContainerLog(Mutable, kw_only=False):
-    """The engine's log of one container.
+    """Reads one container's output from the log that the container engine stores.
 
-    Engine outages are recorded in the journal, so that a restarted agent computes the same offsets. `outlives_engine`
-    means that the log is written by a separate process that survives an outage, so nothing is lost.
+    An engine outage leaves a gap in the output. Outages are recorded in the journal, so that a restarted agent computes
+    the same byte offsets. `outlives_engine` means that the log is written by a separate process that survives an
+    outage, so nothing is lost.
     """
 
     engine: Engine
@@ -126,7 +127,8 @@ class ContainerLog(Mutable, kw_only=False):
         if last[-1:] != [self._last]:
             await self._read(sink, is_following=False)
         for walk in self._walks.values():
-            # The attached stream is exact, so only output that came from the log can be missing its final newline.
+            # Output received by attaching to the container is exact. Only output that was read from the engine's log
+            # can be missing its final newline.
             is_from_log = self._brought.get(walk.stream) == walk.offset
             if is_from_log and (newline := walk.mender.finish()):
                 await sink.write(walk.stream, walk.offset, newline)
@@ -152,8 +154,8 @@ class ContainerLog(Mutable, kw_only=False):
         """Advance past an outage: write the output that the log lost, record a gap, and start a new line buffer."""
         heard = self._absences[walk.crossed].heard[walk.stream]
         if (lacking := heard.length - walk.offset) > 0:
-            # A restarted agent gets these bytes from the journal. The sink detects it if more is missing than was
-            # recorded.
+            # Write the bytes that the agent received but the engine's log lost. A restarted agent gets them from the
+            # journal. If more bytes are missing than were recorded, the sink detects that.
             if lacking <= len(tail := heard.tail):
                 await sink.write(walk.stream, walk.offset, tail[-lacking:])
             walk.offset += lacking

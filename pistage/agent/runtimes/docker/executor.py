@@ -188,8 +188,9 @@ class DockerExecutor:
     def _has_volume(self) -> bool:
         """Return whether the attempt needs a volume.
 
-        The volume holds the shared workspace. Its label also stops other agents from removing the task's images while
-        no container exists, between two contexts.
+        The volume holds the workspace that the task's containers share. It also has a label that lists the task's
+        images. That label stops other agents from removing the images after one container is removed and before the
+        next is created.
         """
         return self._assign.task.shares_workspace or len(self._assign.task.contexts) > 1
 
@@ -219,9 +220,9 @@ class DockerExecutor:
         return ShellLauncher(pipes=pipes, env=command.env, workdir=command.workdir)
 
     def _has_keeper(self, context: Context) -> bool:
-        """Return whether the context always needs the supervisor as its container's main process.
+        """Return whether the container of `context` always needs Pistage's supervisor as its main process.
 
-        That is the case if it runs several commands or uses service ports, caches or secrets.
+        That is the case if the container runs several commands or uses service ports, caches or secrets.
         """
         steps = self._assign.task.steps_in(context)
         return (
@@ -233,10 +234,11 @@ class DockerExecutor:
             await self._shared_container(context).forget_secrets(command)
 
     async def _needs_keeper(self, context: Context, command: StepCommand) -> bool:
-        """Return whether a container's only command must nevertheless run as an exec under the supervisor.
+        """Return whether a container with only one command still needs Pistage's supervisor as its main process.
 
-        That is necessary if the engine has no init process to add, or if the command does not run as root, because the
-        engine creates directories and volumes owned by root.
+        It does if the engine has no init process to add. It also does if the command runs as a non-root user, because
+        the engine creates directories and volumes owned by root. Neither applies if the command is itself an init
+        program.
         """
         if self._notebook.is_inherited:
             known = await self._engine.inspect(f"{self._prefix}-{context.id}")
@@ -418,7 +420,7 @@ class DockerExecutor:
     async def _create_as(
         self, name: str, spec: policy.ContainerSpec, auth: RegistryAuth | None, vetted: Sequence[str]
     ) -> str | None:
-        """Create a container that the caller removes, from the image that the attempt has pinned."""
+        """Create a container from the image that the attempt has pinned. The caller is responsible for removing it."""
         image = await self._images.ensure(spec.image, auth)
         pin = self._images.reference_of(spec.image)
         # Prefer the tag, which is more useful than an id in `docker ps`, but check that it has not moved.

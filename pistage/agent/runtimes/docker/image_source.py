@@ -46,7 +46,8 @@ class EngineSource:
         self._images, self._own = images, own
         self._timeout_s, self._mirrors = settings.pull_timeout, settings.registry_mirrors
         self._known = KnownDigests(settings.data_dir / "image_digests.json")
-        #: False for Podman and the containerd image store, which also assign digests to built or loaded images.
+        #: Whether an image with a digest must have come from a registry. This is False for Podman and the containerd
+        #: image store, which also assign digests to built or loaded images.
         self.digests_prove_origin = True
         self.is_podman = False
         self._untraced: dict[str, str] = {}  # image name -> digest of a local copy of unknown origin
@@ -92,7 +93,10 @@ class EngineSource:
             return with_digest(name, await self._images.engine.fetch_digest(name, auth))
 
     async def _trace(self, name: str, auth: RegistryAuth | None, digest: str, on_answer: Callable[[], None]) -> bool:
-        """Check whether the registry has the local copy by pulling its digest, once per image and user."""
+        """Check whether the local copy of an image exists in its registry, by pulling its digest.
+
+        The result is stored, so that the check runs only once per image and registry user.
+        """
         refused = f"{name} refused to {auth.username if auth else ''}"
         if self._known.get(refused) == digest:
             return False

@@ -35,10 +35,12 @@ log = logging.getLogger(__name__)
 
 ENGINE_RETURN_S = 30.0
 _ENGINE_POLL_S = 0.5
-#: A container exits when its output ends or shortly after. If not, it closed its output or the connection broke.
+#: How long to wait for a container to exit after its output has ended. If it keeps running, it has closed its output or
+#: the connection broke.
 _END_DELAY_S = 0.5
 _END_DELAY_MAX_S = 10.0  # after this delay, the log is read again from the start
-#: How long to wait for an engine outage to be detected. The monitoring connection breaks together with this one.
+#: How long to wait for an engine outage to be detected after a container's connection breaks. In an outage, the
+#: connection that monitors the engine breaks at the same time.
 _NOTICE_S = 0.25
 #: If an attached client still receives output this long after an apparent outage, the engine did not really stop.
 _OUTLIVED_S = 5.0
@@ -58,7 +60,7 @@ class MainProcess:
         self._log = log
         self._stream = stream
         self._heard: dict[int, ReceivedOutput] = {}
-        self._has_process_ended = False  # state at the time when the stream ended
+        self._has_process_ended = False  # whether the process had exited when the stream ended
         self._is_oom = False  # whether the kernel reported an OOM kill
         self._behind_ns = 0  # time when the agent caught up with the output, or 0 if it was not behind
         self._before = self._seen = absences
@@ -160,8 +162,9 @@ class MainProcess:
         self._is_oom = True
 
     def _outlive(self, now: float) -> None:
-        """Discard older apparent outages when output arrives, because they only interrupted the connection to the
-        engine.
+        """Discard the recorded engine outages that are older than `_OUTLIVED_S`. Call this when output arrives.
+
+        Output that still arrives shows that the engine did not stop, and that only a connection to it was interrupted.
         """
         while absences := self._engine.absences_after(self._seen):
             if now - absences[0][1] < _OUTLIVED_S:

@@ -63,7 +63,8 @@ def below(directory: Path) -> Iterator[Path]:
 def is_mounted_at_host_path(directory: Path) -> bool:
     """Return whether `directory` is mounted into the agent's container at the same path that it has on the host.
 
-    The kernel reports each mount's root within its file system. For a separate disk, that root is `/`.
+    The check compares the mount point with the mount's root within its file system, as the kernel reports it. A root of
+    `/`, as for a separate disk, is accepted too.
     """
     nearest = max(
         (one for one in _mount_points() if directory.is_relative_to(one[1])), key=lambda one: len(one[1].parts)

@@ -101,7 +101,7 @@ class OwnImages:
             left = await self._engine.image(image_id)
             pinned_in = _repositories_of((left or {}).get("RepoDigests") or ()) - _repositories_of(names)
             is_named = bool(pinned_in or (left and left.get("RepoTags")))
-            # Its tag has moved to a newer image.
+            # If the image is left without a name, because its tag has moved to a newer image, remove it by id.
             if left and not is_named and not await self._engine.remove_image(image_id):
                 return False
         self._pulled.pop(image_id, None)

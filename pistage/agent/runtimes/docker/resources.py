@@ -95,7 +95,8 @@ class DockerResources:
 
     async def _removed(self, container: str, notebook: AttemptNotes) -> bool:
         try:
-            # Persist that its steps have finished. With neither a container nor a journal entry, they would run again.
+            # First persist that the container's steps have finished. With neither a container nor a journal record, a
+            # restarted agent would run them again.
             await notebook.flush()
             await self.engine.remove(container)
         except (JournalError, EngineGoneError, EngineError) as error:

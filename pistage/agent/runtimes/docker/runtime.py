@@ -109,8 +109,8 @@ class DockerRuntime(DockerResources):
             info = await self.engine.info()
         except (EngineGoneError, EngineError):
             return ()
-        # An engine without an "nvidia" runtime may still have NVIDIA's hook, but does not report it. It does report CDI
-        # devices, and accepts them by name.
+        # An engine without an "nvidia" runtime may still support GPUs through NVIDIA's hook, but it does not report
+        # that. It does report CDI (Container Device Interface) devices and accepts them by name, so use those names.
         if "nvidia" not in (info.get("Runtimes") or {}):
             described = {str(one.get("ID")) for one in info.get("DiscoveredDevices") or ()}
             for gpu in found:

@@ -158,8 +158,8 @@ class DockerPrograms:
             resources=context.resources,
         )
         vetted = [mount.source for mount in mounts if mount.is_bind]
-        # The next attempt that installs this package set uses the same container name. The container must therefore be
-        # removed before the key is released, and closing an attempt does not touch it.
+        # The next attempt that installs this package set uses the same container name. Remove the container here, while
+        # the set is still locked. Closing an attempt does not remove it.
         name = self._packages.installer_of(key)
         try:
             container = await self._create(name, spec, context.auth, vetted)

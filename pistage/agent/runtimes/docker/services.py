@@ -128,8 +128,9 @@ class Services:
     ) -> str | None:
         """Return a description of the service's failure, with its last output, or None if it has not failed.
 
-        Exit code 0 counts as a failure only during startup. During startup, only the timeout and the pipeline's own
-        `retries` apply, and the image's health check retries are ignored.
+        Two rules differ while the service is starting. Exit code 0 counts as a failure. An "unhealthy" status counts
+        only if the pipeline file configures the health check; otherwise the service has until its timeout to become
+        ready.
         """
         state = await self._state(name) if state is None else state
         health = state.get("Health") or {}

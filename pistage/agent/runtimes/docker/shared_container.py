@@ -329,7 +329,7 @@ class ExecProcess:
 
     async def _read_once(self, reader: TrailerReader) -> int | None:
         word = os.urandom(12).hex()
-        # The part of each stream's marker that has not arrived yet.
+        # The helper prints `word` first on each stream. `heads` has the part of it that has not arrived yet.
         heads = dict.fromkeys(reader.offsets, word.encode())
         exec_id = await self._helper("spool", self._key, *map(str, reader.offsets.values()), word)
         stream = await self._engine.start_exec(exec_id)

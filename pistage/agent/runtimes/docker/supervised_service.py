@@ -18,9 +18,10 @@ from pistage.value import replace
 
 
 def needs_supervisor(service: Service, image: Mapping[str, Any]) -> bool:
-    """Return whether a service must run under the supervisor.
+    """Return whether a service must run under Pistage's supervisor instead of as its container's main process.
 
-    That is the case if it has secrets, or if it has mounts and a non-root user, who cannot write to new volumes.
+    That is the case if it has secrets. It is also the case if it has mounts and runs as a non-root user, who could not
+    otherwise write to new volumes.
     """
     user = service.user or (image.get("Config") or {}).get("User")
     return bool(service.secrets or (service.mounts and not is_root(user)))

@@ -160,7 +160,8 @@ class PodAdmission:
 
 def _explained(error: KubernetesError, rules: _NamespaceRules) -> KubernetesError:
     said = error.message
-    if rules.refusal not in said:  # the fallback to `kubernetes_user` may hide the real cause
+    # The agent fell back to `kubernetes_user` after an earlier rejection, which may be the real cause.
+    if rules.refusal not in said:
         said += f"; and without a user id: {rules.refusal}"
     if " per Container " in said or " per Pod " in said:
         said += (

@@ -24,7 +24,7 @@ _STREAMS: Final = {SupervisorAnswer.STDOUT: STDOUT, SupervisorAnswer.STDERR: STD
 
 
 class PodCommand:
-    """A command that the supervisor runs in a pod's container; implements `Running`.
+    """A `RunningCommand` that the supervisor runs in a pod's container.
 
     `key` must be unique within the pod.
     """
@@ -47,7 +47,10 @@ class PodCommand:
         before: Sequence[bytes] = (),
         launch: LaunchGate | None = None,
     ) -> None:
-        """Start the command unless it was already started. The supervisor orders in `before` are sent first."""
+        """Start the command unless it was already started.
+
+        `before` contains encoded requests that the supervisor executes first, for example to write the command's files.
+        """
         about = start_arguments(words, env, key=self._key, nonce=self.nonce, workdir=workdir, stdin=stdin)
         start = order(SupervisorOrder.START, *about)
 

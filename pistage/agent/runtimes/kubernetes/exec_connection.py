@@ -37,7 +37,7 @@ _SAID_BYTES: Final = 4_096
 
 
 class ContainerLink:
-    """An exec connection that sends orders to the supervisor in a container and reads its responses.
+    """A Kubernetes exec connection that sends requests to the supervisor in a container and reads its responses.
 
     Reading from it also renews the pod's lease. Methods raise `KubernetesGoneError` if the connection breaks. `on_over`
     is called with the reason when the supervisor reports that the container has stopped running commands.
@@ -56,7 +56,7 @@ class ContainerLink:
         self._said = b""  # tail of the exec's stderr
 
     async def send(self, *orders: bytes) -> None:
-        """Send orders to the supervisor without waiting for a response."""
+        """Send encoded requests to the supervisor without waiting for a response."""
         data = b"".join(orders)
         for at in range(0, len(data), _MESSAGE_BYTES):
             async with self._lease.patience(_VERB_SILENCE_S):
@@ -66,7 +66,9 @@ class ContainerLink:
                     raise KubernetesGoneError(f"the exec connection broke: {error}") from None
 
     async def carry_out(self, *orders: bytes) -> None:
-        """Send orders and wait until the supervisor has executed them. Raise `ExecutionError` if one fails."""
+        """Send encoded requests and wait until the supervisor has executed them. Raise `ExecutionError` if one
+        fails.
+        """
         await self._ping(*orders)
         while self._asked:
             await self.next()

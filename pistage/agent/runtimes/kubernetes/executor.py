@@ -193,7 +193,10 @@ class KubernetesExecutor:
     async def _prepared(
         self, container: specs.PodContainer, context: Context, command: StepCommand
     ) -> tuple[StepCommand, list[bytes]]:
-        """Return the command with its full environment, and the orders that write its files and switch user."""
+        """Return the command with its full environment, and the supervisor requests to send before starting it.
+
+        The requests create the command's directories and files, and switch to its user.
+        """
         before = await self._directories(container, context)
         if command.program is not None:
             scripts = self._scripts.setdefault(context.id, PodScripts(self._pod(), context.id, self._site.settings))
@@ -205,9 +208,11 @@ class KubernetesExecutor:
         return replace(command, env={**command.env, **secret_paths(command)}), before
 
     async def _directories(self, container: specs.PodContainer, context: Context) -> list[bytes]:
-        """Return the orders that create a context's directories, unless they already exist.
+        """Return the supervisor requests that create the directories for a container's steps, unless they already
+        exist.
 
-        They are only created with the context's first command, because an earlier step may need an empty workspace.
+        The directories are not created until the container's first command, because an earlier step may need an empty
+        workspace.
         """
         if container.name in self._furnished:
             return []
@@ -222,7 +227,7 @@ class KubernetesExecutor:
         return user or (await self._image(container)).user
 
     async def _become(self, container: specs.PodContainer, user: str | None) -> bytes:
-        """Return the order that switches to a step's user, or nothing if the container has a fixed user."""
+        """Return the supervisor request that switches to a step's user, or b"" if the container has a fixed user."""
         name = await self._user(container, user) if container.switches else ""
         return order(SupervisorOrder.USER, name) if name else b""
 
@@ -265,7 +270,7 @@ class KubernetesExecutor:
     def retire(self, context: Context) -> None:
         """Kill the processes that a context's steps left running. Its container cannot be removed from the pod."""
         task = self._assign.task
-        # Otherwise the pod is about to be deleted anyway.
+        # With a single container and no artifacts this is unnecessary, because the pod is about to be deleted.
         if context.id in self._furnished and (len(task.contexts) > 1 or task.artifacts):
             self._site.begin(self._kill_leftovers(context.id))
 
@@ -307,7 +312,9 @@ class ShellLink:
 
     @classmethod
     async def start(cls, pod: AttemptPod, container: str, before: bytes) -> ShellLink:
-        """Send the orders in `before` and start the shell's supervisor, without retries."""
+        """Start a debug shell's supervisor in the container, without retries. The requests in `before` are sent
+        first.
+        """
         await pod.refuse_if_ending()
         try:
             link = await pod.open(container)

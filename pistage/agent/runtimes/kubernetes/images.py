@@ -26,7 +26,8 @@ _PULLED: Final = re.compile(rf"(?:[a-z-]+://)?([^@]+)@({DIGEST})")
 class NodeSource:
     """The `ImageSource` of the kubernetes runtime.
 
-    Nodes pull by digest, so the most recently resolved digest counts as the local copy: nodes are likely to have it.
+    The agent cannot see which images the nodes have. It treats the most recently resolved digest of a name as the local
+    copy, because nodes pull by digest and are likely to have that one.
     """
 
     is_remote = True

@@ -27,7 +27,8 @@ class ResourceRange(Frozen):
     default_request: int
 
     def fit(self, containers: Sequence[Manifest], *, is_reserved: bool) -> None:
-        """Increase the containers' requests and limits in place, to meet the minimums and the ratio.
+        """Increase the containers' requests and limits in place, to meet the LimitRange's minimums and limit-to-request
+        ratio.
 
         `containers` holds each container's `resources`. Values that are too large are left for Kubernetes to reject.
         """
@@ -47,7 +48,8 @@ class ResourceRange(Frozen):
             limit = max(limit, request)
             self._write(resources, "limits", limit)
         if limit and self.ratio:
-            # Kubernetes divides in floating point, and may round a ratio such as 1.1 to above itself.
+            # Add 1 for a fractional ratio. Kubernetes divides in floating point, so it could compute an exact ratio of
+            # 1.1 as slightly more than 1.1.
             request = max(request, min(limit, math.ceil(limit / self.ratio) + (self.ratio.denominator > 1)))
         self._write(resources, "requests", request)
 

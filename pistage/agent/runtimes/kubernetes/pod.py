@@ -158,11 +158,16 @@ class AttemptPod:
         await asyncio.sleep(wait_s)
 
     async def carry_out(self, container: str, *orders: bytes) -> None:
-        """Have the supervisor execute orders, retrying on connection errors. The orders must be idempotent."""
+        """Have the supervisor execute encoded requests, retrying on connection errors. The requests must be
+        idempotent.
+        """
         await self.persist(lambda: self.try_once(container, *orders))
 
     async def try_once(self, container: str, *orders: bytes) -> None:
-        """Have the supervisor execute orders, without retries. Raise `KubernetesGoneError` on a connection error."""
+        """Have the supervisor execute encoded requests, without retries.
+
+        Raise `KubernetesGoneError` on a connection error.
+        """
         async with self.linked(container) as link:
             await link.carry_out(*orders)
 

@@ -1,6 +1,7 @@
 """Prepares script steps for the kubernetes runtime.
 
-Script files are sent along with the start order, and each attempt installs the required packages in its own pod.
+A script's files are sent to the pod together with the request that starts it. Each attempt installs the required
+packages in its own pod.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class PodScripts:
         self._installed: set[str] = set()
 
     async def prepared(self, command: StepCommand, program: Program) -> tuple[StepCommand, list[bytes]]:
-        """Install a script's packages, and return its command and the supervisor orders that write its files."""
+        """Install a script's packages, and return its command and the supervisor requests that write its files."""
         directory = programs.directory_of(command, program)
         packages = await self._install(program) if program.requirements else ""
         return programs.in_container(command, program, packages), list(program_orders(program, directory, packages))

@@ -45,8 +45,8 @@ class PulledImages(Protocol[Image_co]):
 class AttemptImages(Generic[Image_co]):
     """Provides the images for one attempt's containers. Credentials are fetched per registry request and not stored.
 
-    `tags` pins the image names. With `takes_ids`, `images` can find a local image by its id. Otherwise it retains the
-    image by name.
+    `tags` pins each image name to one image for the whole attempt. `takes_ids` means that the store `images` can look
+    up a local image by its id. Otherwise the store must retain the image under its name.
     """
 
     def __init__(

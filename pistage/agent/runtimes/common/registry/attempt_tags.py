@@ -21,7 +21,8 @@ from pistage.wire import Assign
 
 log = logging.getLogger(__name__)
 
-#: The journal key prefix for an image name. The value is the pin, or "" if a Kubernetes node resolves the name.
+#: The journal key prefix for an image name. The value is the immutable reference that the name is pinned to, or "" if a
+#: Kubernetes node resolves the name.
 PIN: Final = "image:"
 
 
@@ -38,7 +39,7 @@ class AttemptTags:
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def pin_of(self, name: str) -> str:
-        """Return the pin of `name`, or "" if it has none."""
+        """Return the immutable reference that the image `name` is pinned to, or "" if it is not pinned."""
         return self._pins.get(name, "")
 
     def used_images(self) -> dict[str, RegistryAuth | None]:
@@ -51,9 +52,10 @@ class AttemptTags:
     async def pin(
         self, name: str, auth: RegistryAuth | None, pull: Callable[[], Awaitable[object]] | None = None
     ) -> str:
-        """Return the pin of `name`, choosing it on first use. Raises ExecutionError on failure.
+        """Pin the image `name` to an immutable reference on first use, and return that reference.
 
-        A missing image is fetched with `pull`. Without `pull`, a missing image yields "".
+        A missing image is fetched with `pull`. If `pull` is not given, "" is returned for a missing image. Raises
+        ExecutionError on failure.
         """
         async with self._locks[name]:
             if name not in self._pins:
@@ -98,7 +100,10 @@ class AttemptTags:
         raise ExecutionError(FailureClass.LOST, f"image {name} was pulled, but cannot be found on this agent")
 
     async def _record(self, name: str, pin: str) -> str:
-        """Report the pin to the masters. Return the pin to use, which another job of the matrix may have chosen."""
+        """Report to the masters which image `name` is pinned to, and return the pinned reference to use.
+
+        The result differs from the reported one if another job of the matrix has already chosen an image.
+        """
         is_local = bool(pin) and not digest_in(pin)
         follows_registry = self.policies[name] in {None, PullPolicy.ALWAYS} and not (is_local or digest_in(name))
         digest = await self.pulls.record(name, digest_in(pin), follows_registry and bool(self._assign.matrix))

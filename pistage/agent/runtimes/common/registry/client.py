@@ -41,8 +41,8 @@ _TRIES: Final = 3
 _HEADER_BYTES_MAX: Final = 65_536  # a signed URL in a redirect can exceed the default of 8 KiB
 _REQUESTS_AT_ONCE: Final = 100  # further requests wait for a connection, within their timeout
 _KNOWN_MAX: Final = 256  # cache size; the oldest entry is evicted first
-#: Cache lifetimes. They are finite because a tag may move and credentials may be revoked. A failure is cached just long
-#: enough for callers that waited for the same response.
+#: Cache lifetimes for tags, digests and failures. They are finite because a tag may move and credentials may be
+#: revoked. A failure is cached only briefly, so that callers that waited for the same request share it.
 _TAG_KNOWN_S, _DIGEST_KNOWN_S, _FAILURE_KNOWN_S = 30.0, 600.0, 0.5
 
 

@@ -36,7 +36,11 @@ def decode_for(kind: object, content: bytes) -> object:
 
 
 def _shaped(hint: Any, values: Sequence[object]) -> object:
-    """Return a field's value after decoding each of `values` into it in turn. JSON objects are tuples of pairs."""
+    """Return the value of a field of type `hint`, given all `values` that the JSON has for its key.
+
+    As in Go, the values of a repeated key are decoded into the field one after another. In `values`, a JSON object is a
+    tuple of (key, value) pairs.
+    """
     origin, parts = get_origin(hint), get_args(hint)
     if origin is Annotated:
         values = [0 if MAY_BE_UNKNOWN in parts and one == -1 else one for one in values]

@@ -21,7 +21,8 @@ from pistage.core.plans.registries import digest_in, registry_of
 from pistage.core.runtimes import PullPolicy
 from pistage.value import Frozen
 
-_ANSWER_S: Final = 1.9  # including cancellation, an outage delays a task by at most two seconds
+# How long a task waits for a registry; with the time to cancel, an outage delays it by at most 2 s.
+_ANSWER_S: Final = 1.9
 _OUTAGE_S: Final = 60.0
 _SLOW_ANSWER_S: Final = 30.0  # how long a lookup continues after its task has stopped waiting
 
@@ -37,23 +38,28 @@ class ImageSource(Protocol):
 
     #: Whether other machines pull and store the images, so that the agent cannot see which are present.
     is_remote: bool
-    #: The names whose local copy has no recorded origin. They are pinned by id until `look_up` finds their digest.
+    #: The image names whose local copy is not known to come from a registry. They are pinned by image id until
+    #: `look_up` finds their digest.
     untraced: Container[str]
 
     async def find_local(self, name: str) -> str:
-        """Return the pin of the local copy, or "" if there is none."""
+        """Return an immutable reference (a digest or an image id) to the local copy of an image, or "" if there is
+        none.
+        """
 
     async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
-        """Return the registry's current pin for `name`. Raises RegistryError if the registry provides none.
+        """Look up the image `name` in its registry, and return an immutable reference to its current version.
 
-        If the tag has moved, the source calls `on_answer` before it downloads anything, which removes the deadline.
+        If the tag has moved, an implementation calls `on_answer` before it downloads anything. That lifts the caller's
+        timeout. Raises RegistryError if the registry provides no digest.
         """
 
 
 class ResolvedTag(Frozen):
-    """The result of resolving a tag.
+    """The result of resolving an image tag.
 
-    `pin` is "" if the image still has to be pulled by name. `problem` explains why the registry returned no digest.
+    `pin` is an immutable reference to the image, or "" if the image still has to be pulled by name. `problem` explains
+    why the registry returned no digest.
     """
 
     pin: str
@@ -61,7 +67,10 @@ class ResolvedTag(Frozen):
 
 
 class TagResolver:
-    """Resolves image names to pins for one agent. `default` is the agent's pull policy. Set `background` before use."""
+    """Resolves image names to immutable references (digests or image ids) for one agent.
+
+    `default` is the agent's pull policy. Set the `background` task group before use.
+    """
 
     background: asyncio.TaskGroup
 
@@ -69,7 +78,8 @@ class TagResolver:
         self.source = source
         self.default = None if default is None else PullPolicy(default)
         self._outages: dict[str, tuple[float, str]] = {}  # by registry: the monotonic end time and the reason
-        # By name: the local pin at lookup time, and the registry's pin.
+        # For each image name: the reference of the local copy at the time of the lookup, and the reference that the
+        # registry returned.
         self._slow_answers: dict[str, tuple[str, str]] = {}
 
     async def resolve(
@@ -120,14 +130,15 @@ class TagResolver:
             pause_s = _pause_after(outcome.status, time.monotonic() - started)
         else:
             raise outcome
-        if pause_s:  # the full message may name another project's image
+        if pause_s:  # store a generic reason for other tasks, since the full message may name this project's image
             self._outages[registry] = (time.monotonic() + pause_s, f"{registry} was just unavailable or rate-limited")
         return ResolvedTag(pin=fallback, problem=problem)
 
     async def _ask(self, name: str, auth: RegistryAuth | None, local: str, answered: asyncio.Event) -> str | Exception:
-        """Query the registry, and return the pin or the error.
+        """Look up an image in its registry, and return its immutable reference or the error.
 
-        The pin is saved for later tasks. Otherwise a tag in a slow registry would never be updated.
+        The reference is saved for later tasks, since the current task may have stopped waiting. Otherwise a tag in a
+        slow registry would never be updated.
         """
 
         def on_answer() -> None:

@@ -1,11 +1,13 @@
 """Reads a container's attached output stream, without losing output when the container exits.
 
 While the container runs, output is read only as fast as the consumer accepts it. Two seconds after the container exits,
-the engine closes the container's pipes. Output that the engine has not read by then, because a slow client blocked it,
-is missing from its log too. Only the engine's buffer for the client, up to a megabyte, survives. After the exit,
-everything beyond that amount is therefore read at once and buffered here. If that takes too long, or if the exit cannot
-be detected, the client disconnects in time. Nothing is lost in that case, and the rest is read from the engine's log,
-which is slower.
+the engine closes the container's pipes. If a slow client has blocked the engine, any output that is still in the pipes
+is lost, and is missing from the engine's log too. Only the output in the engine's buffer for that client survives,
+which is up to a megabyte.
+
+After the exit, this module therefore quickly reads and buffers the output that the engine's buffer cannot hold. If that
+takes too long, or if the exit cannot be detected, it disconnects in time to unblock the engine. Nothing is lost in that
+case, and the rest is read from the engine's log, which is slower.
 """
 
 from __future__ import annotations
@@ -29,10 +31,11 @@ OUTPUT_GRACE_S: Final = 1.9
 _HANG_UP_S: Final = 1.5
 _LOOK_EVERY_S: Final = 0.25
 _BEHIND_S: Final = 1.0
-#: The engine keeps reading while it buffers less than this for the client, so a client that lags less loses nothing.
+#: The engine buffers up to this many bytes for a client before it stops reading the container's output. A client that
+#: lags by less loses nothing.
 _ENGINE_HOLDS_BYTES: Final = 1_000_000
-#: How much to read after the exit. The engine may buffer twice the amount above, and data in the agent and the socket
-#: comes first.
+#: How much output to read at once after the container exits. It exceeds `_ENGINE_HOLDS_BYTES` because the engine may
+#: buffer twice that amount, and the data already in the agent and the socket must be read first.
 _ENOUGH_BYTES: Final = 1536 * limits.KIB
 
 
@@ -71,7 +74,7 @@ class AttachedOutput:
         self.has_hung_up = False
         self.has_process_ended = False
         self.safe_ns = 0  # when no more output could be lost (UTC nanoseconds on the agent's clock)
-        self.was_behind = False  # whether this client may have blocked the engine for a second at `safe_ns`
+        self.was_behind = False  # whether, at `safe_ns`, this client may have been blocking the engine for a second
         self._stream, self._urgent = stream, urgent
         # The last time with no pending data, and the bytes read by then.
         self._calm_at, self._calm_bytes = time.monotonic(), 0

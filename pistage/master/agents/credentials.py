@@ -53,9 +53,10 @@ class AgentCredentials:
         self.token_digest = hmac.new(key, b"pistage invitations", "sha256").hexdigest()
 
     async def serve(self) -> None:
-        """Invalidate join tokens created under a different cluster token, and adopt agents enrolled by older masters.
+        """Keep the join token records up to date, until cancelled.
 
-        Runs until cancelled.
+        Join tokens that were created under a different cluster token are revoked. Agents that joined before join tokens
+        could grant names and labels are granted the ones that they already have.
         """
         replica = self._replica
         while replica.command_version < versions.SINCE[AdoptAdmissions]:

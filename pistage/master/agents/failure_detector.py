@@ -26,7 +26,8 @@ _MARGIN_S = 1.0
 #: are probably partitioned from the network.
 _MANY = 3
 _MANY_OF_ALL = 0.1
-_PAUSES_APART = 3  # in multiples of `patience_s`; within this time after a pause, silent agents are lost
+# After a pause in declaring agents lost, no new pause starts for this many multiples of `patience_s`.
+_PAUSES_APART = 3
 
 
 def patience_s(lease_s: float) -> float:

@@ -69,7 +69,8 @@ class BlockStore:
         self._group, self._files, self._transport, self._archive = group, files, transport, archive
         self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="files")
         self._away_until: dict[str, float] = {}  # by node id, monotonic seconds
-        #: Blocks that recently could not be read from the archive. A damaged object there passes the existence check.
+        #: Blocks that recently could not be read from the archive. They are remembered because an existence check alone
+        #: would report a damaged object as present.
         self._not_given: deque[bytes] = deque(maxlen=_REMEMBERED_MAX)
         #: A request must hold a slot while it has a block in memory. Other requests wait, which stalls their
         #: connections.

@@ -1,8 +1,11 @@
-"""Garbage collection and repair of the blocks on this master's disk: fetches missing ones, deletes unreferenced ones.
+"""Garbage collection and repair of the artifact and cache blocks on this master's disk.
 
-Each sweep marks the blocks that bundles reference. A block whose mark is older than the start of a sweep is therefore
-unused, unless it belongs to an upload in progress, which has `grace_s` to finish. While disk space is low, a block is
-retained only for the attempts that were running when it was last uploaded.
+A periodic sweep fetches missing blocks, and marks each block that an artifact or cache references. A block that the
+sweep did not mark is unused and can be deleted, unless it belongs to an upload in progress. Uploads therefore have
+`grace_s` seconds to finish.
+
+While disk space is low, an unreferenced block is retained only as long as an attempt that could have uploaded it is
+still running.
 """
 
 from __future__ import annotations
@@ -81,11 +84,14 @@ class BlockSweeper:
             await wait_at_most(self._has_new_members, max(_SOON_S, rest_s))
 
     async def sweep(self, *, is_mending: bool = True) -> bool:
-        """Run one sweep, and return whether this master has all the artifact blocks that it should store.
+        """Delete unreferenced blocks and fetch missing ones.
 
-        Without `is_mending`, only delete: do not fetch or report missing blocks. Raises PistageError `unavailable`
-        without a quorum, because the sweep must know about recently stored files. A master that is not a member does
-        not sweep, because all its blocks would appear to belong to other masters.
+        Return whether this master has every artifact block that it should store.
+
+        If `is_mending` is False, missing blocks are neither fetched nor reported. Nothing is done on a master that is
+        not a cluster member, because all its blocks would appear to belong to other masters.
+
+        Raises PistageError `unavailable` without a quorum, because the sweep must know about recently stored files.
         """
         began_s = time.time() - _COARSE_S
         await until_fresh(self._replica)
@@ -151,7 +157,7 @@ class BlockSweeper:
             )
 
     async def _root(self, bundle: str) -> BundleRoot | PistageError:
-        """Return the root of a bundle, or the error that prevented reading it.
+        """Return a bundle's root block, which lists its other blocks, or the error that prevented reading it.
 
         Every master stores every root block, because each sweep reads all of them.
         """
@@ -189,9 +195,9 @@ class BlockSweeper:
         return None
 
     async def _keep_surplus(self, digests: Sequence[bytes]) -> None:
-        """Mark blocks that belong on other masters until those masters have them.
+        """Protect local copies of blocks that belong on other masters from deletion, until those masters have them.
 
-        Once unmarked, they are eventually deleted.
+        After that, the local copies are not marked as referenced any more, and a later sweep deletes them.
         """
         if here := await self._blocks.present_here(digests):
             in_place = await self._blocks.in_place(here)

@@ -29,11 +29,12 @@ async def delay_auth_failures() -> AsyncIterator[None]:
 async def by_password(
     replica: Replica, passwords: Passwords, user: str, password: str, address: str
 ) -> AsyncIterator[None]:
-    """Run the block only if `password` is the user's password.
+    """Check a user's password, and run the `async with` block only if it is correct.
 
-    Otherwise raises PistageError `unauthenticated`, with the same message whatever was wrong. The error is also raised
-    on leaving the block if the password was changed meanwhile. The caller must therefore not hand out anything that the
-    block created until the block has exited.
+    Otherwise, raise PistageError `unauthenticated`, with the same message for a wrong name and a wrong password.
+
+    The same error is raised on leaving the block if the password was changed in the meantime. The caller must therefore
+    not hand out anything that the block created until the block has exited.
     """
     stored = await load_password(replica, user)
     if await passwords.check(user, password, stored, address):

@@ -98,7 +98,7 @@ class Archiver:
         while True:
             wake_up = self._wake_up
             errors: list[str] = []
-            # A failure of one does not skip the others.
+            # Each of these jobs runs even if an earlier one fails.
             for work in (self._bring_back, self._delete_dropped, self._upload_sealed):
                 try:
                     await work()
@@ -124,8 +124,8 @@ class Archiver:
             return
         async with self._replica.reader.single() as snapshot:
             cluster_id = await cluster_queries.cluster_id(snapshot)
-        # Each pass uploads to its own directory. The thread of a former leader or of a cancelled pass may still write
-        # and delete objects after another upload of the same run has succeeded, and must not affect that upload.
+        # Each pass uploads to its own directory in the archive. An upload thread of a former leader or of a cancelled
+        # pass may still be writing or deleting objects, and must not damage a newer, successful upload of the same run.
         place = wire.new_id()
         stored: list[str] = []
         async for runs in self._ended_runs():
@@ -299,9 +299,10 @@ def _files_to_upload(directory: Path) -> list[Path]:
 
 
 def _upload_files(url: str, name: str, paths: Sequence[Path]) -> bool:
-    """Upload a run's log files.
+    """Upload a run's log files to the archive, and return whether that succeeded.
 
-    Return False if a file disappeared because it was expanded again or dropped with the run.
+    Returns False if a file disappeared in the meantime. That happens if it was decompressed to append more logs, or if
+    the run's logs were deleted.
     """
     archive = archive_at(url)
     try:

@@ -46,8 +46,9 @@ _DIRECTORY_BYTES_MAX = 64 * limits.MIB  # enough for a stream of a terabyte, or 
 _SYNC_BYTES = 8 * limits.MIB  # sync in increments, so that other log writes do not wait long for the disk
 _CACHED_BLOCKS = 64  # 16 MiB, shared by all files
 _OPEN_FILES = 64
-#: While a reader holds this lock, no compacted file is deleted in favor of plain files. If the reader finds no plain
-#: files, it is therefore certain to find the compacted file.
+#: Prevents a race between reading logs and expanding a compacted file back into plain files. While a reader holds this
+#: lock, expansion cannot delete the compacted file. A reader that finds no plain files is therefore certain to find the
+#: compacted one.
 UNSEALING: Final = threading.Lock()
 
 StepStream = tuple[str, int]  # step, stream (1 stdout, 2 stderr)
@@ -282,7 +283,10 @@ def _identity(status: os.stat_result) -> tuple[int, int, int, int]:
 
 
 def _read_directory(path: Path, fd: int, size: int) -> tuple[tuple[str, str] | None, bytes]:
-    """Read and verify the file's directory. Return it with the archive URL and object name for a stub, or with None."""
+    """Read and verify a compacted log file's directory (its table of contents). Return `(location, directory)`.
+
+    `location` is the archive URL and object name if the file is a stub for archived logs, otherwise None.
+    """
     try:
         magic, tail_at = os.pread(fd, len(_MAGIC), 0), size - _TAIL.size
         if tail_at < len(_MAGIC) or magic not in {_MAGIC, _STUB_MAGIC}:

@@ -77,9 +77,10 @@ class _EndedAttempt(Frozen, kw_only=False):
         return any(length for length, _ in self.reported.values())
 
     def is_complete(self, streams: Mapping[StepStream, Stream], now: int) -> bool:
-        """Return whether no more log data is expected.
+        """Return whether no more log data is expected for this attempt.
 
-        All reported data must have arrived. If there are unreported streams, the wait for them must have expired too.
+        Each stream that the agent reported must have arrived in full. If there are also streams that the agent did not
+        report, their final length is unknown, so a waiting period must have passed since the attempt finished.
         """
         if any(streams.get(part, Stream()).end != length for part, (length, _) in self.reported.items()):
             return False
@@ -261,8 +262,8 @@ class LogCompactor:
         directory = self._directory / run_id
         if not directory.exists():
             return {}
-        # Record the files' state before reading the lengths, so that later writes are detected when the files are
-        # replaced.
+        # Record each file's size and modification time before reading the stream lengths. Any later write is then
+        # detected before the compacted file replaces these files.
         seen = {attempt.id: await asyncio.to_thread(file_stamps, directory / attempt.id) for attempt in attempts}
         outcomes: dict[str, CompactionOutcome] = {}
         rest: list[_EndedAttempt] = []
@@ -330,9 +331,10 @@ class LogCompactor:
         fresh: Path,
         instead: Mapping[StepStream, Path],
     ) -> tuple[CompactionOutcome, Collection[StepStream]]:
-        """Write a compacted file from the plain files, or from their replacements in `instead`.
+        """Compress an attempt's log streams into the new compacted file `fresh`.
 
-        Returns the outcome and the damaged streams.
+        `instead` maps streams to repaired copies, which are used in place of the local files. Returns the outcome, and
+        the streams that were found to be damaged.
         """
         plain = self._directory / attempt.run_id / attempt.id
         sources = [

@@ -11,8 +11,9 @@ from typing import Final
 from pistage.master.logs.follower_feed import FollowerFeed, ReplicatedRun
 from pistage.value import Mutable, field
 
-#: Replicas beyond the required number help only after a failure, so they wait until the run is quiet, but no longer
-#: than this. Feeding one follower fewer raises log throughput on two cores by a fifth.
+#: The longest delay before log data is sent to followers that are not needed for an acknowledgement. Their copies help
+#: only after a failure, so they normally wait until the run stops printing. Sending to one follower fewer raises log
+#: throughput by a fifth on two cores.
 _BEHIND_MAX_S: Final = 15.0
 _QUIET_S: Final = 0.5
 

@@ -85,8 +85,9 @@ class FollowerPosition(Mutable, kw_only=False):
 class ReplicatedRun(Mutable, kw_only=False):
     """The leader's replication state for one run's logs, during one Raft term.
 
-    `caught_up` is set once this master has everything that previous leaders acknowledged. The first write of the term
-    then sets `is_open`: the term's barrier record is in the index, and the run is sent to the followers.
+    `caught_up` is set once this master has all log data that previous leaders acknowledged. `is_open` is set after
+    that, by the first write of the term. It means that the index has the record that marks the start of this term (the
+    barrier), and that the run's logs are being sent to the followers.
     """
 
     run_id: str
@@ -110,7 +111,10 @@ class ReplicatedRun(Mutable, kw_only=False):
         return not (self.unstored or self.unreplicated or self.writing_count or self.is_catching_up)
 
     def position_of(self, node_id: str) -> FollowerPosition:
-        """Return a follower's progress. Until its first response, it is assumed to need no earlier records."""
+        """Return a follower's progress in this run's log.
+
+        Until the follower first responds, it is assumed to have all existing records already.
+        """
         return self.positions.setdefault(node_id, FollowerPosition(self.count))
 
     def acknowledge(self, needed: int, voters: frozenset[str]) -> bool:

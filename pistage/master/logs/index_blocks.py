@@ -59,7 +59,10 @@ def block_of(records: Iterable[FrameRecord]) -> IndexBlock:
 
 
 def pack(block: IndexBlock, check: int) -> bytes:
-    """Encode a summary for the file. `check` is the CRC32 of all index records up to the last one that it covers."""
+    """Encode an index block summary for the `blocks` file.
+
+    `check` is the CRC32 of the log index from its start to the end of this block.
+    """
     streams = b"".join(
         _STREAM.pack(_bytes_of(attempt_id), int(step), stream, amount.lines, amount.size)
         for (attempt_id, step, stream), amount in block.streams.items()
@@ -74,12 +77,18 @@ def read(path: Path) -> list[IndexBlock]:
 
 
 def each(path: Path) -> Iterator[IndexBlock]:
-    """Yield the summaries one at a time, to save memory: with thousands of streams, one is as large as its records."""
+    """Yield the index block summaries in a file one at a time, to save memory.
+
+    In a run with thousands of streams, a summary can be as large as the records that it describes.
+    """
     return (block for block, _, _ in each_checked(path))
 
 
 def each_checked(path: Path) -> Iterator[tuple[IndexBlock, int, bytes]]:
-    """Yield each summary in the file, with the CRC32 of all index records up to its last, and its encoded form."""
+    """Yield `(summary, checksum, encoded summary)` for each index block summary in a file.
+
+    The checksum is the CRC32 of the log index from its start to the end of that block.
+    """
     try:
         with path.open("rb") as file:
             while len(head := file.read(_HEAD.size)) == _HEAD.size:

@@ -63,8 +63,8 @@ class OutputRepair:
         start, end = await asyncio.to_thread(_range_of, index, attempt_id)
         while start < end:
             before = run_index.read_raw(index, start - 1, 1) if start else b""
-            # The responding master promises this term. That is harmless: it is the leader's term, so only older leaders
-            # are rejected.
+            # A `Fetch` makes the other master promise to reject leaders of earlier terms. That is harmless here,
+            # because the request carries the current leader's term.
             question = Fetch(self._group.term, run_id, start, before)
             answer = await self._transport.ask(node_id, question, _FETCH_S)
             assert isinstance(answer, Fetched)

@@ -89,9 +89,9 @@ class OutputReplication:
         return await self._leader.append(run_id, frame)
 
     async def readable(self, run_id: str) -> int:
-        """Return how many of the run's records may be shown to readers.
+        """Return how many records of the run's log index may be shown to readers.
 
-        A leader change may still discard later records.
+        Records beyond that count are not safe to show, because a leader change may still discard them.
 
         Raises PistageError `unavailable` if this master is not the leader, or cannot currently determine whether it
         lacks records.

@@ -128,7 +128,11 @@ class ReplicationLeader:
         return answer
 
     async def readable(self, run_id: str) -> int:
-        """Return the run's readable record count: those found when catching up, plus those replicated since."""
+        """Return how many records of the run's log index may be shown to readers.
+
+        These are the records that this leader had after catching up with the other masters, plus those replicated
+        since.
+        """
         run = self._run_of(run_id)
         if not run.caught_up.is_set():
             self._request_survey(run)
@@ -435,7 +439,8 @@ class ReplicationLeader:
             assert isinstance(answer, Extents)
             ours = await self._store.inventory(before, LISTED_AT_ONCE)
             differing, before = differing_runs(ours, answer.extents, LISTED_AT_ONCE)
-            # Do not restore dropped logs that only one of the two masters has deleted so far.
+            # Skip runs whose logs were dropped. One master may have deleted them already, and they must not be copied
+            # back from the other.
             dropped = await self._dropped(list(differing)) if differing else ()
             for run_id, count in differing.items():
                 if run_id not in dropped:

@@ -73,8 +73,9 @@ class OutputRetention:
     async def _decide(
         self, pipeline: Pipeline, settings: RetentionSettings, now: int, drops: list[Drop], *, is_untrusted: bool
     ) -> None:
-        """Append to `drops` the pipeline's runs whose logs must be dropped, proposing a command whenever a batch is
-        full.
+        """Find the pipeline's runs whose logs exceed the retention limits, and append them to `drops`.
+
+        Whenever `drops` holds a full batch, that batch is proposed as a Raft command and removed from the list.
         """
         retention, last = settings.of(pipeline), None
         kept = RetainedTotals(runs=0, output_bytes=0)

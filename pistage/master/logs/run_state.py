@@ -54,9 +54,9 @@ class Stream(Mutable, kw_only=False):
 
 
 def without_repeat(frame: OutputFrame | OutputGap, stream: Stream, term: int) -> tuple[bytes, FrameRecord | None]:
-    """Trim the part of a frame or gap that the stream already has, and return the new bytes with their record.
+    """Remove from an incoming log frame or gap the bytes that the stream has already received.
 
-    The record is None if nothing is new.
+    Returns the new bytes and their index record. The record is None if nothing is new.
     """
     known = stream.end - frame.offset
     match frame:
@@ -246,10 +246,11 @@ def _unseal_beyond_index(run: OpenRun) -> bool:
 
 
 def expand_for_writing(directory: Path, attempt_id: str) -> bool:
-    """Expand an attempt's compacted logs so that they can be written to. Return False if they had to be moved aside.
+    """Decompress an attempt's compacted logs so that more can be appended, and return whether that succeeded.
 
-    That happens if the compacted file is damaged, or exists only in the archive, which the writer thread cannot wait
-    for. The run's log is then truncated before this attempt, and the leader sends the rest again.
+    It fails if the compacted file is damaged, or if the logs exist only in the archive, because the writer thread
+    cannot wait for a download. The file is then moved aside, the run's log is truncated before this attempt, and the
+    leader sends the rest again.
     """
     path, what = run_index.compacted_path(directory, attempt_id), ""
     try:

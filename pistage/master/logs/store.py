@@ -113,7 +113,10 @@ class OutputStore:
         await self._run_job(lambda: self._writer.promise(term))
 
     async def begin_term(self, run_id: str, term: int) -> Extent:
-        """Append this term's barrier record if the run has logs from earlier terms, and return the run's extent."""
+        """Mark the start of this leader's term in a run's log index, and return the record count and last term.
+
+        The marker (a barrier record) is appended only if the run has logs from earlier terms.
+        """
         return await self._run_job(lambda: self._writer.begin_term(run_id, term))
 
     # --- also for requests from other masters ---
@@ -144,9 +147,10 @@ class OutputStore:
         return RecordBatch(run_id, start, *parts)
 
     async def fetch(self, run_id: str, start: int, before: bytes, bytes_max: int) -> Fetched:
-        """Read records from `start` on, provided that the preceding record equals `before`.
+        """Read a run's log records for another master, starting at record number `start`.
 
-        Otherwise, the result gives the record number to try next.
+        `before` is the other master's copy of the preceding record. If it differs from the local one, the logs have
+        diverged, and the result only gives the record number to try next.
         """
         return await asyncio.to_thread(self._fetch, run_id, start, before, bytes_max)
 
@@ -165,13 +169,17 @@ class OutputStore:
     # --- compaction ---
 
     async def streams(self, run_id: str, attempt_ids: Collection[str]) -> dict[StreamKey, Stream] | None:
-        """Return the stream lengths of these attempts, or None if the run is not open (then read its index)."""
+        """Return the lengths of these attempts' log streams from the writer's memory.
+
+        Returns None if the run is not open for writing. The caller must then read the lengths from the run's index.
+        """
         return await self._run_job(lambda: self._writer.streams(run_id, attempt_ids))
 
     async def seal(self, run_id: str, attempt_id: str, fresh: Path | None, seen: FileStamps) -> bool:
-        """Replace an attempt's plain files with the compacted file `fresh`, or with the existing one if that is None.
+        """Replace an attempt's uncompressed log files with the compacted file `fresh`.
 
-        Returns False, and changes nothing, if the plain files have changed since `seen` was recorded.
+        If `fresh` is None, a compacted file is already in place, and only the uncompressed files are removed. Returns
+        False, and changes nothing, if those files have changed since `seen` was recorded.
         """
         aside = self.directory / (attempt_id + _REMOVED)
         await asyncio.to_thread(shutil.rmtree, aside, ignore_errors=True)  # left by an interrupted call

@@ -42,17 +42,21 @@ log = logging.getLogger(__name__)
 _RUNS_OPEN = 512  # runs whose stream lengths are held in memory; others are reloaded from their index
 _FILES_OPEN = 256
 _SYNCS_AT_ONCE = 16
-# Per run, which is more than two for each possible stream. Without a limit, an agent could add gaps forever.
+# Maximum number of log gaps per run, which allows more than two for each possible stream. Without a limit, an agent
+# could add gaps forever.
 _GAPS_MAX = 65_536
 _TAILS_MIN = 64
 T = TypeVar("T")
 
 
 class AppendResult(Frozen, kw_only=False, not_compared="count"):
-    """The result of appending a log frame: the stream is durable up to byte `length`, with `missing` bytes in gaps.
+    """The result of appending a log frame to a stream.
 
-    `is_gap` means that the frame started past the end of the stream. `is_full` means that a size limit was reached, and
-    only a tail will be stored. Once `count` records of the run are replicated, so is the whole stream up to `length`.
+    - `length`: the stream is durable up to this byte.
+    - `missing`: how many of those bytes are in gaps, and so are not stored.
+    - `is_gap`: the frame started past the end of the stream.
+    - `is_full`: a size limit was reached, so only the last part of the remaining output will be stored.
+    - `count`: once this many records of the run are replicated, so is the stream up to `length`.
     """
 
     length: int
@@ -92,7 +96,8 @@ class OutputWriter:
     def __init__(self, directory: Path, bounds: OutputLimits) -> None:
         self._directory = directory
         self._bounds = bounds
-        # All tails of a run together may be as large as the run's own limit.
+        # A stream that exceeds a size limit still has its last bytes (its tail) stored. Together, a run's tails may be
+        # as large as the run's log size limit.
         self._tails_max = max(_TAILS_MIN, bounds.run_bytes_max // limits.LOG_TAIL_BYTES_MAX)
         self._runs: OrderedDict[str, OpenRun] = OrderedDict()
         self._files: OrderedDict[Path, int] = OrderedDict()
@@ -110,7 +115,10 @@ class OutputWriter:
             return [refusal] * len(batch)
 
     def begin_term(self, run_id: str, term: int) -> Extent:
-        """Append this term's barrier record if the run has logs from earlier terms, and return the run's extent."""
+        """Mark the start of this leader's term in a run's log index, and return the record count and last term.
+
+        The marker (a barrier record) is appended only if the run has logs from earlier terms.
+        """
         touched: dict[str, OpenRun] = {}
 
         def begin_term() -> Extent:
@@ -149,9 +157,10 @@ class OutputWriter:
         return AppendResult(stream.end, stream.missing, count=run.count)
 
     def _is_within_limits(self, run: OpenRun, stream: Stream, record: FrameRecord) -> bool:
-        """Return whether a record may be appended: as data within the size limits, as part of a tail, or as a gap.
+        """Return whether a record may be appended to a run's log without exceeding a limit.
 
-        If even a gap is rejected, the agent abandons the stream, and the rest of it is missing.
+        Separate limits apply to ordinary log data, to the tail that is stored after a stream has been cut short, and to
+        the number of gaps. If even a gap is rejected, the agent abandons the stream, and the rest of it is missing.
         """
         if record.gap is not None:
             return run.gaps < _GAPS_MAX and not (record.makes_room and run.tails >= self._tails_max)
@@ -260,7 +269,10 @@ class OutputWriter:
     # --- finished attempts ---
 
     def streams(self, run_id: str, attempt_ids: Collection[str]) -> dict[StreamKey, Stream] | None:
-        """Return the stream lengths of these attempts, or None if the run is not open (then read its index)."""
+        """Return the lengths of these attempts' log streams from memory.
+
+        Returns None if the run is not open for writing. The caller must then read the lengths from the run's index.
+        """
         run = self._runs.get(run_id)
         if run is None:
             return None

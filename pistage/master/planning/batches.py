@@ -115,7 +115,10 @@ def _input_paths(error: PistageError) -> Iterator[str]:
 
 
 def _is_of_run_input(finding: Mapping[str, Any]) -> bool:
-    """Return whether a diagnostic concerns the run's own input. Step inputs use the same codes, with another path."""
+    """Return whether a diagnostic concerns the parameters of a run, rather than the pipeline file.
+
+    Diagnostics about step inputs use the same codes, so the diagnostic's path is checked too.
+    """
     return finding["code"] in FAULT_CODES and str(finding["path"]).startswith("with")
 
 

@@ -68,9 +68,9 @@ async def lint_file(planner: Planner, commit: Commit, project: str) -> Lint:
 async def follow_default_branch(
     replica: Replica, planner: Planner, repository: StoredRepository, commit: Commit | None
 ) -> None:
-    """Update a repository's schedules from the latest commit of its default branch, which is the commit they run.
+    """Update a repository's schedules from the latest commit of its default branch. Scheduled runs use that commit.
 
-    A file with errors retains its previous schedules, whose runs then fail. The call is idempotent.
+    If a pipeline file has errors, its previous schedules are retained, and their runs fail. The call is idempotent.
     """
     async with replica.reader.single() as snapshot:
         had = await schedule_queries.files_with_schedules(snapshot, repository.id)
@@ -92,9 +92,10 @@ async def follow_default_branch(
 
 
 async def refusal_of_schedule(replica: Replica, schedule_id: str, refresh: Refresh | None) -> str:
-    """Refresh a schedule's repository, then return why the schedule must not run its stored commit, or "" if it may.
+    """Poll a schedule's repository, then return the reason why the schedule must not run, or "" if it may.
 
-    A Git server outage does not prevent the run, because the stored commit is the latest one known.
+    It must not run if the Git server denies access, so that the newest commit is unknown. A mere outage does not
+    prevent the run, which then uses the latest known commit.
     """
     async with replica.reader.single() as snapshot:
         repository = await schedule_queries.repository_of(snapshot, schedule_id)
@@ -145,7 +146,10 @@ async def _refused(git: GitFacts, text: str, refusal: str) -> Plan:
 
 
 def _twin_of(commit: Commit) -> str | None:
-    """Return another pipeline file with the same commit status name, if any. Some Git providers ignore case there."""
+    """Return another pipeline file of the commit that has the same commit status name as this one, or None.
+
+    Names are compared case-insensitively, because some Git providers do so.
+    """
     others = (file for file in commit.pipelines if file != commit.git.file)
     own = context_of(commit.git).casefold()
     return next((file for file in others if context_of(replace(commit.git, file=file)).casefold() == own), None)
@@ -161,9 +165,9 @@ async def _errors_of_triggers(planner: Planner, commit: Commit, project: str) ->
 
 
 async def _errors_of_schedules(planner: Planner, commit: Commit, project: str) -> Sequence[Finding]:
-    """Return the errors of a file with `schedule` when it is pushed to the default branch.
+    """Return the errors in a pipeline file that has a `schedule` and was just pushed to the default branch.
 
-    Its schedule might never trigger a run that would report them.
+    They must be reported on the push, because the broken schedule might never start a run that would show them.
     """
     git = commit.git
     if git.event is not GitEvent.PUSH or git.branch != git.default_branch or skip_ci_marker(git):

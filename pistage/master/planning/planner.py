@@ -104,7 +104,7 @@ class Submission(Frozen, kw_only=False):
     start_node: str | None = None
     mounts: tuple[Mount, ...] = ()  # in addition to the mounts in the pipeline file
     bytes_max: int = limits.DOCUMENT_BYTES_MAX
-    is_stored: bool = False  # accepted earlier, so its known mistakes remain warnings
+    is_stored: bool = False  # stored earlier, so mistakes that were tolerated then remain warnings
     names_secrets: bool = False  # the owner set the parameters, so they may reference stored secrets
     # The parameters will be stored, so they must reference secrets instead of containing them.
     keeps_parameters: bool = False
@@ -241,11 +241,11 @@ class Planner:
         *,
         may_share: Callable[[], bool] = lambda: True,  # False while a master is too old for plans with shared parts
         given: SecretKeeper | None = None,  # stores the secret values of runs
-        knows_approvals: Callable[[], bool] = lambda: True,  # False while an old master would ignore them
-        knows_fingerprints: Callable[[], bool] = lambda: True,  # likewise
-        knows_captions: Callable[[], bool] = lambda: True,  # likewise
+        knows_approvals: Callable[[], bool] = lambda: True,  # False while a master is too old for approvals
+        knows_fingerprints: Callable[[], bool] = lambda: True,  # False while a master is too old for fingerprints
+        knows_captions: Callable[[], bool] = lambda: True,  # False while a master is too old for captions
         takes_working_trees: bool = False,  # only in a single user's local cluster
-        knows_warnings: Callable[[], bool] = lambda: True,  # False while an old master would ignore them
+        knows_warnings: Callable[[], bool] = lambda: True,  # False while a master is too old for warnings
         is_strict: Callable[[str], bool] = lambda _: False,  # whether a project is strict
     ) -> None:
         self._is_strict, self._knows_warnings = is_strict, knows_warnings
@@ -317,15 +317,17 @@ class Planner:
         plan = with_fresh_results(plan) if submission.is_fresh else plan
         if submission.mounts and (own := actions(plan.name)) is not None and own.text == text:
             plan = without_caches(plan)  # mounted files must not end up in the caches of the registered action
-        # Otherwise its trigger would be blocked until the upgrade finishes.
+        # Drop notification events that older masters do not support. Otherwise, the trigger that stored this submission
+        # would be blocked until the upgrade finishes.
         if submission.is_stored and not self._knows_captions():
             plan = replace(plan, notify=without_events(plan.notify))
         return replace(planned, plan=self._for_masters(plan, keeps_date=bool(submission.scheduled))), text
 
     def _for_masters(self, plan: Plan, *, keeps_date: bool = False) -> Plan:
-        """Remove from a plan what older masters do not support.
+        """Remove result reuse and the logical date from a plan, if some master is too old to support them.
 
-        Logical dates and result reuse were introduced in the same command version as fingerprints.
+        Both features came with the same command version as fingerprints. With `keeps_date`, the logical date is
+        retained.
         """
         return plan if self._knows_fingerprints() else without_reuse(plan if keeps_date else without_date(plan))
 

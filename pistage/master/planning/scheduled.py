@@ -121,15 +121,19 @@ def _period_named(timeline: Timeline, schedule: Schedule, text: str, day: date) 
 
 
 def past_time(replica: Replica, schedule_id: str, period: Period) -> ScheduledTime:
-    """Return the logical date of a run for a past period, in a form that all masters support."""
+    """Return the logical date for a run of a schedule's past period.
+
+    The result uses an older format while some master is too old to support stored intervals.
+    """
     is_stored = replica.command_version >= versions.INTERVALS_SINCE
     return period.scheduled_time(schedule_id, is_backfill=True, is_stored=is_stored)
 
 
 async def load_backfill(replica: Replica, record: Backfill, schedule: Schedule) -> tuple[Backfill, list[Period]]:
-    """Complete a new backfill, whose `until` is the last past time, and list the periods that it will run.
+    """Compute the range and run count of a new backfill. Return the updated record and the periods that it will run.
 
-    Raises PistageError if its range is too long, or if it selects by results that were deleted.
+    On input, `record.until` is the latest scheduled time that may be backfilled. Raises PistageError if the range is
+    too long, or if the backfill selects periods by earlier results that have been deleted.
     """
     first, last = date.fromisoformat(record.first_day), date.fromisoformat(record.last_day)
     async with replica.reader.single() as snapshot:
@@ -153,7 +157,8 @@ async def with_user_parameters(
     """Override a schedule's parameters with a user's values, which are plain data and cannot reference secrets."""
     if not given:
         return submission
-    # With other values the run may do different work, so it does not count as the result of its scheduled time.
+    # With overridden parameters, the run may do different work, so it must not count as the schedule's result for that
+    # time.
     submission = replace(submission, scheduled=submission.scheduled and replace(submission.scheduled, schedule_id=""))
     if submission.commit is not None:
         return with_inputs(submission, given)
@@ -176,5 +181,5 @@ def plan_for_manual_run(replica: Replica, submission: Submission, plan: Plan) ->
     plan = plan.for_time(submission.scheduled)
     if plan.refusal:
         raise PistageError(Code.INVALID, displayed(plan.refusal))
-    # While a master is too old, the replica refuses a backfill.
+    # A backfill plan retains its logical date, because the replica rejects backfills anyway while a master is too old.
     return plan if plan.is_backfill or replica.command_version >= versions.DATES_SINCE else without_date(plan)

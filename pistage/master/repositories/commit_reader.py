@@ -50,10 +50,11 @@ class CommitReader(Frozen):
         return self.distrust.marked(facts, pusher or "")
 
     async def read(self, event: RepositoryEvent) -> list[Commit]:
-        """Read the event's commit, and return it once for each ref update, with that update's Git context.
+        """Read an event's commit, and return one `Commit` for each of the event's ref updates, each with its own Git
+        context.
 
-        A merge queue branch yields it twice: as a push and as its pull request. The list is empty if the object is not
-        a commit. Raises the same errors as `MasterMirror`.
+        A push to a merge queue branch gives two: one as a push, and one as the pull request that the branch tests. The
+        list is empty if the Git object is not a commit. Raises the same errors as `MasterMirror`.
         """
         # Tags can arrive by the hundred, and mostly point to commits that were already fetched with a branch.
         is_tag = event.git_ref.startswith(TAGS)
@@ -90,8 +91,9 @@ class CommitReader(Frozen):
         return min(event.pull_requests, key=lambda one: one.number, default=None)
 
     async def _queued_in(self, event: RepositoryEvent) -> PullRequest | None:
-        """Return the pull request that a merge queue branch tests, marked as a fork if the branch has code from any
-        fork.
+        """Return the pull request that a merge queue branch tests, or None for any other ref.
+
+        Its `is_fork` is set if the branch contains code from any fork.
         """
         if self.at_forge is None or merge_queue.queued_in(event.git_ref, {}) is None:
             return None

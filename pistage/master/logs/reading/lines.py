@@ -56,16 +56,17 @@ class LineSplitter:
         self.number = number  # number of the next line to be completed
 
     def unknown_streams(self, pieces: Collection[OutputPiece]) -> dict[int, set[StreamKey]]:
-        """Return the streams, by source, that these chunks enter midway.
+        """Return the log streams that these chunks start reading in the middle, grouped by source run.
 
-        Call `set_line_starts` for them before `feed`.
+        The start of the current line is unknown for such streams. Call `set_line_starts` for them before `feed`.
         """
         first: dict[Key, OutputPiece] = {}
         for piece in pieces:
             first.setdefault((piece.source, piece.record.key), piece)
         found: dict[int, set[StreamKey]] = {}
         for (source, key), piece in first.items():
-            # If the start of a chunk is skipped, the reader chose to start at that position.
+            # If `skip` is set, the reader asked to start at exactly this byte, so the earlier part of the line is not
+            # needed.
             if piece.place > 0 and not piece.skip and (source, key) not in self._open_lines:
                 found.setdefault(source, set()).add(key)
         return found
@@ -163,7 +164,10 @@ async def parts_of(line: LineSpan, files: OutputFiles, run_id: str) -> AsyncGene
 
 
 def open_lines(found: Mapping[Key, LineSpan], number: int) -> list[LineSpan]:
-    """Sort unfinished lines into sending order, and number them from `number`, as if their newlines just arrived."""
+    """Sort the log lines that have no newline yet into the order in which they are sent to the client.
+
+    They get consecutive line numbers starting at `number`, as if their newlines had just arrived.
+    """
     return [replace(found[key], number=here) for here, key in enumerate(sorted(found, key=_order), number)]
 
 

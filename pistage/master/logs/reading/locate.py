@@ -29,9 +29,10 @@ class OutputUnit(StrEnum):
 
 
 class OutputPosition(Frozen, kw_only=False, order=True, not_compared="lines inner"):
-    """A position in the selected logs: just before byte `skip` of a record in one of the source runs.
+    """A position in the selected logs: byte `skip` of index record `record`, in the run with index `source`.
 
-    `lines` counts the selection's newlines before that record, and `inner` those in the record's skipped bytes.
+    `lines` is the number of selected newlines before that record. `inner` is the number of newlines within the record,
+    before byte `skip`.
     """
 
     source: int = 0
@@ -137,7 +138,9 @@ class SelectionLayout:
         return self.end
 
     def end_in_time(self, source: int) -> int:
-        """Return a record count for the source beyond which no record is in the selected time range."""
+        """Return the record number at which reading a source run can stop, because all later records are after the
+        selected time range.
+        """
         until = self._selection.query.until
         if until == FOREVER:
             return self.counts[source]

@@ -122,7 +122,10 @@ class _Chunk(Frozen, kw_only=False):
 
 
 class _Newline(Frozen, kw_only=False):
-    """A newline in a log stream: number `count` (from 0) within `piece`, at file offset `place`."""
+    """The location of a newline in a log stream.
+
+    `count` is its index among the newlines of the chunk `piece`, and `place` is its offset in the stream's file.
+    """
 
     piece: OutputPiece
     count: int
@@ -288,7 +291,7 @@ class LineSearch:
     # --- lines that cross chunks --------------------------------------------------------------------------------
 
     async def _find_line_starts(self, batch: PieceBatch) -> None:
-        """Find the start of the current line for each stream that is in mid-line where the search starts."""
+        """Find where the current line starts in each stream, since a search may start in the middle of a line."""
         first: dict[Key, OutputPiece] = {}
         for piece in batch:
             first.setdefault((piece.source, piece.record.key), piece)

@@ -56,9 +56,10 @@ class StreamSelection:
         self._included = {}
 
     def is_growing(self, source: int) -> bool:
-        """Return whether more logs may be added to this source.
+        """Return whether the run with index `source` may still add logs to this selection.
 
-        Logs of reused results are added as further sources only after the selected tasks have finished.
+        Only the requested run can, and only while it is the last source. Runs whose results it reused are appended as
+        sources after the selected tasks have finished.
         """
         return self.sources[source] == self.run_id == self.sources[-1]
 
@@ -76,7 +77,7 @@ class StreamSelection:
     def _matches_query(self, source: int, key: StreamKey) -> bool:
         attempt_id, step, stream = key
         if self.sources[source] != self.run_id and attempt_id not in self.attempts:
-            return False  # this task's result was not taken over from that run
+            return False  # this attempt belongs to an earlier run, and its result was not reused
         query = self.query
         origin = self.origin(attempt_id)
         return (

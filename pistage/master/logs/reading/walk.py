@@ -57,19 +57,26 @@ class LiveRuns(Protocol):
         """Return how many of the run's records may currently be shown."""
 
     async def is_over(self, run_id: str, news: asyncio.Event) -> bool:
-        """Return whether the run was seen to be finished after `news` was obtained, so that no more logs can arrive."""
+        """Return whether the run has finished, so that no more logs can arrive.
+
+        The run must have been observed as finished after the event `news` was obtained.
+        """
 
     async def update_attempts(self, selection: StreamSelection) -> None:
         """Update the selection with all attempts that currently exist."""
 
     async def update_sources(self, selection: StreamSelection) -> None:
-        """Add to the selection the runs whose task results its run has reused so far."""
+        """Add to the selection any earlier runs whose task results the selected run has reused, so that their logs are
+        read too.
+        """
 
     async def wait(self, news: asyncio.Event) -> None:
         """Wait for the event, sending keep-alive messages to the client."""
 
     async def dropped(self, selection: StreamSelection, source: int) -> Sequence[tuple[FrameRecord, MissingOutput]]:
-        """Return gaps for logs that retention has deleted from an earlier run whose task results were taken over."""
+        """Return gaps that describe logs deleted by retention, for an earlier run whose task results the selected run
+        took over.
+        """
 
     async def lost(self, selection: StreamSelection, source: int) -> Sequence[tuple[FrameRecord, MissingOutput]]:
         """Return gaps for a finished run's logs that were printed, but are neither stored nor recorded as missing."""
@@ -79,9 +86,10 @@ PieceBatch = list[OutputPiece]
 
 
 class RecordWalk(Mutable, kw_only=False):
-    """Iterates over the index records of selected logs, optionally following a live run.
+    """Iterates over the index records of the selected logs, optionally following a live run.
 
-    `ends` is the record count of each source. It does not limit the run itself while that run is followed.
+    `ends` gives the number of records to read from each source run. A live run that is being followed is read past that
+    number.
     """
 
     files: OutputFiles

@@ -1,7 +1,8 @@
-"""The history of a schedule as a series of periods: the data intervals stored by runs, and the gaps between them.
+"""The history of a schedule as a series of periods. A period is the time interval and the date that one run covers.
 
-Stored periods never change. The current cron expression divides only the gaps, so all periods are disjoint and
-contiguous, and a daily schedule has one period for each date. Instants are milliseconds UTC.
+A period is stored together with its run, and never changes afterwards. The gaps between stored periods are divided into
+periods by the current cron expression. So even if the expression changes, periods never overlap or leave holes, and a
+daily schedule has one period for each date. Instants are milliseconds UTC.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ from pistage.core.cron.zones import latest_local_time, zone_named
 from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.value import Frozen, replace
 
-#: The start of an interval that has no previous time, and an instant after every scheduled time.
+#: Sentinel instants. `BEGINNING` starts an interval that has no previous scheduled time, and `END` is later than every
+#: scheduled time.
 BEGINNING, END = -1, 1 << 62
 #: After a time zone change, a period can end this far outside its date in the current zone.
 DRIFT_MS: Final = 3 * 86_400_000
@@ -58,7 +60,10 @@ class Recurrence(Frozen, kw_only=False):
         return days.day_of(self._schedule, at)
 
     def date_of(self, time: int) -> date:
-        """Return the date of a time. A time that a clock change pushes past midnight keeps its date."""
+        """Return the local date that a scheduled time belongs to.
+
+        If a clock change delays the time until after midnight, it still belongs to its original date.
+        """
         cron, shown = parse_cron(self.cron), self.local_date(time)
         if cron.is_wildcard or self.local_date(time - _SECOND_MS) == shown:
             return shown
@@ -69,7 +74,11 @@ class Recurrence(Frozen, kw_only=False):
         return shown if skipped_s is None else days.FIRST_DAY + timedelta(seconds=skipped_s)
 
     def bounds(self, first: date, last: date) -> tuple[int, int]:
-        """Return (after, until] around all times of these dates, including the midnight at their end."""
+        """Return the interval (after, until] that contains every scheduled time from the date `first` to the date
+        `last`.
+
+        The interval includes the midnight at the end of `last`.
+        """
         before, end = days.bounds_of(self._schedule, first, last)
         return before, end + 1
 
@@ -79,7 +88,11 @@ class Recurrence(Frozen, kw_only=False):
 
 
 class Period(Frozen, kw_only=False):
-    """The interval (since, nominal] and the date covered by one scheduled run, past or missing, with its result."""
+    """The time interval (since, nominal] and the date that one occurrence of a schedule covers, with the result of its
+    run.
+
+    If the occurrence has no run, its state is `MISSING`.
+    """
 
     since: int
     nominal: int
@@ -107,10 +120,15 @@ class Period(Frozen, kw_only=False):
 
 
 class Timeline:
-    """The periods of a schedule, computed from `stored`, a consecutive and ordered part of its history.
+    """Computes the periods of a schedule, which are the intervals that its runs cover, including those that have no
+    run.
 
-    Results are valid between the first and the last stored period, and beyond them if the history also ends there.
-    `retimed_at` is when the expression or the time zone last changed. Results up to `forgotten_until` were deleted.
+    `stored` is a consecutive, ordered excerpt of the periods in the schedule's history. The computed periods are
+    correct between the first and the last of them. Outside that range, they are correct only if the history has no
+    further periods there.
+
+    `retimed_at` is when the cron expression or the time zone last changed. Run results up to `forgotten_until` have
+    been deleted.
     """
 
     def __init__(
@@ -132,7 +150,10 @@ class Timeline:
             yield from (one for one in found if first <= one.day <= last and after < one.nominal <= until)
 
     def regular_period(self, time: int) -> Period | None:
-        """Return the period of the regular run at `time`, or None if other runs cover its date or its interval."""
+        """Return the period that the schedule's regular (not backfill) run at `time` covers.
+
+        Return None if other runs already cover that date or interval.
+        """
         day = self.recurrence.date_of(time)
         period = next(self.periods(day, day, after=time - 1, until=time), None)
         left, _ = self._neighbors(bisect_left(self.stored, time, key=lambda one: one.nominal))
@@ -140,13 +161,14 @@ class Timeline:
             return period
         if left.recurrence == self.recurrence:
             return period
-        # The times in between were never due. This run covers them, unless the old expression missed a date.
+        # The schedule changed after the last run, so the new expression's earlier times were never due. Extend this
+        # run's period back over them, unless the old expression missed a date.
         following = left.recurrence.next_time(left.recurrence.bounds(left.day, left.day)[1] - 1)
         is_seamless = following == END or left.recurrence.date_of(following) >= day
         return replace(period, since=left.nominal) if is_seamless else period
 
     def add(self, period: Period) -> None:
-        """Count a period as stored, because its run is about to be proposed."""
+        """Add a period to the stored periods in advance, because its run is about to be created."""
         index = bisect_left(self.stored, period.nominal, key=lambda one: one.nominal)
         if self.stored[index : index + 1] != [period]:
             self.stored.insert(index, period)
@@ -179,7 +201,11 @@ class Timeline:
         return self.stored[index - 1] if index else None, self.stored[index] if index < len(self.stored) else None
 
     def _divide(self, left: Period | None, right: Period | None, after: int, until: int) -> Iterator[Period]:
-        """Yield the periods between `left` and `right` that end in (after, until], plus those at the gap's two ends."""
+        """Divide the gap between the stored periods `left` and `right` into periods.
+
+        Yield the periods that end in (after, until]. The irregular periods at the start and the end of the gap are
+        always yielded.
+        """
         low, high = left.nominal if left else BEGINNING, right.since if right else END
         if low >= high:
             return
@@ -207,10 +233,12 @@ class Timeline:
                 since = nominal
 
     def _start_of_gap(self, left: Period, right: Period | None) -> tuple[list[tuple[int, date]], int]:
-        """Return the ends and dates of the first periods of a gap, and the instant after which regular times apply.
+        """Compute the irregular periods at the start of a gap in the history, which follows the stored period `left`.
 
-        A daily time is dropped if `left` already has its date. A later date whose time falls within `left` gets a
-        period of one second.
+        Return the end and the date of each, and the instant after which the cron expression applies normally.
+
+        A daily time is dropped if `left` already covers its date. If the time of a later date falls within `left`, that
+        date gets a period of one second.
         """
         head: list[tuple[int, date]] = []
         start, shown = left.nominal, self.recurrence.local_date(left.nominal)
@@ -226,10 +254,12 @@ class Timeline:
     def _end_of_gap(
         self, left: Period | None, right: Period, start: int, head: list[tuple[int, date]]
     ) -> tuple[list[tuple[int, date]], int]:
-        """Return the ends and dates of the last periods of a gap, and the instant up to which regular times apply.
+        """Compute the irregular periods at the end of a gap in the history, which precedes the stored period `right`.
 
-        A daily time is dropped if `right` already has its date. An earlier date whose time falls within `right` gets a
-        period that ends with the gap.
+        Return the end and the date of each, and the instant up to which the cron expression applies normally.
+
+        A daily time is dropped if `right` already covers its date. If the time of an earlier date falls within `right`,
+        that date gets a period that ends where the gap ends.
         """
         stop, shown = right.since, self.recurrence.local_date(right.since)
         tail: list[tuple[int, date]] = []
@@ -256,7 +286,10 @@ class Timeline:
 
 
 def inferred_period(nominal: int, recurrence: Recurrence, earlier: Sequence[Period]) -> Period:
-    """Infer the period of a result that was stored with only an instant, using the expression and earlier periods."""
+    """Reconstruct the period of a run result that was stored with only its scheduled time, `nominal`.
+
+    The start of the period is estimated from the cron expression and the `earlier` periods.
+    """
     low = earlier[-1].nominal if earlier else BEGINNING
     if earlier and recurrence.next_time(low) == nominal:
         return Period(low, nominal, recurrence.date_of(nominal), recurrence)

@@ -22,7 +22,9 @@ PlanField = tuple[type[Plan | Task | Step], str]
 
 
 class KeyPlacement(Flag):
-    """The levels at which a key is allowed, in the `run`/`uses` syntax or in pipeline JSON."""
+    """The levels (file, task or step) at which a key is allowed. The YAML syntax and pipeline JSON have separate
+    flags.
+    """
 
     INSIDE_A_KEY = 0
     DEFINITION = auto()
@@ -48,16 +50,21 @@ class KeySpec(Frozen, kw_only=False):
     sets: PlanField | None = None
     more: str = ""  # Markdown that follows the help in the manual
     json_name: str = ""  # the key's name in pipeline JSON, which also accepts `name`
-    spellings: tuple[str, ...] = ()  # aliases; the `run`/`uses` syntax has none for its own keys
-    home: str = ""  # where the key belongs, for the diagnostic if it is misplaced; with `read`, derived from `places`
+    spellings: tuple[str, ...] = ()  # alternative spellings of the key; keys of the `run`/`uses` syntax have none
+    # Where the key belongs, as shown in the error for a misplaced key. If `read` is set, this is derived from `places`
+    # instead.
+    home: str = ""
     is_minor: bool = False  # if misplaced, warn instead of failing, because ignoring the key is harmless
-    reaches_in: bool = True  # with `sets`: a caller could use the key to reach an action's secrets; see `isolation`
+    # For a key with `sets`: whether the caller of an action could use the key to get at the action's secrets. See
+    # `isolation`.
+    reaches_in: bool = True
 
 
 class Level(Frozen):
-    """A kind of mapping in a pipeline file, such as a task or a step, with its name for messages and its valid keys.
+    """A kind of mapping in a pipeline file, such as a task or a step, and the keys that are valid in it.
 
-    `has_work` is true for files, tasks and steps, where other tools have keys that control when and where work runs.
+    `what` names the level in messages. `has_work` is true for files, tasks and steps. At these levels, an unknown key
+    may be another tool's way to control when and where commands run.
     """
 
     what: str

@@ -231,7 +231,10 @@ def strings_field(report: DocumentReport, node: Node | None, label: str) -> tupl
 
 
 def name_field(report: DocumentReport, node: Node | None, owner: SourcePosition, label: str = "name") -> str | None:
-    """Read a name: one line of at most limits.NAME_CHARS_MAX characters. Report a missing name at `owner`."""
+    """Read a name, which must be one line of at most limits.NAME_CHARS_MAX characters.
+
+    If the name is missing, the error points to `owner`, the position of the enclosing mapping.
+    """
     if node is None or (isinstance(node, ScalarNode) and node.kind is ScalarKind.NULL):
         report.error(node or owner, "no-name", f"'{label}' is missing", f"add '{label}: …'")
         return None
@@ -245,8 +248,8 @@ def name_field(report: DocumentReport, node: Node | None, owner: SourcePosition,
 def check_keys(report: DocumentReport, node: MapNode, level: Level) -> None:
     """Report the keys of a mapping that are not valid at `level`.
 
-    An unknown key that contains commands is a probable mistake (see `DocumentReport.slip`). One with a null value is
-    only a warning.
+    An unknown key whose value contains commands is reported as a probable mistake (see `DocumentReport.slip`). An
+    unknown key with a null value gets only a warning.
     """
     notes = {"error": report.error, "slip": report.slip, "warning": report.warn}
     found = [key for key in node.keys if key not in level.keys and not re.match(NOTE, key)]
@@ -275,9 +278,10 @@ def check_keys(report: DocumentReport, node: MapNode, level: Level) -> None:
 
 
 def with_canonical_keys(report: DocumentReport, node: MapNode, spellings: Iterable[tuple[str, ...]]) -> MapNode:
-    """Return the mapping with each alias replaced by its canonical key, the first of its row in `spellings`.
+    """Return a copy of the mapping in which every alias is replaced by its canonical key.
 
-    Using two spellings of the same key is an error.
+    Each tuple in `spellings` lists the spellings of one key, with the canonical one first. Using two spellings of the
+    same key is an error.
     """
     names = {other: row[0] for row in spellings for other in row}
     entries: dict[str, Node] = {}

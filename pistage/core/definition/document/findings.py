@@ -1,4 +1,7 @@
-"""Diagnostics ("findings"): errors and warnings about a pipeline file, and the reports that collect them."""
+"""Diagnostics ("findings"): the errors and warnings that `lint` and the planner report about a pipeline file.
+
+`Finding` is one diagnostic. `LintReport` collects the diagnostics of a file and of the actions that it calls.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +69,7 @@ class KeyHome(Frozen):
     """The levels where a key is valid, worded for the diagnostic that reports the key as misplaced."""
 
     level: str | None = None  # the first of file, task and step that accepts the key
-    only: str = ""  # all levels that accept the key; set if any other use is reported as misplaced
+    only: str = ""  # every level that accepts the key; if set, using the key elsewhere is reported as misplaced
     is_minor: bool = False  # a misplaced key is only a warning
 
 
@@ -77,9 +80,12 @@ class StopError(Exception):
 class LintReport:
     """The ordered, deduplicated diagnostics for a pipeline file and the actions that it uses.
 
-    `is_stored` means that the file was already accepted, possibly by an earlier version, so probable mistakes ("slips")
-    are only warnings. `homes` gives the valid levels of each key; without it, a misplaced key is reported as unknown.
-    With `rejects_unknown_keys`, as in a strict project, every ignored key counts as a probable mistake.
+    A probable mistake ("slip"), such as a misspelled key, is normally an error.
+
+    - `is_stored`: the file was already accepted, possibly by an earlier version, so probable mistakes are only
+      warnings.
+    - `rejects_unknown_keys`: every ignored key counts as a probable mistake, as in a strict project.
+    - `homes` gives the valid levels of each key. Without it, a misplaced key is reported as unknown.
     """
 
     def __init__(
@@ -186,9 +192,9 @@ class DocumentReport:
 
     @contextmanager
     def of_former_note(self) -> Iterator[DocumentReport]:
-        """Yield a report that turns errors into warnings, for the value of a key that an earlier release ignored.
+        """Yield a report that downgrades errors to warnings, for checking a key that an earlier release ignored.
 
-        Existing files may use such a key as a note.
+        Existing files may use such a key for arbitrary notes, and must not start to fail.
         """
         own = LintReport()
         yield own.for_document(self.action)

@@ -11,7 +11,8 @@ from pistage.value import Frozen
 
 #: Matches `${{ … }}`, or up to the end of the string if the closing braces are missing.
 EXPRESSION: Final = re.compile(r"\$\{\{((?:(?!\}\}).)*)(?:\}\})?", re.DOTALL)
-#: Expressions for commit metadata that other tools provide directly and `.git` provides in another form.
+#: Pistage expressions for commit metadata that other tools provide as a single variable, but that must be derived from
+#: `.git`.
 SHORT_REF: Final = ".git.branch or .git.tag"
 EVENT_OR_PUSH: Final = ".git.event | replace('tag', 'push')"
 OWNER: Final = ".git.repository | split('/') | first"

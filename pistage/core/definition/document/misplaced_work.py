@@ -19,17 +19,24 @@ from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, Sourc
 MISPLACED_EVENT: Final = "misplaced-event"
 _NESTED: Final = "nested-key"
 _EVENTS: Final = frozenset({"push", "pull_request"})
-#: Mappings whose keys the author chooses. All other mappings reject a misplaced key because of its value.
+#: Mappings in which the author chooses the key names. In any other mapping, a misplaced key is caught because its value
+#: is invalid there.
 _FREE_NAMES: Final = ("env", "environment", "secrets", "with", "settings", "matrix", "artifacts", "files", "agent")
 _TEXTS: Final = frozenset({"description", "todo", "title", "message", "stdin"})
-#: Keys that get a warning in any free-form mapping. Others, such as `image`, are common parameter or setting names.
+#: Keys that get a warning inside any free-form mapping, such as `with`. Other keys, such as `image`, are too common as
+#: parameter or setting names.
 _SIGNIFICANT: Final = GUARDS | {"run", "dep", "concurrency", "schedule", "after", "on"}
 _CONDITION: Final = re.compile(r"(success|failure|always|false)$|(not |\{\{ ?|\()*\.[^\W\d][\w.]*( |$)")
 _KEY_LINE: Final = re.compile(r" *(- +)?(\w+):( |$)")
 
 
 def find_work(report: DocumentReport, outer: ScalarNode, value: Node) -> ScalarNode | None:
-    """Find the first command or guard at any depth of `value`, except in custom keys and in templates for aliases."""
+    """Return the first key, at any depth of `value`, that is a command or a guard such as `when`.
+
+    Return None if there is none.
+
+    Custom `x-` keys are skipped, and so are YAML anchors that are used elsewhere through an alias.
+    """
     if isinstance(value, ListNode):
         return next(filter(None, (find_work(report, outer, item) for item in value.items)), None)
     if not isinstance(value, MapNode):
@@ -46,7 +53,11 @@ def find_work(report: DocumentReport, outer: ScalarNode, value: Node) -> ScalarN
 
 
 def is_guard(report: DocumentReport, name: str, value: Node) -> bool:
-    """Check whether an entry has the name and the value of a guard. `when: nightly` and `paths: src` may be data."""
+    """Return whether a mapping entry appears to be a guard, which is a key such as `when` that restricts when a task
+    runs.
+
+    The value must be plausible too. For example, `when: nightly` and `paths: src` may be ordinary data.
+    """
     if name == "when":
         return isinstance(value, ScalarNode) and _CONDITION.match(value.text) is not None
     if name == "needs":
@@ -82,9 +93,9 @@ def check_values(report: DocumentReport, node: MapNode, level: Level) -> None:
 
 
 def _check_names(report: DocumentReport, parent: str, names: MapNode, level: Level) -> None:
-    """Report known keys inside a free-form mapping such as `env`.
+    """Report pipeline keys that were accidentally indented into a free-form mapping such as `env`.
 
-    A key that is indented too far starts its own line and follows another entry.
+    Only a key that starts its own line and follows another entry can be such a mistake.
     """
     source = report.source
     for name, value in list(names.entries.items())[1:]:
@@ -112,7 +123,10 @@ def _report_nested(
 
 
 def _check_lines(report: DocumentReport, key: str, value: ScalarNode) -> None:
-    """Report keys that have become the last lines of a block scalar. A here-document ends with its delimiter."""
+    """Report keys that were indented too far and became the last lines of a multi-line string (a YAML block scalar).
+
+    Lines inside a here-document are not mistaken for such keys, because its delimiter comes after them.
+    """
     if report.source is None or ":" not in value.text or not report.source.is_block(value):
         return
     lines, first, text_depth = value.text.split("\n"), None, len(value.text)
@@ -149,7 +163,7 @@ def _check_items(report: DocumentReport, key: str, value: Node) -> None:
 
 
 def _is_command(name: str, holder: MapNode) -> bool:
-    """Check whether the key `name` makes `holder` a step or a task."""
+    """Return whether the key `name` defines something to run, so that its mapping `holder` is a step or a task."""
     value = holder.entries[name]
     if name == "settings":  # a plugin step needs no command
         return "image" in holder.entries

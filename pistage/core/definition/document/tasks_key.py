@@ -12,11 +12,11 @@ _OTHER_WORK: Final = ("run", "script", "command", "entrypoint", "dep", "settings
 
 
 def tasks_key_of(root: MapNode) -> str | None:
-    """Return the key that holds the tasks, or None for a single-step file or pipeline JSON.
+    """Return the key that holds a file's tasks (`tasks` or `uses`), or None for a single-step file or pipeline JSON.
 
-    `tasks` counts only if no other key defines what to run. Releases before 0.4.0 reject a file with only `tasks`, but
-    ignore `tasks` in a stored file that has other work. This rule ensures that a stored file never runs differently
-    under leaders of different releases.
+    `tasks` is ignored if another key, such as `run`, defines what to run, because releases before 0.4.0 ignore it there
+    too. Those releases reject a file that has only `tasks`. So a stored file never runs differently under leaders of
+    different releases.
     """
     if root.get("uses") is not None or ("uses" in root.entries and not root.entries.keys() & {"run", "script"}):
         return "uses"

@@ -25,7 +25,11 @@ from pistage.value import Frozen, replace
 
 
 class UnknownKey(Frozen, kw_only=False):
-    """The diagnostic for an unknown key. The severity `slip` is an error on submission and a warning otherwise."""
+    """The diagnostic for an unknown key in a pipeline file.
+
+    The severity `slip` marks a probable mistake. It is an error when a file is submitted, and a warning in a stored
+    file or an action.
+    """
 
     code: str
     message: str
@@ -60,7 +64,8 @@ def explain_unknown_key(
     if key.lower() in level.keys:
         return _misspelt_key(key, level, value, homes)
     advice = _advice_for(key, level, value)
-    # Where `tasks` is a key and `dep` is not, `task` is more likely a typo than another tool's word for `dep`.
+    # At a level that accepts `tasks` but not `dep`, treat `task` as a typo rather than as another tool's word for
+    # `dep`.
     if advice is not None and (advice.called in level.keys or f"{key}s" not in level.keys):
         if advice.called == "dep" and (hint := hint_for_action(value)):
             return UnknownKey("unknown-key", f"'{shortened(value)}' is a GitHub action", hint, called="dep")
@@ -108,12 +113,16 @@ def _misspelt_key(key: str, level: Level, value: str, homes: Mapping[str, KeyHom
 
 
 def _key_of_another_level(key: str, level: Level, homes: Mapping[str, KeyHome]) -> UnknownKey:
-    """Explain a key that resembles no key of `level`. It is only a warning unless another level has it."""
+    """Return the diagnostic for an unknown key that does not resemble any valid key of `level`.
+
+    It is only a warning, unless the key appears to belong at another level.
+    """
     unrecognized = f"the key '{shortened(key)}' is not recognized in {level.what}"
     if (home := homes.get(key)) and home.level and not home.is_minor and key not in _ALSO_NOTES:
         hint = "it belongs at another level: correct its indentation, or move it"
         return UnknownKey("misplaced-key", f"'{key}' has no effect in {level.what}", hint)
-    # Other guards and commands are not suggested, since similar words are common as notes: `path`, `dept`, `step`.
+    # Suggest only these three keys for a near match. Words that resemble the others are often the author's own keys:
+    # `path`, `dept`, `step`.
     if near := key if key in WORK | GUARDS else closest_match(key, ("approve", "deploys", "needs")):
         return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'? it belongs at another level")
     known = f"{level.what} can have {', '.join(sorted(level.keys))}; custom keys start with 'x-'"
@@ -138,7 +147,7 @@ def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping
         code, message = "misplaced-key", f"'{key}' has no effect in {level.what}: it belongs to {where}"
     elif where != level.what:
         message = f"{message}, and belongs to {where}"
-    # At the top level, these keys are notes as often as they are agent labels or files.
+    # At the top level, these keys are often just the author's metadata rather than agent labels or files, so only warn.
     is_note = level.what == "a pipeline file" and _plain(key) in {"tags", "labels", "files", "reports"}
     return UnknownKey(code, message, hint, "warning" if is_note else "slip", called=called)
 
@@ -154,7 +163,8 @@ GUARDS: Final = frozenset({"when", "needs", "approve", "deploys", "paths"})
 #: Known keys that are probably notes when they appear at another level.
 _ALSO_NOTES: Final = frozenset({"name", "description", "todo", "language", "file", "from"})
 
-#: A key joined to its value, as in `{when:false}` and `{needs build}`. Other words before a space may start a note.
+#: Matches a key that YAML joined to its value, as in `{when:false}` and `{needs build}`. The form with a space is
+#: limited to `when` and `needs`, since other words may start a free-text note.
 _JOINED: Final = r"(?P<colon>\w+):|(?P<blank>when|needs) +\S"
 _IN_JSON: Final[Mapping[str, str]] = {
     "needs": "dependencies",

@@ -38,9 +38,10 @@ KeyRule = Callable[[Node], object] | str | None
 #: Returns the content of a file in the repository, or None if the file does not exist.
 FileReader = Callable[[str], str | None]
 SECRET_LIKE: Final = re.compile(r"TOKEN|PASSW|PASS$|SECRET|(?:^|_)KEY$|CREDENTIAL|WEBHOOK", re.IGNORECASE)
-_WORK_MAX: Final = 1_000_000  # one unit per value visited or per 100 characters; the limit takes a few seconds
-#: Health checks for official images. They name a host because the clients would otherwise reach the temporary server
-#: that the image runs during initialization.
+# Limit on the work of one conversion, reached after a few seconds. One unit is one value visited or 100 characters.
+_WORK_MAX: Final = 1_000_000
+#: Health checks for official images. They connect to 127.0.0.1 explicitly. Otherwise they would reach the temporary
+#: server that the image runs during initialization.
 _HEALTH: Final = {
     "postgres|postgis|pgvector": "pg_isready -h 127.0.0.1",
     "mysql": "mysqladmin ping -h 127.0.0.1",
@@ -115,9 +116,9 @@ class Conversion(Mutable, kw_only=False):
             self.todo(draft, at, f"'{shortened(label)}': {error}")
 
     def apply(self, node: MapNode, rules: Mapping[str, KeyRule], draft: Draft, hints: Mapping[str, str]) -> None:
-        """Convert the keys of `node` in the order of `rules`.
+        """Convert the keys of `node` by applying `rules` in order.
 
-        A key without a rule becomes a `todo`, with its entry in `hints`.
+        A key that has no rule becomes a `todo`, whose message is taken from `hints`.
         """
         self.spend(len(node.entries))
         for name, rule in rules.items():

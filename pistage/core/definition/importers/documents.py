@@ -126,9 +126,9 @@ def tool_of(root: MapNode) -> OtherTool | None:
 
 
 def _has_tasks_of_here(root: MapNode) -> bool:
-    """Return whether the key `tasks` is used as in Pistage.
+    """Return whether the top-level key `tasks` has its Pistage meaning: a mapping of tasks by name.
 
-    Other tools have a list there, or in GitLab a job of that name.
+    In other tools' files it is a list, or a GitLab job that happens to be named `tasks`.
     """
     tasks = root.get("tasks")
     if not isinstance(tasks, MapNode):

@@ -151,8 +151,8 @@ def _check_types(node: Node | None, conversion: Conversion) -> None:
 def _set_inputs(inputs: MapNode, draft: Draft, contexts: WorkflowContexts, *, is_alone: bool) -> None:
     """Convert the inputs of `workflow_dispatch`.
 
-    On GitHub, inputs are null rather than their defaults in a run that was not started manually, and the conversion
-    preserves that.
+    On GitHub, input defaults apply only to manual runs, and inputs are null in all other runs. The conversion preserves
+    this behavior.
     """
     values: dict[str, Term] = {}
     for name, node in inputs.entries.items():

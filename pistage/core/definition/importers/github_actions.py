@@ -36,8 +36,8 @@ _CACHES: Final = {
     "gradle": ("~/.gradle/caches", "**/*.gradle*"),
 }
 _SAME_COMMIT: Final = r"|\$\{\{\s*github\.(?:ref|sha|head_ref|event\.pull_request\.head\.(?:sha|ref))\s*\}\}"
-#: For each language: a pattern for versions that have no image, the script that installs such a version in the newest
-#: image, and a description of the script.
+#: Language versions that have no official image. Each entry has a pattern for such versions, a script that installs one
+#: in the newest image, and a description of the script.
 _INSTALLED: Final = {
     "go": (
         "oldstable",
@@ -94,7 +94,7 @@ class ActionStep(Frozen):
     version: str
     given: dict[str, str]
     state: str  # `success`, `failure` or `always`
-    is_certain: bool  # no condition other than `state` affects whether the step runs for the matrix jobs in scope
+    is_certain: bool  # the step has no condition other than `state`, for the matrix jobs in scope
 
     def source(self, key: str) -> str:
         """Remove the input `key` from `given` and return its unevaluated source."""
@@ -113,8 +113,9 @@ class ActionStep(Frozen):
         self.job.conversion.change(self.at, f"{self.name}: {message}")
 
     def require_certainty(self, *, for_all_jobs: bool = True) -> None:
-        """Raise `NotConvertedError` if the step is conditional, because it becomes a task key, which cannot have a
-        condition.
+        """Raise `NotConvertedError` if the step has a condition.
+
+        This is for steps that are converted to a task key, since such a key cannot be conditional.
         """
         is_for_some = for_all_jobs and len(self.scope.jobs) < len(self.job.scope.jobs)
         if not self.is_certain or self.state == "failure" or is_for_some:

@@ -71,8 +71,8 @@ _CONSTANTS: Final = {
     "github.workspace": ("/workspace", "GITHUB_WORKSPACE"),
 }
 _NO_TOKEN: Final = "steps have no token for GitHub: store one with pistage secret set, and name it in 'secrets'"
-#: For values that match these patterns, a shell variable behaves the same as the pasted value. Options may consist of
-#: several words.
+#: GitHub pastes an expression's value into a script. If the value matches one of these patterns, a shell variable
+#: behaves the same. `_OPTIONS` allows several words.
 _WORD: Final = re.compile(r"[\w./:@+,-]*")
 _OPTIONS: Final = re.compile(r"(?:-[\w./:@+,= -]*)?")
 _OF_SHELL: Final = re.compile(r"""\\[^\0]|<<<|<<-?[ \t]*(['"\\]?)([\w-]+)['"]?|\$?['(]|(?<!\S)#|["`)\n\0]""", re.DOTALL)
@@ -94,7 +94,7 @@ class WorkflowContexts(Mutable):
     steps: dict[str, bool] = field(default_factory=dict)  # for the ID of each earlier step, whether it is a script
     env_scripts: str = ""  # the earlier scripts that write to $GITHUB_ENV
     has_own_script: bool = False  # an earlier step is a user script, whose programs may have changed any variable
-    # If set, variables are assumed to keep their declared values, and are recorded here.
+    # If not None, the conversion assumes that variables keep their declared values, and records their names here.
     assumed: dict[str, None] | None = None
     ports: dict[str, str] = field(default_factory=dict)
 
@@ -168,9 +168,10 @@ def _why_not(name: str) -> str:
 def converted_script(text: str, scope: ExpressionScope) -> str:
     """Replace the GitHub expressions in a script with shell variables or constants.
 
-    GitHub pastes values into the script. A variable behaves differently only if the value contains shell syntax, and
-    such a value is pasted only if it is written in the workflow itself. Raise `VariesError` if a value must be pasted
-    and differs between matrix jobs.
+    GitHub pastes values directly into the script. A shell variable is equivalent unless the value contains shell
+    syntax. The conversion pastes such a value too, but only if it is written in the workflow itself.
+
+    Raise `VariesError` if a value must be pasted and differs between matrix jobs.
     """
     parts = parts_of(text)
     masked = "".join(part if isinstance(part, str) else "\0" for part in parts)

@@ -76,9 +76,10 @@ class WorkflowJobs(Mutable):
         return {name: self._tasks[name] for name in jobs.entries if name in self._tasks}
 
     def _passed_on(self, need: str) -> Iterable[str]:
-        """Return the dependencies of the job `need` that its dependents must wait for directly.
+        """Return the extra jobs that a job must wait for because it depends on the job `need`.
 
-        This applies if `need` was dropped, or if it runs even when its own dependencies fail.
+        These are the dependencies of `need`, if `need` was dropped or runs even when they fail. Otherwise there are
+        none.
         """
         return self._earlier[need] if self._tasks.get(need, {"when": "always"}).get("when") == "always" else ()
 

@@ -79,10 +79,10 @@ def _add_step(job: JobDraft, node: Node) -> None:
 
 
 def _steps_for(job: JobDraft, node: MapNode) -> list[Draft]:
-    """Convert one GitHub step to a list of steps.
+    """Convert one GitHub step to a list of Pistage steps.
 
-    If possible, a script reads `env.NAME` from the environment variable. If the conversion has to assume the declared
-    value instead, an extra step checks that the variable still has it.
+    Where possible, `${{ env.NAME }}` in a script becomes a reference to the environment variable. Otherwise the
+    variable's declared value is used, and an extra step checks at run time that the value has not changed.
     """
     pasted = re.findall(r"\benv\.([\w-]+)", as_text(node.get("run")).lower())
     if node.get("run") and all(_PLAIN.fullmatch(job.contexts.env.get(name, ("", ""))[1]) for name in pasted):
@@ -238,7 +238,8 @@ def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[
         scope.step["shell"] = re.sub(r"^(\S+) \{0\}$", r"\1 +e", shell).removesuffix(" {0}")
     script = converted_script(source, scope)
     _check(script, {*env, *job.contexts.env})
-    # A value passed on through $GITHUB_ENV overrides the `env` of the step that wrote it, and no other `env`.
+    # In Pistage, a value written to $GITHUB_ENV overrides only the `env` of the step that wrote it, so the job's `env`
+    # would still win.
     writes = re.findall(r"\b(\w{1,99})(?:=|<<)", source) if "GITHUB_ENV" in source else ()
     if twice := [name for name in writes if name in env and name.lower() in job.contexts.env]:
         raise NotConvertedError(f"the job, this step and $GITHUB_ENV all set {twice[0]}: rename the step's variable")
@@ -270,7 +271,11 @@ def _check(script: str, variables: set[str]) -> None:
 
 
 def _note_script(job: JobDraft, step: Draft, script: str, *, is_own: bool) -> None:
-    """Record a converted script, attach the pending cache to its step, and flag the artifacts that it may modify."""
+    """Record a converted script in `job`.
+
+    If the script is the user's own (`is_own`), also attach any pending cache to its step, and flag the job's earlier
+    artifacts, which the script could modify.
+    """
     job.scripts.append(script)
     if not is_own:
         return

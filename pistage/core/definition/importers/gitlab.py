@@ -282,7 +282,11 @@ def _set_image(job: _Job, node: Node) -> None:
 
 
 def _pull_of(image: Node | None) -> str:
-    """Convert `pull_policy`. Return "" for none, and for `always` with a fallback, which is the default here."""
+    """Convert the `pull_policy` of a GitLab image.
+
+    Return "" if it is absent. Also return "" for `always` followed by a fallback policy, since that is Pistage's
+    default.
+    """
     policies = as_texts(image.get("pull_policy")) if isinstance(image, MapNode) else []
     if not _PULL_POLICIES.keys() >= set(policies):
         raise NotConvertedError("'pull_policy' is always, if-not-present or never")

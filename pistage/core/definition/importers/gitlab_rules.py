@@ -184,9 +184,10 @@ class JobRule(Frozen):
 
 
 def rule_of(node: Node, variables: JobVariables, *, usual: str) -> JobRule:
-    """Convert the `rules` of a GitLab job. `usual` is the default for `when`.
+    """Convert the `rules` of a GitLab job. `usual` is the `when` of rules that do not set one.
 
-    The first matching rule wins, so each rule's condition also excludes the `when: never` rules before it.
+    In GitLab, the first matching rule wins. So a rule's converted condition also requires that no earlier `when: never`
+    rule matches.
     """
     denials: list[str] = []
     ways: list[JobRule] = []

@@ -224,9 +224,10 @@ def _variables(text: str, place: _Place) -> Iterator[tuple[str, str]]:
 
 
 def _references(text: str, place: _Place) -> Iterator[tuple[str, str]]:
-    """Yield a message and a hint for each other variable reference in a value that no shell expands.
+    """Yield a message and a hint for each `$NAME` reference that stays literal because no shell expands the value.
 
-    Woodpecker does not expand references without braces either, so those are not reported in its files.
+    Variables of other CI tools are left to `_variables`. In a Woodpecker file, references without braces are not
+    reported, since Woodpecker does not expand them either.
     """
     if place.use is not _Use.LITERAL:
         return

@@ -13,7 +13,7 @@ from typing import Any
 
 from pistage.core.definition.importers.conversion import NotConvertedError, among, both, either, escaped, negated
 
-#: A string for each of some matrix jobs, keyed by job number.
+#: Maps matrix job numbers to strings. It may cover only some of the jobs.
 ByJob = Mapping[int, str]
 
 
@@ -39,11 +39,13 @@ class MatrixRows:
         return {"include": [{name: value for name, value in row.items() if value} or row for row in rows]}
 
     def name_of(self, texts: ByJob) -> str | None:
-        """Return the matrix dimension whose values equal `texts` for each job, or None."""
+        """Return the matrix dimension whose value in each job equals that job's string in `texts`, or None."""
         return next((name for name in self.names if all(self.rows[job][name] == texts[job] for job in texts)), None)
 
     def condition(self, wanted: Collection[int], jobs: Collection[int]) -> str:
-        """Return a condition on matrix values that selects the jobs in `wanted` from `jobs`."""
+        """Return a condition on matrix values that is true for the matrix jobs in `wanted`, and false for the rest of
+        `jobs`.
+        """
         if len(wanted) in {0, len(jobs)}:
             return "true" if wanted else "false"
         names = self._deciding({job: str(job in wanted) for job in jobs})
@@ -78,7 +80,9 @@ class MatrixRows:
         return [*forms, *([f"{{{{ .matrix.{name} }}}}"] if text == value == "" else []), escaped(text)]
 
     def _deciding(self, texts: ByJob) -> list[str]:
-        """Return a minimal set of matrix dimensions that determines each job's string in `texts`."""
+        """Return a minimal set of matrix dimensions whose values are enough to determine each job's string in
+        `texts`.
+        """
 
         def decide(names: Sequence[str]) -> bool:
             seen: dict[tuple[str, ...], str] = {}

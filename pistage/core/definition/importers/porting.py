@@ -37,7 +37,8 @@ def draft_of(root: MapNode, tool: OtherTool, report: DocumentReport) -> MapNode:
         return as_mapping(
             (github.ported_workflow if tool is OtherTool.GITHUB else gitlab.ported_pipeline)(root, report)
         )
-    if tool is OtherTool.DAGU and root.get("retry") is None:  # other tools' files get `on`, which disables retries
+    # Only Dagu needs this warning: other tools' files get an `on`, which turns off the default retry.
+    if tool is OtherTool.DAGU and root.get("retry") is None:
         at = root.keys[work_key_of(root) or next(iter(root.entries))]
         report.warn(at, "no-retry", "Pistage retries a failed task once by default", "write retry: 0 in the pipeline")
     check_texts(root, report, tool)
@@ -62,9 +63,9 @@ def _ported_work(root: MapNode, report: DocumentReport) -> Node:
 
 
 def _with_texts_of_here(node: Node, key: str = "") -> Node:
-    """Replace GitHub expressions in `node` with templates.
+    """Replace the GitHub expressions in `node` with Pistage templates.
 
-    Values that `check_texts` has already reported are neutralized, so that they are not reported twice.
+    Values that `check_texts` has already reported are replaced with placeholders, so that they are not reported twice.
     """
     if isinstance(node, MapNode):
         return replace(node, entries={name: _with_texts_of_here(item, name) for name, item in node.entries.items()})

@@ -40,7 +40,10 @@ class ForeignKey(Frozen, kw_only=False):
         return text_at(self.value)
 
     def is_called(self, name: str, hint: str, value: Node | None = None) -> Entries:
-        """Report that the key is called `name` in Pistage. If `value` is given, it is checked under that name."""
+        """Report that this key is called `name` in Pistage.
+
+        If `value` is given, it is added to the draft pipeline under the new name, so that it gets checked too.
+        """
         self.report.error(self.at, _CODE, f"'{shortened(self.at.text)}' is called '{name}' here", hint)
         return {} if value is None else {name: value}
 

@@ -1,4 +1,6 @@
-"""Porting hints for Woodpecker and Drone: the changes that `lint` reports to make a workflow a pipeline file."""
+"""Porting hints for Woodpecker and Drone: the changes, reported by `lint`, that turn a workflow into a pipeline
+file.
+"""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ _OF_OLD_YAML: Final = re.compile(r"y|n|yes|no|on|off", re.IGNORECASE)  # editors
 def yaml_of(draft: Draft, comments: list[str]) -> str:
     """Render a draft as a pipeline file, with `comments` at the top."""
     tasks = dict(draft.get("tasks", {}))
-    if "todo" in draft:  # a `todo` only blocks the file in place of a command, so it gets its own task
+    if "todo" in draft:  # a `todo` blocks the file only where it replaces a command, so give it a task of its own
         tasks |= {"main": {"steps": [{"run": draft["run"]}]}} if "run" in draft else {}
         name = next(name for name in ("todo", *(f"{one}-todo" for one in tasks)) if name not in tasks)
         tasks, draft = {name: {"todo": draft["todo"]}} | tasks, draft | {"todo": None, "run": ""}

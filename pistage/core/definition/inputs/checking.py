@@ -294,7 +294,7 @@ def _items_of(value: object) -> Sequence[object] | None:
     if isinstance(value, str):
         return _items_in(value)
     if isinstance(value, Number | Boolean):
-        return [value]  # `--with python=3.12` has a single item, as `--with python=main` has
+        return [value]  # `--with python=3.12` is a list of one item, just like `--with python=main`
     return value if isinstance(value, Sequence) and not isinstance(value, bytes | bytearray) else None
 
 
@@ -329,7 +329,7 @@ def _size(value: Value) -> int:
 
 
 def describe_domain(domain: InputDomain) -> str:  # noqa: PLR0911  # one return for each kind of domain
-    """Describe the valid values of a domain for an error message."""
+    """Describe the values that an input accepts, such as "an integer from 1 to 10", for an error message."""
     match domain.type:
         case _ if domain.options:
             spelled = [f"'{shortened(_written(option) or '', 40)}'" for option in domain.options[:20]]

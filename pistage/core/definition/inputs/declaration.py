@@ -11,7 +11,8 @@ from pistage.core.definition.templates.values import Number, Value
 from pistage.core.values.nodes import SourcePosition
 from pistage.value import Frozen, field
 
-#: Suffixes are restricted because an arbitrary one could name a host, path or image. A version is as safe as a number.
+#: The syntax of a `version` input. Only well-known suffixes are allowed, because an arbitrary one could name a host,
+#: path or image. This makes a version as safe in a script as a number.
 VERSION_PATTERN: Final = r"^v?[0-9]+(\.[0-9]+){0,3}(-(alpha|beta|rc|pre|dev)(\.?[0-9]+)?|(a|b|rc)[0-9]+)?$"
 
 
@@ -47,7 +48,7 @@ class InputDomain(Frozen):
     def is_free_text(self) -> bool:
         """Return whether values are free-form strings rather than listed options.
 
-        A pattern does not change this, because it does not prove that a value cannot be code.
+        Strings that must match a pattern still count as free-form, because the pattern may allow shell code.
         """
         one = self.items or self
         return one.type in {InputType.STRING, InputType.LIST} and not one.options
@@ -61,9 +62,9 @@ class InputDomain(Frozen):
 class Input(Frozen, not_compared="declared"):
     """A declared input of a pipeline.
 
-    `default` is a value of its domain, or None. `place` is the position of its name. `declared` is the JSON declaration
-    of the domain, used to validate values during the run. If `is_secret` is set, the value is never stored in plans or
-    pipeline files.
+    `domain` is the input's type with its constraints. `declared` holds the same as JSON, for validating values during
+    the run. `default` is a valid value or None, and `place` is the position of the name in the file. The value of an
+    input with `is_secret` is never stored in plans or pipeline files.
     """
 
     name: str

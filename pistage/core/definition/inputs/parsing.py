@@ -138,8 +138,9 @@ def inputs_field(
 ) -> Inputs | None:
     """Read the inputs that a pipeline file declares, or return None if there are none.
 
-    `with_` is the file's `with`. `what` is the key being read: a task's `outputs` are declared in the same way, but
-    follow their own naming rules. With `has_time`, a default may be a field of the logical date.
+    `with_` is the file's `with` mapping, whose names the inputs must not repeat. `what` is the key being read:
+    `inputs`, or a task's `outputs`, which have the same syntax but their own naming rules. With `has_time`, a default
+    may be a field of `.schedule`, the run's logical date.
     """
     mapping = map_field(report, node, what, f"a mapping of {what} by name")
     if mapping is None:
@@ -265,7 +266,10 @@ def _type_of(report: DocumentReport, node: MapNode, label: str) -> InputType | N
 
 
 def _note_without_effect(report: DocumentReport, node: MapNode, key: str, type_: InputType, label: str) -> None:
-    """Report a constraint that has no effect on this type, since it would admit values meant to be excluded."""
+    """Report a constraint that has no effect on the input's type, such as `min` on a string.
+
+    This is an error, because the input would accept values that its author meant to exclude.
+    """
     own = KEYS_OF_TYPES[type_]
     article = "an" if type_.value[0] in "aeiou" else "a"
     twins = {"min": ("min_length", "min_items"), "max": ("max_length", "max_items")}

@@ -33,9 +33,10 @@ def _is_of_plan(key: KeySpec) -> bool:
 
 
 def _home_of(name: str) -> str:
-    """Describe the levels where a key is valid, for the diagnostic about a misplaced key.
+    """Describe where a key is valid, such as "a task or a step", for the error about a misplaced key.
 
-    If the key has no reader, or is valid at all three levels, return its declared `home`, which is usually "".
+    If the key has no reader, or is valid in files, tasks and steps alike, return the `home` from its declaration, which
+    is usually "".
     """
     keys = [key for key in KEYS if key.name == name]
     places = [both for both in (ROOTS, TASKS, STEPS) if any(key.read and key.places & both for key in keys)]
@@ -89,7 +90,8 @@ OF_PLAN: Final[Mapping[str, tuple[KeySpec, ...]]] = {
     "pistages": tuple(filter(_is_of_plan, DEFINITION.declared)),
     "pipeline": tuple(filter(_is_of_plan, PIPELINE.declared)),
 }
-#: Passed to `LintReport`, because the readers that find unknown keys cannot import the table, which imports them.
+#: The levels at which each key is valid. The readers get this through `LintReport`, because importing the key table
+#: would be circular.
 HOMES: Final[Mapping[str, KeyHome]] = {
     key.name: KeyHome(
         level=next((level.what for level in (DEFINITION, GROUP, STEP) if key.name in level.keys), None),

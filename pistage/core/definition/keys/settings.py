@@ -79,7 +79,7 @@ class SharedSettings(Frozen):
     def reaches_in(self) -> bool:
         """Return whether the settings could change what a step's commands do.
 
-        Settings that control only resources, timing and placement cannot.
+        This is false if they control only resources, timing and agent selection.
         """
         return bool(self.key_that_reaches_in)
 
@@ -143,7 +143,10 @@ _NONE = SharedSettings()
 
 
 def without(variables: Mapping[str, T], nearer: Mapping[str, object]) -> dict[str, T]:
-    """Return the variables that `nearer` does not override. Secrets embedded in a dropped variable are dropped too."""
+    """Return `variables` without the names that also occur in `nearer`, the variables of an inner level.
+
+    Secrets embedded in the value of a removed variable are removed too.
+    """
     return {name: value for name, value in variables.items() if name.partition(INSIDE)[0] not in nearer}
 
 

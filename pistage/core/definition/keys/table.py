@@ -64,11 +64,11 @@ from pistage.core.plans.plan import Compat, OnPartition, Plan, Step, Task, Works
 from pistage.core.runtimes import PullPolicy
 from pistage.value import replace
 
-#: Each level, in both dialects.
+#: The file, task and step levels, each covering both the YAML syntax and pipeline JSON.
 ROOTS: Final = KeyPlacement.DEFINITION | KeyPlacement.JSON_PIPELINE
 TASKS: Final = KeyPlacement.TASK | KeyPlacement.JSON_TASK
 STEPS: Final = KeyPlacement.STEP | KeyPlacement.JSON_STEP
-#: All levels of each dialect, and of both.
+#: All levels of the YAML syntax, all levels of pipeline JSON, and both together.
 PISTAGES: Final = KeyPlacement.DEFINITION | KeyPlacement.TASK | KeyPlacement.STEP
 JSON: Final = KeyPlacement.JSON_PIPELINE | KeyPlacement.JSON_TASK | KeyPlacement.JSON_STEP
 EVERYWHERE: Final = PISTAGES | JSON
@@ -688,7 +688,8 @@ _OF_JSON: Final = (
     ),
 )
 
-#: Keys that the original project writes into exported pipelines; `finishedPipeliens` is its spelling.
+#: Keys without effect that the original Pistage project writes into exported pipelines. The typo in `finishedPipeliens`
+#: is theirs.
 IGNORED: Final = tuple(
     KeySpec(one, "Has no effect.", {}, places)
     for names, places in (

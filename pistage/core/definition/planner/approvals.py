@@ -11,9 +11,9 @@ from pistage.core.values.nodes import SourcePosition, shortened
 
 
 def check_approvals(plan: Plan, report: DocumentReport, at: SourcePosition, *, are_known: bool) -> None:
-    """Report an error if a plan has too many approvals, or has any while `are_known` is false.
+    """Report an error if a plan has too many approvals, or has approvals that some masters do not support.
 
-    `are_known` means that every master supports approvals. An older master would ignore the key.
+    `are_known` means that every master supports approvals. An older master would ignore them.
     """
     count = sum(task.approval is not None for task in plan.tasks)
     if count > limits.APPROVALS_OF_RUN_MAX:
@@ -24,7 +24,11 @@ def check_approvals(plan: Plan, report: DocumentReport, at: SourcePosition, *, a
 
 
 def check_deployments(plan: Plan, report: DocumentReport, at: SourcePosition) -> None:
-    """Report deployments that the environment's lock cannot serialize, or that one rollback would not repeat."""
+    """Report invalid deployments in a plan.
+
+    Only one task may deploy to each environment, so that a single rollback repeats the whole deployment. The task must
+    also stop when its agent loses contact with the masters, or the environment's lock could not keep deployments apart.
+    """
     first: dict[str, Task] = {}
     for task in plan.tasks:
         if task.deploys is None or task.skip_reason is not None:

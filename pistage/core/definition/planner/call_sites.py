@@ -57,7 +57,10 @@ class CallSite(Frozen):
 
     @property
     def given_by_caller(self) -> str:
-        """Name the first thing from the caller that could be used to read the action's secrets, or return ""."""
+        """Return a description of something that the caller passes in and could use to read the action's secrets.
+
+        Examples are an image or a setting such as `env`. Return "" if there is nothing of the kind.
+        """
         if self.images != _NO_IMAGES:
             return "an image"
         if self.reactions != _NO_REACTIONS:
@@ -65,9 +68,10 @@ class CallSite(Frozen):
         return self.beside.key_that_reaches_in or self.far.key_that_reaches_in
 
     def asking(self, settings: SharedSettings) -> SharedSettings:
-        """Return the settings with their secrets marked as requested by this action.
+        """Return the settings with each secret marked as requested by the called action.
 
-        `isolation` removes the mark if the action is not isolated from its caller.
+        The mark gives access to secrets that are bound to the action. `isolation` removes it later if the action is not
+        isolated from its caller.
         """
         return settings if self.is_root or self.is_file else settings.asked_by(self.chain[-1])
 

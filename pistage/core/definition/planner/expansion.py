@@ -101,7 +101,10 @@ class Expander(Mutable, kw_only=False):
     declared_in: dict[Storage, tuple[str, ...]] = field(default_factory=dict)
 
     def settled(self, use: CallSite) -> CallSite:
-        """Return `use` with its file's top-level settings rendered, and collect its declared volumes and networks."""
+        """Render the top-level settings of the file that `use` calls, and return the call site with these settings.
+
+        Also collect the volumes and networks that the file declares.
+        """
         report = use.definition.report
         if not use.definition.settings.entries:
             return use
@@ -115,7 +118,7 @@ class Expander(Mutable, kw_only=False):
         return replace(use, own=use.asking(read_settings(node, report, SETTINGS_AT[KeyPlacement.DEFINITION])))
 
     def group(self, use: CallSite, group: TaskSource, task: TaskBuilder) -> ExpandedTask:
-        """Expand the steps of one task in the source. `use` must come from `settled`."""
+        """Expand one task of a pipeline file into plan steps. The call site `use` must be a result of `settled`."""
         report = use.definition.report
         if task.takes_matrix and len(use.chain) == 1:
             names = RuntimeNames(needs={}, matrix=names_in_matrix(group.matrix))
@@ -441,7 +444,7 @@ class Expander(Mutable, kw_only=False):
     def _reject_untrusted_inputs(
         self, action: str, with_: MapNode, given: Scope, scope: Scope, report: DocumentReport
     ) -> None:
-        """Report free-text inputs that are passed to a predefined action as anything but a message."""
+        """Report free-text inputs that are passed to a predefined action, except as message text (`MESSAGE_INPUTS`)."""
         for key, item in with_.entries.items():
             if key not in MESSAGE_INPUTS and key in given.entries and given.entries[key].input_text:
                 self.renderer.refuse_input_text(item, scope, report, f"as '{shortened(key, 40)}' of {action}")

@@ -46,7 +46,8 @@ def validate_run_inputs(inputs: Inputs | None, given: Scope, report: DocumentRep
     needed = [] if renderer.is_strict else [one for one in declared.values() if one.is_required]
     renderer.needed.update(dict.fromkeys(one.name for one in needed))
     if dates := [one.name for one in needed if one.domain.type is InputType.DATE and one.name not in given.entries]:
-        renderer.is_dated = True  # lint repeats its check with a sample date, which these inputs then have too
+        # Makes lint repeat its check with a sample date, which is then used for these inputs too.
+        renderer.is_dated = True
         if renderer.time is not None:
             given = given.with_entries(dict.fromkeys(dates, schedule_parameter(renderer.time, "date")))
     given = _with_times(inputs, given, renderer)
@@ -62,10 +63,11 @@ def validate_run_inputs(inputs: Inputs | None, given: Scope, report: DocumentRep
 
 
 def with_text_inputs(inputs: Inputs | None, admitted: Scope, *, is_manual: bool) -> Scope:
-    """Mark the free-text inputs in the root scope of a repository's file.
+    """Mark the free-text inputs in the root scope of a repository's pipeline file as untrusted.
 
-    These are the inputs that the user who started the run supplied or, with `is_manual`, could supply. A file that uses
-    such an input unsafely therefore fails on its first push rather than on its first release.
+    This covers the inputs that the user who started the run supplied. If the file allows manual runs (`is_manual`), it
+    also covers every free-text input that a user could supply. Unsafe use of an input is then reported on the first
+    push, instead of on the first manual run.
     """
     declared = {} if inputs is None else inputs.entries
     names = frozenset(name for name, one in declared.items() if is_manual and one.domain.is_free_text)
@@ -89,7 +91,10 @@ def reject_env_injection(inputs: Inputs | None, admitted: Scope, report: Documen
 
 
 def _given_texts(inputs: Inputs | None, admitted: Scope) -> dict[str, Value]:
-    """Return the free-text values chosen by the user who started the run. Defaults come from the author."""
+    """Return the free-text input values that the user who started the run chose.
+
+    Values equal to the default are omitted, since the file's author chose those.
+    """
     defaults = {} if inputs is None else {name: one.default for name, one in inputs.entries.items()}
     return {
         name: one.value for name, one in admitted.entries.items() if one.input_text and one.value != defaults.get(name)

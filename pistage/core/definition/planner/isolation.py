@@ -21,8 +21,8 @@ Storage = tuple[str, str]
 class ActionUse(Frozen):
     """One call of an action within a task.
 
-    `steps` are the numbers of the steps that the call expanded to. `given` describes what the caller passed that breaks
-    isolation, or is empty.
+    `steps` are the numbers of the steps that the call expanded to. If the caller passed something that breaks the
+    action's isolation, such as an image, `given` describes it. Otherwise it is empty.
     """
 
     action: str
@@ -34,9 +34,10 @@ class ActionUse(Frozen):
 def with_isolation_checked(
     tasks: tuple[Task, ...], uses: Sequence[ActionUse], declared_in: Mapping[Storage, tuple[str, ...]]
 ) -> tuple[Task, ...]:
-    """Return the tasks with the action removed from every secret of a call that is not isolated.
+    """Withdraw an action's bound secrets from each call that is not isolated from its caller, and return the tasks.
 
-    `declared_in` maps each declared volume and network to the chain of actions that declared it.
+    The secrets of such a call lose the mark that identifies the action as their requester. `declared_in` maps each
+    declared volume and network to the chain of actions that declared it.
     """
     shared: dict[str, dict[tuple[str, str], str]] = {}  # keyed by task, then by (step, action)
     asking = {secret.action for task in tasks for step in task.steps() for secret in step.secrets}
@@ -62,7 +63,10 @@ def _unbound(shared: Mapping[tuple[str, str], str], step: Step) -> Step:
 
 
 class _Others:
-    """The steps and resources of a plan that lie outside the parameter-only calls of one action."""
+    """The rest of a plan as seen from one action: the steps that are not the action's, and the resources that they use.
+
+    A call of the action counts as part of the rest if its caller passed something that breaks isolation.
+    """
 
     def __init__(self, tasks: Sequence[Task], uses: Sequence[ActionUse], declared: set[Storage]) -> None:
         own = {(use.task, str(number)) for use in uses if not use.given for number in use.steps}
@@ -79,7 +83,10 @@ class _Others:
             self._storage.update(self._storage_in(name, self._entered[name]))
 
     def shared_with(self, use: ActionUse) -> str:
-        """Describe what a call shares with the rest of the plan, as a phrase to follow the action's name, or ""."""
+        """Describe what a call of the action shares with the rest of the plan, or return "" if it is isolated.
+
+        The result is a phrase such as "shares its container with a step of its caller".
+        """
         steps = [step for number in use.steps if (step := self._steps[use.task].get(str(number))) is not None]
         contexts = {step.context for step in steps}
         if not contexts.isdisjoint(self._entered[use.task]):

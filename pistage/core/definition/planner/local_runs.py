@@ -26,8 +26,8 @@ def skip_steps_without_secrets(
 ) -> PlanningResult:
     """Skip the steps that need a secret that is not in `known`, and add a warning for each missing secret.
 
-    `reserved` secrets are not in `known`: they exist, but only for runs of repositories. Raise PistageError `invalid`
-    if a task selected by `--only` is skipped as a result.
+    `reserved` lists secrets that exist, but that only runs of repositories may use. They must not be in `known`. Raise
+    PistageError `invalid` if a task selected by `--only` ends up being skipped.
     """
     tasks, warnings = [], {}
     for task in planned.plan.tasks:

@@ -1,4 +1,7 @@
-"""Plan-time checks of matrix jobs, as far as they are known. The run creates the jobs only when they are due."""
+"""Checks of a task's matrix during planning.
+
+Matrix jobs are created only when their task is ready to start, so these checks cover only what is known in advance.
+"""
 
 from __future__ import annotations
 
@@ -49,9 +52,10 @@ def check_legs(
 
 
 def _late_lists(task: Task) -> dict[str, list[str]] | None:
-    """Return a one-item placeholder for each runtime list, which is the minimum that yields any jobs.
+    """Return placeholders for the matrix lists that are known only during the run, so that the jobs can be counted.
 
-    Return None if `exclude` could remove an unknown number of jobs.
+    Each placeholder has one item, the minimum that yields any jobs. Return None if `exclude` could remove an unknown
+    number of jobs.
     """
     assert task.matrix is not None, "only a matrix has lists"
     names = {one.name for one in task.late if one.kind is LateKind.MATRIX}

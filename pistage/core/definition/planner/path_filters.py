@@ -24,9 +24,12 @@ _READ_BY_GIT: Final = ("**/.gitattributes", ".gitmodules")  # these files affect
 
 
 class LastResult(Frozen):
-    """The result of the last run on a ref in which a task, or a whole file, was due to run.
+    """The latest result of a task, or of a whole file, on a ref.
 
-    The files that the result depends on are the same in `commit`.
+    Path filters use it to decide whether to skip the task.
+
+    It comes from the last run in which the task was due to run. `commit` is a commit with the same relevant files as
+    that run.
     """
 
     run_id: str
@@ -39,10 +42,10 @@ class LastResult(Frozen):
 
 
 def fingerprints_of(plan: Plan, paths: Mapping[str, NameFilter]) -> tuple[Fingerprint, ...]:
-    """Compute the fingerprints of a commit's plan. `paths` is keyed by task name or `WHOLE_FILE`.
+    """Compute the fingerprints with which path filters detect that a task's definition has changed since its last run.
 
-    A task's fingerprint also covers the tasks from which it gets data, directly or indirectly, because it passed with
-    the data that they produced.
+    `paths` holds the filters, keyed by task name or `WHOLE_FILE`. A task's fingerprint also covers the tasks from which
+    it gets data, directly or indirectly, because its result depends on that data.
     """
     if not paths:
         return ()
@@ -52,7 +55,8 @@ def fingerprints_of(plan: Plan, paths: Mapping[str, NameFilter]) -> tuple[Finger
     for name in (name for name in flow.tasks if name in paths or flow.outputs[name]):
         sources = sorted(flow.all_sources_of([name]))
         if name in paths or not paths.keys().isdisjoint(sources):
-            # Earlier releases ignored the files of sources without `paths`, so their results must not match.
+            # Earlier releases ignored the files of upstream tasks that have no `paths`. Change the digest, so that
+            # results from those releases do not match.
             unfiltered = (f"files of {one}" for one in sources if one not in paths)
             digest = _hashed(" ".join([*(own[one] for one in (name, *sources)), *unfiltered]))
             patterns = paths[name].patterns if name in paths else ()
@@ -68,10 +72,13 @@ def commits_to_compare(plan: Plan, results: Mapping[str, LastResult]) -> list[st
 
 
 def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str, Commit]) -> Plan:
-    """Skip the tasks whose last result is still valid for the plan's commit, and mark their fingerprints.
+    """Apply path filters: skip the tasks whose last result is still valid for the plan's commit.
 
-    For each of `commits_to_compare`, `since` holds the plan's commit with the files that differ between the two. A
-    skipped task produces no data, so a task still runs if a task that runs needs its data.
+    The fingerprint of each skipped task records the run that the skip relies on. A skipped task produces no data, so a
+    task is not skipped if a task that runs needs its data.
+
+    `since` has an entry for each commit from `commits_to_compare`. The entry is the plan's commit, with the files that
+    changed between the two.
     """
     flow, filters = DataFlow.of(plan), {one.task: NameFilter(one.paths) for one in plan.fingerprints if one.paths}
     holding = _holding(plan, flow, filters, results, since)
@@ -102,10 +109,10 @@ def _holding(
     results: Mapping[str, LastResult],
     since: Mapping[str, Commit],
 ) -> dict[str, LastResult]:
-    """Return the last results that are still valid.
+    """Return the tasks' last results that are still valid for the plan's commit.
 
-    A result is valid if it is not a failure and the definitions and files of the task and its data sources are
-    unchanged.
+    A result is valid if it is not a failure and nothing relevant has changed: neither the definition nor the files of
+    the task, or of any task from which it gets data.
     """
     changes = {commit: ChangedFiles(one) for commit, one in since.items()}
 
@@ -115,13 +122,17 @@ def _holding(
         return changes[commit].reason_to_skip(files) is not None
 
     def compared_for(name: str) -> frozenset[str]:
-        """Return the tasks whose files to compare. A task without `paths` always runs, so only its sources count."""
+        """Return the tasks whose files must be unchanged for the last result of `name` to be valid.
+
+        These are the tasks from which it gets data, and the task itself if it has `paths`. Without `paths`, it always
+        runs.
+        """
         return flow.all_sources_of({name} - {WHOLE_FILE}) | ({name} & filters.keys())
 
     def required_for(name: str) -> frozenset[str]:
-        """Return the tasks that must also have succeeded.
+        """Return the other tasks that must have succeeded for the last result of `name` to be valid.
 
-        With `may_fail` or `when: always`, a task can pass even though they failed.
+        This needs checking, because with `may_fail` or `when: always` a task can pass although its dependencies failed.
         """
         if name == WHOLE_FILE:
             return flow.all_sources_of(flow.tasks) | {task.name for task in flow.tasks.values() if task.deploys}
@@ -142,9 +153,9 @@ def _files_without_paths(task: Task) -> NameFilter:
 
 
 def _of_same_definition(fingerprint: Fingerprint, results: Mapping[str, LastResult]) -> LastResult | None:
-    """Return the last result, unless it failed or has a different definition.
+    """Return the last result for a fingerprint's task, or None if it failed or the task's definition has changed since.
 
-    The result of a whole file may include additional tasks.
+    The result of a whole file is still accepted if it covers more tasks than the fingerprint does.
     """
     last = results.get(fingerprint.task)
     is_good = last is not None and (last.has_passed or last.was_not_needed)
@@ -211,11 +222,11 @@ def volumes_of(task: Task) -> set[str]:
 
 
 def _files_from(task: Task, tasks: Mapping[str, Task], volumes: Sequence[Volume]) -> Iterator[str]:
-    """Yield the tasks whose artifacts or volumes `task` needs whenever the run reaches it."""
+    """Yield the upstream tasks whose artifacts or volumes `task` cannot do without."""
     names = {one.task for one in task.files}
     for volume in volumes_of(task) - {one.name for one in volumes if one.is_external}:
         names.update(_last_with(volume, task, tasks))
-    # The task's condition checks whether these ran.
+    # Leave out the tasks that this task's condition reads, since the condition can check whether they ran.
     asked = _read_by([one for one in task.late if one.kind is LateKind.WHEN and not one.at])
     yield from () if task.when is When.FAILURE else (names - asked) & tasks.keys()
 
@@ -233,7 +244,11 @@ def _last_with(volume: str, task: Task, tasks: Mapping[str, Task]) -> Iterator[s
 
 
 def _may_run_without(task: Task, source: Task) -> bool:
-    """Return whether a default output can skip `source` while `task` still runs."""
+    """Return whether `task` might run although `source`, from which it gets files, is skipped.
+
+    This can happen if `source` is selected by the outputs of a task that does not also select `task`. Those outputs
+    fall back to their defaults when a path filter skips their task.
+    """
     selectors = _selectors_of(source)
     return bool(selectors) and not selectors <= _selectors_of(task)
 

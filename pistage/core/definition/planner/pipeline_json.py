@@ -60,7 +60,8 @@ from pistage.errors import closest_match
 from pistage.value import Frozen, replace
 
 NAMELESS: Final = "pipeline"
-#: A task passes `volumes` and `networks` on to its steps, although they are reported as unknown there.
+#: The settings that a task in pipeline JSON passes on to its steps. They include `volumes` and `networks`, although
+#: these are reported as unknown keys on a task.
 _TASK_SETTINGS: Final = (
     *SETTINGS_AT[KeyPlacement.JSON_TASK],
     *(key for key in SETTINGS_AT[KeyPlacement.JSON_STEP] if key.name in {"volumes", "networks"}),
@@ -112,7 +113,8 @@ def plan_pipeline(root: MapNode, report: DocumentReport, given: Scope, renderer:
 def _name(root: MapNode, report: DocumentReport) -> str | None:
     """Read the pipeline's name.
 
-    It may be absent, as in older files of the original project, unless a trigger must be stored under it.
+    The name is optional, because older files from the original Pistage project have none. A pipeline with a trigger
+    needs one, since the trigger is stored under it.
     """
     if any(root.get(key) is not None for key in ("name", "crontab", "after")):
         return name_field(report, root.get("name"), root)
@@ -312,8 +314,10 @@ def _files_of(task: MapNode) -> dict[str, Node | None]:
 def _when(node: MapNode, report: DocumentReport) -> When:
     """Convert a step's `onSuccess` and `onFailure` to a `When`.
 
-    `onFailure: true` also runs the step after a failure, and with `onSuccess: false` only after a failure. `onSuccess:
-    false` alone has no effect, because files of the original project set it on steps that must run.
+    - `onFailure: true` means that the step always runs.
+    - Together with `onSuccess: false`, it means that the step runs only after a failure.
+    - `onSuccess: false` alone has no effect, because files from the original Pistage project set it on steps that must
+      run.
     """
     is_on_success = boolean_field(report, node.get("onSuccess"), "onSuccess", default=True)
     is_on_failure = boolean_field(report, node.get("onFailure"), "onFailure")
@@ -338,7 +342,7 @@ def _environment(node: MapNode, report: DocumentReport) -> dict[str, str]:
 
 
 def _auth(node: Node | None, report: DocumentReport) -> RegistryAuth | None:
-    """Read registry credentials. None, which is also returned for `{}`, means an anonymous pull.
+    """Read the registry credentials in `authConfig`. Return None, meaning an anonymous pull, if it is absent or empty.
 
     Diagnostics never quote the values.
     """

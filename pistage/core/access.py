@@ -1,4 +1,7 @@
-"""The data model of access control: roles, users, service accounts, API tokens, sessions and strict projects."""
+"""The data model of access control: roles, users, service accounts, API tokens, sessions and strict projects.
+
+Roles apply per project. A cluster administrator ("operator" in identifiers) is an admin of every project.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +80,7 @@ class Token(Frozen):
     role: Role | None
     ends_at: int  # milliseconds UTC
     used_at: int | None  # accurate to a few minutes
-    makers: tuple[str, ...] = ()  # the users who created this token, or a token that was used to create it
+    makers: tuple[str, ...] = ()  # the users who created this token, or who created a token that was used to create it
 
     @property
     def is_narrowed(self) -> bool:

@@ -93,10 +93,13 @@ def approver_of(name: str, account: Account | None, project: str, role_max: Role
 def refusal_of(
     who: Approver, terms: ApprovalTerms, demands: Mapping[str, Sequence[str]], *, has_people: bool
 ) -> PistageError | None:
-    """Return the error that explains why `who` may not decide an approval, or None if they may.
+    """Return the error that explains why `who` may not approve or reject a task, or None if they may.
 
-    `demands` maps the names of the task's secrets to their `approved_by` lists. In a cluster without human users, the
-    cluster token may decide regardless of the pipeline file, but it never satisfies a secret's `approved_by`.
+    A secret can require an approval by certain users. `demands` maps the name of each such secret of the task to its
+    `approved_by` list.
+
+    In a cluster without human users, a caller with the cluster token may decide, whichever approvers the pipeline file
+    names. That caller never satisfies a secret's `approved_by`.
     """
     if (has_people or who.name not in {CLUSTER, LOCAL}) and (refusal := _refusal_by_definition(who, terms)) is not None:
         return refusal
@@ -108,7 +111,8 @@ def refusal_of(
 
 
 def _refusal_by_definition(who: Approver, terms: ApprovalTerms) -> PistageError | None:
-    # These messages enter the state digest. `wording` rewords them for display.
+    # Do not edit these messages: they are part of the state digest that masters compare. `core.wording` rewords them
+    # for display.
     if not who.is_person:
         what = "a service account" if who.kind is UserKind.SERVICE else "no user"
         message, hint = f"only a person decides on an approval, and {who.name} is {what}", "log in: pistage login"
@@ -147,9 +151,9 @@ def describe_secret_requirement(secret: str, approved_by: Sequence[str]) -> str:
 
 
 def _stored_demand_text(secret: str, approved_by: Sequence[str]) -> str:
-    """Return the wording of `describe_secret_requirement` that the state machine stores.
+    """Describe the approval that a secret requires, in the wording that the state machine stores.
 
-    It must be identical on all masters.
+    This wording must be identical on all masters. `describe_secret_requirement` returns the wording for display.
     """
     return f"the secret {secret!r} demands an approval by {_one_of(approved_by)}, other than who started the run"
 

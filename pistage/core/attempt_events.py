@@ -52,15 +52,16 @@ class AttemptWaits(Tagged, tag="attempt_waits", since=4):
     attempt_id: str
     fence: int
     reason: str
-    # Waiting for an image instead, which can also happen after the first step.
+    # True if the attempt is waiting for an image pull, not for capacity. This can also happen after the first step.
     is_pull: Annotated[bool, Since(5)] = False
 
 
 class ImageResolved(Tagged, tag="image_resolved", since=6):
-    """Event: the attempt resolved the image `name` to `digest`, which is "" if no registry is known to have the image.
+    """Event: the attempt resolved the image `name` to `digest`.
 
-    If `is_shared` is set, the attempt waits for the master's response and uses the digest that the first job of its
-    matrix resolved.
+    `digest` is "" if no registry is known to have the image. `is_shared` is set when all jobs of a matrix must use the
+    same image. The attempt then waits for the master to respond with the digest that the first job resolved, and uses
+    that one.
     """
 
     at: Instant
@@ -159,9 +160,10 @@ class Finished(Tagged, tag="finished"):
     outputs: OutputsText = ""  # JSON: the outputs that the steps wrote, by name
     reports: OutputsText = ""  # JSON: the summary of the test reports
     notes: tuple[str, ...] = ()  # notes for users, such as "the cache was not stored: …"
-    # If None, a task with `reuse` stores no reusable result.
+    # The inputs that the attempt actually used. If None, a task with `reuse` stores no reusable result.
     observed: Annotated[ObservedInputs | None, Since(5)] = None
-    is_returned: Annotated[bool, Since(5)] = False  # no step has started, so the task can move to another agent
+    # The agent gives the task back before any step has started, so it can move to another agent.
+    is_returned: Annotated[bool, Since(5)] = False
 
     def __post_init__(self) -> None:
         _check_ended(self.result)

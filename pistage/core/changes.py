@@ -19,10 +19,11 @@ SingleTaskState = Literal["fresh", "spent"]
 class WaitingTask(Frozen):
     """A queued task as the scheduler sees it. Times are in milliseconds UTC.
 
-    `created_at` is the creation time of the run, and orders the waiting tasks. The task can be placed from `ready_at`,
-    and times out in the queue at `expires_at`. `demand` is its `Demand` as JSON. `group` is the run's concurrency
-    group, and `group_limit` is how many runs of that group may run at once. `tried_on` holds the agents of earlier
-    attempts.
+    - `created_at` is the creation time of the run. Waiting tasks are ordered by it.
+    - The task can be placed from `ready_at`, and times out in the queue at `expires_at`.
+    - `demand` holds the task's requirements on an agent: a `Demand`, encoded as JSON.
+    - `group` is the run's concurrency group, and `group_limit` is how many runs of that group may run at once.
+    - `tried_on` holds the agents of earlier attempts.
     """
 
     run_id: str
@@ -93,17 +94,19 @@ class AttemptEnded(Frozen, kw_only=False):
 
 
 class AttemptReturned(Frozen, kw_only=False):
-    """Scheduler event: an agent handed back a finished attempt, which left no volumes on that agent."""
+    """Scheduler event: an agent gave back an attempt before any step had started, so the attempt left no volumes
+    there.
+    """
 
     run_id: str
     attempt_id: str
 
 
 class GangBound(Frozen, kw_only=False):
-    """Scheduler event: the agent of a group of co-located tasks (a "gang") was reset because an attempt was handed
-    back.
+    """Scheduler event: an agent gave back an attempt, so the agent of its co-located tasks (a "gang") was determined
+    again.
 
-    `agent_id` is the agent of an earlier attempt in the group, or None if there is none.
+    `agent_id` is the agent that ran an earlier attempt of these tasks, or None if there is none.
     """
 
     run_id: str
@@ -121,7 +124,7 @@ class RunActivated(Frozen, kw_only=False):
     queue: str
     group: str | None
     project: str = DEFAULT_PROJECT
-    is_apart: bool = False  # an untrusted or backfill run, which does not take the slot of an ordinary run
+    is_apart: bool = False  # an untrusted or backfill run, which counts towards limits separately from ordinary runs
 
 
 class RunEnded(Frozen, kw_only=False):

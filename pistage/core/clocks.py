@@ -17,14 +17,17 @@ READING_MS: Final = 3_600_000
 _FRESH_MS: Final = 60_000
 #: How long a clock that jumped must be stable before it is trusted, if there is no majority to compare it with.
 SETTLING_MS: Final = 10_000
-#: How long a base must have been in use before data is deleted on the strength of it.
+#: How long a clock that jumped forward must stay ahead before its time is trusted for deleting data.
 _SURE_AFTER_MS: Final = 3_600_000
 #: How long after boot a machine's clock may still be wrong because NTP has not set it yet.
 STARTING_MS: Final = 120_000
 
 
 class ClockReading(Frozen, kw_only=False):
-    """A measurement of another machine's clock: its base at the time `at_ms`, with an error of at most `error_ms`."""
+    """A measurement of another machine's clock, taken at the local time `at_ms`.
+
+    `base_ms` is the time that the other clock showed when this machine booted. It is accurate to within `error_ms`.
+    """
 
     base_ms: int
     error_ms: int
@@ -51,21 +54,24 @@ def preferred_reading(known: ClockReading | None, new: ClockReading) -> ClockRea
 
 
 class ClockAgreement:
-    """Chooses the clock base that a machine uses: its own, unless a majority of the known clocks disagrees.
+    """Chooses the clock that a machine follows: its own, unless a majority of the known clocks disagrees with it.
 
-    Without a majority, a clock that jumped is trusted once it has been stable for `SETTLING_MS`. `held` is the base
-    that was previously in use, if the machine has not rebooted since.
+    A clock is represented by its base, the time that it showed when this machine booted. If there is no majority, a
+    clock that jumped is trusted once it has been stable for `SETTLING_MS`. `held` is the base that was previously in
+    use, if the machine has not rebooted since.
     """
 
     def __init__(self, held: int | None = None) -> None:
         self._held = held
-        self._set_to: tuple[int, int] | None = None  # a base that is not trusted yet, and when it was first seen
+        # The base of a clock that jumped and is not trusted yet, and when that was first seen.
+        self._set_to: tuple[int, int] | None = None
         self._is_by_majority = False
 
     def look(self, own: int, others: Collection[int], now_ms: int, *, witness: int | None = None) -> int:
-        """Compare the clocks and return the base to use at `now_ms` after boot.
+        """Compare this machine's clock with the other clocks, and return the base of the clock to follow.
 
-        On the first call, `witness` breaks the tie if two clocks differ and there is no third.
+        A base is the time that a clock showed when this machine booted, and `now_ms` is the time since that boot. If
+        two clocks differ on the first call and there is no third, the one closer to the base `witness` wins.
         """
         clocks = sorted((own, *others))
         middles = clocks[(len(clocks) - 1) // 2], clocks[len(clocks) // 2]
@@ -83,16 +89,16 @@ class ClockAgreement:
         return self._held
 
     def is_sure(self, now_ms: int) -> bool:
-        """Return whether the last chosen base is reliable enough to declare an earlier timestamp wrong."""
+        """Return whether the clock that `look` last chose is reliable enough to declare an earlier timestamp wrong."""
         return self._is_by_majority or (self._set_to is None and now_ms > STARTING_MS)
 
 
 class ConservativeBase:
-    """A clock base for irreversible decisions, such as deletions.
+    """A cautious estimate of this machine's boot time, used to compute the time for irreversible decisions such as
+    deletions.
 
-    It follows a forward jump of the clock only after an hour.
-
-    A time computed from this base has therefore certainly passed.
+    If the clock jumps forward, the estimate follows only after an hour. A time that is computed from it has therefore
+    certainly passed.
     """
 
     def __init__(self, base_ms: int) -> None:
@@ -100,7 +106,10 @@ class ConservativeBase:
         self._ahead_since: int | None = None
 
     def follow(self, base_ms: int, now_ms: int) -> None:
-        """Update this base from `base_ms`, the base that is in use at `now_ms` after boot."""
+        """Update the estimate from `base_ms`, the boot time according to the clock in use.
+
+        `now_ms` is the time since boot.
+        """
         is_ahead = base_ms > self.base_ms + limits.CLOCK_OFF_MS
         if is_ahead and self._ahead_since is None:
             self._ahead_since = now_ms

@@ -45,7 +45,8 @@ _FEATURES: Final = {
     Feature.TAGS: "the key pull",
     Feature.SERVICES: "shm_size, and ports, user, volumes, secrets and resources of services",
 }
-#: For each trait, the reason to show when an agent that does not support the trait cannot take a task.
+#: For each runtime capability (`Trait`), the reason to show when an agent cannot take a task because it lacks that
+#: capability.
 REFUSALS: Final[Mapping[str, str]] = {
     Trait.BINDS: "cannot mount host directories",
     Trait.NETWORKS: "has no networks between tasks",
@@ -60,10 +61,11 @@ PROGRAMS: Final = {Feature.CHECKOUT: "git", Feature.LFS: "git-lfs"}
 
 
 class Demand(Frozen):
-    """The resources to reserve for a task, and the properties that its agent must have.
+    """A task's requirements: the resources to reserve for it, and the properties that its agent must have.
 
-    `whole` is the minimum total capacity of the agent. Co-located tasks all run on the same agent, so for them `whole`
-    is the largest request in the group, and `constraints` covers the whole group.
+    `whole` is the minimum total capacity that the agent must have. Co-located tasks all run on the same agent. For such
+    a task, `whole` is therefore the largest request in its group, and `constraints` holds the constraints of the whole
+    group.
     """
 
     resources: Resources
@@ -76,7 +78,8 @@ class Demand(Frozen):
     constraints: tuple[Constraint, ...] = ()
     features: tuple[Feature, ...] = ()
     traits: tuple[str, ...] = ()  # values of `Trait`
-    is_untrusted: bool = False  # a property of the run, so it is filled in when the demand is loaded
+    # A property of the run and not of the task, so it is filled in when the `Demand` is loaded.
+    is_untrusted: bool = False
 
 
 def demands_of(plan: Plan) -> list[str]:
@@ -101,9 +104,9 @@ def demand_with(
     event: str | None = None,
     needs_dates: bool = False,
 ) -> Demand:
-    """Return the demand of a task with extra agent `constraints`.
+    """Return a task's requirements on its agent, with the label `constraints` added to its own.
 
-    `gang` lists the other tasks that are co-located with it.
+    `gang` lists the other tasks that must run on the same agent.
     """
     task = replace(task, constraints=(*task.constraints, *constraints))
     of_run = _features_of_run(is_of_commit=is_of_commit, event=event)
@@ -111,12 +114,12 @@ def demand_with(
 
 
 def to_json(demand: Demand) -> str:
-    """Encode a demand as JSON. Equal demands produce identical strings."""
+    """Encode a task's agent requirements as JSON. Equal requirements produce identical strings."""
     return codec.to_json(Demand, demand)
 
 
 def from_json(text: str) -> Demand:
-    """Decode a demand that `to_json` encoded. Raise an `internal` error if it is invalid."""
+    """Decode the agent requirements that `to_json` encoded. Raise an `internal` error if they are invalid."""
     demand: Demand = codec.from_json(Demand, text)
     return demand
 
@@ -235,7 +238,9 @@ def _features_of(task: Task) -> Iterator[Feature]:  # noqa: PLR0912 - one branch
 
 
 def mismatches(demand: Demand, info: AgentInfo) -> Iterator[str]:
-    """Yield a message for each reason why this agent can never run a task with `demand`, even when it is idle."""
+    """Yield a message for each reason why this agent can never meet a task's requirements (`demand`), even when it is
+    idle.
+    """
     yield from mismatches_except_size(demand, info)
     want, whole = demand.whole, info.capacity
     if (want.cpus_milli or 0) > whole.cpus_milli:
@@ -249,7 +254,9 @@ def mismatches(demand: Demand, info: AgentInfo) -> Iterator[str]:
 
 
 def mismatches_except_size(demand: Demand, info: AgentInfo) -> Iterator[str]:
-    """Yield the reasons why this agent can never run a task with `demand`, except those about the agent's capacity."""
+    """Yield the reasons why this agent can never meet a task's requirements (`demand`), ignoring the agent's
+    capacity.
+    """
     has_engine = not WITH_IMAGES.isdisjoint(info.runtimes)
     if demand.needs_images and not has_engine and not info.ignores_images:
         yield "has no engine to run images with, and ignore_images is not set"
@@ -280,7 +287,9 @@ def _lack_of(feature: Feature, info: AgentInfo) -> str:
 
 
 def is_large_enough(demand: Demand, whole: Capacity) -> bool:
-    """Return whether an idle agent with the capacity `whole` has enough resources for `demand`."""
+    """Return whether an idle agent with the total capacity `whole` has enough resources for a task that requires
+    `demand`.
+    """
     want = demand.whole
     return (
         (want.cpus_milli or 0) <= whole.cpus_milli

@@ -76,7 +76,8 @@ RETRY_INFRASTRUCTURE_DEFAULT: Final = 3
 SERVICE_READY_TIMEOUT_S: Final = 120
 SERVICES_MAX: Final = 50  # per task
 SERVICE_PORTS_MAX: Final = 20  # per service
-# Beyond this only the tail is stored, so that services do not use up the log limit that they share with steps.
+# If a service's log exceeds this size, only its tail is stored, so that services do not use up the log limit that they
+# share with steps.
 SERVICE_LOG_BYTES_MAX: Final = 4 * MIB
 SHM_BYTES_MAX: Final = 256 * GIB
 AMOUNT_MAX: Final = 1 << 53  # largest amount of a resource that JSON and SQLite represent exactly
@@ -89,7 +90,7 @@ INVITATION_S: Final = 600.0  # default lifetime of a join token
 INVITATION_S_MAX: Final = 366 * 86_400.0  # long enough for machines that are created and removed automatically
 INVITATIONS_MAX: Final = 1_000  # join tokens; above this, those that expire first are removed
 INVITED_AGENTS_MAX: Final = 100_000  # agents per join token
-# Lifetime of an unlisted agent's credential; afterwards the agent needs a new join token.
+# How long the credential of an agent that is not registered stays valid; afterwards the agent needs a new join token.
 CREDENTIAL_KEPT_MS: Final = 90 * 86_400_000
 CREDENTIALS_REFRESHED_AT_ONCE: Final = 1_000
 # Listen backlog: connections that the kernel queues until a busy master accepts them.
@@ -129,7 +130,8 @@ USER_INVITATION_MS: Final = 7 * 24 * 3_600 * 1_000
 LOGIN_IDLE_MS: Final = 12 * 3_600 * 1_000  # idle timeout: survives the breaks of a working day, but not a night
 LOGIN_AGE_MS: Final = 7 * 24 * 3_600 * 1_000  # absolute timeout: a stolen cookie is valid for a week at most
 GROUPS_AGE_MS: Final = LOGIN_AGE_MS  # how long SSO groups stay valid in a strict project: as long as a session can last
-LOGIN_USE_KNOWN_MS: Final = 5 * 60_000  # requests within this time after a recorded use are not recorded
+# After a use of a session is recorded, further requests within this time are not recorded.
+LOGIN_USE_KNOWN_MS: Final = 5 * 60_000
 LOGIN_USES_AT_ONCE: Final = 1_000  # per Raft command, which blocks every master for a few milliseconds
 LOGINS_MAX: Final = 10_000  # sessions per cluster, enough for a large company; above this, the least used are ended
 USER_LOGINS_MAX: Final = 100  # sessions per user, so that one user cannot evict the sessions of all others
@@ -171,11 +173,13 @@ WEBHOOK_BODY_BYTES_MAX: Final = 32 * MIB  # GitHub sends up to 25 MB; forms may 
 WEBHOOK_BODY_RATE_MIN_BYTES_S: Final = 1 * MIB  # enforced after 10 s; slower requests are dropped to free their slots
 # Size of a push's commit list that is searched for changed files; decoding takes ten times as much memory.
 WEBHOOK_COMMITS_BYTES_MAX: Final = 8 * MIB
-WEBHOOK_SMALL_BYTES_MAX: Final = 1 * MIB  # decoded completely; larger ones are pruned to what the webhook uses
-WEBHOOK_TINY_BYTES_MAX: Final = 64 * KIB  # this much is buffered for each connection anyway
+# Payloads up to this size are decoded completely; larger ones are pruned to what the webhook uses.
+WEBHOOK_SMALL_BYTES_MAX: Final = 1 * MIB
+WEBHOOK_TINY_BYTES_MAX: Final = 64 * KIB  # every connection buffers this much of a body anyway
 WEBHOOKS_AT_ONCE: Final = 32  # small bodies that a master receives and checks concurrently; others wait
 WEBHOOKS_LARGE_AT_ONCE: Final = 2
-WEBHOOK_ANSWER_S: Final = 4.0  # after this, the delivery is stored for later: senders wait 5 to 10 s, and few retry
+# After this, the delivery is stored and processed later: senders wait only 5 to 10 s, and few retry.
+WEBHOOK_ANSWER_S: Final = 4.0
 DELIVERIES_KEPT_BYTES_MAX: Final = 512 * MIB  # per master; a delivery takes a few KiB
 WEBHOOK_DELIVERY_CHARS_MAX: Final = 200  # length of the sender's delivery ID
 
@@ -194,7 +198,7 @@ RELEASES_KEPT: Final = 5
 # --- approvals -------------------------------------------------------------------------------------------
 APPROVAL_TIMEOUT_DEFAULT_S: Final = 7 * 86_400.0  # outlasts a long weekend
 APPROVAL_TIMEOUT_MAX_S: Final = 90 * 86_400
-APPROVALS_OF_RUN_MAX: Final = 100  # each may send a notification to every channel
+APPROVALS_OF_RUN_MAX: Final = 100  # each approval may send a notification to every channel
 APPROVERS_MAX: Final = 100  # entries in `by`; for more users there are roles and groups
 APPROVAL_TEXT_CHARS_MAX: Final = 1_000  # length of an approval's message, and of the comment on a decision
 APPROVAL_INPUTS_BYTES_MAX: Final = 16 * KIB  # the inputs are in the environment of every step of the task
@@ -218,7 +222,8 @@ NOTICE_SECRET_CHARS_MAX: Final = 200
 NOTICE_TEMPLATE_BYTES_MAX: Final = 16 * KIB
 NOTICE_BODY_BYTES_MAX: Final = 64 * KIB  # size of a body after its template is rendered
 MISSED_QUIET_MS: Final = 3_600_000  # minimum interval between notifications about a schedule's missed occurrences
-# The interval while no occurrence runs at all; a daily schedule is reported every day.
+# Interval between notifications while a schedule misses every occurrence. It is under a day, so that a daily schedule
+# is reported every day.
 MISSED_REMINDER_MS: Final = 23 * 3_600_000
 NOTICE_TASKS_MAX: Final = 100  # tasks listed in the body of a notification
 NOTICE_TASK_REASON_CHARS_MAX: Final = 200

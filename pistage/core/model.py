@@ -89,12 +89,12 @@ class Feature(StrEnum):
     HOST_SHELLS = "host_shells"  # requires the setting `allow_host_shells`
     MANUAL = "manual"  # the Git context of a manual run
     SERVICES = "services"  # ports, users, volumes, secrets, resources and logs of services; `shm_size`
-    REUSE = "reuse"  # gives a task only the inputs that its reuse key covers, and reports image IDs
+    REUSE = "reuse"  # the agent gives a task only the inputs that its reuse key covers, and reports image IDs
     PULLS = "pulls"  # reports the progress of image pulls
     TAGS = "tags"  # the key `pull`; resolves image tags and reports their digests
     TRACES = "traces"  # sets TRACEPARENT in steps
     DATED_REUSE = "dated_reuse"  # passes the logical date to a task with `reuse`
-    RECALLS = "recalls"  # hands back attempts for which it has no capacity
+    RECALLS = "recalls"  # the agent gives back attempts for which it has no capacity
 
 
 class Trait(StrEnum):

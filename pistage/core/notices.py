@@ -44,9 +44,9 @@ class NoticeEvent(StrEnum):
 class Notify(Frozen):
     """An entry of `notify` in a pipeline file: a notification to send to the channel named `to`, or to `url`.
 
-    `on` lists the run results to report. It defaults to the channel's setting, or else to failed and lost. `body`
-    defaults to the channel's template, or else to a JSON body. `on_approval` is true if the file's `on` also lists
-    `approval`.
+    - `on` lists the run results to report. It defaults to the channel's setting, or else to failed and lost runs.
+    - `body` defaults to the channel's template, or else to a JSON body.
+    - `on_approval` is true if `on` in the pipeline file also lists `approval`.
     """
 
     to: str = ""
@@ -80,8 +80,10 @@ class Receiver(Frozen):
     format: Annotated[NoticeFormat, Since(5)] = "json"  # body format when there is no template
 
     def is_told_of(self, pipeline: str, end: str) -> bool:
-        """Return whether the channel subscribes to the result or event `end` of `pipeline`, regardless of the pipeline
-        file.
+        """Return whether the channel's own settings subscribe it to `end` for this pipeline.
+
+        `end` is a run result or an event, such as `failed` or `fixed`. The key `notify` in the pipeline file is not
+        considered.
         """
         return end in occasions_of(self) and (self.pipelines is None or pipeline in self.pipelines)
 
@@ -92,7 +94,10 @@ def occasions_of(target: Notify | Receiver) -> tuple[str, ...]:
 
 
 def without_events(notifies: tuple[Notify, ...]) -> tuple[Notify, ...]:
-    """Remove `on_events`, which masters before command version 5 cannot read. Drop entries that list nothing else."""
+    """Return the `notify` entries without their `on_events`, which masters before command version 5 cannot read.
+
+    An entry that subscribes only to such events is dropped.
+    """
     return tuple(replace(one, on_events=()) for one in notifies if one.on or one.on_approval or not one.on_events)
 
 

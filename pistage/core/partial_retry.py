@@ -67,10 +67,11 @@ def kept_when_retrying_from(tasks: Sequence[RetryCandidate], start: str) -> tupl
 
 
 def kept_when_rolling_back(tasks: Sequence[RetryCandidate], start: str, title: str) -> tuple[str, ...]:
-    """Return the tasks that keep their results when a rollback repeats the deployment task `start` of the run `title`.
+    """Return the tasks that keep their results in a rollback, which repeats the deployment task `start` of an earlier
+    run.
 
-    These are the successful tasks that do not have to run again with `start`. Raise a `conflict` error if removed
-    artifacts would have to be rebuilt.
+    These are the successful tasks that do not have to run again with `start`. Raise a `conflict` error if the rollback
+    needs artifacts that have been removed. `title` names the earlier run in that error.
     """
     begun = [start, *(task.name for task in tasks if task.leg_of == start)]
     again = _run_again([replace(task, lacks_files_of=()) for task in tasks], begun)

@@ -14,9 +14,10 @@ ALL_PIPELINES: Final = "*"
 AGE_DEFAULT_MS: Final = 90 * 24 * 3_600_000  # as long as GitHub Actions keeps its logs
 AGE_MAX_MS: Final = 100 * 366 * 24 * 3_600_000
 RUNS_MAX: Final = 1_000_000
-#: Limit per Raft command: each drop rewrites a row that contains the run's pipeline file.
+#: How many runs may lose their logs in one Raft command. For each run, a row that contains its pipeline file is
+#: rewritten.
 DROPS_MAX: Final = 100
-#: Limit per Raft command: a run may have thousands of rows.
+#: How many runs one Raft command may remove. A run may have thousands of rows.
 REMOVALS_MAX: Final = 20
 # How long removals are recorded, for masters that return after a long outage.
 REMOVALS_KNOWN_MS: Final = 90 * 24 * 3_600_000
@@ -51,8 +52,8 @@ class Retention(Frozen):
 class EndedRun(Frozen):
     """A finished run that still has its logs. Times are in milliseconds UTC.
 
-    `is_read` means that a pinned or unfinished retry carried over tasks of this run and shows their logs. The logs are
-    then not dropped, but the limits treat them as if they were.
+    `is_read` means that a retry still shows these logs: it carried over tasks of this run, and is pinned or unfinished.
+    Such logs are not deleted. Once they are due for deletion, however, they stop counting towards the retention limits.
     """
 
     run_id: str
@@ -87,11 +88,10 @@ class RetentionDecision(Frozen):
 
 
 def decide(retention: Retention, runs: Iterable[EndedRun], kept: RetainedTotals, now: int) -> RetentionDecision:
-    """Apply a retention policy to `runs`, which are ordered oldest first.
+    """Decide which runs in a batch lose their logs under a retention policy. `runs` must be ordered oldest first.
 
-    `kept` holds the totals for the whole pipeline.
-
-    Unless `is_all` is set in the result, call again with the next batch of newer runs and the result's `kept`.
+    `kept` holds the number of runs and log bytes that the whole pipeline currently retains. Unless `is_all` is set in
+    the result, call again with the next batch of newer runs, and pass the result's `kept`.
     """
     drops: list[Drop] = []
     for run in runs:

@@ -46,7 +46,7 @@ class StepLoad(Frozen):
         return cls(memory_bytes=usage.memory_bytes, cpus=cpus)
 
     def or_more(self, other: StepLoad) -> StepLoad:
-        """Return the larger memory and the larger CPU value of the two loads."""
+        """Return a load with the higher memory and the higher CPU usage of this load and `other`."""
         return StepLoad(memory_bytes=max(self.memory_bytes, other.memory_bytes), cpus=max(self.cpus, other.cpus))
 
 

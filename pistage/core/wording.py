@@ -19,8 +19,9 @@ from typing import Any, Final, overload
 from pistage.errors import PistageError
 
 #: Pairs of a stored template and its displayed form. The first match wins. `_PLACEHOLDERS` defines the placeholders.
-#: Released clients match the prefixes "task ", "waits" and "with ", so the displayed form must retain them.
-#: Reasons in the API responses that tests/released records have no row, because those responses must not change.
+#: Released clients match the prefixes "task ", "waits" and "with ", so the displayed form must retain them. Do not add
+#: a pair for a reason that occurs in the API responses recorded in tests/released, because those responses must not
+#: change.
 WORDINGS: Final[tuple[tuple[str, str | None], ...]] = (
     # Matrices and skipped tasks
     ("{n} of {n2} legs failed: {rest}", "{n} of {n2} matrix jobs failed: {rest}"),
@@ -189,7 +190,7 @@ WORDINGS: Final[tuple[tuple[str, str | None], ...]] = (
     ("with of the definition", "with key of the pipeline file"),
     ("with of {rest}", "with key of {rest}"),
     ("with beside dep {rest}", "with key next to dep {rest}"),
-    # None: displayed as stored, but another template may follow.
+    # Templates paired with None are displayed as stored. They are listed so that the text after them can be reworded.
     ("task {name}: {reason}", None),
     ("{file}: {reason}", None),
     ("overlap: {reason}", None),
@@ -201,8 +202,8 @@ WORDINGS: Final[tuple[tuple[str, str | None], ...]] = (
     ("it is not known who {text}", None),
 )
 
-#: The pattern of each placeholder. A digit after the name only distinguishes two of a kind. Every pattern but `rest`
-#: is bounded, so that a failed match is cheap.
+#: The regular expression of each placeholder. A template that needs the same placeholder twice appends a digit, as in
+#: `{n}` and `{n2}`. Every expression except `rest` has a length limit, so that a failed match is cheap.
 _PLACEHOLDERS: Final = {
     "n": r"\d{1,20}",
     "word": r"\S{1,200}",
@@ -274,9 +275,10 @@ def actor_name(name: str) -> str:
 
 @cache
 def _compiled(initial: str) -> tuple[re.Pattern[str], dict[int, tuple[str, list[str]]]]:
-    """Compile the templates that can match a string starting with `initial` into one pattern.
+    """Compile one regular expression from all templates that can match a string whose first character is `initial`.
 
-    Also return each displayed template and the names of its placeholders, by the number of its group.
+    Each template becomes one capture group. Also return a mapping from the number of that group to the template's
+    displayed form and the names of its placeholders.
     """
     alternatives, rows, group = [], {}, 1
     for stored, shown in (row for row in WORDINGS if row[0][0] in {initial, "{"}):

@@ -101,7 +101,7 @@ class RevokeClusterToken(Tagged, tag="revoke_cluster_token", since=4):
 
     at: int = 0
     digest: str
-    # If set, new agents cannot join with the token either; its digest as used for agent enrollment.
+    # The token's digest in the form used for agent enrollment. If set, new agents cannot join with the token either.
     agents_digest: Annotated[str, Since(5)] = ""
 
 

@@ -29,8 +29,9 @@ class DeleteEnvironment(Tagged, tag="delete_environment", since=5):
 class DeploymentVerdict(Frozen):
     """The leader's decision on whether a deployment may proceed.
 
-    It is ignored if the environment has changed since `fence`. At most one of the reasons is set. If none is set, the
-    deployment proceeds to its approval, and then acquires the environment's lock.
+    The verdict is ignored if the environment has changed since the Raft log index `fence`. At most one of `refusal`,
+    `superseded`, `problem` and `doubt` is set. If none is set, the deployment proceeds to its approval, and then
+    acquires the environment's lock.
     """
 
     run_id: str
@@ -39,7 +40,7 @@ class DeploymentVerdict(Frozen):
     refusal: str = ""  # reason to fail the deployment
     superseded: str = ""  # reason to cancel the deployment
     problem: str = ""  # reason to wait for another verdict
-    doubt: str = ""  # why the deployment's order cannot be determined; an admin must approve it
+    doubt: str = ""  # why it is unknown whether this deployment is newer than the last one; an admin must approve it
     is_protected: bool = False  # the deployment is from the default branch, or the environment's rule allows it
 
 

@@ -43,8 +43,9 @@ class AdmitAgent(Tagged, tag="admit_agent", since=2):
     invitation: str  # digest of the join token
     digest: str  # digest of the agent's own secret
     agent_id: str
-    #: Digest of the agent's previous secret. "" if it proved none, in which case its id must be unused. None if it may
-    #: use any id, because it has the cluster token or was enrolled by masters that did not check ids.
+    #: Digest of the agent's previous secret, which proves that the agent owns `agent_id`. It is "" if the agent
+    #: presented no previous secret; the id must then be unused. It is None if the agent may use any id, because it has
+    #: the cluster token or was enrolled by masters that did not check ids.
     former: Annotated[str | None, Since(3)] = None
 
 
@@ -80,11 +81,11 @@ class NameAgent(Tagged, tag="name_agent", since=4):
 
 
 class AdoptAdmissions(Tagged, tag="adopt_admissions", since=4):
-    """Revoke the join tokens of other cluster tokens, and upgrade records written before join tokens could grant names
-    and labels.
+    """Revoke the join tokens that were created under a different cluster token, and upgrade old join token records.
 
-    Such older join tokens are treated as created with this cluster token, and grant nothing. Their agents are granted
-    the name and labels that they already have.
+    Old records date from before join tokens could grant a name and labels to an agent. These join tokens are treated as
+    created under the current cluster token, and grant nothing. The agents that joined with them keep their current name
+    and labels.
     """
 
     at: int = 0

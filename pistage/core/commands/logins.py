@@ -62,7 +62,11 @@ class LogOut(Tagged, tag="log_out", since=2):
 
 
 class SetPassword(Tagged, tag="set_password", since=4):
-    """Set a local user's password. This invalidates the user's invitations and all their sessions except `by`."""
+    """Set a local user's password.
+
+    This invalidates the user's invitation links, and ends all their sessions except the one that made the request
+    (`by`).
+    """
 
     at: int = 0
     user: str

@@ -52,9 +52,9 @@ class TurnBack(Tagged, tag="turn_back", since=2):
 
 
 class ConfirmRestore(Tagged, tag="confirm_restore", since=4):
-    """Confirm a restored or recovered state.
+    """Confirm that a state which was restored from a backup, or recovered, is the right one.
 
-    This resumes the deletion of data that has expired according to that state.
+    The deletion of expired data is suspended until this confirmation, and then resumes.
     """
 
     at: int = 0

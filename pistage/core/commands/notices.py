@@ -53,7 +53,8 @@ class RecordTry(Tagged, tag="record_try"):
     reason: str = ""
 
     def __post_init__(self) -> None:
-        # Checked before the command is proposed, because such a notification would never be retried or finished.
+        # Reject a mismatch before the command is proposed. Once applied, it would leave a notification that is never
+        # retried or finished.
         if (self.due_at is not None) != (self.verdict is NoticeState.WAITING):
             raise ValueError("expected `due_at` for a waiting notice, and for no other")
 

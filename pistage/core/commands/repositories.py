@@ -67,8 +67,9 @@ class DeleteRepository(Tagged, tag="delete_repository", since=4):
 class MoveHeads(Tagged, tag="move_heads", since=4):
     """Atomically update refs and create the runs that the updates trigger.
 
-    Rejected unless each ref is still at `before`, so that no commit runs twice, and unless `fence` matches the
-    repository's latest change. `cause` describes what prompted the masters to check the repository.
+    The command is rejected if a ref is not at its `before` commit any more, so that no commit runs twice. It is also
+    rejected unless `fence` matches the repository's latest change. `cause` describes what prompted the masters to check
+    the repository.
     """
 
     at: int = 0
@@ -79,7 +80,10 @@ class MoveHeads(Tagged, tag="move_heads", since=4):
 
 
 class BeginHeads(Tagged, tag="begin_heads", since=4):
-    """Record a repository's initial refs without creating runs. Rejected under the same conditions as `MoveHeads`."""
+    """Record a repository's initial refs without creating runs.
+
+    Rejected if the repository has changed meanwhile, under the same conditions as `MoveHeads`.
+    """
 
     at: int = 0
     repository_id: str
@@ -89,13 +93,12 @@ class BeginHeads(Tagged, tag="begin_heads", since=4):
 
 
 class NoteRepository(Tagged, tag="note_repository", since=4):
-    """Update a repository's default branch and its read error (`problem`, "" if it is readable).
+    """Update a repository's default branch and sync status. None leaves a field unchanged.
 
-    None leaves a field unchanged.
-
-    With a `cause`, an entry is added to the repository's history for a webhook delivery that updated no ref. `is_lost`
-    is true while the Git server denies access to the repository. `has_caught_up` is set once all refs that changed
-    since a restored backup have been recorded.
+    - `problem` is the error from reading the repository, or "" if it is readable.
+    - `cause` describes a webhook delivery that updated no ref. If set, an entry is added to the repository's history.
+    - `is_lost` is true while the Git server denies access to the repository.
+    - `has_caught_up` is set after a restore, once all refs that changed since the backup have been recorded.
     """
 
     at: int = 0
@@ -135,7 +138,8 @@ class FollowSchedules(Tagged, tag="follow_schedules", since=4):
     broken: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        # Checked before the command is proposed, since it would stop every master that applies it.
+        # Reject a missing file before the command is proposed, because it would crash every master that applies the
+        # command.
         there = {} if self.commit is None else self.commit.files
         if not all(file in there for file in (*self.broken, *(one.file for one in self.schedules))):
             raise ValueError("a schedule has no file")
@@ -156,10 +160,12 @@ class RecordStatus(Tagged, tag="record_status", since=4):
 
 
 class IdentifyRepository(Tagged, tag="identify_repository", since=5):
-    """Record the Git provider's id for the repository at the configured URL.
+    """Record the id that the Git provider reports for the repository at the configured URL.
 
-    `forge_id` is "" if refs are changing but the provider does not report an id. The first recorded id is never
-    replaced. Rejected under the same conditions as `MoveHeads`. The result contains the repository's `standing`.
+    The id reveals whether another repository has taken over that URL, so the first recorded id is never replaced.
+    `forge_id` is "" if refs are changing but the provider does not report an id. The command is rejected unless `fence`
+    matches the repository's latest change. In the result, `standing` indicates whether the repository is still the
+    original one.
     """
 
     at: int = 0

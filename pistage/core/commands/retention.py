@@ -43,10 +43,10 @@ class DropOutput(Tagged, tag="drop_output"):
 
 
 class ArchiveOutput(Tagged, tag="archive_output"):
-    """Record that all logs of these runs, at most `retention.DROPS_MAX`, are in the archive at `url`.
+    """Record that all logs of these runs are in the archive at `url`. Takes at most `retention.DROPS_MAX` runs.
 
-    `place` is the location within each run's directory. A run that is already archived stays in its archive, because
-    files may refer to it.
+    `place` is the location of the logs within each run's archive directory. The record of a run that is already
+    archived is not changed, because files may refer to its existing archive.
     """
 
     at: int = 0

@@ -12,11 +12,14 @@ from pistage.value import Frozen, Tagged, field
 class ReuseDecision(Frozen):
     """The leader's decision on whether a task can reuse an earlier result.
 
-    It is a hit if `source_id` names the run that has the result, and otherwise a miss, explained by `reason`. Without a
-    `key`, the task neither stores nor invalidates a result. `files` is the digest that the agent must report for a
-    working tree. `inputs` are stored to explain later misses. Tasks with the same name and checkout share a
-    `files_key`, which a failure uses to find the results to invalidate. With a `failure`, the task fails without
-    running.
+    For a hit, `source_id` is the run that has the result. Otherwise the decision is a miss, and `reason` explains why.
+
+    - `key` is the reuse key. If it is empty, the task neither stores nor invalidates a result.
+    - `files` is the digest that the agent must report for its copy of a local working tree.
+    - `inputs` are stored so that later misses can be explained.
+    - `files_key` is the same for all tasks with the same name and checkout. When one of them fails, this key finds the
+      results to invalidate.
+    - If `failure` is set, the task fails with that reason without running.
     """
 
     run_id: str

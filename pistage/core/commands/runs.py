@@ -55,7 +55,8 @@ class SubmitRuns(Tagged, tag="submit_runs"):
     request_sha256: str = ""
 
     def __post_init__(self) -> None:
-        # Checked before the command is proposed, since it would stop every master that applies it.
+        # Reject an invalid plan index before the command is proposed, because it would crash every master that applies
+        # the command.
         if not all(0 <= run.plan < len(self.plans) for run in self.runs):
             raise ValueError("a run of the batch has no plan")
 
@@ -88,9 +89,11 @@ class CancelTask(Tagged, tag="cancel_task"):
 class RetryRun(Tagged, tag="retry_run"):
     """Retry a finished run by creating a new run with the same plan.
 
-    Tasks in `kept` are not rerun; their results are carried over, and the command is rejected unless they all
-    succeeded. `request_key` works as in `SubmitRun`. `hold_s` overrides the tasks' own value. `rolls_back` makes the
-    run a rollback of that environment, and is rejected unless the original run deployed there.
+    - `kept` lists the tasks whose results are carried over instead of being rerun. They must all have succeeded.
+    - `request_key` is the idempotency key, as in `SubmitRun`.
+    - `hold_s` is how long a failed step is paused for debugging. It overrides the value in the original run's tasks.
+    - `rolls_back` names an environment, and makes the new run a rollback of it. The original run must have deployed
+      there.
     """
 
     at: int = 0
@@ -152,10 +155,12 @@ class Leg(Frozen):
 
 
 class Resolution(Frozen):
-    """The evaluated runtime expressions of a task whose dependencies have all finished.
+    """The values of a task's runtime expressions, which the leader evaluates once the task's dependencies have
+    finished.
 
-    `values` has one entry for each item of `late` in the task's plan, in the same order, and `constraints` holds the
-    agent constraints among them. Alternatively, `skip_reason` or `failure` is set. A matrix task has `legs` instead.
+    `values` has one entry for each expression, in the order of `Task.late`. `constraints` holds the agent constraints
+    that the expressions produced. If the task is to be skipped or to fail, `skip_reason` or `failure` is set instead.
+    For a matrix task, `legs` lists the matrix jobs to create.
     """
 
     run_id: str

@@ -63,14 +63,17 @@ class Fire(Frozen):
     """The leader's decision on one occurrence of a schedule, or on several missed occurrences up to `until`.
 
     `nominal` is the scheduled time in milliseconds UTC. Only the leader computes it, because masters may have different
-    time zone data. `plan` is an index into the command's plans. If it is set, a run is created unless the schedule's
-    `overlap` policy prevents it. Otherwise `reason` explains why there is no run.
+    time zone data.
 
-    Rejected unless `fence` matches the schedule's latest change and the schedule has been processed up to exactly
-    `after`. This prevents occurrences from being skipped silently.
+    `plan` is an index into the plans of the `FireSchedules` command. If it is set, a run is created unless the
+    schedule's `overlap` policy prevents it. If it is None, `reason` explains why there is no run.
 
-    If `backfill` holds the id of a backfill, `after` is its cursor. No plan then means that the backfill has no
-    occurrences left, or stops because of `reason`.
+    The decision is rejected unless `fence` matches the schedule's latest change, and the schedule has been processed up
+    to exactly the time `after`. This prevents occurrences from being skipped silently.
+
+    For an occurrence of a backfill, `backfill` holds the backfill's id, and `after` is the time up to which the
+    backfill has been processed. If `plan` is None, the backfill either has no occurrences left or stops because of
+    `reason`.
     """
 
     schedule_id: str
@@ -109,7 +112,8 @@ class FireSchedules(Tagged, tag="fire_schedules"):
     fires: tuple[Fire, ...]
 
     def __post_init__(self) -> None:
-        # Checked before the command is proposed, since it would stop every master that applies it.
+        # Reject an invalid plan index before the command is proposed, because it would crash every master that applies
+        # the command.
         if not all(fire.plan is None or 0 <= fire.plan < len(self.plans) for fire in self.fires):
             raise ValueError("an occurrence refers to a plan that is not in the command")
 

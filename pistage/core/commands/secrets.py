@@ -16,8 +16,9 @@ from pistage.value import Frozen, Tagged
 class PutSecret(Tagged, tag="put_secret", since=2):
     """Create or update a secret.
 
-    Rejected unless its version is the next one and it is encrypted with `new_key` or a stored data key. `is_renewal`
-    reactivates the secret's suspended bindings.
+    The command is rejected unless `secret` has the next version number, and is encrypted with either `new_key` or a
+    stored data key. With `is_renewal`, the secret's suspended bindings to repositories and branches become active
+    again.
     """
 
     at: int = 0

@@ -12,10 +12,11 @@ from pistage.value import Frozen, Hidden, Tagged
 
 
 class PutWebhook(Tagged, tag="put_webhook"):
-    """Create or update a webhook. Its deliveries run the pipeline file `source` or, if that is empty, `action`.
+    """Create or update a webhook.
 
-    Without a `secret`, an existing webhook retains its secret and a new one gets `secret_if_new`. If every master can
-    decrypt it, the encrypted `sealed` is used instead of these two fields. The result contains `is_new`.
+    Its deliveries run the pipeline file `source` or, if that is empty, the registered action `action`. If `secret` is
+    None, an existing webhook retains its secret, and a new one gets `secret_if_new`. When all masters support encrypted
+    webhook secrets, `sealed` carries the secret instead of these two fields. The result contains `is_new`.
     """
 
     at: int = 0

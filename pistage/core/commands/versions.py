@@ -24,7 +24,8 @@ APPROVALS_SINCE: Final = 4
 CONTRIBUTOR_ISOLATION_SINCE: Final = 4
 #: From this version on, the tickets in file URLs are bound to a credential.
 BOUND_TICKETS_SINCE: Final = 4
-#: From this version on, agents can request their own lease duration, reject task traits, and report why attempts wait.
+#: From this version on, agents can request their own lease duration, declare capabilities that their runtime lacks, and
+#: report why attempts wait.
 OFFERS_SINCE: Final = 4
 #: From this version on, runs can be created for Git commits.
 REPOSITORIES_SINCE: Final = 4
@@ -45,7 +46,7 @@ LINKED_ACCOUNTS_SINCE: Final = 5
 OFFBOARDING_SINCE: Final = 5
 #: From this version on, the audit log records settings before and after a change, and each agent that joins.
 DECISIONS_SINCE: Final = 5
-#: From this version on, plans have captions.
+#: From this version on, plans have a caption: the title and parameters that are shown in run lists.
 CAPTIONS_SINCE: Final = 5
 #: From this version on, the time in which a run only waits for approvals is counted.
 IDLE_TIME_SINCE: Final = 5
@@ -59,12 +60,13 @@ DATES_SINCE: Final = 5
 METRICS_SINCE: Final = 5
 #: From this version on, attempts that have not started can move to another agent, and agents can be retired.
 RETURNS_SINCE: Final = 5
-#: From this version on, any failed attempt invalidates reusable results for the same files, and stale path patterns
-#: fail their task.
+#: From this version on, any failed attempt invalidates reusable results for the same files. Also, a task fails if one
+#: of its path patterns used to match files and now matches none.
 FAILED_ATTEMPTS_SINCE: Final = 6
 #: From this version on, attempts record the digests of their images.
 DIGESTS_SINCE: Final = 6
-#: From this version on, schedule results have intervals, include downstream runs, and outlive their schedule.
+#: From this version on, the result of a schedule occurrence records its data interval, includes downstream runs, and
+#: outlives its schedule.
 INTERVALS_SINCE: Final = 6
 #: From this version on, plans have warnings, and a local run without any executed step fails.
 WARNINGS_SINCE: Final = 6

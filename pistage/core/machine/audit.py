@@ -82,9 +82,9 @@ def record_change(
 
 
 def record_decisions(tx: Transaction) -> None:
-    """Write audit log entries for the changes that the cluster made on its own.
+    """Write audit log entries for the changes that the cluster made on its own while applying a command.
 
-    The first row id is reserved for the command's own entry.
+    These entries are numbered from 1, because number 0 is reserved for the audit entry of the command itself.
     """
     if tx.decisions and command_version(tx.db) >= versions.DECISIONS_SINCE:
         for number, entry in enumerate(tx.decisions, 1):
@@ -97,6 +97,6 @@ def _put(tx: Transaction, entry: c.AuditEntry, user: str, number: int) -> None:
     named = (user, entry.project, entry.action, entry.credential, entry.address, entry.target)
     details = dict(entry.details)
     if entry.replaces and (earlier := tx.db.execute("SELECT details FROM audit WHERE id = ?", (row_id,)).fetchone()):
-        # Only the stored row has the request's earlier changes.
+        # The row being replaced is the only record of the request's earlier changes, so merge them into the new entry.
         details = audited_settings.merged(json.loads(earlier[0]), details)
     tx.db.execute(_PUT, (*counted, *named, codec.canonical_json(details)))

@@ -1,6 +1,7 @@
-"""Tracks which run determines each ref's contribution to a commit status.
+"""Tracks which runs determine the commit statuses that are posted to the Git provider.
 
-The run is recorded in the transaction that creates it.
+Several refs can point to the same commit, and each of them contributes one run to the commit's status. A run is
+recorded here in the transaction that creates it.
 """
 
 from __future__ import annotations
@@ -41,7 +42,8 @@ HAS_DEPLOYMENTS: Final = "(run.is_untrusted IS NULL AND EXISTS (SELECT 1 FROM de
 _AT_FORGE: Final = """
 SELECT repository.id FROM run JOIN repository ON repository.id = repository_id WHERE run.id = ? AND forge != ''
 """
-# A retry has the Git context of the original run, so it proves nothing if the pull request's base has changed since.
+# A retry takes over the status only if the pull request's base branch is unchanged. It has the Git context of the
+# original run, so it proves nothing about a new base.
 _CLAIM: Final = """
 INSERT INTO commit_status (repository_id, commit_id, context, ref, event, base, source_ref, run_id, rank, is_final,
                            posted, problem)
@@ -87,8 +89,8 @@ _TRY_AGAIN: Final = f"UPDATE commit_status SET is_final = 0 WHERE repository_id 
 
 
 def claim(tx: Transaction, project: str, run_id: str, git: GitFacts | None, *, is_retry: bool = False) -> None:
-    """Make a new run determine its ref's contribution to the commit status, replacing an older run of the same ref and
-    pipeline file.
+    """Make a new run count towards the status of its commit, in place of any older run of the same ref and pipeline
+    file.
     """
     if git is None:
         return
@@ -108,16 +110,17 @@ def claim(tx: Transaction, project: str, run_id: str, git: GitFacts | None, *, i
 
 
 def note_rollback(tx: Transaction, run_id: str) -> None:
-    """Prevent a rollback from making the status of a commit pass if the commit never passed before.
+    """Ensure that a successful rollback does not give a passing status to a commit that never passed before.
 
-    A rollback skips the other environments and their tests, so its success proves nothing.
+    A rollback skips the other environments and their tests, so its success proves nothing about the commit.
     """
     tx.db.execute(_NEVER_PASSED, (run_id,))
 
 
 def note_cancelled(tx: Transaction, run_id: str) -> None:
-    """Mark a cancelled run as `is_undeployed` if its commit check passed anyway, so that run lists need not read its
-    tasks.
+    """Set `is_undeployed` on a run that was cancelled only because of deployments that its commit status ignores.
+
+    The flag is stored so that run lists can show this without reading the run's tasks.
     """
     if (found := _checked_tasks(tx, run_id)) and approval_gates.check_without_gates(*found) == (State.SUCCEEDED, ""):
         tx.db.execute("UPDATE run SET is_undeployed = 1 WHERE id = ?", (run_id,))
@@ -167,7 +170,10 @@ def _inherit_failures(tx: Transaction, run_id: str) -> None:
 
 
 def _checked_tasks(tx: Transaction, run_id: str) -> tuple[list[approval_gates.CheckedTask], set[str]] | None:
-    """Return a run's tasks and its `failed_before` set, or None if the run has no deployments."""
+    """Return a run's tasks, and the names of the tasks that failed earlier for the same commit.
+
+    Return None if the run has no deployments.
+    """
     if (row := tx.db.execute(_WITH_DEPLOYMENTS, (run_id,)).fetchone()) is None:
         return None
     return [approval_gates.CheckedTask(*one) for one in tx.db.execute(CHECKED_TASKS, (run_id,))], set(
@@ -180,7 +186,10 @@ def _is_by_ref(tx: Transaction) -> bool:
 
 
 def _claim_alone(tx: Transaction, row: dict[str, object]) -> None:
-    """Claim a commit status as command version 4 does: a status has one run, the newest of the highest rank."""
+    """Make a run the only one that determines a commit status, as masters of command version 4 do.
+
+    The newest run of the highest rank wins; see `rank_of`.
+    """
     tx.db.execute(f"DELETE FROM commit_status WHERE {_OF_STATUS} AND rank <= :rank", row)
     if tx.db.execute(f"SELECT 1 FROM commit_status WHERE {_OF_STATUS}", row).fetchone() is None:
         tx.db.execute(_CLAIM, row)

@@ -27,8 +27,8 @@ LAST_STARTED: Final = """
 (SELECT MAX(last.begun) FROM deployment AS last
  WHERE last.project = deployment.project AND last.environment = deployment.environment)
 """
-#: SQL expression: whether `task` has deployed, in this run or the run it was carried over from, and another deployment
-#: has started since.
+#: SQL expression: whether the deployment of `task` has been replaced by a later deployment to the same environment. For
+#: a task that a retry carried over, the deployment in the original run counts.
 IS_REPLACED: Final = f"""
 EXISTS (SELECT 1 FROM deployment WHERE deployment.position = COALESCE(task.leg_of, task.position)
         AND task.kept_position IS NULL
@@ -39,8 +39,8 @@ _IS_KEPT: Final = """
 deployment.is_kept AND (deployment.is_protected OR deployment.repository_id IS NULL OR EXISTS (
   SELECT 1 FROM head WHERE head.repository_id = deployment.repository_id AND head.ref = deployment.ref))
 """
-#: SQL expression: whether a rollback may need `run`, because it has one of an environment's latest successful
-#: deployments, or tasks that such a run carried over.
+#: SQL expression: whether a rollback may need `run`. This is true if the run made one of an environment's latest
+#: successful deployments, or if the run that made one carried over tasks from `run`.
 IS_RELEASE: Final = f"""
 (EXISTS (SELECT 1 FROM deployment WHERE deployment.run_id = run.id AND {_IS_KEPT})
  OR EXISTS (SELECT 1 FROM task JOIN deployment USING (run_id) WHERE task.kept_from = run.id AND {_IS_KEPT}))
@@ -91,7 +91,8 @@ _FAILED_JOB: Final = """
 SELECT name FROM task WHERE run_id = ? AND leg_of = ? AND state IN ('failed', 'lost') ORDER BY position LIMIT 1
 """
 _HAS_RUN: Final = "SELECT 1 FROM task WHERE run_id = ?1 AND ?2 IN (position, leg_of) AND attempts > 0"
-# Does not apply to a lock holder restored from a backup, which may have run since the backup was taken.
+# Invalidates the verdicts that relied on a deployment which held the lock but never ran. A deployment restored from a
+# backup is excluded, because it may have run after the backup was taken.
 _TAKE_BACK: Final = """
 UPDATE environment SET fence = ?, is_known = (is_known = 1) WHERE project = ? AND name = ? AND is_known
 """
@@ -134,11 +135,12 @@ def note_pusher(tx: Transaction, run_id: str, login: str) -> None:
 
 
 def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, list[TaskKey]]:
-    """Add the deployments of a retry, ordered like the deployments that they repeat.
+    """Add the deployments of a retry.
 
-    A rollback is ordered after all others.
+    In the order of an environment's deployments, each one is as old as the deployment that it repeats. A rollback
+    counts as newer than all others.
 
-    Return the task that performs the rollback, if any, and the other deploying tasks that are not carried over.
+    Return the task that performs the rollback, or None, and the other deploying tasks that are not carried over.
     """
     rows = [dict(zip(_COPIED, row, strict=True)) for row in tx.db.execute(_OF_RUN, (command.retry_of,)).fetchall()]
     target = command.rolls_back or next((row["environment"] for row in rows if row["is_rollback"]), "")
@@ -169,9 +171,10 @@ def _refuse_unless_rollback(tx: Transaction, command: c.RetryRun, states: dict[s
 
 
 def hold_back(tx: Transaction, key: TaskKey) -> bool:
-    """Return whether a ready task must wait because it is a deployment that lacks its environment's lock.
+    """Return whether a task that is otherwise ready must wait, because it deploys and does not hold its environment's
+    lock yet.
 
-    The first call requests a verdict from the leader.
+    The first call asks the leader to decide whether the deployment may proceed.
     """
     row = tx.db.execute(_STATE, key.id).fetchone()
     if row is not None and row[0] == DeploymentState.PLANNED:
@@ -180,12 +183,12 @@ def hold_back(tx: Transaction, key: TaskKey) -> bool:
 
 
 def note_approval(tx: Transaction, key: TaskKey) -> bool:
-    """Record the approval of a deploying task, and request a new verdict from the leader.
+    """Record that a deploying task was approved, and ask the leader to decide again whether it may proceed.
 
     Return False if the task is not a deployment.
 
-    If an admin confirmed an uncertain deployment order, that approval is deleted. It gives the task no access to
-    secrets, and the task's own approval can follow.
+    The approval may be only an admin's confirmation of a deployment whose order was uncertain. Such an approval is
+    deleted, so that it gives the task no access to secrets and the task's own approval can be requested next.
     """
     if (row := tx.db.execute(_STATE, key.id).fetchone()) is None:
         return False
@@ -211,8 +214,9 @@ def set_wait_reason(tx: Transaction, key: TaskKey, reason: str) -> None:
 def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reason: str) -> None:
     """Finish a task's deployment, if it has an unfinished one, and release the environment's lock.
 
-    A lock holder that never ran has changed nothing, so it is removed from the history and verdicts that relied on it
-    become invalid. A matrix that succeeds only because of `may_fail` counts as a failed deployment.
+    A deployment that held the lock but never ran has changed nothing. It is removed from the environment's history, and
+    the leader's verdicts that relied on it become invalid. A matrix that succeeds only because of `may_fail` counts as
+    a failed deployment.
     """
     for project, environment, begun in tx.db.execute(_END, (state, reason, tx.at, *key.id)).fetchall():
         is_judged_by_jobs = state is State.SUCCEEDED and command_version(tx.db) >= versions.PARTIAL_DEPLOYMENTS_SINCE
@@ -235,8 +239,9 @@ def forget_run(tx: Transaction, run_id: str) -> None:
 
 
 def refuse_to_abandon(tx: Transaction, agent: str, attempt_ids: list[str]) -> None:
-    """Raise PistageError `conflict` if one of the attempts is a deployment, which could continue until its agent's
-    lease expires.
+    """Raise PistageError `conflict` if one of these attempts is a deployment, which prevents the removal of its agent.
+
+    The agent could continue to deploy until its lease expires.
     """
     if (row := tx.db.execute(_ON_AGENT, (json.dumps(attempt_ids),)).fetchone()) is not None:
         hint = "cancel that task, or stop the agent and wait until it is lost; then remove the agent"

@@ -33,7 +33,8 @@ _IS_LATEST: Final = f"""
 {_HAS_HEAD} AND (run.retry_of IS NULL OR run.git_commit = (
   SELECT commit_id FROM head WHERE head.repository_id = run.repository_id AND head.ref = run.git_ref))
 """
-# Only the runs of pushes and pull requests have had their `paths` checked.
+# Records a pass for a task with `paths`. This is limited to runs of pushes and pull requests, because `paths` is not
+# checked for other runs.
 _FOR_PATHS: Final = _RECORD.format(
     key="paths",
     task="result.task",
@@ -96,9 +97,11 @@ def record(tx: Transaction, task: TaskKey) -> None:
 
 
 def replace_earlier_results(db: sqlite3.Connection) -> None:
-    """Create last-pass records from the task results of earlier releases, then delete their reusable results.
+    """Upgrade the task results that earlier releases stored: derive last-pass records from them, then delete the
+    reusable ones.
 
-    Those results may hide a failed attempt, and lack the `files_key` that a later failure needs to invalidate them.
+    The old reusable results are unsafe. Their task may have had a failed attempt, and they lack the `files_key` by
+    which a later failure would find and invalidate them.
     """
     for statement in (*_ADOPT, "DELETE FROM task_result WHERE key != ''", _UNFINISHED_LEAVE_NO_RESULT):
         db.execute(statement)

@@ -191,8 +191,9 @@ def approval_asked(tx: Transaction, key: TaskKey) -> None:
 
 
 def times_missed(tx: Transaction, schedule_id: str, missed: MissedTimes) -> None:
-    """Create notifications for missed occurrences of a schedule, unless they continue a series that was already
-    reported.
+    """Create notifications for missed occurrences of a schedule.
+
+    None are created if a recent notification already reported missed occurrences of that schedule.
     """
     if command_version(tx.db) < versions.CHATS_SINCE:
         return
@@ -250,9 +251,11 @@ def _create(tx: Transaction, about: _Subject) -> None:
 
 
 def _is_meant(tx: Transaction, about: _Subject) -> bool:
-    """Return whether channels that filter by this pipeline name apply to the run or schedule.
+    """Return whether a notification channel that lists this pipeline name should be notified about this run or
+    schedule.
 
-    A repository's schedule counts as being on the default branch.
+    For a repository's pipeline, only runs of the default branch match. A repository's schedule counts as being on the
+    default branch.
     """
     if about.missed is None:
         return matches_pipeline_rule(tx.db, about.id)

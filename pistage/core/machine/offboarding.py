@@ -38,9 +38,9 @@ FROM run WHERE id = ?
 def apply_with_offboarding(
     tx: Transaction, command: c.Command, carry_out: Callable[[Transaction, c.Command], dict[str, object]]
 ) -> dict[str, object]:
-    """Apply a command with `carry_out`.
+    """Apply a command by calling `carry_out`, and offboard any user whose role the command lowers.
 
-    If it lowers a user's role, stop or transfer everything that depends on that role.
+    Everything that depends on the lost role is stopped, or transferred to the successor that the command names.
     """
     _refuse_for_leaver(tx, command)
     if isinstance(command, c.RaiseVersion) and (
@@ -77,8 +77,9 @@ def names_of(lost: Iterable[Sequence[Any]]) -> str | int | bool:
 
 
 def _revoke_left_behind(tx: Transaction) -> None:
-    """Revoke tokens created for other users by someone who lost their role under older masters, which did not revoke
-    them.
+    """Revoke the tokens that an admin created for other users, if that admin has since lost their role.
+
+    Older masters left such tokens valid, so this runs once when the cluster is upgraded.
     """
     for token_id, user, project, maker in tx.db.execute(_FOR_OTHERS, (tx.at,)).fetchall():
         if not owners.has_role(tx, maker, project, Role.ADMIN):
@@ -96,9 +97,10 @@ def _note_lapse(tx: Transaction, before: Account, after: Account, lost: list[Dep
 
 
 def _refuse_for_leaver(tx: Transaction, command: c.Command) -> None:
-    """Reject a command whose sender lost their role while it was in flight.
+    """Reject a command if the user who sent it lost the required role while the command was in flight.
 
-    Also reject a retry by a non-editor if the run's submitter has lost their role.
+    Also reject a retry if the user who submitted the original run has lost their role, unless an editor requests the
+    retry.
     """
     match command:
         case c.SubmitRun() | c.SubmitRuns():
@@ -182,4 +184,5 @@ def _hand_over(tx: Transaction, one: Dependent, heir: str, reason: str) -> None:
         case DependentKind.RUN:
             pass  # the run continues, because the trigger that created it is transferred
         case _:
-            _end(tx, one, reason)  # it works again only with a new credential, which the leader creates
+            # The object is stopped; it works again only with a new credential, which the leader creates.
+            _end(tx, one, reason)

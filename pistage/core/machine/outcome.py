@@ -15,8 +15,9 @@ from pistage.core.model import HoldOutcome
 from pistage.errors import PistageError
 from pistage.value import Frozen, field
 
-# Losing an agent with a hundred tasks can end as many runs, each of which skips up to 2,000 tasks. Event ids stay exact
-# in JSON for the first 2**33 entries of the log.
+# The bits of an event id that count the events of one command. They must be many: losing an agent with a hundred tasks
+# can end a hundred runs, each of which skips up to 2,000 tasks. With this value, event ids stay exact in JSON for the
+# first 2**33 entries of the Raft log.
 _EVENT_BITS = 20
 
 

@@ -65,8 +65,8 @@ _CONTENTS: Final = {
 _UNFINISHED: Final = "SELECT COUNT(*) FROM run WHERE project = ? AND state IN ('pending', 'queued', 'running')"
 #: Newest first, because a retry refers to the tasks of an earlier run.
 _NEWEST_RUNS: Final = "SELECT id FROM run WHERE project = ? ORDER BY id DESC LIMIT ?"
-#: Rows that are deleted with the project itself. Request keys start with the project name and "/", and "0" is the next
-#: character in sort order.
+#: Rows that are deleted with the project itself. Request keys start with the project name and "/". They are selected as
+#: a range that ends at "0", the character after "/".
 _LEFTOVERS: Final = (
     "DELETE FROM cache WHERE project = ?",
     "DELETE FROM environment WHERE project = ?",

@@ -10,8 +10,8 @@ from pistage.core.plans.git import BRANCHES, PULL_REQUESTS, TAGS, PullRequest
 from pistage.core.repositories.pushes import UNTOLD, Causes, ForgeAccount, RefSpan
 from pistage.value import replace
 
-_SPANS_MAX: Final = 20  # ref updates whose pushes are not yet reported; older ones are recorded as a gap
-_STEPS_MAX: Final = 500  # commits to follow within one span
+_SPANS_MAX: Final = 20  # ref updates to track while their pushes are unreported; older ones are recorded as a gap
+_STEPS_MAX: Final = 500  # commits to follow when tracing the pushes of one ref update
 _FORGE_URL: Final = """
 SELECT json_extract(forge.spec, '$.url') FROM repository
 JOIN forge ON forge.project = repository.project AND forge.name = repository.forge WHERE id = ?
@@ -73,7 +73,11 @@ def of_last_push(db: sqlite3.Connection, repository_id: str, ref: str, commit: s
 
 
 def merge_causes(own: Causes, earlier: Causes) -> Causes:
-    """Merge two `Causes`. Fully traced spans of `earlier` are dropped, because only their accounts are needed."""
+    """Merge two records of the pushes that led to a commit.
+
+    A ref update in `earlier` is dropped if all its pushes are known, because only the accounts that pushed are still
+    needed.
+    """
     spans = tuple(dict.fromkeys((*own.spans, *(span for span in earlier.spans if not span.is_traced))))
     has_gap = own.has_gap or earlier.has_gap or len(spans) > _SPANS_MAX
     accounts = tuple(sorted({*own.accounts, *earlier.accounts}))
@@ -100,9 +104,9 @@ def _of_span(db: sqlite3.Connection, repository_id: str, span: RefSpan, at: int)
 def _trace(
     db: sqlite3.Connection, repository_id: str, span: RefSpan, accounts: set[ForgeAccount], authors: set[ForgeAccount]
 ) -> bool:
-    """Follow a span's pushes backwards, adding to `accounts` and `authors`.
+    """Follow the recorded pushes backwards from the commit `span.after`, and return whether they reach `span.before`.
 
-    Return whether the pushes lead back to the start of the span.
+    The accounts that pushed are added to `accounts`, and the authors of merged pull requests to `authors`.
     """
     is_pull_request, is_traced = span.ref.startswith(PULL_REQUESTS), False
     if is_pull_request:

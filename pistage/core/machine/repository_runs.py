@@ -23,7 +23,8 @@ _NAMED: Final = "SELECT id FROM repository WHERE project = ? AND name = ?"
 #: SQL expression: whether `run` was started for a subset of its tasks. Such a run does not reflect its pipeline's
 #: state.
 IS_PARTIAL: Final = "(IIF(json_valid(run.plan), json_extract(run.plan, '$.only[0]'), NULL) IS NOT NULL)"
-#: SQL expression: the name of `run` without its working tree's name, or NULL for other runs. Rules may use either name.
+#: SQL expression: for a run of a local working tree, its name without the working tree's prefix; NULL for other runs.
+#: Rules that name a pipeline may use either the full or the short name.
 SHORT_NAME: Final = (
     "(SELECT short_name FROM pipeline WHERE pipeline.project = run.project AND pipeline.name = run.name)"
 )
@@ -50,10 +51,10 @@ def ref_of(plan: Plan, repository_id: str | None) -> str | None:
 def matches_pipeline_rule(
     db: sqlite3.Connection, run_id: str, branches: Sequence[str] = (), tags: Sequence[str] = ()
 ) -> bool:
-    """Return whether a rule that names the run's pipeline, and optionally branches and tags, applies to this run.
+    """Return whether a rule that names this run's pipeline, such as an `after` trigger, applies to the run.
 
-    A name that starts with a repository name and a slash matches only that repository's runs. Unless the rule lists
-    branches or tags, it matches only the default branch.
+    If the pipeline name starts with a repository name and a slash, the run must belong to that repository. Its ref must
+    then match `branches` or `tags`, or be the default branch if both are empty.
     """
     project, name, repository_id, ref = db.execute(_RUN, (run_id,)).fetchone()
     named = repository_named_in(db, project, name)

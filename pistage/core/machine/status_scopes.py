@@ -23,9 +23,10 @@ WHERE number > 1 ORDER BY created_at, id
 
 
 def assign(db: sqlite3.Connection, repository_id: str) -> None:
-    """Assign an unused status scope to a repository that has a new URL.
+    """Give a repository that has a new URL a status scope that no other repository with that URL uses.
 
-    Its current scope is preferred, because the Git provider may require statuses by name.
+    The scope is a part of the names of the repository's commit statuses. The current scope is retained if possible,
+    because required checks at the Git provider refer to statuses by name.
     """
     project, name, own = db.execute(
         "SELECT project, name, status_scope FROM repository WHERE id = ?", (repository_id,)

@@ -39,8 +39,8 @@ def suspend(tx: Transaction, repository_id: str, ref: str, reason: str) -> None:
 
 
 def renew(tx: Transaction, project: str, secret: str) -> None:
-    """Reactivate the suspended bindings of a secret.
+    """Reactivate a secret's suspended bindings to repositories and branches.
 
-    The suspension rows are retained, so that a retry cannot expose the secret to an earlier commit.
+    The suspension records are retained, so that retrying the run of an earlier commit cannot expose the secret.
     """
     tx.db.execute(_RENEW, (tx.at, project, secret))

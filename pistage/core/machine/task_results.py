@@ -39,8 +39,9 @@ WHERE (task_result.repository_id, ref, file) = (:repository_id, :ref, :file) AND
 AND :retry_of NOT IN (run.id, COALESCE(retry_of, ''))
 """
 _POSITIONS: Final = "SELECT name, position FROM task WHERE run_id = ? AND leg_of IS NULL"
-#: SQL expression: whether the run `reader` may use `result`, which the run `source` stored on the reader's ref or on
-#: the default branch. The source must be older, or two runs could block each other's deletion forever.
+#: SQL expression: whether the run `reader` may reuse `result`, which the run `source` stored. The result must be from
+#: the reader's own ref or from the default branch. The source must also be older than the reader, or two runs could
+#: block each other's deletion forever.
 IS_READABLE: Final = f"""
 result.key != '' AND source.debugged IS NULL AND source.project = reader.project AND source.id < reader.id
 AND result.repository_id = COALESCE(reader.repository_id, '')
@@ -57,7 +58,8 @@ ORDER BY result.until DESC, result.ref
 """
 #: SQL expression: whether a step of `task` failed, even if the task itself passed.
 HAS_FAILED_STEP: Final = "EXISTS (SELECT 1 FROM step WHERE attempt_id = task.attempt_id AND step.state = 'failed')"
-# Files may have been edited while a step was paused. A debug shell marks the run, and each hit checks that mark again.
+# A task that was paused for debugging stores no result, because its files may have been edited. Neither does a run in
+# which a debug shell was opened; that is checked again whenever a result is reused.
 _KEYED: Final = f"""
 SELECT task_key.key, task_key.files, COALESCE(run.repository_id, ''), IIF(run.repository_id IS NULL, '', run.git_ref),
   run.name, run.debugged IS NULL AND NOT EXISTS (SELECT 1 FROM hold WHERE run_id = ?1 AND hold.task = task.name)
@@ -99,7 +101,8 @@ WHERE key != '' AND file = ?2 AND repository_id = ?3 AND task = ?4
 AND (SELECT project FROM run WHERE id = run_id) = ?1
 """
 _LEFT_BY: Final = "DELETE FROM task_result WHERE run_id = ? AND position = COALESCE(?, position) AND key != ''"
-# No agent ever reports this digest, so a task that is still running will store no result.
+# Replaces the expected digest of the task's files with a value that no agent reports. A task that is still running will
+# then store no reusable result.
 _INCOMPLETE: Final = "UPDATE task_key SET files = 'incomplete' WHERE run_id = ? AND position = ?"
 _MADE_ON: Final = """
 DELETE FROM task_result WHERE key != '' AND ? = (
@@ -109,10 +112,13 @@ DELETE FROM task_result WHERE key != '' AND ? = (
 
 
 def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None = None) -> None:
-    """Record a new run as the latest run of each task that it does not skip. Nothing is recorded for a deleted ref.
+    """Record a new run as the latest run of each task that it does not skip, so that `paths` filters can compare with
+    it.
 
-    Later runs cannot rely on the retry of an older run: it must not hide a later failure, and it may have undone a
-    later deployment. They cannot rely on a manual run either, because its inputs differ from those of a push.
+    Nothing is recorded for a deleted ref.
+
+    Two kinds of run never let a later run skip a task. One is the retry of an older run, which must not hide a later
+    failure and may have undone a later deployment. The other is a manual run, whose inputs differ from those of a push.
     """
     if plan.git is None or not plan.fingerprints or (head := tx.db.execute(_WITH_HEAD, (run_id,)).fetchone()) is None:
         return
@@ -130,9 +136,9 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
 
 
 def note_skips(tx: Transaction, ref: str, commit: str, skipped: Iterable[Fingerprint]) -> None:
-    """Copy to a ref the results that its skipped tasks rely on.
+    """Copy the earlier results that allowed `paths` to skip tasks to the ref on which the tasks were skipped.
 
-    The copies survive when the default branch moves on, and they keep diffs small.
+    The copies remain when the default branch gets newer results, and they keep later diffs small.
     """
     tx.db.executemany(_RELIES, [{"ref": ref, "commit": commit} | _values_of(one) for one in skipped])
 
@@ -140,10 +146,12 @@ def note_skips(tx: Transaction, ref: str, commit: str, skipped: Iterable[Fingerp
 def note_attempt(tx: Transaction, task: TaskKey, state: State, observed: ObservedInputs | None) -> None:
     """Invalidate reusable results if an attempt of a task with `reuse` failed, even if the task will be retried.
 
-    A failed attempt or step invalidates the task's results for the same files on every ref, regardless of their other
-    inputs, and the task stores no result. A success without `observed` inputs, such as after a step-level retry, has
-    the same effect. If the files are unknown, a failed step invalidates all results of the task. An untrusted run
-    changes nothing.
+    If the attempt or one of its steps failed, the task stores no result. Its earlier results for the same files are
+    invalidated on every ref, whatever their other inputs. The same happens if the attempt succeeded without reporting
+    its inputs (`observed`), for example after a step was retried.
+
+    If it is unknown which files the task used, a failed step invalidates all results of the task. An untrusted run
+    never invalidates results.
     """
     if command_version(tx.db) < versions.FAILED_ATTEMPTS_SINCE:
         return

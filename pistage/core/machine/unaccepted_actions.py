@@ -10,7 +10,8 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-# Among versions with the same text, the latest one counts, so only an admin can revert to a replaced text.
+# If several versions of an action have the same text, the latest one determines whether it is accepted. Reverting to an
+# earlier text therefore needs an admin.
 _PINS: Final = """
 FROM json_each(IIF(json_valid(run.plan), run.plan, '{}'), '$.pins') AS pin
 WHERE NOT json_extract(pin.value, '$.is_predefined') AND NOT COALESCE((
@@ -28,10 +29,11 @@ IIF(EXISTS (SELECT 1 {_PINS}), json_array(
 
 
 def influencing_actions(unaccepted: str | None, task: str, *, is_isolated: bool = False) -> dict[str, str]:
-    """Return the unaccepted actions that can influence a task or matrix, as a mapping from name to SHA-256.
+    """Return the actions that can influence a task or matrix and that no admin has accepted, as a mapping from name to
+    SHA-256.
 
-    With `is_isolated`, the result is for an action within the task that shares nothing with its caller, so other tasks
-    can only pass it parameters.
+    Set `is_isolated` to get the result for an action inside the task that shares nothing with its caller. Other tasks
+    are then ignored, because they can only pass parameters to that action.
     """
     if unaccepted is None:
         return {}
@@ -41,7 +43,7 @@ def influencing_actions(unaccepted: str | None, task: str, *, is_isolated: bool 
         return dict(sorted(pins.items()))
     actions = {name: set(_actions_in(one["body"])) for name, one in tasks.items()}
     near = set().union(*(actions[name] for name in sources))
-    if near:  # no step refers to an action that contains only `dep`, so such an action may wrap any other
+    if near:  # an action that contains only `dep` has no steps of its own, so assume that it wraps these actions
         near |= pins.keys() - set().union(*actions.values())
     return {name: pins[name] for name in sorted(near & pins.keys())}
 

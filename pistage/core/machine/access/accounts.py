@@ -125,8 +125,8 @@ def claim_name(tx: Transaction, name: str) -> None:
 
 
 def end_invitations_unless_operator(tx: Transaction, name: str) -> None:
-    """Revoke the user invitations and join tokens that `name` created, unless `name` is a user with cluster
-    administrator rights.
+    """Revoke the invitation links and join tokens that the user `name` created, unless that user is a cluster
+    administrator.
     """
     account = rows.account_of(tx.db, name)
     if account is None or not account.is_operator:

@@ -81,9 +81,10 @@ def link(tx: Transaction, command: c.LinkAccount) -> None:
 
 
 def note(tx: Transaction, user: str, provider: str, account_id: str, login: str) -> None:
-    """Add a linked account unless it exists.
+    """Link an external account to a user, unless the link exists.
 
-    At the per-user limit, raise an error instead of evicting old links, which new logins could otherwise push out.
+    Raise PistageError `conflict` if the user has too many links. Old links are never evicted, because a user could then
+    get rid of them by logging in under new names.
     """
     tx.db.execute(_LINK, (user, provider_of(provider), account_id, login.lower(), tx.at))
     count = tx.db.execute("SELECT COUNT(*) FROM linked_account WHERE user = ?", (user,)).fetchone()[0]

@@ -131,7 +131,10 @@ def stopped_dependents(found: Iterable[Sequence[Any]], before: Account, after: A
 
 
 def stop_message(kind: DependentKind, name: str, maker: str, *, is_removed: bool) -> str:
-    """Return a message that explains why an object has stopped, and names the CLI command that takes it over."""
+    """Return a message which explains that an object stopped because its creator was removed or lost the editor role.
+
+    The message includes the CLI command with which another user can take over the object.
+    """
     why = "was removed" if is_removed else "is no editor of the project any more"
     return f"it was set up by {maker}, who {why}; {_TAKEOVERS[kind].format(shlex.quote(name))}"
 
@@ -157,8 +160,8 @@ def has_role(tx: Transaction, owner: str, project: str, role: Role) -> bool:
 def disown(tx: Transaction, name: str) -> None:
     """Detach a removed user's objects from their name, so that a new user with that name inherits nothing.
 
-    Call this before reusing the name. The former user's objects, and secrets that require their approval, get a name
-    that no user can have.
+    Call this before reusing the name. In the removed user's objects, and in the approver lists of secrets, the name is
+    replaced by "NAME (former)", which no user can have.
     """
     if not tx.db.execute("SELECT 1 FROM former_user WHERE name = ?", (name,)).fetchone():
         return

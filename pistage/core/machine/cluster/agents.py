@@ -33,7 +33,10 @@ ON CONFLICT (id) DO UPDATE SET
 
 
 def register(tx: Transaction, command: c.RegisterAgent) -> dict[str, object]:
-    """Register an agent as up. A new incarnation, or an agent that was lost, gets the next epoch."""
+    """Register an agent as up, and return its epoch.
+
+    The epoch increases if the agent has restarted or was lost, which invalidates its earlier assignments.
+    """
     info = command.info
     known = tx.db.execute("SELECT incarnation, epoch, state FROM agent WHERE id = ?", (info.id,)).fetchone()
     # Start above the epoch of every removed agent: this may be one of them, and its old assignments must stay invalid.

@@ -30,8 +30,9 @@ _WAITS: Final = (
     WHERE agent_id IN (SELECT id FROM agent) AND state = 'queued' AND assigned_at > :at
     """,
 )
-#: Statements that reopen schedule occurrences that lie in the future again, by deleting their missed and failed
-#: records. Runs that started early remain, and count for their occurrences when those are due.
+#: Statements for schedule occurrences that are in the future again after the correction. Their missed and failed
+#: records are deleted, so that they are processed again. A run that started too early remains, and counts for its
+#: occurrence when that is due.
 _SCHEDULES: Final = (
     "DELETE FROM fire WHERE nominal > :at AND schedule_id IN (SELECT id FROM schedule WHERE decided_until > :at)",
     "UPDATE fire SET until = :at, count = NULL WHERE until > :at",

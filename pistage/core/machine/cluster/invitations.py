@@ -125,8 +125,8 @@ def _revoke_invitation(tx: Transaction, command: c.RevokeInvitation) -> dict[str
 
 
 def _adopt(tx: Transaction, command: c.AdoptAdmissions) -> dict[str, object]:
-    # This is a command, not a schema migration: masters migrate at different log positions, and agents register in
-    # between.
+    # These records are upgraded by a command and not by a schema migration. Masters run migrations at different Raft
+    # log positions, and agents that register in between would make their states differ.
     tx.db.execute("DELETE FROM agent_invitation WHERE token != ?", (command.token,))
     tx.db.execute("UPDATE agent_invitation SET token = ?, labels = '{}' WHERE token IS NULL", (command.token,))
     tx.db.execute(_ADOPT_CREDENTIALS, (tx.index,))
@@ -143,7 +143,8 @@ def _admit(tx: Transaction, command: c.AdmitAgent) -> dict[str, object]:
     if command.former is not None:
         _take_id(tx, command.agent_id, command.former)
     name, labels, projects, once = row
-    # An agent that proved its id retains its projects, unless the join token grants others. A new agent inherits none.
+    # An agent that rejoins with its previous secret retains its projects, unless the join token assigns others. A new
+    # agent does not inherit the projects of an earlier agent with the same id.
     if projects is not None or command.former == "":
         agents.set_agent_projects(tx, command.agent_id, None if projects is None else json.loads(projects))
     granted_from = None if labels is None else tx.index
@@ -154,12 +155,11 @@ def _admit(tx: Transaction, command: c.AdmitAgent) -> dict[str, object]:
 
 
 def _take_id(tx: Transaction, agent_id: str, former: str) -> None:
-    """Revoke the old credentials for an agent id, so that its owner can join again.
+    """Let a joining agent take the id `agent_id`, and revoke the old credentials for that id.
 
-    Raise PistageError `conflict` if the id belongs to another agent.
-
-    A revoked agent no longer owns its id. An agent without credentials uses the cluster token, and owns its id while it
-    is registered.
+    Raise PistageError `conflict` if the id belongs to another agent. An id belongs to the agent that has an unrevoked
+    credential for it, and `former` is the digest of the credential that the joining agent presented. An agent that uses
+    the cluster token has no credential, and owns its id for as long as it is registered.
     """
     known = tx.db.execute(_CREDENTIALS_OF, (agent_id,)).fetchall()
     holders = [digest for digest, revoked_at in known if revoked_at is None]

@@ -42,8 +42,8 @@ WHERE task.state = 'running' AND attempt.state IN ('queued', 'running') ORDER BY
 _REUSING: Final = """
 SELECT DISTINCT run_id FROM task WHERE kept_from IN (SELECT value FROM json_each(?)) AND kept_position IS NOT NULL
 """
-# A retry lost in the restore may have left a status pending. Tags are excluded: there may be thousands, and they block
-# no merge.
+# Posts the commit statuses of current refs again, because a retry that the restore lost may have left one pending. Tags
+# are excluded: there may be thousands, and their statuses block no merge.
 _POST_AGAIN: Final = f"UPDATE commit_status SET is_final = 0, posted = '' WHERE event != 'tag' AND {IS_AT_HEAD}"
 
 
@@ -59,9 +59,10 @@ class RestoreMark(Frozen):
 
 
 def mark_restored(db: sqlite3.Connection, mark: RestoreMark, *, skipped: int) -> None:
-    """Mark a state as restored, and advance its counters to `skipped` above the highest one.
+    """Mark a state as restored, and skip counter values that may have been used since the backup.
 
-    No master may have the state open.
+    Run numbers and agent epochs continue from the highest existing counter value plus `skipped`. No master may have the
+    state open.
     """
     meta.put(db, {meta.RESTORE: codec.to_json(RestoreMark, mark)})
     # A later failure or `cache rm` may have invalidated any reusable result.
@@ -75,9 +76,11 @@ def mark_restored(db: sqlite3.Connection, mark: RestoreMark, *, skipped: int) ->
 
 
 def avoid_repeats(db: sqlite3.Connection, at: int) -> None:
-    """Prevent a restored backup from repeating or reviving what happened after it was taken.
+    """Adjust a restored state so that it neither repeats nor undoes what happened after the backup was taken.
 
-    Since then, browsers may have logged out, pushes may have run, and schedules may have run up to `at`.
+    Browser sessions and login links are deleted, because users may have logged out. Repositories are marked as
+    restored, because newer pushes may already have run. Schedules skip their occurrences up to `at`, and backfills are
+    stopped.
     """
     db.execute("UPDATE repository SET is_restored = has_heads")
     db.execute(_POST_AGAIN)
@@ -90,14 +93,18 @@ def avoid_repeats(db: sqlite3.Connection, at: int) -> None:
 
 
 def cancel_unfinished(db: sqlite3.Connection, index: int, at: int, *, is_all: bool) -> None:
-    """Cancel unfinished runs in a restored state, without cleanup work, as if by the Raft log entry `index`.
+    """Cancel unfinished runs in a restored state, without cleanup work.
 
-    Unless `is_all` is set, this cancels only runs that depend on volumes written by a finished task: if the run has
-    finished since the backup, its agent has removed those volumes and would create empty ones.
+    The changes are attributed to the Raft log entry `index`.
 
-    Attempts with artifacts are always marked as lost, because agents do not resend artifacts stored since the backup,
-    so the attempts would succeed without them. Runs that were deploying are always cancelled, because a later
-    deployment may have replaced theirs.
+    With `is_all`, every unfinished run is cancelled. Otherwise a run is cancelled if it depends on volumes that a
+    finished task wrote. Such a run may have finished since the backup, in which case its agent has removed the volumes
+    and would create empty ones.
+
+    Runs that were deploying are always cancelled, because a later deployment may have replaced theirs.
+
+    Running attempts that have artifacts are always marked as lost. Agents do not resend the artifacts that they stored
+    since the backup, so these attempts would succeed without them.
     """
     tx = Transaction(db, index, at)
     for run_id in deployments.mark_history_unknown(tx):

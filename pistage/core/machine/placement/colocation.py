@@ -9,17 +9,17 @@ from typing import Final
 
 from pistage.core.machine.placement.one_task_agents import ONCE
 
-#: SQL expression: the agent that has the networks and volumes of the group of `task`. It is the agent of the group's
-#: latest attempt that was not returned.
+#: SQL expression: the agent that has the networks and volumes of `task` and its co-located tasks. This is the agent of
+#: their latest attempt, ignoring attempts that an agent gave back unstarted.
 COLOCATION_AGENT: Final = """(
 SELECT attempt.agent_id FROM attempt
 JOIN task AS other ON other.run_id = attempt.run_id AND other.position = attempt.position
 WHERE attempt.run_id = task.run_id AND other.gang = task.gang AND attempt.is_returned IS NULL
 ORDER BY attempt.fence DESC, attempt.id DESC LIMIT 1)
 """
-#: SQL expression: whether unfinished tasks need the networks and volumes of an `agent` row. One-task agents are removed
-#: as often as tasks finish, so only their own few attempts are read. Other agents may have a long history, so the
-#: running runs are read instead.
+#: SQL expression: whether unfinished tasks need networks or volumes on the agent in an `agent` row. It has two forms,
+#: for speed. For a one-task agent it reads that agent's few attempts, since such agents are removed very often. For
+#: other agents, which may have a long history of attempts, it reads the running runs instead.
 IS_NEEDED: Final = f"""IIF({ONCE} IS NULL,
 agent.id IN (SELECT COALESCE({COLOCATION_AGENT}, '') FROM (
   SELECT DISTINCT task.run_id, task.gang FROM run CROSS JOIN task ON task.run_id = run.id

@@ -1,6 +1,6 @@
-"""Handles attempts that an agent returns before any step has started.
+"""Handles attempts that an agent gives back ("returns") before any step has started.
 
-The task is requeued without counting as a failure.
+The task is queued again, and the attempt does not count as a failure.
 """
 
 from __future__ import annotations
@@ -13,10 +13,11 @@ from pistage.core.machine.placement import colocation
 from pistage.core.model import Result
 from pistage.core.plans.plan import FailureClass
 
-#: Returns allowed per task. Further returns count as failures, because a return has no backoff and most rejections
-#: would recur on every agent.
+#: How often agents may give back the same task, by failure class. After that, it counts as a failure. The limit is
+#: needed because the task is requeued without backoff, and most rejections would recur on every agent.
 RETURNS_MAX: Final[dict[FailureClass | None, int]] = {FailureClass.LOST: 20, FailureClass.REFUSED: 2}
-_GANG_WAIT_MS: Final = 3_000  # until its co-located tasks are also returned, the task would go to the same agent
+# Delay before rescheduling: the task would go to the same agent until that also gives back its co-located tasks.
+_GANG_WAIT_MS: Final = 3_000
 
 _RETURNED: Final = """
 SELECT gang, ready_at,
@@ -27,10 +28,11 @@ FROM task WHERE run_id = ?1 AND position = ?2
 
 
 def mark_returned(tx: Transaction, key: TaskKey, attempt_id: str, result: Result) -> tuple[int, int] | None:
-    """Mark an attempt as returned. Return None instead if it has started or the task has been returned too often.
+    """Record that an agent gave back an attempt unstarted, and return two times for queuing its task again.
 
-    Otherwise return the task's original ready time, so that its `queue_timeout` continues to run, and the earliest time
-    to schedule it again.
+    The first is the task's original ready time, so that its `queue_timeout` continues to run. The second is the
+    earliest time to schedule it. If a step has already started, or the task was given back too often, record nothing
+    and return None.
     """
     gang, ready_at, count, has_begun = tx.db.execute(_RETURNED, (*key.id, result.failure)).fetchone()
     if has_begun or count >= RETURNS_MAX.get(result.failure, 0):

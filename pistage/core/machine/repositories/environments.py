@@ -40,7 +40,8 @@ UPDATE environment SET fence = ?3, is_known = IIF(is_known, 1, 2), home_id = COA
 """
 _HAS_NO_RUN: Final = "NOT EXISTS (SELECT 1 FROM run WHERE run.id = deployment.run_id)"
 _TRIM: Final = f"DELETE FROM deployment WHERE {_HERE} AND begun = ?3 - {limits.DEPLOYMENTS_KEPT} AND {_HAS_NO_RUN}"
-# Newer deployments that wait for the lock are compared when their turn comes.
+# Marks waiting deployments for a new check of their order, after another deployment has taken the lock. Newer
+# deployments that wait for the lock are excluded, because they are checked when their turn comes.
 _COMPARE_AGAIN: Final = f"""
 UPDATE deployment SET is_stale = 1 WHERE {_HERE} AND state IN {WAITING} AND (state != 'queued' OR age < ?3)
 """
@@ -172,8 +173,8 @@ def _advance(tx: Transaction, own: _Deployment, verdict: c.DeploymentVerdict) ->
         return DeploymentState.ASKING
     if last is not None and last.state == DeploymentState.RUNNING:
         deployments.set_wait_reason(tx, key, _lock_text(last))
-        # A lock holder that has not started may be waiting for this run's slot in a concurrency group or queue.
-        # Supersede it to avoid a deadlock.
+        # The run that holds the lock may not have started because this run occupies its slot in a concurrency group or
+        # queue. Supersede its deployment to avoid a deadlock.
         if (last.run_state, own.run_state) == (State.QUEUED, State.RUNNING):
             _stop(tx, last.key, DeploymentState.SUPERSEDED, f"superseded in {own.environment!r} by {own.title}")
             states.settle(tx, last.run_id)

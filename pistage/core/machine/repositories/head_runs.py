@@ -49,11 +49,13 @@ def make_runs_of(
 
 
 def _cancel_older(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> None:
-    """Cancel the runs of a pull request that has a newer commit or was closed. Runs of the default branch continue.
+    """Cancel the unfinished runs of a pull request that has a newer commit or was closed.
 
-    A push run is superseded only by a run of the same pipeline file, because the newer push may not have triggered that
-    file. A push run also survives the closing of the pull request, since any user who can read the repository can open
-    and close one.
+    Runs of the default branch are never cancelled.
+
+    A run that a push to the pull request's branch started is cancelled only if the newer commit runs the same pipeline
+    file. It is not cancelled when the pull request is closed, because any user who can read the repository can open and
+    close one.
     """
     files = {run.plan.git.file for run in move.runs if run.plan.git is not None}
     about = (repository.project, repository.id, BRANCHES + repository.default_branch)

@@ -124,9 +124,10 @@ def _put(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Non
 
 
 def _claim_skips(tx: Transaction, repository: StoredRepository) -> None:
-    """Repost the commit statuses of skipped pipeline files after a restore, using the runs that they rely on.
+    """After a restore, post the commit statuses of skipped pipeline files again.
 
-    A run lost in the restore may have left such a status pending.
+    Each status comes from the earlier run that allowed the file to be skipped. This is needed because a run that the
+    restore lost may have left the status pending.
     """
     for ref, commit, pull_request, file, run_id in tx.db.execute(_RELIED_ON, (repository.id,)).fetchall():
         git = GitFacts(

@@ -68,9 +68,10 @@ def note_deletion(tx: Transaction, repository: StoredRepository, ref: str, at: i
 
 
 def note_default_branch(tx: Transaction, repository: StoredRepository, name: str) -> None:
-    """Detect a renamed default branch.
+    """Detect whether the repository's default branch was renamed to `name`.
 
-    If the new default branch was never seen before, treat the old name as deleted, because it can be reused.
+    If no branch `name` is known yet, the old default branch is treated as deleted, because its name is free to be
+    reused.
     """
     former = repository.default_branch
     if former and name not in {"", former} and not tx.db.execute(_HEAD_AT, (repository.id, BRANCHES + name)).fetchone():

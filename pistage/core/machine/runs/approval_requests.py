@@ -71,8 +71,8 @@ UPDATE approval SET state = 'withdrawn', decided_at = ? WHERE run_id = ? AND pos
 
 
 class ApprovalReview(NamedTuple):
-    """The current approval requirements of a task: who may decide, whether two approvers are needed, and the reason to
-    display.
+    """The current approval requirements of a task: who may decide, whether two approvers are needed, and the wait
+    reason to display.
     """
 
     terms: ApprovalTerms
@@ -99,7 +99,10 @@ def hold_back(tx: Transaction, key: TaskKey, first: TaskKey) -> bool:
 
 
 def ask_again(tx: Transaction, key: TaskKey, change: str) -> None:
-    """Replace a task's pending approval request with a new one whose message starts by describing the change."""
+    """Replace a task's pending approval request with a new one.
+
+    The new message starts with `change`, which explains why.
+    """
     [(message,)] = tx.db.execute(_FORGET, key.id).fetchall()
     task = _planned(tx.db, key.id)
     if task is None or task.approval is None:
@@ -159,7 +162,7 @@ def _ask(tx: Transaction, key: TaskKey, task: Task | None, approval: Approval, m
 
 
 def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
-    """Recompute the run's initiators from the latest information, and update who may approve the task.
+    """Recompute who caused the run (its initiators) from the latest information, and update who may approve the task.
 
     An approval that was already given remains valid. But if the approver turns out to be an initiator, the approval
     gives the task no access to secrets.

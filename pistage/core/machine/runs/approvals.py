@@ -99,10 +99,10 @@ def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
 def _lacks_another(
     tx: Transaction, command: c.DecideApproval, asked: _Asked, review: approval_requests.ApprovalReview
 ) -> bool:
-    """Return whether this approval is only the first of two required ones.
+    """Return whether this is the first of two required approvals, so that the task still needs another.
 
-    A strict project requires two if an initiator of the run is unknown, since at least one of them is not that
-    initiator. It is not known which one, so both must approve the same inputs.
+    A strict project requires two approvers if one of the users who caused the run is unknown. At least one of the two
+    is then not that user. Since it is not known which one, both must approve the same inputs.
     """
     if tx.at < review.starters.awaited_until:
         raise PistageError(Code.CONFLICT, "the forge has not told yet who pushed", hint="try again in a few seconds")

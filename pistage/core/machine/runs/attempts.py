@@ -235,10 +235,10 @@ def end(
 
 
 def _is_one_of_many(tx: Transaction, key: TaskKey, result: Result) -> bool:
-    """Return True if the finished task is a matrix job and the rest of its matrix continues.
+    """Return whether the finished task is a matrix job whose matrix continues to run.
 
-    In that case the next jobs are queued, and the run needs no other update. With `fail_fast`, a failed job cancels the
-    other jobs instead.
+    If so, queue the next jobs; the run needs no other update. If the job failed and the matrix has `fail_fast`, cancel
+    the other jobs and return False.
     """
     found = legs.matrix_of(tx, key)
     if found is None or not found[-1]:
@@ -334,7 +334,10 @@ def _grow(tx: Transaction, key: TaskKey, task: Task) -> None:
 
 
 def _seek_room_for_gang(tx: Transaction, key: TaskKey, gang: str, memory_bytes: int) -> None:
-    """Make a task's co-located tasks require an agent that also has enough memory for the enlarged task."""
+    """Make the tasks that are co-located with this task require an agent with at least `memory_bytes` of memory.
+
+    This is needed when the task's own memory limit is raised, because they all must run on the same agent.
+    """
     others = tx.db.execute(
         "SELECT position, state, demand FROM task WHERE run_id = ? AND gang = ? AND position <> ? ORDER BY position",
         (key.run_id, gang, key.position),

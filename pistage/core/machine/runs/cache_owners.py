@@ -1,10 +1,12 @@
-"""Determines the scope of an attempt's caches, to prevent cache poisoning.
+"""Determines which tasks share caches, to prevent cache poisoning.
 
-Caches belong to a pipeline, and are separate for each external contributor, registered action and ref. Any user can
-name a pipeline after an action, so the name alone must not give access to files that are used with the action's
-secrets. Likewise, caches written by unaccepted actions or unapproved code never reach more privileged code. A run
-shares no caches if it has become or ceased to be an action since it was created, or if its repository's identity was
-unconfirmed at that time.
+Caches belong to a pipeline, and are separate for each external contributor, registered action and ref. The pipeline's
+name alone is not enough: any user can give a pipeline the name of an action, and could then plant files that are used
+with the action's secrets. Likewise, caches written by unapproved code, or by actions that no admin has accepted, never
+reach more privileged code.
+
+A run shares no caches at all in two cases: its pipeline file has become or ceased to be a registered action since the
+run was created, or the Git provider had not confirmed its repository's identity at that time.
 """
 
 from __future__ import annotations
@@ -53,11 +55,12 @@ OWNER_OF_TASK: Final = f"{_OWNER} WHERE task.run_id = ? AND task.position = ?"
 class CacheOwner(Frozen):
     """The scope in which a task stores its caches.
 
-    A task can read more than its own scope: an untrusted run also reads the trusted caches, and any ref also reads
-    those of the default branch.
+    A task can read more than its own scope. An untrusted run also reads the trusted caches, and a run of any ref also
+    reads the caches of the default branch.
 
-    `action` is the SHA-256 of the registered action that the run executes, or those of the actions that request
-    secrets. If an approval or an unaccepted action isolates the task, `action` is a digest that also covers those.
+    `action` separates the caches of registered actions. It holds the SHA-256 of the action that the run executes, or
+    else the hashes of the actions that request secrets. If the task has an approval or depends on an action that no
+    admin has accepted, `action` is a digest that also covers these facts.
     """
 
     project: str
@@ -98,11 +101,11 @@ def _apart_by(
     gated_source: str | None = None,
     doubted_run: str | None = None,
 ) -> dict[str, object]:
-    """Return the additional properties that another task must match to share this task's caches.
+    """Return the additional properties that another task must have in common with this task to share its caches.
 
-    An editor can approve their own task, so the approver and the approved secrets are included. In a submitted run with
-    an approval, the other tasks pass files to the approved task, so they share caches only with runs of an identical
-    pipeline file.
+    For an approved task, these include the approver and the approved secrets, because an editor can approve their own
+    task. In a submitted run with an approval, the other tasks can pass files to the approved task. They therefore share
+    caches only with runs of an identical pipeline file.
     """
     secrets = sorted({use.name for use in secret_uses_of(task, None) if ":" not in use.name})
     parts = {

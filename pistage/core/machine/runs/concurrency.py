@@ -14,7 +14,8 @@ from pistage.errors import Code, PistageError
 _COUNTS = "concurrency = ?1 AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL AND NOT is_backfill"
 _ACTIVE = f"SELECT id, name, number, git_ref FROM run WHERE {_COUNTS} ORDER BY created_at, rowid"
 _OLD_DAY = "SELECT 1 FROM run WHERE concurrency = ? AND state = 'running' AND is_backfill"
-# Counts the runs delayed by a backfill, and how many of them were created after a still active run had started.
+# Selects two counts: the group's runs that a backfill has delayed, and those of them that were created while another of
+# the active runs was already running.
 _DELAYED = f"""
 SELECT COUNT(*), TOTAL(created_at > (SELECT MIN(started_at) FROM run WHERE {_COUNTS}))
 FROM run WHERE {_COUNTS} AND is_delayed AND idle_since IS NULL
@@ -52,11 +53,12 @@ def refuse_if_full(tx: Transaction, project: str, asked: Sequence[Concurrency | 
 def cancel_excess(
     tx: Transaction, project: str, made: Iterable[Concurrency | None], newest: str, ref: str | None = None
 ) -> None:
-    """Cancel the oldest runs that exceed the limit of groups with `overflow: cancel-old`.
+    """Cancel the oldest runs in each concurrency group that has `overflow: cancel-old` and exceeds its limit.
 
-    `newest` names the new run in the cancellation reason. For a repository's run, only runs of the same `ref` are
-    counted; it waits for the runs of other refs. Call this for all new runs, because it also marks the runs that a
-    backfill delays.
+    `newest` names the new run in the cancellation reason. If the new run belongs to a repository, only runs of the same
+    `ref` are counted and cancelled; the new run waits for those of other refs.
+
+    Call this for every new run, because it also marks the runs that a backfill delays.
     """
     asking = [one for one in made if one is not None and one.overflow is not Overflow.QUEUE]
     for concurrency in dict.fromkeys(asking):
@@ -70,10 +72,12 @@ def cancel_excess(
 
 
 def _queue_behind_backfill(tx: Transaction, project: str, concurrency: Concurrency) -> bool:
-    """Return whether a group's `overflow` policy is suspended because of a backfill, and mark its runs accordingly.
+    """Return whether new runs of a concurrency group must queue because of a backfill, whatever the group's `overflow`
+    policy.
 
-    The policy is suspended while a backfill run is running, and until the group has caught up with the delay. A run
-    that would fill the group even without the delay ends the suspension, so `cancel-old` still stops a run that hangs.
+    Runs queue while a backfill run is running, and afterwards until the delayed runs have finished. They are marked
+    with `is_delayed`. The policy applies again early if the group would be full even without the delay, so that
+    `cancel-old` still stops a run that hangs.
     """
     group = stored_group(project, concurrency)
     delayed, overlapping = tx.db.execute(_DELAYED, (group,)).fetchone()

@@ -37,12 +37,14 @@ def transitions_of(
     excused: Collection[str],
     needs: Mapping[str, Sequence[str]] | None,
 ) -> Iterator[Transition]:
-    """Yield the state transitions of pending tasks, in order.
+    """Yield a transition for each pending task that can be queued or must be skipped, in order.
 
-    `states` maps every task's name to its state, and is updated with each transition. `excused` holds the tasks that
-    the plan itself skips, which do not block their dependents. `needs` maps each task to its dependencies. If `needs`
-    is None, the rules of command version 1 apply: a task cancelled before it started does not make its dependents wait
-    for its own dependencies, and every result except success is a failure.
+    - `states` maps every task's name to its state, and is updated with each transition.
+    - `excused` holds the tasks that the plan itself skips, which do not block their dependents.
+    - `needs` maps each task to its dependencies.
+
+    If `needs` is None, the rules of command version 1 apply. Every result except success is then a failure. Also, if a
+    task is cancelled before it starts, its dependents do not wait for the tasks that it depended on.
     """
     failed = None if needs is None else _failed(states, needs)
     has_changed = True

@@ -45,7 +45,7 @@ _IS_REPEAT: Final = "SELECT 1 FROM hold WHERE run_id = ? AND request_key = ?"
 
 
 class _Hold(NamedTuple):
-    """A paused step that its agent has not yet reported as resumed or failed."""
+    """A step that is paused for debugging, and that its agent has not yet reported as resumed or failed."""
 
     run_id: str
     attempt_id: str
@@ -85,7 +85,7 @@ def end(tx: Transaction, event: c.HoldEnded) -> None:
 
 
 def end_with_attempt(tx: Transaction, attempt_id: str) -> None:
-    """End the remaining holds of an attempt that has finished, for example because it was lost."""
+    """End the remaining debugging pauses of an attempt that has finished, for example because it was lost."""
     for hold in _holds(tx, _OF_ATTEMPT, attempt_id):
         _end(tx, hold, HoldOutcome.STOPPED, tx.at)
 

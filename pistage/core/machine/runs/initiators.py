@@ -35,7 +35,7 @@ _ADD_MAKER: Final = "UPDATE run SET earlier_owners = ? WHERE id = ? AND owner !=
 
 
 class Starters(Frozen, kw_only=False):
-    """The initiators of a run.
+    """The initiators of a run: everyone who caused it.
 
     `names` holds user names and Git provider logins. `unknown` explains why there may be others, or is "" if the list
     is complete.
@@ -63,14 +63,14 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: boo
     known = {one.id or one for one in accounts if _is_known(db, causes, one)}
     strangers = sorted({one.login or "(deleted)" for one in accounts if (one.id or one) not in known})
     unknown = "" if is_of_fork else _unknown_text(causes, strangers)
-    # Merging another user's pull request makes the merging user an initiator. If a bot merged it, the author may have
-    # triggered the bot. Initiators are never removed, so authors are not added while approvals still wait for the
-    # provider.
+    # The user who merges a pull request is an initiator. If a bot or an unknown account merged it, the author counts
+    # too, because they may have triggered the merge. An initiator can never be removed again, so an account counts as
+    # unknown only after the wait for the Git provider's report has expired.
     is_of_bot = any(_is_service(db, user) for one in accounts for user in _users_of(db, causes, one))
     if is_of_bot or (unknown and at >= causes.awaited_until):
         accounts += causes.authors
-    # Users choose their own email addresses, so a match by email only excludes more approvers. An account with no other
-    # match is still unknown.
+    # Users choose their own email addresses, so a match by email is only used to exclude more approvers. An account
+    # that matches a user only by email still counts as unknown.
     aliases = {*logins, *(text for one in accounts for text in (one.email, one.email.partition("@")[0]))} - {""}
     guessed = (users_of(db, forge_url=causes.forge_url, account_id=None, login=one) for one in aliases)
     found = frozenset(names - {""}).union(*(_users_of(db, causes, one) for one in accounts), *guessed)

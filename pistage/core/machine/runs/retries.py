@@ -136,9 +136,10 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
 
 
 def _skip_beside_rollback(tx: Transaction, rollback: TaskKey | None, others: list[TaskKey]) -> None:
-    """Skip the deployments to other environments in a rollback run.
+    """In a rollback run, skip the deployments to other environments.
 
-    Only those that the rollback task depends on count as satisfied dependencies.
+    If the rollback task depends on a skipped deployment, that deployment counts as a satisfied dependency. The other
+    skipped deployments do not.
     """
     if rollback is None:
         return
@@ -177,8 +178,10 @@ def _set_hold(tx: Transaction, command: c.RetryRun) -> None:
 
 
 def _split_again(tx: Transaction, command: c.RetryRun) -> list[int]:
-    """Return the positions of the matrices that retain their jobs in a retry, because all their dependencies are
-    carried over.
+    """Return the positions of the matrix tasks whose existing jobs a retry keeps, instead of expanding the matrix
+    again.
+
+    These are the matrices whose dependencies are all carried over or skipped by the plan.
     """
     settled = {*command.kept, *(name for (name,) in tx.db.execute(_PLANNED_SKIPS, (command.retry_of,)).fetchall())}
     rows = tx.db.execute(_MATRICES, (command.retry_of,)).fetchall()

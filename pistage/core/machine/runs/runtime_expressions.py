@@ -42,7 +42,8 @@ def resolve(tx: Transaction, command: c.ResolveTasks) -> dict[str, object]:
         if failure is not None:
             states.end_task(tx, key, State.PENDING, State.FAILED, failure)
         elif one.skip_reason is not None:
-            # Unlike 1, the value 2 means that a retry evaluates the skip again. Neither blocks dependent tasks.
+            # Both 1 and 2 in `is_skip_planned` mean that the skip does not block dependent tasks. With 2, a retry
+            # decides again whether to skip the task.
             tx.db.execute("UPDATE task SET is_skip_planned = 2 WHERE run_id = ? AND position = ?", key.id)
             states.end_task(tx, key, State.PENDING, State.SKIPPED, one.skip_reason)
         elif not one.legs:  # matrix jobs are queued later, by `settle`

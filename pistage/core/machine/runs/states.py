@@ -113,7 +113,8 @@ def _settle_tasks(tx: Transaction, run_id: str) -> None:
                 ask_for_keys(tx, run_id, row.position)
             states[row.name] = _settle_matrix(tx, TaskKey(run_id, row.position, row.name), row.may_fail)
     excused = {row.name for row in rows if row.is_skip_planned}
-    # Tasks that the leader must resolve. One that is resolved but still pending waits for approval.
+    # The tasks whose runtime expressions the leader must evaluate. A task that is still pending after that is waiting
+    # for approval.
     late = {row.position for row in rows if row.late_state is not None}
     unkeyed = {row.position for row in rows if row.reuse_state is not None}
     pending = [

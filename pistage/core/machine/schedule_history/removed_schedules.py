@@ -62,7 +62,10 @@ class ScheduleIdentity(Frozen):
         return (has_content, has_name, has_pipeline, similarity, has_key, has_values) if is_related else None
 
     def _similarity(self, former: ScheduleIdentity) -> float:
-        """Return the share of lines that both files have. Two files that each have a `name` are not compared."""
+        """Return the share of lines that the pipeline files of the two schedules have in common, from 0 to 1.
+
+        The result is 0 if both files set `name`, since they are then matched by that name.
+        """
         if not self.lines or (self.pipeline and former.pipeline):
             return 0
         return 2 * len({*self.lines} & {*former.lines}) / (len(self.lines) + len(former.lines))
@@ -110,9 +113,10 @@ def find(tx: Transaction, project: str, identity: ScheduleIdentity) -> str | Non
 
 
 def revive(tx: Transaction, schedule_id: str) -> str:
-    """Copy a removed schedule's counters to the new schedule that took its id.
+    """Copy a removed schedule's counters to the new schedule that took over its id.
 
-    Return its pause reason if this is a rename, otherwise "".
+    If the same command removed the old schedule, which makes this a rename, return the reason why it was paused.
+    Otherwise return "".
     """
     tx.db.execute(_REVIVE, (schedule_id, tx.at))
     ((removed_at, paused_reason),) = tx.db.execute(_DELETE, (schedule_id,)).fetchall()

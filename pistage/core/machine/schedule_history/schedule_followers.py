@@ -46,9 +46,10 @@ def is_due_key(run_id: str) -> bool:
 
 
 def hand_over(tx: Transaction, former: str, run_id: str) -> None:
-    """Record a new run in place of its placeholder, or of the downstream run that it retries.
+    """Track the new run `run_id` as a downstream run of a schedule occurrence, in place of `former`.
 
-    The records of runs further downstream are deleted.
+    `former` is either the placeholder for this run, or the run that it retries. The records of runs further downstream
+    are deleted.
     """
     for schedule_id, nominal, path in tx.db.execute(_HAND_OVER, (run_id, former, is_due_key(former))).fetchall():
         tx.db.execute(_DELETE_BELOW, (schedule_id, nominal, f"{path}/"))
@@ -58,9 +59,11 @@ def hand_over(tx: Transaction, former: str, run_id: str) -> None:
 def note_end(
     tx: Transaction, run_id: str, state: str, afters: Sequence[tuple[str, bool]]
 ) -> tuple[TimeKey, str] | None:
-    """Record a finished run and the `after` triggers that it activated, each flagged as due (True) or failed.
+    """Record that a scheduled run, or a run downstream of it, has finished.
 
-    Return the run's schedule occurrence and that occurrence's result so far, or None if the run belongs to none.
+    `afters` lists the `after` triggers that the run activated, each with True if it is due or False if it failed.
+    Return the run's schedule occurrence and that occurrence's result so far. Return None if the run belongs to no
+    occurrence.
     """
     if (place := tx.db.execute(_PLACE, (run_id,)).fetchone()) is None:
         return None

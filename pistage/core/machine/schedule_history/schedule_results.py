@@ -80,8 +80,10 @@ def refuse_if_running(tx: Transaction, time: ScheduledTime | None) -> None:
 
 
 def reason_to_wait(tx: Transaction, time: ScheduledTime | None) -> str:
-    """Return a message naming the unfinished run or stored interval that a new run for this occurrence would overlap,
-    or "".
+    """Return why a new run for this schedule occurrence must not start yet, or "" if it may start.
+
+    It must not start while another run for the occurrence is unfinished, or if its data interval overlaps one that is
+    already recorded.
     """
     if time is None:
         return ""
@@ -97,9 +99,10 @@ def reason_to_wait(tx: Transaction, time: ScheduledTime | None) -> str:
 
 
 def reason_to_replan(tx: Transaction, time: ScheduledTime | None) -> str:
-    """Return a message if a new run's interval overlaps the history, otherwise "".
+    """Return why a new run must be planned again, or "" if its plan is still valid.
 
-    The history may have grown since the leader read it.
+    The plan is outdated if another run has covered part of its data interval since the leader read the schedule's
+    history.
     """
     if time is None or not time.cron or time.nominal is None:
         return ""

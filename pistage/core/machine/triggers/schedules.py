@@ -102,8 +102,8 @@ def put(
 ) -> dict[str, object]:
     """Replace all schedules of a pipeline.
 
-    Unchanged schedules continue as they are, and a schedule that a user paused stays paused. `identity` is passed for a
-    repository's schedule, which is always the only one under its `definition`.
+    Unchanged schedules continue as they are, and a schedule that a user paused stays paused. Pass `identity` for a
+    schedule from a repository, so that a rename is recognized. Such a command always contains just one schedule.
     """
     known = {row[0]: row[1:] for row in tx.db.execute(_OF_DEFINITION, (command.project, command.definition))}
     _refuse_too_many(tx, command, known.keys())
@@ -295,7 +295,8 @@ def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft]
     tx.db.execute(_DECIDE, (until, known.id))
     tx.db.execute(_NOTE, (known.id, one.nominal, until, one.count, outcome, run_id, tx.at, reason))
     tx.db.execute(_FORGET, {"id": known.id, "kept": limits.FIRES_KEPT - 1})
-    is_loss = one.pipeline and outcome == _FAILED  # this failed run represents missed occurrences
+    # A run that fails at creation is also reported as a missed occurrence.
+    is_loss = one.pipeline and outcome == _FAILED
     if (run_id is None and not one.is_covered) or is_loss:
         plan = None if one.plan is None else drafts[one.plan].plan
         notices.times_missed(tx, known.id, _missed_times(known.name, schedule, one, plan, reason))

@@ -82,9 +82,10 @@ def put(tx: Transaction, command: c.PutWebhook) -> dict[str, object]:
 
 
 def _note_who_knows(tx: Transaction, command: c.PutWebhook, webhook_id: str, *, is_renewed: bool) -> None:
-    """Record who knows a webhook's secret.
+    """Record which users know a webhook's secret.
 
-    Until the secret is replaced, the webhook also depends on the roles of its earlier owners.
+    Earlier owners still know the secret until it is replaced. Until then, the webhook also stops if one of them loses
+    their role.
     """
     if command_version(tx.db) < versions.OFFBOARDING_SINCE:
         return

@@ -11,8 +11,8 @@ def is_clean(path: str) -> bool:
 def stays_inside(path: str, target: str) -> bool:
     """Return whether a symbolic link at the relative `path` that points to `target` stays inside the base directory.
 
-    `..` is allowed only at the start of `target`, where it climbs through the parents of `path`, which are real
-    directories. The components after that may themselves be links, which also stay inside.
+    `target` may contain `..` only at its start. There, each `..` leads to a parent of `path`, which is known to be a
+    real directory and not a link. The remaining components may be links, which is safe because these stay inside too.
     """
     above = path.count("/")
     parts = [part for part in target.split("/") if part not in {"", "."}]

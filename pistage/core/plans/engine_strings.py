@@ -24,7 +24,9 @@ _ACCOUNT: Final = rf"[A-Za-z0-9_.@+$\\{_NON_ASCII}-]*"
 
 
 class Alphabet(Enum):
-    """A kind of string, with the pattern that it must match and a description of that pattern."""
+    """A kind of string that is passed to a container engine, such as an image name, with the pattern that it must match
+    and a description of that pattern.
+    """
 
     MOUNT_PATH = (
         rf"/[A-Za-z0-9 !#$%&'(*)._+/:;<=>?@\[\]^`{{|}}~{_NON_ASCII}-]*",
@@ -48,7 +50,9 @@ class Alphabet(Enum):
 
 
 def problems_of(task: Task, storage: Iterable[Volume | Network] = (), *, has_images: bool = True) -> Iterator[str]:
-    """Yield a message for each string of a task, a volume or a network that is outside its alphabet."""
+    """Yield a message for each string in a task, volume or network that has characters which are unsafe for a container
+    engine.
+    """
     strings = [*_strings_of(task), *(one for item in storage for one in _strings_of_storage(item))]
     if has_images:
         strings += [("the image", Alphabet.IMAGE, image) for image in task.images if not _is_placeholder(task, image)]
@@ -58,7 +62,9 @@ def problems_of(task: Task, storage: Iterable[Volume | Network] = (), *, has_ima
 
 
 def _is_placeholder(task: Task, image: str) -> bool:
-    """Return whether `image` only marks the container of skipped steps, which is never created."""
+    """Return whether `image` is only a placeholder, because all steps that use it are skipped and no container is
+    created.
+    """
     users = [step for step in task.steps() if task.context_of(step).image == image]
     return image.startswith("<") and bool(users) and all(step.skip_reason is not None for step in users)
 

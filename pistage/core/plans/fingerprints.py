@@ -12,13 +12,15 @@ WHOLE_FILE: Final = ""
 
 
 class Fingerprint(Frozen):
-    """The digest of a task's definition, or of a whole pipeline file, with its path filter.
+    """A digest of a task's definition, or of a whole pipeline file, together with its `paths` filter.
 
-    Its input files are the files in the run's commit that match `paths`.
+    Fingerprints are compared between runs to decide whether a task can be skipped. The task's input files are the files
+    in the run's commit that match `paths`.
     """
 
     task: str
     definitions: tuple[str, ...]  # one digest for each task that the fingerprint covers
-    paths: tuple[str, ...] = ()  # empty for a task that is never skipped but reads outputs of tasks that may be
+    # Empty for a task that is never skipped itself, but reads the outputs of tasks that can be skipped.
+    paths: tuple[str, ...] = ()
     relies_on: str = ""  # for a skipped task, the ID of the run in which it passed
     selecting: Annotated[tuple[str, ...], Since(6)] = ()  # the patterns of `paths` that select files in the commit

@@ -72,7 +72,7 @@ class GitFacts(Frozen):
     directory: str = ""  # the root of a working tree
     tree: Annotated[str, Since(5)] = ""  # the working tree's name on its machine, which prefixes the names of its runs
     queue_branch: Annotated[str, Since(5)] = (
-        ""  # set if the commit is the pull request's merge in a merge queue, not its head
+        ""  # the merge queue branch, if the run tests a merge from that queue and not the pull request's own commit
     )
     is_marked_untrusted: Annotated[bool, Since(5)] = (
         False  # the repository's settings mark this branch or author as untrusted

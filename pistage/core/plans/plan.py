@@ -191,9 +191,9 @@ class Service(Frozen):
 class Context(Frozen):
     """A container in which one or more steps run. `id` is unique within the task: "c1", "c2", …
 
-    `language` is set if the pipeline file names no image. `image` is then the language's image, or for `run` the
-    masters' `default_image`. If there is none, `image` is "" and the steps need an agent that runs without containers
-    (see `Task.needs_image`).
+    If the pipeline file names no image, `language` is set and `image` is the default image of that language. For `run`
+    steps, this is the masters' setting `default_image`. If there is no default, `image` is "", and the steps need an
+    agent that runs without containers (see `Task.needs_image`).
     """
 
     id: str
@@ -228,11 +228,13 @@ def _is_inside(variable: str) -> bool:
 
 
 class StepSecret(Frozen):
-    """A step's use of a secret. `variable` holds the secret's value, or with `is_file` the path of a file that has it.
+    """A step's use of a secret.
 
-    `action` is the registered action that requests the secret. It is "" if the run's own pipeline file does, or if the
-    action is not isolated from its caller; `shared` then describes what the two share. `is_exposed` means that the user
-    who started the run added their own mount, or named the secret in a parameter.
+    - `variable` names the environment variable that holds the value or, with `is_file`, the path of a file that
+      contains it.
+    - `action` is the registered action that requests the secret. It is "" if the run's own pipeline file requests it.
+    - If an action is not isolated from its caller, `action` is also "", and `shared` describes what the two share.
+    - `is_exposed` means that the user who started the run added their own mount, or named the secret in a parameter.
     """
 
     variable: Annotated[str, Since(4, _is_inside)]
@@ -257,9 +259,14 @@ class Compat(StrEnum):
 class Step(Tagged, tag="step"):
     """One command of a task.
 
-    A step has either `script` (the key `run:` in a pipeline file, for /bin/sh -e), or `program` (the key `script:`), or
-    `command` and `entrypoint`. For the last two, None selects the image's default. `id` is unique within the task: "1",
-    "2", … in file order. `env` has no variables that start with PISTAGE_; `environment_of` adds those for parameters.
+    The command has one of three forms:
+
+    - `script`: a shell script for /bin/sh -e, from the key `run:` in the pipeline file.
+    - `program`: code for an interpreter, from the key `script:`.
+    - `command` and `entrypoint`, where None selects the image's default.
+
+    `id` is unique within the task: "1", "2", … in file order. `env` has no variables that start with PISTAGE_;
+    `environment_of` adds the ones that hold parameters.
     """
 
     id: str
@@ -422,9 +429,9 @@ class Task(Frozen):
         return next(context for context in self.contexts if context.id == step.context)
 
     def needs_image(self, context: Context) -> bool:
-        """Return whether the container requires its image.
+        """Return whether the steps of the container `context` must run in its image.
 
-        A language's default image is optional if only `script:` steps run in it.
+        The image is optional if it is only a language's default and all these steps are `script:` steps.
         """
         is_by_language = context.language is not None
         return bool(context.image) and not (
@@ -437,7 +444,9 @@ class Task(Frozen):
         return tuple(dict.fromkeys(auth.password for auth in auths if auth is not None and auth.password))
 
     def is_shared(self, context: Context) -> bool:
-        """Return whether the container must outlive one command, for further steps, retries or a debugging pause."""
+        """Return whether the container must stay alive after its first command, for further steps, retries or a
+        debugging pause.
+        """
         steps = self.steps_in(context)
         return len(steps) > 1 or bool(self.hold_s) or any(step.retries or step.reentry or step.failed for step in steps)
 
@@ -528,9 +537,10 @@ class Plan(Frozen):
 
     @property
     def selected_steps(self) -> frozenset[tuple[object, ...]]:
-        """Return the steps that no condition excludes, each with its command and its runtime conditions.
+        """Return a set with a comparable description of each step that no condition excludes.
 
-        Steps of tasks that `paths` skips are included.
+        A description includes the step's command and its task's runtime conditions. Steps of tasks that a `paths`
+        filter skips are included.
         """
         found: set[tuple[object, ...]] = set()
         for task in self.tasks:

@@ -22,11 +22,11 @@ def _names_places(late: Mapping[str, object]) -> bool:
 
 
 class LateText(Frozen):
-    """A runtime expression: a template that is evaluated during the run, with the parameters that it uses.
+    """A runtime expression: a template that is evaluated during the run, together with the parameters that it uses.
 
-    `given` is the JSON of the parameters that are already known, with numbers in their original spelling. `late` holds
-    the parameters that are runtime expressions themselves. Names in `given` that start with `$` control how the result
-    is processed (see `core.definition.readers.runtime_expressions`).
+    `given` holds the parameters that are already known, as JSON with numbers in their original spelling. `late` holds
+    the parameters that are runtime expressions themselves. Names in `given` that start with `$` are not parameters, but
+    options for processing the result (see `core.definition.readers.runtime_expressions`).
     """
 
     template: str
@@ -53,7 +53,8 @@ class LateKind(StrEnum):
     ENV = "env"  # the variable `name` of the step or service `at`
     PARAMETER = "parameter"  # the parameter `name` of the step `at`, or of the task
     IMAGE = "image"  # the image of the container or service `at`
-    AGENT = "agent"  # an agent constraint: the value of the label `name`, or whole constraints; `at` as for WHEN
+    # The value that the agent label `name` must have, or whole agent constraints; `at` is used as for WHEN.
+    AGENT = "agent"
     WHEN = "when"  # a condition of the step `at`, of the constraints `at` ("a1", …), or of the task
     MATRIX = "matrix"  # the list `name` of the matrix, or its `include` or `exclude`
     CACHE = "cache"  # the cache key of the step `at`

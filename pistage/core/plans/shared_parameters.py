@@ -20,9 +20,9 @@ def size_of(parameters: Iterable[Parameter]) -> int:
 
 
 class SharedParameters(Mutable, kw_only=False):
-    """Collects the shared parameters while a task is being planned.
+    """Collects the parameters that a task's steps share, so that the plan stores them only once.
 
-    The first large parameter set that a step has becomes the shared set.
+    The first large set of parameters that a step inherits becomes the shared set.
     """
 
     parameters: tuple[Parameter, ...] = ()
@@ -32,9 +32,10 @@ class SharedParameters(Mutable, kw_only=False):
     _known: dict[str, Parameter] = field(default_factory=dict)
 
     def kept(self, step: Step, around: tuple[Parameter, ...]) -> Step:
-        """Return the step without the shared parameters if its inherited parameters, `around`, are the shared set.
+        """Return the step as the plan stores it, without the parameters that are stored once for the whole task.
 
-        Otherwise return the step unchanged.
+        `around` holds the parameters that the step inherits. If these are not the task's shared parameters, the step is
+        returned unchanged.
         """
         if not self._known and (size := size_of(around)) > limits.PARAMETERS_APART_BYTES_MAX:
             self.parameters, self.size, self._known = around, size, {each.name: each for each in around}

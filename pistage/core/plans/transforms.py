@@ -38,9 +38,9 @@ def with_mounts(plan: Plan, mounts: Sequence[Mount]) -> Plan:
 
 
 def with_exposed_secrets(plan: Plan, why: str = "") -> Plan:
-    """Return the plan with all secret uses marked as exposed, so that secrets bound to an action are denied.
+    """Return the plan with all secret uses marked as exposed to the user who starts the run.
 
-    `why` is the reason to give when a secret is denied.
+    Secrets that are bound to an action are then denied, with `why` as the reason.
     """
 
     def exposed(secret: StepSecret) -> StepSecret:
@@ -120,7 +120,10 @@ def without_date(plan: Plan) -> Plan:
 
 
 def _exposed(secret: StepSecret) -> StepSecret:
-    """Mark a secret use as exposed and detach it from its action, since a user's mount could replace a program."""
+    """Mark a secret use as exposed to the user who starts the run, and detach it from its action.
+
+    A mount that this user adds could replace a program of the action, and so capture the secret.
+    """
     return replace(secret, action="", is_exposed=True)
 
 

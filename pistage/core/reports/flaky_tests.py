@@ -7,10 +7,11 @@ from typing import Any
 
 
 def passed_on_repeat(earlier: Sequence[Mapping[str, Any]], later: Mapping[str, Any]) -> list[str]:
-    """Return the tests that failed in the last `earlier` summary that has tests, and passed in `later`.
+    """Return the names of the tests that failed in an earlier attempt and passed in the `later` one.
 
-    Summaries name only the failed tests. The others are therefore known to have passed only if the same number of tests
-    ran, no more were skipped, and all reports were read.
+    The comparison uses the last summary in `earlier` that has any tests. Summaries list only the failed tests by name.
+    A test that `later` does not list therefore counts as passed only if the same number of tests ran, no more were
+    skipped, and all reports were read.
     """
     before = next((one for one in reversed(earlier) if any(one.get("tests", {}).get(key) for key in _ENDS)), None)
     if before is None or not later.get("tests") or later["tests"].get("is_incomplete"):

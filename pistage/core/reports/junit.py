@@ -263,8 +263,9 @@ class JUnitReader:
 def _tests_of(suite: _Suite, *, is_of_jest: bool) -> Iterator[_Test]:
     """Yield the distinct tests of a suite, merging retries of the same test.
 
-    Elements with the same name are separate tests, as with Jest and Maven, unless the suite's test count shows that all
-    but the last are retries. pytest writes failed tries as if they had passed.
+    Several elements with the same name normally are separate tests, as in reports of Jest and Maven. They are treated
+    as retries of one test if the suite's own test count shows that. The count is needed because pytest writes failed
+    tries as if they had passed.
     """
     counted = suite.number("tests")
     elements = len(suite.tests) - (suite.number("ignored") or 0)  # TestNG excludes ignored tests from its count
@@ -275,7 +276,7 @@ def _tests_of(suite: _Suite, *, is_of_jest: bool) -> Iterator[_Test]:
             test.is_skipped = True
     elif suite.about.get("name") == "pytest":  # pytest also counts subtests, which have no elements
         has_tries = counted != elements
-    else:  # Maven counts only the tests of its last rerun, which can be fewer than the names
+    else:  # Maven counts only the tests of its last rerun, so its count can be below the number of distinct names
         has_tries = counted is not None and len({one.identity for one in suite.tests}) <= counted < elements
     counts_failures = suite.number("failures") is None or suite.failures >= sum(one.has_failed for one in suite.tests)
     by_name: defaultdict[int, list[_Test]] = defaultdict(list)

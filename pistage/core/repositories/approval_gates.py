@@ -48,9 +48,10 @@ class CheckedTask(NamedTuple):
 
     @property
     def is_called_off(self) -> bool:
-        """Return whether the task was cancelled before it ran, as a deployment or by a rejected or expired approval.
+        """Return whether the task was cancelled before it ran, and either is a deployment or had its approval rejected
+        or expired.
 
-        A superseded deployment counts as cancelled.
+        A deployment that a newer one superseded counts as cancelled.
         """
         is_declined = self.approval in {ApprovalState.REJECTED, ApprovalState.EXPIRED}
         return self.is_cancelled_unrun and (is_declined or self.environment is not None)
@@ -82,7 +83,11 @@ def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[
 
 
 def failed_after(tasks: Sequence[CheckedTask], failed_before: Collection[str]) -> list[str]:
-    """Return the `failed_before` list for the next run of the same commit, given this run's tasks and list."""
+    """Return the names of the tasks that the next run of the same commit must treat as having failed before.
+
+    These are the tasks that failed in this run or were cancelled after they started, and the tasks in `failed_before`
+    that have still not succeeded.
+    """
     return [
         task.name
         for task in tasks
@@ -93,10 +98,14 @@ def failed_after(tasks: Sequence[CheckedTask], failed_before: Collection[str]) -
 
 
 def _behind_gates(tasks: Sequence[CheckedTask]) -> tuple[set[str], set[str]]:
-    """Return two sets of task names: the gates with their dependents, and those of them that are called off.
+    """Return two sets of task names: the tasks behind an approval gate, and those of them that were cancelled before
+    they ran.
 
-    A task that depends on a called-off task is called off too. A deployment only becomes a gate when it requests
-    approval or is superseded, since its environment's rule may still reject it before that.
+    The first set holds the gated deployments and all tasks that depend on them. The second set also includes the
+    dependents of each cancelled task.
+
+    A deployment counts as a gate only once it has requested approval or was superseded. Until then, its environment's
+    rule may still reject it.
     """
     gates = {task.name for task in tasks if task.is_gated and (task.approval or task.is_superseded)}
     needs = {task.name: json.loads(task.needs) for task in tasks} if gates else {}

@@ -1,4 +1,7 @@
-"""Derives repository events by comparing the current refs with the refs that have already been processed."""
+"""Derives repository events (pushes, tags and pull request updates) from changes to a repository's refs.
+
+The current branches, tags and open pull requests are compared with those that have already been processed.
+"""
 
 from __future__ import annotations
 
@@ -57,9 +60,10 @@ def heads_of(commits: Mapping[str, str], pull_requests: Iterable[ObservedHead]) 
 def events_between(
     known: Mapping[str, str], seen: Mapping[str, ObservedHead], pull_requests: Iterable[ObservedHead] = ()
 ) -> list[RepositoryEvent]:
-    """Return the events that lead from the `known` commits to the `seen` refs, with the events of forks last.
+    """Return the events that explain the difference between the processed refs (`known`) and the current refs (`seen`).
 
-    A pull request in `pull_requests` whose base branch has changed also counts as moved.
+    Events from forks come last. `pull_requests` holds the pull requests as they were last processed. If the base branch
+    of one has changed since, that is an event too.
     """
     bases = {about.ref: about.base for one in pull_requests if (about := one.pull_request) is not None}
     retargeted = {

@@ -31,10 +31,11 @@ def queued_in(ref: str, pull_requests: Mapping[int, PullRequest]) -> PullRequest
 def has_code_of_fork(
     added: Set[str], seen: Mapping[str, ObservedHead], pull_requests: Mapping[int, PullRequest]
 ) -> bool:
-    """Return whether the commits that a merge queue branch has `added` to its base may include code from a fork.
+    """Return whether a merge queue branch may contain code from a fork.
 
-    That is the case if one of these entries comes from a fork, or was merged onto an entry that has left the queue and
-    is therefore unknown.
+    `added` holds the commits that the branch adds to its base. The result is true if one of them is a queue entry from
+    a fork. It is also true if one was merged onto an entry that has left the queue, because the origin of that entry is
+    unknown.
     """
     entries = {ref: about for ref in seen if seen[ref].commit in added and (about := queued_in(ref, pull_requests))}
     known = {seen[ref].commit for ref in entries}

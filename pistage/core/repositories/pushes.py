@@ -46,10 +46,10 @@ class RefSpan(Frozen):
 
 
 class Causes(Frozen):
-    """The pushes that led to a commit, which arrived at the time `at`, and the `accounts` behind the known pushes.
+    """The pushes that led to a commit, and the accounts that made them.
 
-    `has_gap` means that there were further pushes that cannot be identified any more. `authors` opened the pull
-    requests that these pushes merged.
+    `at` is the time when the commit arrived. `accounts` made the pushes that are known. `has_gap` means that there were
+    further pushes that cannot be identified any more. `authors` opened the pull requests that these pushes merged.
     """
 
     repository_id: str = ""

@@ -69,7 +69,7 @@ class RunStatusInputs(Frozen):
     seconds: int | None = None  # duration excluding approval waits; None if no task has started
     waits_for_approval: bool = False
     is_debugged: bool = False
-    # Retries a run of release 0.3.0, whose `paths` skipped tasks without a passing result.
+    # True for the retry of a run from release 0.3.0, in which `paths` could skip a task that had never passed.
     repeats_blind_skip: bool = False
     is_untrusted: bool = False
     success: str = ""  # text to show for a success instead of its duration
@@ -118,7 +118,7 @@ class RefStatusInputs(Frozen):
     run_id: str
     run: RunStatusInputs | None  # None if the run did not pass and has been removed
     is_at_head: bool  # the ref still points to the commit
-    is_covered: bool = False  # a fork's run, all of whose steps a run of a trusted ref also has
+    is_covered: bool = False  # the run is from a fork, and a run of a trusted ref has all of its steps
 
     @property
     def is_abandoned(self) -> bool:
@@ -158,7 +158,10 @@ def context_of(git: GitFacts) -> str:
 
 
 def deployment_context(context: str, environment: str) -> str:
-    """Return the status name for a deployment. Its prefix differs from a check's, so `Pistage*` does not match it."""
+    """Return the name of the commit status for a deployment.
+
+    It starts with "Deploy to", so that a required-check pattern such as `Pistage*` does not match it.
+    """
     return f"Deploy to {environment}: {context}"
 
 

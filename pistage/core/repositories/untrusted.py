@@ -1,4 +1,8 @@
-"""Marks runs of a repository's own refs as untrusted, by the branches and authors listed in its settings."""
+"""Decides which pushes and pull requests within a repository start an untrusted run.
+
+Runs from forks are always untrusted. The repository's settings can also list branches and authors whose runs are
+untrusted, and a strict project adds dependency bots.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +31,12 @@ class UntrustedRules(Frozen):
 
     @staticmethod
     def of(settings: Repository, *, is_strict: bool) -> UntrustedRules:
-        """Build the rules from a repository's settings. A strict project also distrusts dependency bots.
+        """Build the rules from a repository's settings.
 
-        Bots are recognized by their branches too, so a known sender is required only if the repository lists authors
-        itself.
+        In a strict project, the runs of dependency bots are untrusted too.
+
+        A push by an unknown account is untrusted only if the repository's own settings list authors. Bots do not need
+        this, because they are also recognized by their branch names.
         """
         branches, authors = (BOT_BRANCHES, BOT_AUTHORS) if is_strict else ((), ())
         return UntrustedRules(

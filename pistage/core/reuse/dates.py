@@ -11,8 +11,9 @@ from pistage.core.plans.scheduled_time import ScheduledTime
 def date_variables(task: Task, time: ScheduledTime | None, git: GitFacts | None) -> dict[str, str]:
     """Return the logical date variables that a task with `reuse` gets.
 
-    A scheduled run, and any run downstream of it, gets all of them. The date of a push is the current moment, which
-    never repeats, so there the task gets only the variables that its steps mention.
+    In a scheduled run, or a run downstream of one, the task gets all of them. In other runs, such as for a push, it
+    gets only the variables that its steps mention. The logical date is the current moment there, so it would make every
+    reuse key unique.
     """
     if time is None:
         return {}

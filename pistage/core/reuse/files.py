@@ -76,7 +76,10 @@ class CommitFiles:
         return self._empty[term] and not reached_submodules(term, self._submodules)
 
     def _count_matches(self, count: int) -> None:
-        """Count these matches. Raise a `too_large` error if they exceed the limit."""
+        """Deduct `count` pattern matches from the remaining budget.
+
+        Raise a `too_large` error if the budget is exceeded.
+        """
         self._matches_left -= count
         if self._matches_left < 0:
             hint = "start each pattern with a directory"
@@ -125,7 +128,10 @@ class CommitFiles:
 
 
 def checked_patterns(patterns: Sequence[str], *, without: Collection[str] = ()) -> tuple[str, ...]:
-    """Return the patterns that `CommitFiles.empty_patterns` checks, except those in `without`."""
+    """Return the patterns that are expected to select at least one file, except those in `without`.
+
+    `CommitFiles.empty_patterns` checks these. Exclusions, and a `**` that no exclusion follows, are left out.
+    """
     return tuple(term[0] for term in _terms_of(patterns) if term != ("**",) and term[0] not in without)
 
 
@@ -182,7 +188,10 @@ def printable(path: str) -> str:
 
 
 def _terms_of(patterns: Sequence[str]) -> Iterator[tuple[str, ...]]:
-    """Yield each pattern with the exclusions that follow it. Tasks often share such a term."""
+    """Yield each including pattern together with all exclusions that follow it.
+
+    Different tasks often have such a combination in common.
+    """
     for at, one in enumerate(patterns):
         if not one.startswith(NOT):
             yield (one, *(later for later in patterns[at:] if later.startswith(NOT)))

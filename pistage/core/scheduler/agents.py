@@ -30,7 +30,7 @@ class Reservation(Mutable):
 def reservation_for(
     demand: Demand, agent_id: str, owner: str, task: TaskId, project: str = DEFAULT_PROJECT
 ) -> Reservation:
-    """Build the reservation for a task with `demand` on the agent `agent_id`."""
+    """Build the reservation for a task with the requirements `demand` on the agent `agent_id`."""
     want = demand.resources
     return Reservation(
         agent_id=agent_id,
@@ -126,8 +126,8 @@ class AgentLoad(Mutable, kw_only=False):
     def score(self, want: Resources, placing: PlacementStrategy) -> Score:
         """Score the agent for a task; lower is better.
 
-        Having GPUs that the task does not need counts most against it, then being shared. Its load decides the rest,
-        according to `placing`.
+        The main criterion is to avoid agents with GPUs that the task does not need. Next, an agent that is dedicated to
+        projects is better than a shared one. Ties are decided by load, according to the strategy `placing`.
         """
         whole, used = self.info.capacity, self.used
         fill = max(

@@ -29,7 +29,8 @@ from pistage.value import Frozen, replace
 
 KEEP_AFTER_MS: Final = 5 * 60_000
 _KEEP_LOOK_EVERY_MS = 5_000
-_RANKED_AT_ONCE_MAX = 32  # shapes per decision for which all agents are ranked; each takes 1 ms with 1,000 agents
+# Groups of similar tasks per pass for which all agents are ranked; each takes 1 ms with 1,000 agents.
+_RANKED_AT_ONCE_MAX = 32
 PLACED_AT_ONCE_MAX: Final = 256  # the placements become one entry of the Raft log
 
 
@@ -105,9 +106,10 @@ def _is_allowed(view: View, line: WaitingLine) -> bool:
 
 
 class _Turns:
-    """Priority queues that determine which band's task is placed next during one scheduling pass.
+    """Priority queues that determine which task is placed next during one scheduling pass.
 
-    A band's lines are sorted only when its turn comes, which for most bands is rare.
+    Tasks are grouped into bands by project, user, queue and priority, and the bands take turns. A band's waiting lines
+    are sorted only when its turn comes, which for most bands is rare.
     """
 
     def __init__(self, view: View, now: int) -> None:
@@ -117,14 +119,15 @@ class _Turns:
         self._count = 0
         view.joined.clear()
         self._bands: dict[str, list[tuple[int, float, int, int, Band]]] = {}  # by project
-        # Each project is here at least once, with a key no later than its real turn.
+        # A heap with at least one entry per project. An entry's key may be outdated, but never sorts after the
+        # project's real turn.
         self._projects: list[tuple[int, float, int, int, str]] = []
         for band in view.bands.values() if view.due else ():
             if band.lines:
                 self._add(band)
 
     def next(self) -> WaitingLine | None:
-        """Return the waiting line that holds the next task to place, or None."""
+        """Return the queue (`WaitingLine`) whose first task should be placed next, or None."""
         self._join_new_lines()
         while self._projects:
             *said, _, project = self._projects[0]
@@ -177,7 +180,7 @@ class _Turns:
 
     def _due_in(self, band: Band) -> list[tuple[Place, int, WaitingLine]]:
         due = self._view.due
-        # Drop the shapes that the quota blocks, so that other bands do not check them again.
+        # Discard the task groups (shapes) that the project's quota blocks, so that other bands do not check them again.
         if band.project.quota.limits_resources:
             for shape in [one for one in band.lines if one in due and not self._view.held.admits(one)]:
                 del due[shape]
@@ -192,9 +195,10 @@ class _Turns:
         return found
 
     def _join_new_lines(self) -> None:
-        """Add the waiting lines that this pass created.
+        """Add the task queues (`WaitingLine`) that were created during this scheduling pass.
 
-        They hold the remaining tasks of a run that has just started, or of co-located tasks that just got an agent.
+        Such a queue appears when a run starts, for the run's remaining tasks. It also appears when co-located tasks are
+        bound to an agent.
         """
         for line in self._view.joined:
             lines = self._lines.get(id(line.band))
@@ -224,7 +228,10 @@ def _place_on_kept_agents(view: View, now: int) -> list[Placement]:
 
 
 def _forget_refusals(view: View, now: int) -> None:
-    """Clear a task's list of agents that refused it once no other agent is left, so that it runs or fails on them."""
+    """Let tasks return to the agents that refused them, if no other suitable agent is up.
+
+    The tasks then either run or fail on these agents, instead of waiting forever.
+    """
     for shape in [one for one in view.shapes if one.refused_by and one.lines]:
         if not any(agent.is_up and shape.suits(agent) for agent in view.fleet.agents.values()):
             while shape.lines and (entry := view.entry(next(iter(shape.lines)).first[1:])) is not None:
@@ -286,7 +293,7 @@ def _keep_quota_for_starving_tasks(view: View, now: int) -> None:
 
 
 def _could_run(view: View, shape: Shape) -> bool:
-    """Return whether a task of this shape could be placed if nothing else were running."""
+    """Return whether a task with the requirements of `shape` could be placed if nothing else were running."""
     is_within = shape.project.quota.has_room((0, 0, 0), amounts_of(shape.demand.resources))
     return is_within and _has_agent(view, shape)
 

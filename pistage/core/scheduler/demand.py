@@ -14,14 +14,16 @@ from pistage.core.scheduler.task_queues import ConcurrencyGate, RunLimits, Waiti
 from pistage.core.scheduler.view import View
 from pistage.value import Frozen
 
-#: Waiting lines that are examined per shape. There are more only if each run has its own queue or concurrency group;
-#: the rest are counted once the first have started.
+#: The most task queues (`WaitingLine`) to examine per set of agent requirements. There are more only if each run has
+#: its own queue or concurrency group. The rest are counted once the first have started.
 LINES_MAX: Final = 100
 _UNGROUPED, _BEGUN = ConcurrencyGate(), ConcurrencyGate(is_begun=True)
 
 
 class Shortage(Frozen):
-    """The number of a project's tasks with the same demand that are waiting only for an agent."""
+    """The number of a project's tasks that have the same agent requirements (`demand`) and are waiting only for an
+    agent.
+    """
 
     project: str
     demand: Demand
@@ -33,8 +35,9 @@ class Shortage(Frozen):
 def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shortage]:
     """Count the tasks that are waiting only for an agent, respecting concurrency limits and quotas.
 
-    For example, of 100 runs with `concurrency: 1`, only one counts. The cost depends on the number of shapes and
-    limits, not of tasks. Only `is_detailed` examines single tasks, up to the size of a matrix per waiting line.
+    For example, of 100 runs with `concurrency: 1`, only one counts. The cost depends on the number of distinct
+    requirements and limits, not on the number of tasks. With `is_detailed`, individual tasks are examined too, at most
+    `LEGS_MAX` per `WaitingLine`.
     """
     lines = [line for one in view.shapes if one.pin is None for line in islice(_open_lines(view, one), LINES_MAX)]
     lines.sort(key=lambda line: (-line.band.level(now), line.first))
@@ -56,9 +59,9 @@ def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shorta
 
 
 def _shortage(view: View, line: WaitingLine, count: int, gangs: set[tuple[str, str]], examined: int) -> Shortage:
-    """Build the `Shortage` for the first `count` tasks of a waiting line.
+    """Build the `Shortage` for the first `count` tasks in `line`.
 
-    The co-location groups of the first `examined` tasks are added to `gangs`.
+    At most `examined` of these tasks are inspected individually. Their groups of co-located tasks are added to `gangs`.
     """
     followers = begun = 0
     for _, run_id, position in islice(line, min(count, examined)):
@@ -81,9 +84,10 @@ def _open_lines(view: View, shape: Shape) -> Iterator[WaitingLine]:
 
 
 def _let_through(gates: RunLimits, line: WaitingLine, most: int, begun: list[str]) -> int:
-    """Return how many tasks of the waiting line its concurrency limits admit.
+    """Return how many tasks in `line` could start under the concurrency limits, up to `most`.
 
-    Their runs occupy slots in `gates` and are added to `begun`, so that the caller can release them.
+    As a side effect, their runs occupy slots in `gates`. These runs are appended to `begun`, so that the caller can
+    release the slots.
     """
     band, gate = line.band, line.gate
     if gate.is_begun or (gate.group is None and band.queue.limit is None and band.project.quota.runs is None):

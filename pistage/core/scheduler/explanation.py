@@ -199,7 +199,9 @@ class Explainer:
         return QueuePosition(place=place_now, count=max(total, place_now), behind=behind)
 
     def _standing_of(self, band: Band) -> tuple[int, float, int]:
-        """Return a band's priority level, its user's share of the cluster, and its number of queued tasks."""
+        """Return the priority level of a band of queued tasks, its user's share of the cluster, and its number of
+        tasks.
+        """
         known = self._standings.get(id(band))
         if known is None:
             share, count = self._view.fleet.share_of(band.owner), sum(map(len, band.all_lines()))

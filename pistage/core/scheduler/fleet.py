@@ -22,7 +22,7 @@ class Fleet:
     def __init__(self) -> None:
         self.agents: dict[str, AgentLoad] = {}
         self.projects: dict[str, ProjectLoad] = {}
-        self.ranked = 0  # number of times that all agents were ranked for a shape
+        self.ranked = 0  # how often all agents were ranked for a group of similar tasks
         self._kinds: WeakValueDictionary[Demand, AgentKind] = WeakValueDictionary()
         self._growths = AgentChangeLog()
         self._moves = AgentChangeLog()
@@ -32,7 +32,7 @@ class Fleet:
         self._grown: dict[str, None] = {}
 
     def kind_of(self, demand: Demand) -> AgentKind:
-        """Return the group of agents that satisfy `demand`, ignoring their capacity."""
+        """Return the group of agents that meet a task's requirements (`demand`), ignoring their capacity."""
         key = replace(demand, resources=Resources(), whole=Resources())
         kind = self._kinds.get(key)
         if kind is None:
@@ -54,7 +54,10 @@ class Fleet:
         project.uses_shared_agents = is_shared
 
     def moves_for(self, placing: PlacementStrategy) -> AgentChangeLog:
-        """Return the log of agent changes that may improve a rank: freed capacity, and for `pack` also reservations."""
+        """Return the log of changes that can make an agent a better choice under the strategy `placing`.
+
+        For `spread`, only freed capacity does. For `pack`, which prefers busy agents, new reservations do too.
+        """
         return self._growths if placing == "spread" else self._moves
 
     def share_of(self, owner: str) -> float:
@@ -184,7 +187,10 @@ class AgentChangeLog:
 
 
 class AgentKind:
-    """The set of agents that satisfy a demand if capacity is ignored. Shapes that differ only in size share one."""
+    """The set of agents that meet a task's requirements if capacity is ignored.
+
+    Tasks whose requirements differ only in the amount of resources share one `AgentKind`.
+    """
 
     __slots__ = ("__weakref__", "_demand", "agents")
 
@@ -195,7 +201,7 @@ class AgentKind:
             self.consider(agent)
 
     def consider(self, agent: AgentLoad) -> None:
-        """Add or remove a new or changed agent, depending on whether it satisfies the demand."""
+        """Add a new or changed agent to the set if it meets the requirements, and otherwise remove it."""
         if next(demands.mismatches_except_size(self._demand, agent.info), None) is None:
             self.agents.add(agent.info.id)
         else:

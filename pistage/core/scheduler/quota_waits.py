@@ -9,15 +9,19 @@ from pistage.core.scheduler.shapes import Shape
 
 
 class QuotaBlockedShapes:
-    """The task shapes that are blocked by a resource quota. Only these are retried when their project frees quota."""
+    """The groups of similar tasks (see `Shape`) that a project's resource quota blocks.
+
+    When a project frees quota, the scheduler tries only these groups again.
+    """
 
     def __init__(self) -> None:
         self._held: dict[ProjectLoad, dict[Shape, None]] = {}
         self._grown: dict[ProjectLoad, None] = {}
-        self._kept: dict[ProjectLoad, Shape] = {}  # quota for one task of this shape is withheld from all other shapes
+        # Per project, the group of similar tasks for which the quota of one task is reserved.
+        self._kept: dict[ProjectLoad, Shape] = {}
 
     def fits(self, shape: Shape) -> bool:
-        """Return whether the project's quota currently allows a task of this shape."""
+        """Return whether the project's quota currently allows a task with the requirements of `shape`."""
         project = shape.project
         if not project.quota.limits_resources:
             return True
@@ -28,7 +32,10 @@ class QuotaBlockedShapes:
         return project.quota.has_room(taken, amounts_of(shape.demand.resources))
 
     def admits(self, shape: Shape) -> bool:
-        """Return whether the quota allows a task of this shape. If not, track the shape until `released` yields it."""
+        """Return whether the project's quota allows a task with the requirements of `shape`.
+
+        If not, remember `shape` as blocked until `released` yields it.
+        """
         if self.fits(shape):
             return True
         self._held.setdefault(shape.project, {})[shape] = None
@@ -40,7 +47,7 @@ class QuotaBlockedShapes:
             self._grown[project] = None
 
     def released(self) -> Iterator[Shape]:
-        """Yield the blocked shapes that their quota allows again."""
+        """Yield the groups of similar tasks that were blocked, and that their project's quota allows again."""
         grown, self._grown = self._grown, {}
         for project in grown:
             for shape in self._held.pop(project, {}):
@@ -48,7 +55,7 @@ class QuotaBlockedShapes:
                     yield shape
 
     def contenders(self) -> dict[ProjectLoad, list[Shape]]:
-        """Return, by project, the shapes for which quota may have to be reserved."""
+        """Return, by project, the groups of similar tasks that are blocked by the quota or have some of it reserved."""
         found = {project: list(shapes) for project, shapes in self._held.items()}
         for project, shape in self._kept.items():
             found.setdefault(project, []).append(shape)
@@ -65,6 +72,6 @@ class QuotaBlockedShapes:
         self.note_growth(project)
 
     def note_placed(self, shape: Shape) -> None:
-        """Record that a task of this shape was placed, which uses up any quota that was reserved for it."""
+        """Record that a task of `shape` was placed, which uses up any quota that was reserved for such a task."""
         if self._kept.get(shape.project) is shape:
             self.keep(shape.project, None)

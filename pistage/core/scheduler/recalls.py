@@ -13,7 +13,8 @@ from pistage.value import Frozen, replace
 #: How long a first attempt waits before it can be recalled. The wait doubles with each attempt, so that no task keeps
 #: moving forever.
 RECALL_AFTER_MS: Final = 10_000
-#: Multiplies the wait before a task moves back to an agent that it has tried, since new nodes take minutes to start.
+#: The wait is this many times longer before a task moves back to an agent that it has already tried, since new nodes
+#: take minutes to start.
 _TRIED_FACTOR: Final = 30
 
 

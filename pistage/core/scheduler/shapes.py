@@ -1,4 +1,7 @@
-"""Shapes: groups of queued tasks with the same project and demand, each with a ranking of suitable agents."""
+"""Groups queued tasks that have the same project and agent requirements, and ranks the suitable agents for each group.
+
+Such a group is called a "shape".
+"""
 
 from __future__ import annotations
 
@@ -16,18 +19,18 @@ from pistage.core.scheduler.projects import ProjectLoad
 from pistage.core.scheduler.queue_order import SortedTaskQueue
 from pistage.value import Mutable, field, replace
 
-#: Identifies a band: queue, priority, user, whether untrusted, whether a backfill, and project.
+#: Identifies a band, the unit of fair scheduling, by queue, priority, user, untrusted flag, backfill flag and project.
 BandKey = tuple[str, int, str, bool, bool, str]
 _IDLE_MAX = 1_000
-_CHECKS_AT_ONCE = 20_000  # capacity checks of an agent against a shape per pass; about 10 ms
+_CHECKS_AT_ONCE = 20_000  # per pass, checks of one agent's capacity against one group of similar tasks; about 10 ms
 _CHECKS_IN_A_ROW = 32
 
 
 class _Ranking(Mutable, kw_only=False):
-    """A heap of the agents that have capacity for a shape, best first.
+    """A heap of the agents that have capacity for a group of similar tasks, best agent first.
 
-    An entry's score may be better than the agent's current score, but never worse. It is rechecked when it reaches the
-    top.
+    The score in an entry may be outdated: it can be better than the agent's current score, but never worse. It is
+    rechecked when the entry reaches the top.
     """
 
     heap: list[tuple[Score, int, str]] = field(default_factory=list)
@@ -36,7 +39,7 @@ class _Ranking(Mutable, kw_only=False):
 
 
 class Shape(Mutable, kw_only=False, eq=False):
-    """A class of queued tasks that need the same from an agent: they have the same project and demand.
+    """A group of queued tasks that have the same project and the same requirements on an agent.
 
     For co-located tasks that are already bound to an agent, `pin` is that agent.
     """
@@ -120,7 +123,10 @@ class Shape(Mutable, kw_only=False, eq=False):
 
 
 class Shapes:
-    """A cache of all shapes. Shapes without queued tasks are retained, since new tasks often resemble earlier ones."""
+    """A cache of all `Shape` objects, each of which groups the tasks that have the same requirements.
+
+    A shape without queued tasks is retained, since new tasks often resemble earlier ones.
+    """
 
     def __init__(self) -> None:
         self._shapes: dict[tuple[str, str | None, bool, str, frozenset[str]], Shape] = {}
@@ -141,7 +147,9 @@ class Shapes:
         project: str = DEFAULT_PROJECT,
         refused_by: frozenset[str] = frozenset(),
     ) -> Shape:
-        """Return the shape for a JSON-encoded demand and the other given properties, creating it if necessary."""
+        """Return the `Shape` for tasks with these JSON-encoded requirements and other properties, creating it if
+        necessary.
+        """
         shape = self._shapes.get((demand, pin, is_untrusted, project, refused_by))
         if shape is None:
             if len(self._shapes) >= self._most:
@@ -153,9 +161,9 @@ class Shapes:
         return shape
 
     def which_may_fit(self, fleet: Fleet) -> Iterator[Shape]:
-        """Yield the blocked shapes for which an agent may have capacity again.
+        """Yield the groups of tasks for which no agent had capacity, and for which one may have capacity again.
 
-        Each call does a limited amount of work; `is_swept` reports whether any remains.
+        Each call does a limited amount of work. `is_swept` reports whether all the work is done.
         """
         if self._is_swept and fleet.has_grown:
             self._sweep, self._is_swept = self._sweeping(fleet.grown()), False
@@ -164,13 +172,15 @@ class Shapes:
                 yield shape
 
     def is_swept(self, fleet: Fleet) -> bool:
-        """Return whether all agents that gained capacity have been checked against the blocked shapes."""
+        """Return whether all agents that gained capacity have been checked against the tasks that are waiting for
+        capacity.
+        """
         return self._is_swept and not fleet.has_grown
 
     def _sweeping(self, grown: Sequence[AgentLoad]) -> Iterator[Shape | None]:
-        """Check each blocked shape against each batch of agents.
+        """Check the agents that gained capacity, in batches, against each group of tasks that is waiting for capacity.
 
-        Yield the shape if one has capacity, and otherwise None.
+        Each check yields the group's `Shape` if it can be unblocked, and otherwise None.
         """
         for begin in range(0, len(grown), _CHECKS_IN_A_ROW):
             some = grown[begin : begin + _CHECKS_IN_A_ROW]

@@ -21,7 +21,11 @@ AGEING_MS: Final = 60_000  # each wait of this length adds one point of priority
 
 
 class WaitingLine(SortedTaskQueue):
-    """A queue of tasks that the scheduler treats alike, because they have the same band, shape and concurrency gate."""
+    """A queue of tasks that the scheduler treats alike.
+
+    The tasks have the same project, user, queue and priority (`band`), the same agent requirements (`shape`), and the
+    same concurrency group (`gate`).
+    """
 
     __slots__ = ("band", "gate", "shape")
 
@@ -31,7 +35,10 @@ class WaitingLine(SortedTaskQueue):
 
 
 class ConcurrencyGate(Frozen, kw_only=False):
-    """The concurrency group and limit that can block a whole waiting line. `group` is None if there is no group."""
+    """The concurrency group and limit that can block all tasks in a `WaitingLine`.
+
+    `group` is None if there is no group.
+    """
 
     group: str | None = None
     limit: int = 0
@@ -81,7 +88,7 @@ class RunLimits(Mutable, kw_only=False):
     are_queues_by_project: bool = True
     # Untrusted and backfill runs, which only count against other such runs.
     apart: set[str] = field(default_factory=set)
-    # Per concurrency group, the waiting lines that go before backfills.
+    # Per concurrency group, the queued tasks of ordinary runs. Backfill runs of the group wait until there are none.
     awaited: dict[str, set[WaitingLine]] = field(default_factory=dict)
 
     def hold(self, run_id: str, queue: str, group: str | None, project: str = DEFAULT_PROJECT) -> None:
@@ -118,7 +125,9 @@ class RunLimits(Mutable, kw_only=False):
         return self._count(self.projects.get(band.project.name, set()), band)
 
     def is_open(self, band: Band, gate: ConcurrencyGate) -> bool:
-        """Return whether all limits allow another run of this band and concurrency gate to start."""
+        """Return whether all limits allow another run to start: those of the queue and project of `band`, and the
+        concurrency group of `gate`.
+        """
         if gate.is_begun:
             return True
         if gate.group is not None and len(self.groups.get(gate.group, ())) >= gate.limit:

@@ -55,7 +55,7 @@ class View:
         self.bands: dict[BandKey, Band] = {}
         self.gates = RunLimits()
         self.held = QuotaBlockedShapes()
-        self.due: dict[Shape, None] = {}  # shapes that may have a placeable task
+        self.due: dict[Shape, None] = {}  # groups of similar tasks in which a task may be placeable
         self.joined: list[WaitingLine] = []  # waiting lines that gained tasks since the last pass
         self.keeping_due = 0  # when to check for starving tasks again
         self._waiting: dict[str, dict[int, QueuedTask]] = {}
@@ -229,7 +229,7 @@ class View:
             self._queue(replace(entry.task, expires_at=self._now + 1000))
 
     def unblock(self, shape: Shape) -> None:
-        """Make the next scheduling pass try the tasks of this shape."""
+        """Make the next scheduling pass try to place the tasks in `shape` again."""
         shape.is_blocked = False
         self.due[shape] = None
 
@@ -321,9 +321,9 @@ class View:
                 self._leave_group(line, line.gate.group)
 
     def _leave_group(self, line: WaitingLine, group: str) -> None:
-        """Remove an empty waiting line from its concurrency group.
+        """Remove an empty `WaitingLine` from the records of its concurrency group.
 
-        The group's backfills may start once no other line waits.
+        Once no ordinary run of the group is waiting, the group's backfill runs may start.
         """
         del self._lines_of_group[group][line]
         if not line.band.is_backfill:
@@ -335,7 +335,9 @@ class View:
             del self._lines_of_group[group]
 
     def _requeue(self, entries: Iterable[QueuedTask]) -> None:
-        """Move tasks to the correct waiting lines after their shape or concurrency gate has changed."""
+        """Move tasks to the correct `WaitingLine` after their agent requirements or the limits that apply to them have
+        changed.
+        """
         for entry in [entry for entry in entries if entry.line is not None]:
             self._dequeue(entry)
             self._enqueue(entry)
@@ -407,7 +409,7 @@ class View:
             project=change.project,
         )
         tentative = self._tentative.pop(task, None)
-        # Otherwise this view decided the placement and has already reserved it.
+        # If this view decided the placement itself, it has already reserved the resources.
         if tentative is None or tentative.held != held:
             if tentative is not None:
                 self._free(tentative.held)

@@ -1,5 +1,7 @@
 """Webhook triggers: decides which deliveries start a run, and extracts the run's inputs from the payload.
 
+It also decides whether a delivery starts an untrusted run, for example for a pull request from a fork.
+
 To prevent injection, a payload value can only become the value of an input. It is never rendered as a template or used
 as a name.
 """
@@ -98,10 +100,11 @@ def reason_to_skip(webhook: Webhook, payload: Mapping[str, Any], event: str | No
 
 
 def is_untrusted(webhook: Webhook, payload: Mapping[str, Any], event: str | None = None) -> bool:
-    """Return whether a delivery's run is untrusted. It is, unless the payload rules out every `untrusted` condition.
+    """Return whether a delivery starts an untrusted run.
 
-    Only members can push, so a push rules out conditions about pull requests. The fork condition covers every pull
-    request that does not come from a branch of the repository itself.
+    If the webhook's `untrusted` setting lists conditions, the run is trusted only if the payload proves each of them
+    false. Conditions about pull requests are false for a push event, because only members can push. The condition for
+    forks is true for every pull request that does not come from a branch of the repository itself.
     """
     if isinstance(webhook.untrusted, bool):
         return webhook.untrusted
@@ -254,7 +257,10 @@ def _has_one_of(payload: Mapping[str, Any], path: str, wanted: Sequence[Any]) ->
 
 
 def _is_other_than(value: object, wanted: Sequence[Any]) -> bool:
-    """Return whether `value` definitely differs from all `wanted` values: it is present, of their type, and unequal."""
+    """Return whether `value` definitely differs from all `wanted` values.
+
+    A value that is absent, or has a different type than the wanted values, does not count as definitely different.
+    """
     if value is None or not _is_scalar(value) or any(_is_same(value, one) for one in wanted):
         return False
     kinds = {_kind_of(one) for one in wanted if one is not None}

@@ -66,11 +66,11 @@ def read_parameters(given: Mapping[str, Any] | str) -> dict[str, Any]:
 
 
 def to_stored(parameters: Mapping[str, Any], *, is_exact: bool) -> dict[str, Any]:
-    """Convert the parameters for a later run to their stored form: {"parameters", "written"}.
+    """Convert the parameters for a later run to their stored form, a mapping with the keys `parameters` and `written`.
 
-    `parameters` is plain JSON, in which a number that Python would spell differently becomes a string. `written` is a
-    string with the exact spellings. It is "" if `parameters` is already exact, or if `is_exact` is false because older
-    masters do not support the field.
+    `parameters` is plain JSON. A number that Python would spell differently, such as 3.10, becomes a string there.
+    `written` is a string that preserves the exact spellings. It is "" if it would equal `parameters`. It is also "" if
+    `is_exact` is false, which is for older masters that do not support the field.
     """
     plain = {name: _plain(value) for name, value in parameters.items()}
     written = dumps(parameters) if is_exact else ""

@@ -67,7 +67,7 @@ class Number:
     @property
     def value(self) -> int | float:
         """Return the value as a plain int or float."""
-        # It is always an int or a float.
+        # Every `Number` is also an int or a float, which the type checker does not know.
         return int(self) if isinstance(self, int) else float(self)  # type: ignore[arg-type]
 
 

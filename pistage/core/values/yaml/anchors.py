@@ -37,7 +37,7 @@ class Anchors:
 
     def add(self, name: str, node: Node) -> None:
         """Define or redefine the anchor `name`. Raise `UnreadableError` if it has no value."""
-        # Such as an unquoted password that starts with &.
+        # An anchor without a value is usually an unquoted string that starts with &, such as a password.
         if isinstance(node, ScalarNode) and is_null(node) and not node.text:
             raise UnreadableError("anchor", "this anchor ('&') has no value", "quote it if it is a string", node)
         self._nodes[name] = node

@@ -117,7 +117,10 @@ class FlowReader(ScalarReader):
             entries[key.text] = self._node(below, depth)[0]
 
     def _node(self, path: Path, depth: int) -> tuple[Node, bool]:
-        """Parse a value. Also return whether a quote or bracket ended it, after which any `:` makes it a key."""
+        """Parse a value, and return it with a flag that is false only for a plain scalar.
+
+        After other values, such as a quoted string, a `:` makes the value a key even if no space follows.
+        """
         row, at = self.row, self.at
         char = row[at : at + 1]
         if char in ("[", "{"):

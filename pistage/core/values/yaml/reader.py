@@ -173,7 +173,10 @@ class _Reader(FlowReader):
                 return
 
     def _deeper_entries(self, node: MapNode, column: int, depth: int) -> None:
-        """Parse keys that are indented deeper than the single key above them as its siblings, and record the repair."""
+        """Parse keys that are wrongly indented deeper than the only key above them, and record the repair.
+
+        They are treated as siblings of that key.
+        """
         first, indent = self.n, self.indent
         if not _KEY.match(self.row, self.at):
             return

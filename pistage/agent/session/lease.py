@@ -23,8 +23,8 @@ from pistage.wire.clock import boot_id
 
 log = logging.getLogger(__name__)
 
-#: The fraction of the lease between its expiry and the kill, which is left for stop signals. The kill itself gets the
-#: same time again.
+#: The fraction of the lease duration that tasks get to react to stop signals after the lease expires, before they are
+#: killed. The same time is then allowed for the kill.
 _GRACE_SHARE = 1 / 8
 _KEPT_EVERY_S = 1.0
 #: The event loop's clock stops while the machine is suspended, so no sleep may be longer than this.
@@ -131,8 +131,8 @@ class Lease:
         self._kept_at = self._now()
         draft = self._file.with_suffix(".new")
         known = {"boot_id": self._boot, "from_s": self._from_s, "length_s": self._length_s}
-        # If saving fails, the next process stops its tasks too early, or not at all if there is no file. That does not
-        # justify stopping the agent.
+        # If saving fails, the next agent process stops its tasks too early, or not at all if there is no lease file.
+        # Neither justifies stopping this agent.
         with contextlib.suppress(OSError):
             draft.write_text(json.dumps(known), encoding="utf-8")
             draft.replace(self._file)

@@ -58,7 +58,8 @@ class Reports:
     def forget(self, attempt_id: str) -> None:
         """Drop an attempt's unsent events.
 
-        Sent ones remain until they are acknowledged, so that the counts stay correct.
+        Events that were already sent stay in the queue until they are acknowledged, because an acknowledgement removes
+        a fixed number of events.
         """
         kept = [e for i, e in enumerate(self._events) if i < self._under_way or e.attempt_id != attempt_id]
         self._events = deque(kept)

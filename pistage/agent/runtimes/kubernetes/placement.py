@@ -36,9 +36,11 @@ _NOT_STARTED: Final = frozenset({"CreateContainerError", "RunContainerError"})
 #: or busy node.
 _NOT_CONFIGURED: Final = "CreateContainerConfigError"
 _NODE_IS_SLOW: Final = ("deadline exceeded", "reserve container name", "name is reserved")
-_PROGRESS: Final = frozenset({"Pulling", "Pulled", "Started"})  # a postStart hook delays the containers that follow it
+# Pod events that are reported as progress. "Started" is included because a container's postStart hook delays the
+# containers after it.
+_PROGRESS: Final = frozenset({"Pulling", "Pulled", "Started"})
 _LEAVING: Final = "is still being removed"
-_NOT_PROCESS_1: Final = 2  # the exit code of `hold` in supervisor/pod.c
+_NOT_PROCESS_1: Final = 2  # exit code of the supervisor's `hold` command (pod.c) if it is not PID 1
 _NO_USER: Final = "container has runAsNonRoot"
 _INIT_RESTARTS_MAX: Final = 2  # the kubelet waits 10 s before the second restart, then doubles the delay
 
@@ -156,7 +158,7 @@ class PodPlacement:
         was_made = known.setdefault(name, False)
         found = await self._api.listed(specs.CLAIMS, fieldSelector=f"metadata.name={name}")
         if not found or "deletionTimestamp" in found[0]["metadata"]:
-            if was_made:  # with a new, empty claim, the task might wrongly succeed
+            if was_made:  # do not recreate a deleted claim: with an empty volume, the task might wrongly succeed
                 reason = f"the claim {name} was deleted, with the files of earlier tasks: start the run again"
                 raise ExecutionError(FailureClass.FAILURE, reason)
             if found:

@@ -243,7 +243,8 @@ class AttemptPod:
 
     async def _ask_for_end(self, container: str) -> None:
         while container in self._busy:
-            if self._is_to_kill or not self._is_deleted:  # otherwise the kubelet reports the exit, which saves an exec
+            # After a plain deletion the kubelet reports the exit, so no exec is needed.
+            if self._is_to_kill or not self._is_deleted:
                 with suppress(KubernetesGoneError, ExecutionError):
                     async with self.linked(container) as link:
                         while container in self._busy:
@@ -293,9 +294,11 @@ class AttemptPod:
         return state
 
     def _is_explained(self) -> bool:
-        """Return whether there is no termination reason left to wait for.
+        """Return whether the agent can stop waiting for Kubernetes to report why the pod was terminated.
 
-        A restarted container counts, because the kubelet restarts no container of a pod that it is terminating.
+        That is the case if the reason has arrived or the pod's state is unknown. It is also the case if a container
+        restarted for a reason other than an OOM kill, because the kubelet never restarts containers of a pod that it is
+        terminating.
         """
         state, own = self._watched.state, map(self.container, self._containers)
         return state is None or bool(state.end) or any(one.restarts and not one.is_oom for one in own)

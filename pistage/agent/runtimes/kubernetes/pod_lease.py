@@ -1,8 +1,8 @@
-"""The pod lease, which limits how long a pod's commands can run after it loses contact with the agent.
+"""The pod lease, which limits how long a pod's commands can run after the pod loses contact with the agent.
 
-To renew it, the agent adds the lease duration to a time that the pod read from its own clock. A delayed renewal
-therefore grants no extra time, no two clocks are compared, and the lease expires at most one duration after the agent
-last heard from the pod.
+To renew the lease, the agent takes a time that the pod read from its own clock, adds the lease duration, and sends the
+result back as the new expiry. A delayed renewal therefore grants no extra time, and no two clocks are compared. The
+lease expires at most one lease duration after the agent last heard from the pod.
 """
 
 from __future__ import annotations

@@ -97,7 +97,8 @@ class KubernetesRuntime:
     def _current_site(self) -> AgentNamespace:
         """Return the `AgentNamespace` for the agent's current id.
 
-        An agent that turns out to be a clone gets a new id, and from then on has its own pods and owner Job.
+        The id changes if another agent uses a copy of the same data directory. From then on, this agent has its own
+        pods and its own owner Job.
         """
         assert self._site is not None and self._background is not None, "it was opened"
         if self._site.agent_id != self._agent_id():

@@ -41,10 +41,11 @@ from pistage.core.plans.users import numbers_of
 
 _ASKING_S: Final = 30.0
 _ABOUT_USERS: Final = re.compile(r"permi(ssion|tted)|denied|owner|root|user", re.IGNORECASE)
-#: PostgreSQL rejects a data directory that its user does not own. A directory that already holds a database is never
-#: bypassed.
+#: A shell test for whether PostgreSQL needs a new data directory, because it rejects one that its user does not own.
+#: The test fails if the directory already holds a database, so that existing data is never ignored.
 _NEEDS_OWN_PGDATA: Final = 'cd "$PGDATA" && test -w . && test ! -O . && test ! -e PG_VERSION'
-#: PostgreSQL clients use the user name as their role. Without a name, even `pg_isready` does not try to connect.
+#: A shell test for whether `PGUSER` must be set. PostgreSQL clients use the system user's name as their role. If the
+#: user has no name, even `pg_isready` does not try to connect.
 _LACKS_ROLE: Final = 'test -z "$PGUSER" && ! id -un'
 _IS_EMPTY_AND_CLOSED: Final = 'test ! -w . && names=$(ls -A) && test -z "$names"'
 
@@ -90,7 +91,10 @@ class PodService(SupervisedService):
         return f"{ran}: if its image needs another user, set the service's `user` to that id"
 
     async def _expected_user(self) -> str:
-        """Return the uid of the image's user, or else of its first volume's owner, or "" if unknown."""
+        """Return the uid that the service's image expects to run as, or "" if it is unknown.
+
+        That is the image's user if it sets one, and otherwise the owner of its first volume.
+        """
         image = await self.image()
         if numbers_of(image.user) or not (image.user or image.volumes):
             return image.user
@@ -107,7 +111,8 @@ class PodService(SupervisedService):
     async def _adapt_postgres(self) -> None:
         """Set `PGDATA` and `PGUSER` if necessary, so that PostgreSQL can run as an arbitrary user.
 
-        Only root could change the owner of the data directory, but any user can own a new directory inside it.
+        PostgreSQL's user must own the data directory, and only root could change its owner. `PGDATA` is therefore set
+        to a new subdirectory, which the user will own.
         """
         directory = {**(await self.image()).env, **self.command.env}.get("PGDATA")
         if not directory or not self._pod.container(self._container.name).user:

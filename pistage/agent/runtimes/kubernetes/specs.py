@@ -86,7 +86,7 @@ class ObjectOwner(Frozen):
 
 
 class PodContainer(Frozen):
-    """A container in an attempt's pod, for either a context or a service.
+    """A container in an attempt's pod. It runs either steps (a "context" of the task) or a service.
 
     If `switches` is true, the container runs as root and the supervisor switches to each step's user. Otherwise all
     commands run as `user`, or as the image's user.
@@ -241,7 +241,8 @@ def pod_of(
     """Return the manifest of an attempt's pod.
 
     `template` is the administrator's pod template for the task, and `logins` are the names of image pull Secrets.
-    `assigned` holds the `IDS` fields that admission fills in. The pod omits them, unless the task specifies a user.
+    `assigned` holds the user and group ids, such as `runAsUser`, that Kubernetes admission control fills in. The
+    manifest omits these fields, unless the task specifies a user.
     """
     ids = _default_ids(settings, assigned or {})
     task, claims = assign.task, claims_of(assign, owner.agent_id)
@@ -263,7 +264,8 @@ def pod_of(
     hosts = [one.name for one in task.services]
     hosts += [alias for context in task.contexts for one in context.networks for alias in one.aliases]
     ours = {
-        # Not Never: a container that the kernel killed entirely must restart, so that its spool files can be read.
+        # If the kernel kills a whole container, it must restart so that the agent can read its commands' output files.
+        # The policy `Never` would prevent that.
         "restartPolicy": "OnFailure",
         "automountServiceAccountToken": False,
         "terminationGracePeriodSeconds": math.ceil(settings.stop_grace),
@@ -280,8 +282,8 @@ def pod_of(
     about = {f"{LABEL}run": f"{assign.run_name}#{assign.run_number}", f"{LABEL}task": task.name}
     metadata: Manifest = owner.metadata(pod_name(assign), **labels) | {"annotations": about}
     if owner.program_uid:
-        # `kubectl drain` requires a controller. The Job cannot be that controller, because it would release or delete
-        # the pod.
+        # `kubectl drain` requires each pod to have a controller, so name the ConfigMap as one. The owner Job cannot
+        # have that role, because it would release or delete the pod.
         controller = {"apiVersion": "v1", "kind": "ConfigMap", "name": owner.program, "uid": owner.program_uid}
         metadata["ownerReferences"].append(controller | {"controller": True})
     return {"metadata": merged(base["metadata"], metadata), "spec": merged(spec, ours)}
@@ -308,7 +310,7 @@ def _for_own_claims(assign: Assign, settings: AgentConfig, ids: Mapping[str, int
 
 
 def _model(container: PodContainer, settings: AgentConfig, model: Manifest) -> Manifest:
-    """Return the container defaults that a template may override, merged with the template's container."""
+    """Return the base manifest for a container: Pistage's defaults, overridden by the template's container `model`."""
     # Only root could change the workspace's owner, and Git rejects a repository that another user owns.
     env = {"GIT_CONFIG_PARAMETERS": f"'safe.directory={WORKSPACE}'"} if container.context else {}
     if settings.kubernetes_security == "restricted" and container.user is None:
@@ -321,7 +323,7 @@ def _model(container: PodContainer, settings: AgentConfig, model: Manifest) -> M
         "securityContext": {"seccompProfile": RESTRICTED["seccompProfile"]},
     }
     found: Manifest = merged(defaults, model)
-    # The administrator uses these two policies to restrict all pipelines.
+    # If the administrator's template sets `Always` or `Never`, a pipeline cannot override it.
     if found.get("imagePullPolicy") not in {"Always", "Never"}:
         found["imagePullPolicy"] = _PULL_POLICIES.get(container.asked.pull, "IfNotPresent")
     return found
@@ -339,7 +341,8 @@ def _container(container: PodContainer, settings: AgentConfig, ids: Mapping[str,
 def _mounts(container: PodContainer, task: Task, claimed: Sequence[str]) -> Iterator[Manifest]:
     """Yield a container's volume mounts.
 
-    Containers share only the lease and what the task requests, because an action may be isolated from its caller.
+    The containers of a pod share only the lease file and the volumes that the task requests. Nothing else is shared,
+    because an action may have to be isolated from the pipeline that calls it.
     """
     own = container.name
     yield {"name": "pistage-program", "mountPath": PROGRAM.rpartition("/")[0], "readOnly": True}
@@ -363,7 +366,8 @@ def _mounts(container: PodContainer, task: Task, claimed: Sequence[str]) -> Iter
 def _volumes(mounted: set[str], sources: dict[str, Manifest], containers: Sequence[PodContainer]) -> list[Manifest]:
     """Return the pod's volumes.
 
-    A template's volumes named `workspace`, `output` and `shm` define the source for each volume of that kind.
+    A template can define volumes named `workspace`, `output` and `shm`. Their sources then replace the default
+    `emptyDir` for all volumes of that kind.
     """
     kinds: dict[str, Manifest] = {kind: {"emptyDir": {}} for kind in ("workspace", "output", "files")}
     kinds["shm"] = {"emptyDir": {"medium": "Memory", "sizeLimit": "64Mi"}}
@@ -400,8 +404,8 @@ def _resources(
     }
     found = {}
     sizes = [(one, one.asked.resources) for one in containers]
-    # Serve containers with limits first. A LimitRange gives the others a small default limit and rejects a request
-    # above it.
+    # Assign requests to the containers that have limits first. A LimitRange gives the others a small default limit, and
+    # would reject a request above it.
     for container, own in sorted(sizes, key=lambda size: (not size[1].memory_bytes, not size[1].cpus_milli)):
         asked = {"cpu": own.cpus_milli and f"{own.cpus_milli}m", "memory": own.memory_bytes}
         asked[settings.kubernetes_gpu_resource] = own.gpus

@@ -1,6 +1,6 @@
-"""The `oci_best_effort` setting: run a task without the features that the machine lacks, as the sandbox does.
+"""The `oci_best_effort` setting, which runs a task even if the machine lacks features that the task requests.
 
-The attempt's notes list what was omitted.
+The task runs without those features, as it would in the `sandbox` runtime. The attempt's notes list what was omitted.
 """
 
 from __future__ import annotations
@@ -30,19 +30,25 @@ def best_effort_notes(assign: Assign, machine: OciMachine) -> tuple[str, ...]:
 
 
 def possible_resources(wanted: Resources, machine: OciMachine) -> Resources:
-    """Return a container's limits, without CPU and memory in best-effort mode if they cannot be enforced."""
+    """Return a container's resource limits. Best-effort mode omits CPU and memory limits that cannot be enforced."""
     return Resources(gpus=wanted.gpus) if machine.settings.oci_best_effort and not machine.host.can_limit else wanted
 
 
 def with_possible_user(image: StoredImage, machine: OciMachine) -> StoredImage:
-    """Return the image with its user reset to root, in best-effort mode on a machine that has no other users."""
+    """Return the image with its user reset to root if best-effort mode is on and containers can only run as root.
+
+    Otherwise return it unchanged.
+    """
     if machine.settings.oci_best_effort and machine.privileges.has_only_root:
         return replace(image, configuration=replace(image.configuration, user=""))
     return image
 
 
 def with_possible_drivers(assign: Assign, machine: OciMachine) -> Assign:
-    """Return the assignment with default network and volume drivers in best-effort mode, or else unchanged."""
+    """In best-effort mode, return the assignment with its network and volume drivers reset to the defaults.
+
+    Otherwise return it unchanged.
+    """
     if not machine.settings.oci_best_effort:
         return assign
     volumes = tuple(one if one.is_external else Volume(name=one.name) for one in assign.volumes)

@@ -35,7 +35,8 @@ class ContainerCgroups(Frozen):
     parent: PurePosixPath
     is_unified: bool  # cgroup v2
     limits_swap: bool
-    # Whether CPU and memory can be limited. Root's containers need a cgroup in any case, to block access to devices.
+    # Whether CPU and memory can be limited. Even if not, an agent that runs as root needs cgroups to block its
+    # containers' access to devices.
     can_limit: bool = True
 
     @classmethod
@@ -91,7 +92,8 @@ def _can_divide(group: Path) -> bool:
 def _in_the_way(group: Path) -> list[str]:
     """Return the processes that prevent a cgroup from enabling controllers for its children.
 
-    Only the machine's root cgroup may have both processes and such children, and only it has no `cgroup.type`.
+    In cgroup v2, a cgroup that contains processes cannot enable controllers. The machine's root cgroup is exempt, and
+    is recognized by having no `cgroup.type` file.
     """
     return _text_in(group / "cgroup.procs").split() if (group / "cgroup.type").exists() else []
 

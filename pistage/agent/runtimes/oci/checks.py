@@ -64,7 +64,10 @@ async def unopened_store(settings: AgentConfig) -> AsyncIterator[ImageStore]:
 
 @contextlib.contextmanager
 def _scratch(settings: AgentConfig) -> Iterator[Path]:
-    """Yield a temporary directory on the data directory's file system, since not all can hold containers."""
+    """Yield a temporary directory on the same file system as the agent's data directory.
+
+    The file system matters, because not all of them can hold containers.
+    """
     near = next(path for path in (settings.data_dir, *settings.data_dir.absolute().parents) if os.access(path, os.F_OK))
     with tempfile.TemporaryDirectory(prefix=".pistage-trial-", dir=near, ignore_cleanup_errors=True) as name:
         yield Path(name)

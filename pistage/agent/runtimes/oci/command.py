@@ -34,9 +34,10 @@ _TAIL_BYTES: Final = 4_096
 
 
 class OciCommand:
-    """A command that the supervisor runs in an OCI container; implements `Running`.
+    """A `RunningCommand` that the supervisor runs in an OCI container.
 
-    `key` must be unique within the container. Steps do not know `salt`, so they cannot fake a trailer.
+    `key` must be unique within the container. `salt` goes into the trailer, the marker that ends the command's output
+    and carries its exit status. Steps do not know it, so they cannot fake a trailer.
     """
 
     def __init__(self, container: OciContainer, key: str, salt: str) -> None:
@@ -55,7 +56,10 @@ class OciCommand:
     async def start(
         self, words: Sequence[str], env: Mapping[str, str], *, workdir: str, stdin: str = "", before: Sequence[bytes]
     ) -> None:
-        """Start the command unless it was already started. The supervisor orders in `before` are sent first."""
+        """Start the command unless it was already started.
+
+        `before` contains encoded requests that the supervisor executes first, for example to write the command's files.
+        """
         about = start_arguments(words, env, key=self._key, nonce=self._nonce, workdir=workdir, stdin=stdin)
         try:
             self._link = await self._linked(*before, order(SupervisorOrder.RUN, *about))

@@ -90,7 +90,7 @@ class OciContainer:
             yield link
 
     async def carry_out(self, *orders: bytes) -> None:
-        """Have the supervisor execute orders. Raise `ExecutionError` if one fails."""
+        """Have the supervisor execute encoded requests. Raise `ExecutionError` if one fails."""
         async with self.linked() as link:
             await link.carry_out(*orders)
 
@@ -108,9 +108,9 @@ class OciContainer:
         return True
 
     def become(self, user: str) -> bytes:
-        """Return the supervisor order that switches a connection to one of the image's users.
+        """Return the supervisor request that makes later requests on a connection run as one of the image's users.
 
-        Raise `ExecutionError` (`refused`) for a non-root user if this agent's containers can only have root.
+        Raise `ExecutionError` (`refused`) for a non-root user if this agent's containers can only run as root.
         """
         privileges = self._machine.privileges
         if not privileges.has_only_root:
@@ -155,14 +155,15 @@ class OciContainer:
 
 
 def _lay_out(upper: Path, image: StoredImage, files_of_etc: Iterable[str]) -> None:
-    """Add to the overlay's upper directory what Docker adds to an image.
+    """Create the files that Docker adds to every image, in the overlay's upper directory.
 
-    These are mount points that cannot be symlinks, and /.dockerenv and /etc/mtab, which programs check for.
+    They are the mount points, which must not be symlinks, and /.dockerenv and /etc/mtab, which programs check for.
     """
     for point in ("/proc", "/sys", "/dev", HOME):
         make_directory(upper / point.lstrip("/"))
     (upper / ".dockerenv").touch()
-    # An overlay directory takes its owner and mode from the topmost layer, and the agent can only create it as root.
+    # Create /etc only if the image has none, or if root owns it. An overlay directory takes its owner and mode from the
+    # topmost layer, and the agent can only create it as the container's root.
     places = (image.directory / layer / "etc" for layer in image.layers)
     etc = next((place.lstat() for place in places if os.path.lexists(place)), None)
     if etc is None or (stat.S_ISDIR(etc.st_mode) and (etc.st_uid, etc.st_gid) == (os.geteuid(), os.getegid())):

@@ -23,14 +23,15 @@ from pistage.core.plans.plan import FailureClass
 
 log = logging.getLogger(__name__)
 
-_SALT: Final = "oci:salt"  # journal key
+_SALT: Final = "oci:salt"  # journal key: the salt that stops steps from faking an exit status
 _USED: Final = "oci:used:"  # journal key prefix that marks a container in which a command may have started
 
 
 class AttemptContainers:
     """The containers of one attempt, by name.
 
-    There is one per context, `sN` for each service, `files` for workspace access, and one per package installation.
+    Step containers are named after their context id, and services `sN`. The container `files` gives access to the
+    workspace. Each package installation also gets its own container.
     """
 
     def __init__(self, machine: OciMachine, attempt_id: str, notebook: AttemptNotes) -> None:

@@ -53,7 +53,10 @@ _FILES: Final = "files"  # the helper container that mounts the workspace and ru
 
 
 class OciExecutor:
-    """The `Executor` of the oci runtime. Each context has a container from its first command to its last."""
+    """The `Executor` of the oci runtime, which runs one attempt.
+
+    Each step container exists from its first command to its last.
+    """
 
     def __init__(
         self,
@@ -130,7 +133,10 @@ class OciExecutor:
         return ShellLauncher(pipes=SocketPipes(link.socket), env=command.env, workdir=command.workdir)
 
     async def _prepared(self, context: Context, command: StepCommand) -> tuple[StepCommand, list[bytes]]:
-        """Return the command with its full environment, and the orders that write its files and switch user."""
+        """Return the command with its full environment, and the supervisor requests to send before starting it.
+
+        The requests write the command's files and switch to its user.
+        """
         container, image = await self._opened(context), await self._image(context)
         command = output_files.with_directories(self._assign.task, command)
         before: list[bytes] = []

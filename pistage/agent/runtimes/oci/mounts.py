@@ -1,4 +1,7 @@
-"""The mounts of OCI containers: bind mounts, and volumes and the workspace, which are directories of the agent."""
+"""The mounts of OCI containers: bind mounts, volumes and the workspace.
+
+Volumes and the workspace are plain directories that the agent manages.
+"""
 
 from __future__ import annotations
 
@@ -43,9 +46,9 @@ def mounts_of(machine: OciMachine, assign: Assign, context: Context | Service) -
 
 
 def empty_volumes(machine: OciMachine, assign: Assign, context: Context | Service) -> list[str]:
-    """Return the mount points of a context's empty writable volumes.
+    """Return the mount points of a container's writable volumes that are still empty.
 
-    The first user of such a volume becomes its owner, even if the volume is external.
+    The first user that runs with such a volume becomes its owner, even if the volume is external.
     """
     names = volume_names(assign)
     mounts = (mount for mount in context.mounts if mount.kind == "volume" and not mount.is_read_only)

@@ -21,10 +21,11 @@ from pistage.wire.clock import boot_id
 
 _START_TIMEOUT_S: Final = 30.0
 _END_TIMEOUT_S: Final = 10.0
-#: Prints its pid, then executes the holder's command. SIGPIPE is ignored, because later output has no reader.
+#: A shell script that prints its pid and then executes the holder's command. It ignores SIGPIPE, because nothing reads
+#: the later output.
 _BEGIN: Final = 'trap "" PIPE; printf "%010d" $$; exec "$@"'
-#: The arguments are the directory and name of the PID file. The script exits once that file is gone or names another
-#: process.
+#: The script that a holder process runs. Its arguments are the directory and name of the PID file. It exits once that
+#: file is gone or names another process.
 _HOLD: Final = """
 cd "$1"
 {setup}
@@ -47,7 +48,10 @@ class NamespaceHolder(Frozen):
 
     @classmethod
     def find(cls, file: Path) -> NamespaceHolder | None:
-        """Return the holder recorded in a PID file, or None if it is not running or the directory is a copy."""
+        """Return the holder process recorded in a PID file, or None if it is not running.
+
+        None is also returned if the file was copied from another agent's data directory.
+        """
         try:
             pid, birth, place = file.read_text(encoding="ascii").split()
             is_here = place == _place_of(file)

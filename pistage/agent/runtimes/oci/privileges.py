@@ -52,7 +52,7 @@ class Privileges(Frozen):
             return cls(uids=_mapped("self", "uid_map"), gids=_mapped("self", "gid_map"))
         file, why = _file_in(directory), ""
         holder = NamespaceHolder.find(file)
-        # An agent was killed while creating the namespace.
+        # A namespace without an id mapping is left if an agent was killed while creating it. Start again.
         if holder is not None and not _mapped(str(holder.pid), "gid_map"):
             await run_in_thread(holder.stop)
             holder = None
@@ -67,7 +67,7 @@ class Privileges(Frozen):
 
     @property
     def is_rootless(self) -> bool:
-        """Return whether root is only root of a user namespace.
+        """Return whether programs run as root only inside a user namespace, and not as the machine's real root.
 
         Devices cannot be created in that case, and overlay mounts need `userxattr`.
         """
@@ -97,7 +97,7 @@ class Privileges(Frozen):
         return self.holder is not None and not self.holder.is_alive
 
     def seen(self, path: Path) -> Path:
-        """Return the path through which the agent sees the absolute `path` in the mount namespace.
+        """Return a path through which the agent can access the absolute `path` of the containers' mount namespace.
 
         The agent has only its own permissions there, so it cannot read the private files of other container users. An
         absolute symlink resolves against the agent's own root.

@@ -105,7 +105,10 @@ def failed_start(bundle: Path) -> ExecutionError:
 
 
 def _words_of(mount: DirectoryMount) -> list[str]:
-    """Return the BIND arguments of launch.c for a mount, or nothing if it has no descriptor."""
+    """Return the arguments that describe a bind mount to the launcher (BIND in launch.c).
+
+    The list is empty if the mount has no open file descriptor.
+    """
     if mount.descriptor is None:
         return []
     known = os.fstat(mount.descriptor)

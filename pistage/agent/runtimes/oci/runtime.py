@@ -66,7 +66,7 @@ class OciRuntime:
         is_trial: bool = False,
     ) -> None:
         self._settings, self._agent_id, self._is_trial = settings, agent_id, is_trial
-        # In best-effort mode, the affected attempts report them instead.
+        # In best-effort mode, missing features are not logged. The attempts that they affect report them instead.
         self._logs_lacks = logs_lacks and not settings.oci_best_effort
         self._root = settings.data_dir.absolute() / "oci"
         self._opened: tuple[OciMachine, OciPackages] | None = None
@@ -74,7 +74,8 @@ class OciRuntime:
 
     @property
     def _machine(self) -> OciMachine:
-        if self._opened is None:  # a session with a master may start, and sweep, while the runtime opens
+        # A session with a master may start and request a cleanup while the runtime is still opening.
+        if self._opened is None:
             raise ExecutionError(FailureClass.LOST, "the runtime is not open yet")
         return self._opened[0]
 

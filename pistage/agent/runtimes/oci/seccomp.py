@@ -67,7 +67,8 @@ _ARCHITECTURES: Final = {
     "s390x": ("S390X", "s390_runtime_instr"),
 }
 _NEW_NAMESPACES: Final = 0x7E02_0000  # the flags CLONE_NEW… of `clone`
-# Linux, 32-bit Linux, each of them with UNAME26, and the query value.
+# The allowed arguments of `personality`: Linux and 32-bit Linux, each with and without UNAME26, and the value that
+# queries the current setting.
 _PERSONALITIES: Final = (0, 0x8, 0x2_0000, 0x2_0008, 0xFFFF_FFFF)
 #: The first socket family that is blocked. The later ones include AF_VSOCK, which no namespace confines.
 _AF_ALG: Final = 38

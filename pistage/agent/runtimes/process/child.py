@@ -116,10 +116,13 @@ class ChildProcess:
         return Exit(code=code, usage=self._process.usage)
 
     async def _drain(self, pumps: Sequence[asyncio.Task[None]]) -> None:
-        """Read until the pipes are closed or silent, or have yielded more than the command can have left in them.
+        """Read the output that is left in the pipes after the command has exited.
 
-        After a kill, reading also stops after a period without a backlog, because any later output comes from a process
-        that was not killed.
+        Background processes may hold the pipes open. Reading therefore stops when the pipes are closed or silent, or
+        when more data has arrived than the command can have left in them.
+
+        After a kill, reading also stops once there has been no backlog for a while. Any later output comes from a
+        process that was not killed.
         """
         at_end, calm_s = self._bytes_read(), 0.0
         while pending := [pump for pump in pumps if not pump.done()]:

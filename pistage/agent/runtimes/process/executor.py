@@ -145,7 +145,10 @@ class ProcessExecutor(ABC):
 
     @abstractmethod
     def places(self, directory: Path, step: Step) -> Sequence[MappedDirectory]:
-        """Return the directories other than the workspace that a step can write to. `directory` is its context's."""
+        """Return the directories other than the workspace that a step can write to.
+
+        `directory` is the local directory of the step's context, which contains its workspace and /tmp.
+        """
 
     @abstractmethod
     def home_of(self, step: Step) -> str:

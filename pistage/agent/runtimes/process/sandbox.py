@@ -172,7 +172,8 @@ class SandboxExecutor(ProcessExecutor):
         yield has_networks, "networks need containers: a sandbox has none"
         bind_paths = self._resources.bind_paths() if mounts else ()
         for mount in mounts:
-            # Allow only the listed directories themselves, because a task could replace a subdirectory with a link.
+            # Allow only the exact directories in `bind_paths`, not their subdirectories, because a task could replace a
+            # subdirectory with a link.
             is_open = mount.kind == "volume" or mount.source in bind_paths
             remedy = f"list just that directory in bind_paths of the agent ({SETS_BIND_PATHS})"
             yield not is_open, f"{mount.source} may not be mounted in a sandbox: {remedy}"

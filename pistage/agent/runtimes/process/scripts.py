@@ -39,7 +39,7 @@ class ProcessPrograms:
         self._settings = settings
         self._is_sandboxed = is_sandboxed
         self._root = settings.data_dir / "packages"
-        # Listed here because `sweep` may run after new installations have started.
+        # List the leftover directories at startup, because `sweep` may run after new installations have started.
         self._leftovers = (*self._root.glob("installing-*"), *self._root.glob("removing-*"))
         self._packages = Packages(self._root, self._removed)
 

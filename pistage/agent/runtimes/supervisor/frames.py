@@ -24,11 +24,12 @@ class SupervisorOrder(StrEnum):
     PING = "P"  # responds with CLOCK once all earlier requests have been executed
     LEASE = "L"  # UNTIL: commands may run until this time on the node's clock
     KILL = "K"  # terminate the pod and all its commands
-    DIRECTORIES = "I"  # OWNER DIRECTORY… -- OWN…, as for `init`
+    DIRECTORIES = "I"  # OWNER DIRECTORY… -- OWN…: create directories, like the supervisor's `init` command
     USER = "U"  # USER: execute the following requests as this user
     START = "S"  # COUNT VARIABLE… KEY NONCE DIRECTORY INPUT WORD…: start a command at most once
-    RUN = "R"  # under `keep`: START, then WATCH; a byte signals more output
-    WATCH = "Z"  # under `keep`, KEY: responds with `BEGUN`, then single bytes until the runner exits
+    RUN = "R"  # only in the supervisor's `keep` mode: START followed by WATCH
+    # KEY, only in `keep` mode: responds with BEGUN, then with a byte for each new output until the runner exits.
+    WATCH = "Z"
     FOLLOW = "F"  # KEY OFFSET OFFSET: stream a command's output
     SIGNAL = "T"  # SIGNAL KEY, as for `tell`
     VERB = "V"  # VERB WORD…: switch to the `list`, `contents` or `who` command
@@ -46,7 +47,7 @@ class SupervisorAnswer(StrEnum):
 
     CLOCK = "C"  # tenths of a second since the node booted
     BEGUN = "B"  # the requested command has a spool file
-    UNKNOWN = "N"  # it has no spool file; the pod may have finished, as for OVER
+    UNKNOWN = "N"  # the requested command has no spool file; the pod may have finished, as for OVER
     STDOUT = "1"
     STDERR = "2"
     GONE = "G"  # all output is sent, and the command's runner has exited

@@ -15,7 +15,7 @@ from pistage.wire.bundles import BundleEntry, FileKind, Inode
 _KINDS: Final = {0o100000: FileKind.FILE, 0o040000: FileKind.DIRECTORY, 0o120000: FileKind.LINK}
 _WORDS_MAX: Final = 1_000  # paths per command
 _ROW_BYTES_MAX: Final = 65_536
-_GROWING: Final = 1_000_000_000  # as in files.c
+_GROWING: Final = 1_000_000_000  # sent instead of the mtime's nanoseconds for a file that may grow, as in files.c
 
 
 class OutputChunkLike(Protocol):
@@ -46,7 +46,7 @@ class SupervisorCommandStreams(Protocol):
 
 
 class ListedTree(ABC):
-    """The read-only half of a `FileTree` for the absolute path `top` in a container."""
+    """The read-only methods of a `FileTree`, for the files under the absolute path `top` in a container."""
 
     def __init__(self, top: str) -> None:
         self._top = top.rstrip("/")

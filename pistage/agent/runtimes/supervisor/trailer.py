@@ -1,4 +1,7 @@
-"""Trailers: markers that the supervisor appends to a command's output in a shared container, with its exit code."""
+"""Trailers: markers that the supervisor appends to a command's output when the command exits.
+
+A trailer carries the exit code. It is needed in a container that runs several commands.
+"""
 
 from __future__ import annotations
 
@@ -25,15 +28,17 @@ def exit_in(line: bytes) -> Exit:
 
 
 def exit_of(scanners: Mapping[int, TrailerScanner]) -> Exit | None:
-    """Return a command's exit status once both streams have delivered their trailers, otherwise None."""
+    """Return a command's exit status, or None until both stdout and stderr have delivered their end markers
+    (trailers).
+    """
     return None if scanners[STDERR].exit is None else scanners[STDOUT].exit
 
 
 class TrailerReader:
-    """Forwards a command's stdout and stderr to a sink, up to their trailers.
+    """Forwards a command's stdout and stderr to a sink, up to the trailer that marks the end of each stream.
 
-    Feed each stream starting at its entry in `offsets`, which is the sink's current length, or 0 with `is_from_start`.
-    If the connection breaks, create a new reader, which re-reads the bytes that this one withheld.
+    Feed each stream starting at its entry in `offsets`. That is the sink's current length, or 0 with `is_from_start`.
+    If the connection breaks, create a new reader. It re-reads the bytes that this one withheld as a possible trailer.
     """
 
     def __init__(self, nonce: str, sink: Sink, *, is_from_start: bool = False) -> None:

@@ -31,7 +31,8 @@ from pistage.wire.clock import boot_id
 Record = TypeVar("Record", bound=Model)
 
 _LOCK_WAIT_MAX_S, _LOCK_AGAIN_S = 60.0, 0.002
-_SOURCES_MAX: Final = 16  # beyond this, the oldest source is dropped and must send the layer again
+# Beyond this, a layer's oldest source is dropped; a pull from that registry downloads it again.
+_SOURCES_MAX: Final = 16
 
 
 class LayerRecord(Model):
@@ -144,7 +145,8 @@ class ImageDirectory:
 
         The store must be `locked`.
         """
-        with (self._holds / holder).open("a", encoding="utf-8") as file:  # a full disk may have truncated the last line
+        # Start with a newline, since a full disk may have truncated the last line.
+        with (self._holds / holder).open("a", encoding="utf-8") as file:
             file.write(f"\n{_Hold(name=name, contents=contents, is_given=is_given).model_dump_json()}")
         now_ns = time.time_ns()
         # Lower layers are evicted last, because other images may share them.
@@ -153,7 +155,7 @@ class ImageDirectory:
                 os.utime(self.layers / f"{key_of(layer)}.json", ns=(now_ns, now_ns - height))
 
     def given_to(self, holder: str) -> dict[str, ImageContents]:
-        """Return the images that `holder` has been granted, by name."""
+        """Return the images that the attempt `holder` has been granted access to, by name."""
         return {hold.name: hold.contents for hold in _holds_in(self._holds / holder) if hold.is_given}
 
     def release(self, holder: str) -> None:
@@ -165,9 +167,10 @@ class ImageDirectory:
         return [file.name for file in _listed(self._holds)]
 
     def evict(self, *, bytes_max: int, used_since: float) -> None:
-        """Move unheld layers to the garbage if they are too old, or least recently used beyond `bytes_max`.
+        """Evict layers that no attempt uses, by moving them to the garbage directory.
 
-        The store must be `locked`. This works on a full disk.
+        Layers last used before `used_since` are evicted. So are the least recently used ones, until the rest total at
+        most `bytes_max`. The store must be `locked`. This works on a full disk.
         """
         held, free = self._held_keys(), []
         for key in {entry.name.removesuffix(".json") for entry in _listed(self.layers)} - held:
@@ -187,14 +190,17 @@ class ImageDirectory:
                 file.unlink()
 
     def unheld(self) -> dict[str, int]:
-        """Return the last use, in nanoseconds, of each layer that is not held. The store must be `locked`."""
+        """Return when each layer was last used, in nanoseconds, omitting layers that an attempt is using.
+
+        The store must be `locked`.
+        """
         held = self._held_keys()
         return {file.stem: file.stat().st_mtime_ns for file in self.layers.glob("*.json") if file.stem not in held}
 
     def evict_layer(self, key: str) -> list[Path]:
-        """Move a layer to the garbage and return all garbage directories, or nothing if the layer is held.
+        """Move a layer to the garbage, and return all directories that are waiting to be deleted.
 
-        The store must be `locked`.
+        If an attempt is using the layer, do nothing and return an empty list. The store must be `locked`.
         """
         if key in self._held_keys():
             return []
@@ -266,10 +272,11 @@ def key_of(layer: ImageLayer) -> str:
 
 
 def overlay_layer_keys(layers: Sequence[ImageLayer], hiding: Collection[str]) -> tuple[str, ...]:
-    """Return the layer keys for an overlay mount, topmost first, down to the first opaque layer in `hiding`.
+    """Return the layer keys for an overlay mount, topmost first.
 
-    Overlayfs rejects duplicate directories. Only the upper copy of a repeated layer is used, since it hides the lower
-    one completely.
+    `hiding` contains the keys of opaque layers, which hide everything below them, so the result ends at the first of
+    these. Overlayfs rejects duplicate directories. Only the upper copy of a repeated layer is used, since it hides the
+    lower one completely.
     """
     keys = tuple(dict.fromkeys(key_of(layer) for layer in reversed(layers)))
     return next((keys[: index + 1] for index, key in enumerate(keys) if key in hiding), keys)

@@ -1,9 +1,11 @@
 """The image store of the oci runtime: pulls missing images, controls access to cached ones, and evicts old ones.
 
-An image that was pulled with credentials is available only to credentials that have pulled it during this process's
-lifetime. A layer is stored under the digest of its tar, computed locally, so one image cannot alter another's layers.
-Referencing a cached layer is not enough to get it: the registry must have sent the whole layer before, and must confirm
-that it would send it for these credentials. Otherwise the layer is downloaded again.
+A cached image that was pulled with credentials is not available to everyone. A task gets it only if its credentials
+have pulled that image since the agent started.
+
+A layer is stored under the digest of its tar, computed locally, so one image cannot alter another's layers. An image
+does not get a cached layer just by referring to it. The image's registry must have sent the whole layer before, and
+must confirm that it would send it for the current credentials. Otherwise the layer is downloaded again.
 """
 
 from __future__ import annotations
@@ -121,7 +123,7 @@ class ImageStore:
             background.create_task(self._keep_tidy())
 
     async def close(self) -> None:
-        """Close the registry connections. Holds on images remain."""
+        """Close the registry connections. Images that attempts are using stay protected from eviction."""
         await self._registries.close()
 
     def of(self, holder: str) -> HeldImages:
@@ -139,16 +141,16 @@ class ImageStore:
             log.warning("attempt=%s could not release its images: %s", holder, error)
 
     def sweep(self, holders: Collection[str]) -> None:
-        """Release the images of all holders except `holders`."""
+        """Allow eviction of the images of all attempts except those in `holders`."""
         for holder in set(self._directory.holders()).difference(holders):
             self.release(holder)
 
     async def ensure(
         self, holder: str, name: str, auth: RegistryAuth | None, find_login: FindLogin | None = None
     ) -> StoredImage:
-        """Return an image, pulling it if necessary, and hold it for `holder`.
+        """Return an image, pulling it if necessary, and protect it from eviction for the attempt `holder`.
 
-        Until it is released, a holder always gets the same image for a name.
+        Until `release` is called, that attempt always gets the same image for a name.
         """
         require_image(name)
         reference = parse_reference(name)
@@ -204,14 +206,17 @@ class ImageStore:
         return record if record is not None and record.contents.configuration.digest == reference.digest else None
 
     async def _move_tag(self, reference: ImageReference) -> None:
-        """Make a pulled digest the local copy of its tag, if the registry last resolved the tag to it."""
+        """Point a tag's local record at an image that was pulled by digest.
+
+        This happens only if the registry most recently resolved the tag to that digest.
+        """
         tag = _tag_of(reference)
         if not reference.digest or self._latest.get(str(tag)) != reference.digest:
             return
         old, new = self._directory.image(tag), self._record_of(reference)
         if new is not None and new != old:
             async with self._directory.locked():
-                if old is not None:  # running attempts may have pinned it
+                if old is not None:  # keep the old image under its digest, since running attempts may have pinned it
                     self._directory.put_image(replace(reference, digest=old.contents.configuration.digest), old)
                 self._directory.put_image(tag, new)
 
@@ -227,7 +232,9 @@ class ImageStore:
                         self._directory.hold(holder, name, contents, is_given=False)
 
     async def is_there(self, holder: str, name: str) -> bool:
-        """Return whether an image is available without a registry, and if so, hold it for `holder`.
+        """Return whether an image is available without a registry.
+
+        If so, protect it from eviction for the attempt `holder`.
 
         Raise `RegistryError` if an archive is unreadable.
         """
@@ -291,7 +298,7 @@ class ImageStore:
         ]
 
     async def _evict(self, key: str, needed: NeededImages) -> bool:
-        for name in needed():  # an attempt that waits for space holds nothing yet
+        for name in needed():  # an attempt that is waiting for disk space has not protected its images yet
             with suppress(ExecutionError):
                 if (contents := await self._contents_of(name)) is not None and key in map(key_of, contents.layers):
                     return False
@@ -314,7 +321,9 @@ class ImageStore:
             await wait_at_most(self._has_changed, _TIDY_EVERY_S)
 
     async def _without_registry(self, holder: str, reference: ImageReference) -> StoredImage | None:
-        """Return the image if the holder already has it, an archive has it, or it is cached and public."""
+        """Return the image if no registry is needed: the attempt already has it, an archive has it, or it is cached and
+        public.
+        """
         given = self._directory.given_to(holder).get(str(reference))
         if given is not None and (image := self._assembled(given)) is not None:
             return image
@@ -359,7 +368,7 @@ class ImageStore:
     async def _fetch(
         self, holder: str, reference: ImageReference, contents: ImageContents, source: LayerSource
     ) -> StoredImage:
-        """Download the image's layers from `source`, or have it confirm access to those that are cached.
+        """Download the image's layers from `source`. For a cached layer, `source` only has to confirm access.
 
         The largest layers start first, because they take longest.
         """

@@ -350,7 +350,7 @@ class _Tree:
             self._count(0)
         os.mkdir(name, 0o755, dir_fd=parent)
         fd = os.open(name, _DIRECTORY, dir_fd=parent)
-        if mode:  # the entry that it replaces was hiding the lower layers
+        if mode:  # the replaced entry hid the lower layers, so the new directory must hide them too
             self._make_opaque(fd)
         return fd
 
@@ -447,7 +447,7 @@ def _describe(fd: int, member: tarfile.TarInfo) -> None:
 
 
 def _give(file: int | str, member: tarfile.TarInfo, parent: int | None = None) -> int:
-    """Set a file's owner and group, leaving root for an id that the user namespace lacks.
+    """Set a file's owner and group. If the user namespace lacks one of the ids, that id stays root.
 
     Return the setuid and setgid bits that must be dropped as a result.
     """

@@ -29,8 +29,8 @@ from pistage.value import Frozen
 
 log = logging.getLogger(__name__)
 
-#: The target number of spare namespaces, and the batch size for creating them. It is lower until the agent has run this
-#: many containers.
+#: The target number of spare network namespaces, and the batch size for creating them. A smaller number is used until
+#: the agent has run this many containers.
 _SPARES: Final = 8
 #: The interval for removing the namespaces of stopped containers in one batch, and for checking outbound access while
 #: containers exist.

@@ -24,7 +24,8 @@ from pistage.agent.runtimes.oci.privileges import Privileges
 from pistage.agent.runtimes.oci.tools import ToolError, call_tool, find_tool
 from pistage.background import run_in_thread
 
-#: Address offsets in the subnet. slirp4netns determines the first two.
+#: Address offsets in the subnet: the outbound gateway, the DNS forwarder, the router and the first container.
+#: slirp4netns determines the first two.
 _WAY_OUT, RESOLVER, _ROUTER, FIRST_NUMBER = 2, 3, 100, 256
 #: The id of the outbound routing table. The tables of networks have higher ids.
 OUTBOUND_TABLE: Final = 1000
@@ -56,9 +57,9 @@ route add unreachable {subnet} table {out}
 route add unreachable 169.254.0.0/16 table {out}
 END
 """
-#: slirp4netns exits with the router, whose stdout it watches. It is sandboxed with its own root directory and a seccomp
-#: filter. To set up that root it unmounts everything else, which would propagate to the machine through shared mounts,
-#: so none is shared.
+#: The script that starts slirp4netns. It watches the router's stdout and exits with the router. It is sandboxed with
+#: its own root directory and a seccomp filter. To set up that root it unmounts everything else. Its mounts are
+#: therefore made non-shared, or the unmounts would propagate to the machine.
 _SLIRP: Final = """
 ulimit -n "$(ulimit -Hn)"
 exec unshare --mount --propagation slave \
@@ -113,7 +114,7 @@ class Router:
             owner = privileges.holder.pid if privileges.holder else "self"
             if Path(f"/proc/{holder.pid}/ns/user").samefile(f"/proc/{owner}/ns/user"):
                 return cls(holder, IPv4Network((directory / "subnet").read_text(encoding="ascii")), privileges)
-        holder.stop()  # new containers could not enter its namespaces
+        holder.stop()  # the old router is unusable, because new containers could not enter its namespaces
         return None
 
     @classmethod

@@ -104,7 +104,7 @@ def claim(tx: Transaction, project: str, run_id: str, git: GitFacts | None, *, i
     row |= {"source_ref": source_ref_of(git), "run_id": run_id, "rank": rank_of(git), "is_retry": is_retry}
     if not _is_by_ref(tx):
         _claim_alone(tx, row)
-    elif git.event is not GitEvent.SCHEDULE:  # GitHub accepts only 1,000 statuses per commit and name
+    elif git.event is not GitEvent.SCHEDULE:  # not for schedules: GitHub allows 1,000 statuses per commit and name
         tx.db.execute(_FOLLOWS_REMOVED, row)
         tx.db.execute(_CLAIM, row)
 

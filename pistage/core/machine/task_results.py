@@ -161,7 +161,7 @@ def note_attempt(tx: Transaction, task: TaskKey, state: State, observed: Observe
     if state is State.FAILED or has_failed_step or (state is State.SUCCEEDED and observed is None):
         if files_key:
             tx.db.execute(_WITH_FILES, (files_key,))
-        elif has_failed_step:  # not for a rejected attempt: any branch that lacks the secrets can cause one
+        elif has_failed_step:  # require a failed step: any branch without the secrets can get an attempt rejected
             tx.db.execute(_OF_TASK, (*pipeline, task.name))
         tx.db.execute(_INCOMPLETE, task.id)
 

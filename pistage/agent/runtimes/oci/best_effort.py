@@ -45,7 +45,7 @@ def with_possible_user(image: StoredImage, machine: OciMachine) -> StoredImage:
 
 
 def with_possible_drivers(assign: Assign, machine: OciMachine) -> Assign:
-    """In best-effort mode, return the assignment with its network and volume drivers reset to the defaults.
+    """Return the assignment with its network and volume drivers reset to the defaults, if best-effort mode is on.
 
     Otherwise return it unchanged.
     """

@@ -28,7 +28,8 @@ class SupervisorOrder(StrEnum):
     USER = "U"  # USER: execute the following requests as this user
     START = "S"  # COUNT VARIABLE… KEY NONCE DIRECTORY INPUT WORD…: start a command at most once
     RUN = "R"  # only in the supervisor's `keep` mode: START followed by WATCH
-    # KEY, only in `keep` mode: responds with BEGUN, then with a byte for each new output until the runner exits.
+    # Only in `keep` mode. Takes KEY, and responds with `BEGUN`, then with single bytes that signal new output until the
+    # runner exits.
     WATCH = "Z"
     FOLLOW = "F"  # KEY OFFSET OFFSET: stream a command's output
     SIGNAL = "T"  # SIGNAL KEY, as for `tell`

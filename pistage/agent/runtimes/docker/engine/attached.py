@@ -94,7 +94,10 @@ class AttachedOutput:
         return self._held.popleft()
 
     async def look(self) -> None:
-        """Until cancelled, check several times a second that reading keeps up, and disconnect if it does not."""
+        """Check several times a second that reading keeps up with the output, and disconnect if it does not.
+
+        This runs until it is cancelled.
+        """
         while True:
             if self._is_calm():
                 self._calm_at, self._calm_bytes = time.monotonic(), self._taken_bytes

@@ -124,7 +124,7 @@ def _put(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Non
 
 
 def _claim_skips(tx: Transaction, repository: StoredRepository) -> None:
-    """After a restore, post the commit statuses of skipped pipeline files again.
+    """Post the commit statuses of skipped pipeline files again after a restore.
 
     Each status comes from the earlier run that allowed the file to be skipped. This is needed because a run that the
     restore lost may have left the status pending.

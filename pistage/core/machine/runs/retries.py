@@ -136,7 +136,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
 
 
 def _skip_beside_rollback(tx: Transaction, rollback: TaskKey | None, others: list[TaskKey]) -> None:
-    """In a rollback run, skip the deployments to other environments.
+    """Skip the deployments to other environments in a rollback run.
 
     If the rollback task depends on a skipped deployment, that deployment counts as a satisfied dependency. The other
     skipped deployments do not.

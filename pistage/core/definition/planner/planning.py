@@ -182,9 +182,10 @@ def lint(
 ) -> Lint:
     """Check a pipeline file before its parameters are known. If `actions` is None, no action is resolved.
 
-    `given` names the parameters that runs will receive. The other options are the same as for `make_plan`. A file with
-    events in `on`, or with a `commit`, is checked as the file of a repository. Only the commit's files are used, so the
-    diagnostics apply to every event.
+    `given` names the parameters that runs will receive. The other options are the same as for `make_plan`.
+
+    A file with events in `on`, or with a `commit`, is checked as a repository's pipeline file. The commit serves only
+    as a source of files, so the diagnostics do not depend on its event.
     """
     lint_report = LintReport(
         is_stored=is_stored and commit is None, homes=HOMES, rejects_unknown_keys=rejects_unknown_keys
@@ -221,7 +222,10 @@ def lint(
 
 
 def _holds_for_any_date(error: Finding) -> bool:
-    """Check that an error is not due to the sample date, as a mismatch with an input's pattern or options may be."""
+    """Return whether an error found with lint's sample date would occur for any date.
+
+    For example, a mismatch with an input's pattern or options might be specific to the sample date.
+    """
     return error.code == "bad-template" or (error.code == "wrong-input" and bool(_WRONG_TYPE.search(error.message)))
 
 
@@ -300,10 +304,11 @@ class _Planner:
             return None
 
     def dated(self, plan: Plan) -> Plan:
-        """Add the logical date to the plan if it depends on that date.
+        """Add the run's logical date to the plan, if the plan depends on that date.
 
-        Otherwise the plan is valid for any time (see `Plan.for_time`). A file with a schedule that is run for the
-        present time always gets the date, since scripts inside images may read its variables.
+        A plan without the date is valid for any time (see `Plan.for_time`). If a file with a schedule is run for the
+        current time, it always gets the date, since scripts inside its images may read the date's environment
+        variables.
         """
         is_dated = self.renderer.is_dated or names_schedule(plan)
         return replace(plan, scheduled=self.renderer.time) if is_dated or (self.now_ms and self.schedules) else plan
@@ -473,7 +478,11 @@ class _Planner:
 
 
 def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprints: bool) -> Plan:
-    """Add the plan's safeguards: restrict its secrets if a parameter is used as code, and add path fingerprints."""
+    """Apply the final safeguards to a plan.
+
+    If a supplied parameter is used as code, the plan loses access to secrets that are bound to an action. With
+    `has_fingerprints`, the fingerprints for path filters are added.
+    """
     commit = planner.library.commit
     code = next((one for one in planner.renderer.scripts.injected if one.giver is not ValueSupplier.CALLER), None)
     if code is not None:  # never treat the run as a registered action, even if this source is registered later
@@ -499,7 +508,8 @@ def _plan_fields(root: MapNode, report: DocumentReport, dialect: str) -> dict[st
 
 
 def _of_commit(plan: Plan, commit: Commit) -> Plan:
-    """Add the commit's Git context to the plan, and mark its secrets as exposed.
+    """Add the commit's Git context to the plan, and mark its secrets as exposed, so that it gets none that are bound to
+    an action.
 
     A repository's file never counts as a registered action, even if it has the same source as one.
     """
@@ -507,7 +517,9 @@ def _of_commit(plan: Plan, commit: Commit) -> Plan:
 
 
 def _has_no_start(root: MapNode, commit: Commit) -> bool:
-    """Return whether a pipeline has inputs but no trigger, and no other file mentions it."""
+    """Return whether nothing appears to start a pipeline file: it has inputs but no trigger, and no other file mentions
+    it.
+    """
     if root.get("inputs") is None or parts_of_on(root)[0] is not None or root.get("schedule") is not None:
         return False
     file = commit.git.file

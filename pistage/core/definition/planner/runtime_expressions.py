@@ -129,9 +129,10 @@ def _reads_matrix(one: LateValue) -> bool:
 def _reasons_to_skip(
     late: Iterable[LateValue], known: Mapping[str, str], evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]
 ) -> dict[str, str]:
-    """Evaluate conditions, and return the skip reasons by step id, including those already `known`.
+    """Evaluate the runtime conditions of a task and its steps, and return the reasons for skipping, keyed by step id.
 
-    The key "" represents the task. The first false condition provides the reason.
+    The key "" represents the task itself. The result includes the reasons that are already `known`. If several
+    conditions are false, the first provides the reason.
     """
     reasons = dict(known)
     for one in late:

@@ -146,7 +146,7 @@ class TaskBuilder(Mutable, kw_only=False):
         return str(self._steps)
 
     def sharing(self, step: Step, around: tuple[Parameter, ...], report: DocumentReport, at: SourcePosition) -> Step:
-        """Move the parameters that all steps share from `step` to the task, and return the reduced step.
+        """Store the parameters that all steps share once in the task, and return `step` without them.
 
         `around` holds the parameters visible to the step.
         """
@@ -238,10 +238,10 @@ class TaskBuilder(Mutable, kw_only=False):
                 self.late += [] if value in self.late else [value]
 
     def settle_constraints(self) -> None:
-        """Make the deferred constraints depend on their steps' conditions. Call this once, after all steps are built.
+        """Add the agent constraints of conditional steps, so that each applies only if its step will run.
 
-        In a task with volumes or networks they always apply, because another task may select the agent before the
-        conditions are known.
+        Call this once, after all steps are built. In a task with volumes or networks, the constraints always apply.
+        Another task that shares these may select the agent before the conditions are known.
         """
         containers: list[Context | Service] = [*self.contexts, *self.services.values()]
         mounts = (mount for one in containers for mount in one.mounts)

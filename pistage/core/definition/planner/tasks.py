@@ -118,7 +118,8 @@ def _unless_unchanged(use: CallSite, group: TaskSource, changed: ChangedFiles) -
 
 
 def _checkout(definition: Definition, group: TaskSource, library: Library) -> Checkout | None:
-    if definition.report.forgives_slips:  # not from a commit, and possibly stored by a release that ignored the key
+    # Such a file is not from a commit, and may have been stored by a release that ignored `checkout`.
+    if definition.report.forgives_slips:
         return None
     of_file = checkout_field(definition.report, definition.node.get("checkout"), Checkout())
     of_group = checkout_field(definition.report, group.checkout, of_file)
@@ -134,7 +135,9 @@ def _concurrency(definition: Definition, scope: Scope, renderer: Renderer, libra
 
 
 def _in_group(use: CallSite, group: TaskSource, needed: Sequence[TaskSource]) -> CallSite:
-    """Return `use` with a scope in which templates can read the task's matrix and its dependencies' outputs."""
+    """Return the call site `use` with a scope in which templates can read the task's matrix and its dependencies'
+    outputs.
+    """
     names = names_of_group(
         {one.name: one.outputs for one in needed},
         (one.name for one in needed if one.matrix is not None or one.has_matrix_of_action),

@@ -16,7 +16,11 @@ from pistage.value import Frozen
 
 
 class RuntimeConstraint(Frozen, kw_only=False):
-    """An agent constraint that is a runtime expression: either whole constraints or the value of one `label`."""
+    """An agent constraint that is evaluated during the run.
+
+    If `label` is set, the expression gives the required value of that label. Otherwise it gives complete constraints,
+    such as `gpu=true`.
+    """
 
     label: str
     late: LateText

@@ -48,9 +48,10 @@ def approve_schema() -> Schema:
 
 
 def approval_field(report: DocumentReport, node: Node | None, render: Callable[[Node], Node | None]) -> Approval | None:
-    """Read the approval that a task requires. Its message may be a LateString.
+    """Read the approval that a task requires. Its message may be a runtime expression.
 
-    Only the message is rendered, because the user who starts a run must not be able to choose its approvers.
+    Templates are rendered only in the message, because the user who starts a run must not be able to choose its
+    approvers.
     """
     if node is None:
         return None

@@ -80,7 +80,8 @@ CACHE: Final = level_of(
     KeySpec("key", "The name of the cache.", schemas.word()),
     KeySpec("files", "Files whose contents select the cache, such as package-lock.json.", _ANYWHERE),
 )
-#: Keys that, together with `paths`, indicate another tool's unnamed artifact rather than artifacts with these names.
+#: If `artifacts` has one of these keys next to `paths`, it is a single unnamed artifact in another tool's syntax, not a
+#: mapping of artifact names.
 _OF_ONE_ARTIFACT: Final = (ARTIFACT.keys | {"expire_in", "name", "untracked", "expose_as"}) - {"paths"}
 
 
@@ -105,7 +106,10 @@ def names_of_artifacts(node: Node | None) -> frozenset[str]:
 def workspace_with_files(
     asked: Workspace | None, keys: Mapping[str, Node | None], report: DocumentReport
 ) -> Workspace | None:
-    """Return the `workspace` of a task, which must be shared if any of the file-related `keys` is set."""
+    """Return the workspace mode of a task: shared if any of the file-related `keys` is set, otherwise the mode `asked`.
+
+    Combining those keys with `workspace: own` is an error.
+    """
     present = [key for key, node in keys.items() if node is not None]
     if present and asked is Workspace.OWN:
         node = keys[present[0]]

@@ -1,4 +1,7 @@
-"""Reader for `title`, which builds a run's caption from the title and the supplied parameters."""
+"""Reader for `title`.
+
+The title and the supplied parameters form a run's caption, which distinguishes it in lists of runs.
+"""
 
 from __future__ import annotations
 

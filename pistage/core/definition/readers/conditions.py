@@ -1,4 +1,8 @@
-"""Evaluation of `when`: a keyword (`success`, `failure`, `always`) for the run, or a condition decided in planning."""
+"""Evaluation of the `when` key, which decides whether a task or step runs.
+
+Its value is either a keyword (`success`, `failure` or `always`) or a condition. Keywords take effect during the run.
+Conditions are decided during planning, unless they read runtime values.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +30,13 @@ _HINT = "a condition refers to known parameters, as in .branch == 'main'"
 
 
 class ConditionResult(Frozen, kw_only=False):
-    """The result of evaluating `when`: a keyword for the run to apply, a skip reason, or a runtime condition.
+    """The result of evaluating `when` during planning.
 
-    All are None if `when` is absent or true.
+    - `when` holds a keyword such as `failure` or `always`, which takes effect during the run.
+    - `skip_reason` is set if the condition is false.
+    - `late` holds a condition that can be evaluated only during the run.
+
+    All three are None if the key is absent or its condition is true.
     """
 
     when: When | None = None
@@ -121,7 +129,10 @@ def _suggestion(text: str) -> str:
 
 
 def _may_be_given_later(scope: Scope, renderer: Renderer) -> bool:
-    """Return whether a parameter that is unknown now may still be supplied, as in lint of the root file."""
+    """Return whether a missing parameter may still be supplied when a run starts.
+
+    This is true when linting the root file.
+    """
     return scope.is_root and not renderer.is_strict
 
 

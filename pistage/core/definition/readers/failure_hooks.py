@@ -24,8 +24,8 @@ ON: Final = level_of(
 class FailureHooks(Frozen):
     """The failure hooks from a step's `on` key. Absent keys are None.
 
-    `retries` happen in the same container, and the `reentry` scripts run before each. The `failed` scripts run after
-    the last failure, and the step remains failed.
+    `retries` is how often the step is retried in the same container, and the `reentry` scripts run before each retry.
+    The `failed` scripts run after the last failure, and the step remains failed.
     """
 
     retries: int | None = None

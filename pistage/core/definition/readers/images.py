@@ -40,9 +40,10 @@ class InheritedImages(Frozen):
 
 
 class PreviousContainer(Frozen):
-    """The container left by the previous step, in which the next step can continue.
+    """The container in which the previous step ended, and in which the next step can continue.
 
-    `context` is None if the next step must use `from` to choose among `choices`, the containers of an action's tasks.
+    `context` is the container's id. It is None after an action with several tasks and no `main`. The next step must
+    then use `from` to select one of `choices`, the containers of those tasks.
     """
 
     context: str | None

@@ -73,7 +73,12 @@ def names_in_matrix(node: Node | None) -> frozenset[str]:
 
 
 def versions_in_matrix(node: Node | None) -> dict[str, str]:
-    """Return, for each list that has one, a version such as 3.10 or 3.12, which compares as less than 3.9."""
+    """Find version numbers with a two-digit minor part, such as 3.10, in a matrix.
+
+    Return one for each list that has any.
+
+    These are misleading in conditions: as a decimal number, 3.10 is less than 3.9.
+    """
     lists = node.entries if isinstance(node, MapNode) else {}
     texts = (
         (name, one.text) for name, items in lists.items() for one in walk_nodes(items) if isinstance(one, ScalarNode)
@@ -234,11 +239,13 @@ class LegValues(Frozen):
 
 
 def legs_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tuple[list[LegValues], int]:
-    """Expand a matrix into its jobs, in order and without duplicates, and return them with their count.
+    """Expand a matrix into its jobs, in order and without duplicates. Return the jobs and their count.
 
-    If there would be too many, the list is empty. All jobs have the same names: a name that only an `include` item has
-    is an empty string in the other jobs. An `include` item that matches a combination adds its extra values to the jobs
-    of that combination that have no conflicting values.
+    If there would be too many jobs, the list is empty.
+
+    All jobs have the same set of value names. A name that occurs only in an `include` item is an empty string in the
+    other jobs. If an `include` item matches a combination, its extra values are added to that combination's jobs,
+    unless they conflict.
     """
     written = (*matrix.lists, (_INCLUDE, matrix.include), (_EXCLUDE, matrix.exclude))
     lists: dict[str, Any] = {name: late[name] if name in late else loads(text) for name, text in written}

@@ -16,7 +16,8 @@ from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode
 from pistage.core.values.scalars import ScalarKind
 from pistage.value import replace
 
-#: Keys allowed only for channels added with `pistage notification add`: anyone who can see a run can read its file.
+#: Keys that may contain credentials. They are allowed only in `pistage notification add`, because anyone who can see a
+#: run can read its pipeline file.
 _OF_RECEIVERS = ("secret", "headers")
 _EXPECTED = "the name of a notification channel, a URL, a mapping with 'to' or 'url', or a list of them"
 

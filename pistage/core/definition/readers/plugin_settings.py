@@ -74,9 +74,9 @@ def plugin_settings(
 
 
 def _without_secrets(node: Node, place: str, named: dict[str, Node]) -> Node:
-    """Return the node with each `{from_secret: NAME}` masked.
+    """Return the node with each `{from_secret: NAME}` replaced by a placeholder.
 
-    The names are added to `named`, keyed by their variable and position within the value.
+    Each secret's name is added to `named`, keyed by the setting's variable and the secret's position within the value.
     """
     match node:
         case MapNode() if FROM_SECRET in node.entries:

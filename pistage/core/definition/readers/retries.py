@@ -71,11 +71,10 @@ def retry_schema() -> Schema:
 
 
 def retry_field(report: DocumentReport, node: Node | None, *, in_place: bool = False) -> RetrySetting | None:
-    """Parse `retry`: the number of retries of a failing command, or a mapping.
+    """Parse `retry`, which is a mapping or the number of retries for a failing command.
 
-    With a number, lost agents and failed pulls keep their default retries.
-
-    Set `in_place` for a step, which is retried in its container.
+    A number does not change the default retries after a lost agent or a failed image pull. Set `in_place` when parsing
+    the key of a step, which is retried in its existing container.
     """
     if node is None:
         return None

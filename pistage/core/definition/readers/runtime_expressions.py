@@ -1,7 +1,7 @@
 """Evaluation of runtime expressions, with the same checks and conversions that planning applies to known values.
 
-The planner records the required conversion in `given`, under names that no template can refer to. Masters of earlier
-releases ignore these names and use the value unchanged.
+The planner records which conversion an expression needs among the expression's known parameters (`given`). It uses
+names that no template can refer to. Masters of earlier releases ignore these names and use the value unconverted.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ def as_setting(text: RuntimeString) -> RuntimeString:
 
 
 def as_when(text: RuntimeString) -> RuntimeString:
-    """Mark a runtime expression as a templated `when`, which must not evaluate to `failure` or `always`.
+    """Mark a runtime expression as the value of a `when`.
 
-    Those keywords are valid only if they are known during planning.
+    It is then an error if it evaluates to `failure` or `always`, because those keywords must be known during planning.
     """
     return _noted(text, _WHEN, True)
 
@@ -52,7 +52,8 @@ def _noted(text: RuntimeString, name: str, note: Value) -> RuntimeString:
 class RuntimeEvaluator(Mutable, kw_only=False):
     """Evaluates the runtime expressions of one task.
 
-    `values` holds the value of `needs`. One fuel budget limits all templates together.
+    `values` holds the runtime values that templates can read, such as `.needs`. All templates share one budget
+    (`fuel`), which limits their time and memory.
     """
 
     values: Mapping[str, Value]

@@ -46,7 +46,7 @@ T = TypeVar("T")
 
 #: The code of the warning about a misleading step in a cron expression.
 ODD_STEP: Final = "odd-step"
-#: The code of the warning that another setting drops times that `catch_up: all` should run.
+#: The code of the warning that `catch_up: all` will not run every missed time, because another setting discards some.
 DROPS_TIMES: Final = "drops-times"
 _SKIPS: Final = "skips a time if the previous run has not ended"
 _CANCELS: Final = "cancels the runs of all missed times except the last"
@@ -225,7 +225,10 @@ def _mapped(report: DocumentReport, node: MapNode, has_group: bool) -> Schedule 
 def _timed(
     report: DocumentReport, cron: Node | None, timezone: Node | None, label: str, made: Callable[[str, str], Schedule]
 ) -> Schedule | None:
-    """Build a schedule with `made` if the cron expression and the time zone are both valid."""
+    """Validate a cron expression and a time zone, and pass them to the function `made` to build the schedule.
+
+    Return None if either is invalid.
+    """
     written = text_field(report, cron, label)
     zone = text_field(report, timezone, "timezone") or "UTC"
     is_zone = _is_read(report, timezone, "bad-timezone", zone_named, zone)
@@ -258,7 +261,8 @@ def _catch_up(report: DocumentReport, node: Node | None) -> tuple[CatchUp, int, 
         default_limit, default_ms = default_bounds(mode)
         bounds = (limit or default_limit, default_ms if window_ms is None else window_ms)
         if mode is CatchUp.ALL and bounds == default_bounds(CatchUp.NONE):
-            return mode, bounds[0], bounds[1] + 1  # otherwise `Schedule.catch_up_bounds` would treat them as defaults
+            # Add 1 ms, or `Schedule.catch_up_bounds` would mistake these bounds for old defaults and replace them.
+            return mode, bounds[0], bounds[1] + 1
         return mode, *bounds
     mode = choice_field(report, node, "schedule.catch_up", CatchUp) or CatchUp.NONE
     return mode, *default_bounds(mode)

@@ -45,7 +45,10 @@ STDIN: Final = level_of("stdin", KeySpec("base64", "", schemas.text()))
 
 
 def check_script(node: MapNode, report: DocumentReport) -> bool:
-    """Return whether a step's script keys are used correctly. Report a `script` list and keys that lack a `script`."""
+    """Check a step's `script` and related keys, and return whether they are valid.
+
+    Report an error if `script` is a list, or if a key such as `language` is used without `script`.
+    """
     script = node.get("script")
     if isinstance(script, ListNode):
         wrong_kind(report, script, "script", "code for an interpreter", "write 'run' for a list of shell commands")

@@ -177,7 +177,8 @@ def _volumes(report: DocumentReport, node: Node | None) -> tuple[tuple[Mount, ..
             report.error(item, "bad-volume", message, "for example, write ./seed:/seed; it is always read-only")
         elif is_path(report, item, found[2], "a volume's path"):
             target = posixpath.normpath(found[2])
-            # The link replaces the contents of its target, so the target must not overlap another volume.
+            # A directory from the checkout replaces the contents of its target, so the target must not overlap another
+            # volume.
             others = [mount.target for mount in mounts] + [link.target for link in links]
             if target == "/" or any(posixpath.commonpath([one, target]) in {one, target} for one in others):
                 message = f"{shortened(target)} is '/', or overlaps with the target of another volume"

@@ -158,7 +158,10 @@ def queue_field(report: DocumentReport, node: Node, label: str) -> str | None:
 
 
 def mounts_field(report: DocumentReport, node: Node | None, *, declares: bool = False) -> tuple[Mount, ...]:
-    """Read the volumes and host directories that a step mounts. With `declares`, declarations are skipped."""
+    """Read the volumes and host directories that a step mounts.
+
+    Set `declares` if the key may also declare volumes. Such declarations are skipped.
+    """
     if declares and isinstance(node, MapNode):
         return ()
     found: dict[str, Mount] = {}

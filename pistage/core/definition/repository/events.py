@@ -89,7 +89,7 @@ def skip_ci_marker(git: GitFacts) -> str | None:
     """
     may_skip = (
         git.event in {GitEvent.PUSH, GitEvent.PULL_REQUEST} and not git.queue_branch
-    )  # a merge queue would wait forever
+    )  # never in a merge queue, which would wait forever for the skipped run
     found = _SKIP.search(git.message) if may_skip else None
     return None if found is None else found[0]
 
@@ -193,7 +193,10 @@ def _instead_of(kind: GitEvent, node: MapNode) -> Iterator[str]:
 
 
 def _listed(node: MapNode, name: str) -> str:
-    """Format the keys NAME and NAME-ignore as one pattern list. Return "" if both are absent."""
+    """Format a GitHub Actions filter pair, such as `branches` and `branches-ignore`, as one Pistage pattern list.
+
+    Return "" if both keys are absent.
+    """
     texts = [
         f"'{sign}{shortened(one.text)}'"
         for key, sign in ((name, ""), (f"{name}-ignore", "!"), (f"{name}_ignore", "!"))

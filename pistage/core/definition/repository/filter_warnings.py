@@ -17,8 +17,8 @@ from pistage.core.values.scalars import ScalarKind
 
 NEVER_MATCHES: Final = "never-matches"
 
-#: A regular expression for suspicious patterns, the problem, and a hint. In the last two, `{1}` is the first captured
-#: group, `{key}` the key in `on`, and `{parts}` the pattern split into a list.
+#: A lint rule: a regular expression for suspicious patterns, a problem and a hint. In the problem and the hint, `{1}`
+#: is the first captured group, `{key}` the key in `on`, and `{parts}` the pattern split into a list.
 _Rule = tuple[str, str, str]
 
 _NOT: Final = "!"
@@ -167,7 +167,10 @@ def _samples_of(pattern: str) -> Iterator[str]:
 
 
 def _with_members(pattern: str, members: dict[str, list[str]], pick: int) -> str:
-    """Replace each character class in a pattern with a member. `pick` ranges from 0 (first) to 3 (last)."""
+    """Replace each character class in a pattern, such as `[a-z]`, with one of its characters.
+
+    `pick` selects the character, from 0 for the first to 3 for the last.
+    """
     return _CLASS.sub(lambda found: members[found[0]][(len(members[found[0]]) - 1) * pick // 3], pattern)
 
 

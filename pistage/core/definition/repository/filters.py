@@ -22,7 +22,8 @@ from pistage.value import Frozen
 
 _NOT_IN_NAMES: Final = re.compile(r"[\x00-\x20\x7f~^:\\]|\.\.|//|^/|/$")  # see git-check-ref-format(1)
 _OF_EXPRESSIONS: Final = re.compile(r"^\^|\$$|\]\+|\\|\|")
-# Pattern characters times path characters, per pipeline file: about a second at worst.
+# Limit on the matching work per pipeline file, in pattern characters times path characters. It takes about a second at
+# worst.
 _MATCHING_MAX: Final = 200_000_000
 _COMPILING_CHARS: Final = 5_000  # compiling a pattern costs as much as matching this many characters
 _PATH_CHARS: Final = 16  # overhead of matching one path, in characters
@@ -55,7 +56,10 @@ class NameFilter(Frozen, kw_only=False):
 
 
 class ChangedFiles:
-    """The files changed by an event. Every filter matches if the files are unknown or too expensive to match."""
+    """The files that a repository event changed, for matching against `paths` filters.
+
+    If the changed files are unknown, or matching them would take too long, every filter counts as matching.
+    """
 
     def __init__(self, commit: Commit | None) -> None:
         has_changes = commit is not None and commit.git.event not in {GitEvent.TAG, GitEvent.SCHEDULE}

@@ -38,7 +38,10 @@ def reuse_schema() -> Schema:
 def with_reuse(
     task: Task, node: Node | None, report: DocumentReport, *, actions_with_effects: Sequence[str] = ()
 ) -> Task:
-    """Return the task with the `reuse` from `node`. Report an error if a stored result cannot replace running it."""
+    """Read the `reuse` key from `node`, and return the task with that setting.
+
+    Report an error if the task cannot be replaced by a stored result.
+    """
     if node is None or (reuse := _reuse_field(report, node)) is None:
         return task
     name = shortened(task.name, 40)

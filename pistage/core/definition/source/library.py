@@ -128,7 +128,10 @@ class Library(Mutable, kw_only=False):
     parse: TreeReader = read_tree
 
     def is_file(self, dep: str) -> bool:
-        """Return whether a `dep` names a file of the commit. A file is never pinned, so it gets no action secrets."""
+        """Return whether a `dep` names another file of the commit rather than an action.
+
+        Unlike an action, a file is not pinned by its hash, so it gets no secrets that are bound to actions.
+        """
         return self.is_of_repository and names_a_file(dep)
 
     def definition_of(self, dep: ScalarNode, report: DocumentReport, chain: tuple[str, ...]) -> Definition | None:

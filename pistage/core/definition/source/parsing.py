@@ -153,9 +153,9 @@ def parse_pistages(
 
 
 def _is_left_to_do(node: MapNode, report: DocumentReport, *, has_work: bool) -> bool:
-    """Report a `todo`, and return whether it takes the place of a command or steps.
+    """Report a `todo` key, and return whether it replaces a command or steps.
 
-    In that case it is an error, in every release. Otherwise it is a warning.
+    A `todo` that replaces them is an error, in every release. A `todo` next to them (`has_work`) is only a warning.
     """
     todo = node.entries.get("todo")
     tell = report.warn if has_work else report.error
@@ -353,7 +353,7 @@ def _check_command(node: MapNode, report: DocumentReport) -> bool:
         if not report.forgives_slips and any(
             explain_unknown_key(key, STEP, homes=HOMES).called in COMMANDS for key in unknown
         ):
-            return False  # another tool's key for the command was already reported
+            return False  # the command is under another tool's key, which was already reported
         report.error(
             node, "no-run", "a step needs 'run' or 'dep'", "write 'run: …' with a command, or 'dep: …' with an action"
         )

@@ -16,7 +16,8 @@ from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, Unrea
 
 _MASK: Final = "***"
 _KEY: Final = re.compile("auth_?config", re.IGNORECASE)
-#: The secret keys of an `authConfig`, ignoring `_`. Only the first is used, but users paste Docker's whole config.
+#: Matches the keys of an `authConfig` that hold secrets, ignoring `_`. Pistage uses only `password`, but users paste
+#: Docker's whole config.
 _SECRET_KEY: Final = re.compile(
     "|".join(f"{'_*'.join(key)}_*" for key in ("password", "auth", "identitytoken", "registrytoken")), re.IGNORECASE
 )
@@ -82,10 +83,10 @@ def with_masked_passwords(text: str) -> str:
 
 
 def _passwords_in(root: Node) -> list[ScalarNode]:
-    """Return each password node once.
+    """Return the nodes that hold registry passwords, without duplicates.
 
-    A password that is also used elsewhere through an alias is omitted, because that use needs the real value. Uses in
-    the author's `x-` keys do not count.
+    A password is omitted if a YAML alias also uses it elsewhere, because that use needs the real value. Uses in the
+    author's `x-` keys do not count.
     """
     passwords: dict[int, ScalarNode] = {}  # keyed by identity, since an alias shares its anchor's node
     others: set[int] = set()

@@ -1,7 +1,9 @@
 """Built-in notification formats for Slack, Teams, Discord and Mattermost: their webhook URLs and payloads.
 
-Each service responds with a 2xx status. External contributors control most strings in a message. A payload therefore
-puts them where the service parses no markup, and defuses the characters that start a mention or a link even there.
+All of these services acknowledge a message with a 2xx status.
+
+Most strings in a message can come from external contributors. Payloads therefore put them in fields where the service
+parses no markup. Characters that would start a mention or a link even there are replaced.
 """
 
 from __future__ import annotations
@@ -45,9 +47,9 @@ class _Chat(Frozen, kw_only=False):
 
 
 def format_at(url: str, *, is_new: bool) -> NoticeFormat:
-    """Detect the notification format from a webhook URL.
+    """Detect a notification channel's format, such as Slack or plain JSON, from its webhook URL.
 
-    An existing channel (`is_new` is false) has received JSON so far, and stays with JSON if its URL is ambiguous.
+    If the URL is ambiguous, an existing channel (`is_new` is false) continues to receive plain JSON.
     """
     known = (name for name, chat in _CHATS.items() if is_new or not chat.may_want_json)
     return next((name for name in known if re.fullmatch(_CHATS[name].webhook, url.partition("?")[0])), "json")

@@ -50,7 +50,7 @@ def condition_problems(text: str, tree: nodes.Node, scope: Scope) -> Iterator[Co
 
 
 def _of_version(node: nodes.Compare, versions: Mapping[str, str]) -> Iterator[ConditionProblem]:
-    """Yield a problem if a matrix list with a version such as 3.10 is compared with a number such as 3.9."""
+    """Yield a problem if a condition compares matrix versions as numbers, which makes 3.10 less than 3.9."""
     names = [path[1] for path in paths_of({MATRIX}, node) if len(path) == 2 and path[1] in versions]
     numbers = [str(one.value) for one in walk(node) if isinstance(one, nodes.Const) and isinstance(one.value, float)]
     for version in (versions[name] for name in names):
@@ -122,7 +122,10 @@ def _of_fact(left: nodes.Node, texts: list[str], scope: Scope) -> Iterator[Condi
 
 
 def _options_of(name: str, scope: Scope) -> tuple[str, ...]:
-    """Return the allowed strings of an input, unless a `with` has overridden it with another value."""
+    """Return the options that the input `name` allows.
+
+    Return () if a `with` has overridden it with a value outside them.
+    """
     options = scope.options.get(name, ())
     return options if scope.values.get(name) in (None, *options) else ()
 

@@ -201,10 +201,10 @@ def _is_list(value: Value) -> bool:
 
 
 def _paired(left: Value, right: Value, fuel: Fuel) -> tuple[Value, Value]:
-    """Convert two values so that Python can compare them.
+    """Convert the operands of a comparison to types that Python can compare.
 
-    A value compared with a string is taken as it was written. A literal number or boolean in the condition, as in `.x
-    == 3`, converts a string that spells such a value.
+    A number or boolean that is compared with a string is normally converted to its original spelling. If it is a
+    literal in the condition, as in `.x == 3`, the string is converted to a number or boolean instead, where possible.
     """
     if isinstance(left, str) and isinstance(right, str):
         fuel.spend(len(left) + len(right))

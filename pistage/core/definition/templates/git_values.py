@@ -23,7 +23,7 @@ GIT: Final = "git"
 _ORIGIN: Final = "the commit"
 _PULL_REQUEST: Final = "pull_request"
 _SHORT_COMMIT_CHARS: Final = 7
-#: The fields that contain only digits or fixed words, and so are safe in scripts.
+#: The fields of `.git` that contain only hashes, numbers or fixed words, and so are safe in scripts.
 _FIXED: Final = frozenset(
     {("event",), ("commit",), ("short_commit",), (_PULL_REQUEST, "number"), (_PULL_REQUEST, "is_fork")}
 )
@@ -75,7 +75,11 @@ def git_fields_read_by(segments: Sequence[Segment], facts: Value) -> Value:
 def free_texts_in(
     segments: Sequence[Segment], scope: Scope, *, trusts_quoting: bool = False
 ) -> Iterator[tuple[str, ...]]:
-    """Yield the paths of the free-text `.git` fields and parameters that a template prints. Comparisons are ignored."""
+    """Yield the paths of the values that a template prints and that the commit's author controls.
+
+    These are free-text fields of `.git`, such as the commit message, and parameters derived from them. Values that are
+    only compared are ignored.
+    """
     for one in printed_in(segments):
         if not (trusts_quoting and _is_quoted(one.tree)):
             yield from (path for path in _printed_by(one.tree) if _is_free(path, scope))

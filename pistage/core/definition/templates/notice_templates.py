@@ -1,4 +1,7 @@
-"""Rendering of notification body templates. No user is waiting for an error, so missing fields render as empty."""
+"""Rendering of the templates for notification bodies.
+
+Notifications are sent in the background, where no user would see an error. Missing fields therefore render as empty.
+"""
 
 from __future__ import annotations
 
@@ -71,9 +74,10 @@ def _pieces(segments: Sequence[Segment], names: Mapping[str, Value], fuel: Fuel)
 
 
 def _value_of(expression: Expression, names: Mapping[str, Value], fuel: Fuel) -> Value:
-    """Evaluate an expression, falling back to "" for its missing fields, and then to an empty result.
+    """Evaluate an expression in a notification template, tolerating errors.
 
-    Exhausted fuel still raises TemplateError.
+    If evaluation fails, retry with "" for each missing field. If it fails again, return an empty result. TemplateError
+    is raised only if the rendering budget is exhausted.
     """
     with suppress(TemplateError):
         return value_of_expression(expression, names, fuel)

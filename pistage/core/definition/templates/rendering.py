@@ -81,7 +81,7 @@ class SpecialValues(Flag):
     NONE = 0
     LATE = auto()  # a runtime expression: a LateString
     SECRET = auto()  # a value that must not appear in a plan: a SecretText
-    TEXT = auto()  # free text from the user who started a repository's file; see `untrusted_inputs`
+    TEXT = auto()  # a free-text input in a manual run of a repository's file; see `untrusted_inputs`
 
 
 #: Settings whose values may be runtime expressions.
@@ -106,10 +106,12 @@ class _ParametersOfSteps(Frozen, kw_only=False):
 
 
 class Renderer(Mutable, kw_only=False, dict=True):
-    """Renders the templates in nodes. One renderer serves a whole plan, so that its fuel limits all templates together.
+    """Renders the templates in the nodes of a pipeline file.
 
-    With `is_strict`, a missing parameter is an error. Otherwise, as in lint, it is added to `needed` in the root file
-    or reported as a warning in an action, and the rendered value counts as unknown.
+    One renderer serves a whole plan, so that all templates share one budget for time and memory (`fuel`).
+
+    With `is_strict`, a missing parameter is an error. Otherwise, as in lint, the rendered value counts as unknown. The
+    parameter is then added to `needed` in the root file, or reported as a warning in an action.
     """
 
     is_strict: bool
@@ -132,7 +134,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def node(
         self, node: Node, scope: Scope, report: DocumentReport, may_have: SpecialValues = SpecialValues.NONE
     ) -> Node:
-        """Render the templates in all strings of `node`. List items can never be secret."""
+        """Render the templates in all strings of `node`. Secret values are never allowed in list items."""
         match node:
             case ScalarNode():
                 return self.scalar(node, scope, report, may_have)
@@ -197,9 +199,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def code(
         self, node: Node, scope: Scope, report: DocumentReport, *, are_words: bool = False, after: Sequence[str] = ()
     ) -> Node:
-        """Check a script or command for injection, and render it.
+        """Check a script or command for script injection, and render it.
 
-        With `are_words`, the items of a list are arguments that follow the words in `after`.
+        With `are_words`, `node` is a command's argument list rather than a script, and `after` holds the arguments that
+        precede it, such as the entrypoint.
         """
         self.refuse_free_text(node, scope, report, are_words=are_words, after=after)
         return self.node(node, scope, report)
@@ -213,10 +216,11 @@ class Renderer(Mutable, kw_only=False, dict=True):
         are_words: bool = False,
         after: Sequence[str] = (),
     ) -> None:
-        """Report free text from the commit that would become part of the code in `node`, even in a skipped step.
+        """Report text that the commit's author controls, such as the commit message, if it would become code in `node`.
 
-        An action accepts any string as a parameter, so it is trusted if it quotes the value or passes it as an
-        argument. Other untrusted values are judged by their content (see `ScriptChecks`).
+        This applies even in a skipped step. Since an action can receive any string as a parameter, it may use such text
+        if it quotes the value or passes it as an argument. Other untrusted values are judged by their content (see
+        `ScriptChecks`).
         """
         if node is not None:
             check = self.scripts.check if self.is_strict else self.scripts.warn
@@ -509,10 +513,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def _secret_text(
         self, node: ScalarNode, template: Template, secret: frozenset[str], scope: Scope, report: DocumentReport
     ) -> str | None:
-        """Render a template that uses `secret` parameters. Return None after an error.
+        """Render a template that uses the secret parameters named in `secret`. Return None after an error.
 
-        The result is a SecretText, unless the run was given none of those parameters. It then consists of public
-        defaults.
+        The result is normally a SecretText. It is a plain string if the run supplied none of those parameters, since
+        their defaults are public.
         """
         name = shortened(sorted(secret)[0], 40)
         text = text_with_secrets(template, scope.values, name, self.fuel)
@@ -525,7 +529,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
         """Mark a template that failed to render as unknown, and report the reason unless the failure is expected."""
         unknown = _unknown(node)
         if scope.is_skipped and node.text in self._templates and error.code != "template-too-large":
-            return unknown  # the template is valid, and its values do not matter
+            return unknown  # the step is skipped and the template's syntax is valid, so the failure does not matter
         if error.code != "missing-parameter":
             report.error(node, error.code, error.message, error.hint or "correct the template")
             return unknown
@@ -543,7 +547,11 @@ class Renderer(Mutable, kw_only=False, dict=True):
         *,
         reason: str = "",
     ) -> ScalarNode:
-        """Report the `names` that have no value, unless that is expected, and return `unknown`."""
+        """Report the parameters in `names` that have no value, and return the placeholder node `unknown`.
+
+        Nothing is reported where missing values are expected: in a skipped step, or in lint if a run could still supply
+        them.
+        """
         if scope.is_skipped or any(scope.entries[name].is_unknown for name in names if name in scope.entries):
             return unknown
         missing = sorted(names - scope.entries.keys())

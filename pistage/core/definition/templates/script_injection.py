@@ -47,7 +47,10 @@ class ScriptChecks(Mutable, kw_only=False):
                 report.warn(line, "unquoted-input", message, _how_to_read(name))
 
     def check(self, node: Node, scope: Scope, report: DocumentReport, words_before: Sequence[str] | None) -> None:
-        """Reject values from runners and payloads that would become code in `node`, and record those from editors.
+        """Check the script or command in `node` for supplied values that would become shell code.
+
+        Such a value is an error if it comes from a webhook payload or a user with the runner role. Values from other
+        sources, such as an editor, are allowed and recorded in `injected`.
 
         `words_before` is None for a script. For a command, it holds the words of the entrypoint.
         """
@@ -63,7 +66,11 @@ class ScriptChecks(Mutable, kw_only=False):
                     self.injected.append(one)
 
     def check_image(self, node: Node | None, scope: Scope, report: DocumentReport) -> None:
-        """Record the tainted values that select an image's publisher. `refuse_chosen_images` judges them later."""
+        """Record the untrusted values that determine who publishes an image, for example through its registry or
+        namespace.
+
+        `refuse_chosen_images` decides later whether they are errors.
+        """
         if not isinstance(node, ScalarNode) or scope.is_skipped:
             return
         for one in publishers_in(*self._traced([node], scope, report)):
@@ -72,7 +79,10 @@ class ScriptChecks(Mutable, kw_only=False):
                 self._chosen_images.append((report, node, one.name))
 
     def refuse_chosen_images(self, plan: Plan) -> None:
-        """Reject images selected by a runner or a payload, if the plan can access something that outlasts the run."""
+        """Reject images that were chosen by a webhook payload or a user with the runner role.
+
+        This applies only if the plan has access to something sensitive that outlasts the run.
+        """
         if not self._chosen_images or not (access := _access_of(plan)):
             return
         for report, node, name in self._chosen_images:
@@ -104,9 +114,10 @@ class ScriptChecks(Mutable, kw_only=False):
 
 
 def _scripts_in(node: Node, words_before: Sequence[str] | None) -> Iterator[tuple[str, list[ScalarNode]]]:
-    """Yield the lines of each script in `node`, with a prefix that models the program that reads it.
+    """Yield each script in `node` as a prefix and a list of lines.
 
-    Most words of a command are not scripts.
+    The prefix is shell text that reproduces the quoting rules of the program that reads the script. In a command, only
+    an argument that is run as code, as after `sh -c`, counts as a script.
     """
     if words_before is None or not isinstance(node, ListNode):
         yield "", _scalars_in(node)

@@ -22,11 +22,11 @@ HIDDEN: Final = "***"
 
 
 class SecretText(str):
-    """A secret string that must not appear in a plan. An empty one is not treated as secret.
+    """A secret string that must not appear in a plan. An empty string is not treated as secret.
 
-    `name` is the stored secret that it represents, whose value is unknown here. It is "" if the string is the value
-    itself. `is_exposed` means that the secret was named by the user who supplied the parameter, not by the file that
-    uses it.
+    If `name` is set, the string is only a placeholder for the stored secret of that name. Otherwise it is the secret
+    value itself. `is_exposed` means that the stored secret was chosen by the user who supplied the parameter, not by
+    the file that uses it.
     """
 
     name: str
@@ -70,9 +70,11 @@ def secrets_inside(value: Value) -> dict[str, SecretText]:
 
 
 def packed(structure: list[Value] | dict[str, Value], fuel: Fuel | None = None) -> Value:
-    """Wrap a list or mapping as one secret or runtime value if any item is one. Otherwise return it unchanged.
+    """Wrap a list or mapping that contains a secret or a runtime expression, so that the whole value counts as one.
 
-    The items must already be packed, so that callers never need to search a value for secrets or runtime expressions.
+    Any other structure is returned unchanged. Nested structures must already have been passed through this function.
+    Callers then never need to search inside a value for secrets or runtime expressions.
+
     `fuel` limits the size of a structure filled by templates; exceeding it raises TemplateError.
     """
     items = structure.values() if isinstance(structure, dict) else structure

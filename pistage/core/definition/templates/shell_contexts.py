@@ -12,7 +12,8 @@ from pistage.value import Frozen
 
 _SYNTAX: Final = r"""[;&|<>()$`\\"'\n\r]|(?<!\S)#"""
 SYNTAX: Final = re.compile(_SYNTAX)
-#: In a command name, or in an assignment before it, whitespace also counts: it starts the command or its arguments.
+#: The characters that are shell syntax in a command name, or in an assignment before it. They include whitespace, which
+#: would start the command or its arguments.
 SYNTAX_IN_FRONT: Final = re.compile(_SYNTAX + r"|[ \t{*?]")
 _IN_QUOTES: Final = {"'": re.compile("'"), '"': re.compile(r'["$`\\]')}
 _BARE: Final = re.compile(
@@ -40,15 +41,17 @@ _PRINTS: Final = re.compile(_LEADING + r"(?:echo|printf)\s")
 _PIPE_INTO_SHELL: Final = re.compile(rf"(?<!\|)\|&?\s*(?:sudo\s+)?(?:[\w.]*/){{0,5}}(?:ssh|{_SHELLS})(?![\w.-])")
 _END_OF_PIPELINE: Final = re.compile(r"(?<![\\|])\n")
 _HAS_PROGRAM: Final = re.compile(r"(?:^|[\s/])(?:awk|sed)\s")
-_UNKNOWN_PLACE: Final = "<<'~'\n"  # a here-document, in which quotes give no protection
+# A prefix for code with unknown quoting rules. It opens a here-document, in which quotes give no protection.
+_UNKNOWN_PLACE: Final = "<<'~'\n"
 _COMMAND_CHARS_MAX: Final = 400  # characters examined at each end of a command
 
 
 class QuotingContext(Frozen, kw_only=False):
     """The quoting context at an offset in a shell script.
 
-    `syntax` matches the characters that are code there, and `unquoted` those that are code once the enclosing quotes
-    are closed. `trusts_quoting` is true if the filter `q` makes a value safe there.
+    `syntax` matches the characters that the shell interprets at that offset. `unquoted` matches those that it would
+    interpret if the enclosing quotes were closed. `trusts_quoting` is true if the quoting filter `q` makes a value safe
+    there.
     """
 
     syntax: re.Pattern[str] = SYNTAX
@@ -57,7 +60,11 @@ class QuotingContext(Frozen, kw_only=False):
 
 
 def script_for(words: list[str]) -> str | None:
-    """Return a prefix with which to analyze the word after `words` as a script, or None if it is a plain argument."""
+    """Determine whether the argument that follows the command `words` is run as code, as after `sh -c`.
+
+    Return None if it is a plain argument. Otherwise return the prefix to put before the argument when analyzing its
+    quoting, which is "" for shell code.
+    """
     before = "".join(f"{word} " for word in words)[-_COMMAND_CHARS_MAX:]
     if not _EVALUATES.search(before):
         return None

@@ -1,7 +1,8 @@
-"""Taint tracking: follows values that a script's author did not choose through templates, to detect script injection.
+"""Taint tracking, which follows untrusted values through templates in order to detect script injection.
 
-A value that would become code is rejected if it comes from a user with the runner role or from a payload. If it comes
-from an editor, it runs, but without the action's secrets.
+A value is tainted if the script's author did not choose it. If a tainted value would become code, the outcome depends
+on its source. A value from a webhook payload or a user with the runner role is rejected. A value from an editor runs,
+but without the secrets that are bound to the action.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ _PLACE_FUEL_BYTES: Final = 256  # cost of locating a string in its script
 
 
 def mark_tainted(name: str, entry: ScopedParameter, giver: ValueSupplier) -> ScopedParameter:
-    """Return the parameter with its whole value marked as tainted by `giver`."""
+    """Return the parameter with its whole value marked as tainted.
+
+    `giver` is the kind of source that supplied the value.
+    """
     if not (text := " ".join(texts_in(entry.value))):
         return entry
     own = TaintedText(name=name, giver=giver, text=text, has_syntax=bool(SYNTAX_IN_FRONT.search(text)))
@@ -69,7 +73,10 @@ def _parts_of(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> Iterator
 
 
 def publishers_in(image: str, texts: Sequence[TaintedText]) -> Iterator[TaintedText]:
-    """Yield the tainted strings that start an image name or are part of its registry or namespace."""
+    """Yield the tainted strings that could determine who publishes an image.
+
+    These are the strings at the start of the image name, or in its registry or namespace.
+    """
     for one in texts:
         at = one.at + max((one.printed or "").find(one.text), 0)
         if one.text and one.printed and not one.is_restricted and at <= max(image.rfind("/"), 0):
@@ -84,8 +91,8 @@ def code_in(script: str, texts: Sequence[TaintedText]) -> Iterator[tuple[Tainted
         place = reader.place_at(one.at, len(printed))
         if (one.is_quoted and place.trusts_quoting) or not place.syntax.search(printed):
             continue
-        # Quotes added by a filter or by JSON may close the script's quotes, so then any metacharacter in the value
-        # counts.
+        # If a filter or JSON encoding changed the value, it may have added quotes that close the script's own. Then
+        # treat every metacharacter as code.
         syntax = place.syntax if one.text == printed else place.unquoted
         if character := next((char for char in dict.fromkeys(syntax.findall(one.text)) if char in printed), ""):
             yield one, character

@@ -40,9 +40,9 @@ class UsedParameters(Frozen, kw_only=False):
     variables: frozenset[str]
 
     def unused(self, given: Collection[str]) -> Iterator[tuple[str, str | None]]:
-        """Yield each unused name in `given`, with the used name that was probably intended, or None.
+        """Yield each name in `given` that is not used, paired with a spelling suggestion or None.
 
-        A name that is also in `given` is never suggested.
+        Suggestions are names that are used but missing from `given`.
         """
         strange = [name for name in given if name not in self.names and variable_of(name) not in self.variables]
         known = self.names | {variable.removeprefix(PARAMETER_PREFIX).lower() for variable in self.variables}

@@ -59,7 +59,7 @@ async def verdict_of(case: DeploymentCase, ancestry: Ancestry | None) -> Deploym
 
 async def _is_of_default_branch(case: DeploymentCase, ancestry: Ancestry | None) -> bool:
     if ancestry is None or case.own.is_rollback:
-        return case.own.is_protected  # a rollback inherits this from the deployment that it repeats
+        return case.own.is_protected  # a rollback inherits `is_protected` from the deployment that it repeats
     if case.ref.startswith(TAGS) and case.default_head is not None:
         return await ancestry.is_ancestor(case.own.commit, case.default_head)
     return case.ref == BRANCHES + case.default_branch
@@ -81,9 +81,11 @@ def _refusal_of(case: DeploymentCase, *, is_protected: bool) -> str:
 
 
 def _allowing_command(case: DeploymentCase) -> str:
-    """Return the command that adds the run's ref or repository to the rule, which it must repeat in full.
+    """Return a `pistage environment set` command that would allow this run to deploy, for use in a hint.
 
-    Adding both would allow every combination of them, so the admin then has to choose the options.
+    The command replaces the environment's rule, so it repeats the rule in full and adds the run's ref or repository. If
+    both are missing, no options are suggested: adding both would allow every combination of refs and repositories, so
+    the admin has to choose.
     """
     rule, own, more = case.rule, case.own.repository, []
     if case.repository_id in rule.repository_ids:
@@ -96,9 +98,10 @@ def _allowing_command(case: DeploymentCase) -> str:
 
 
 async def _as_named_now(case: DeploymentCase, ancestry: Ancestry | None) -> list[OrderedDeployment]:
-    """Return the deployments that have started, with renamed repositories mapped to the current name.
+    """Return the environment's started deployments, updated for a repository that has been renamed.
 
-    A repository that shares this repository's history is treated as the same one.
+    Deployments from a repository that shares its Git history with this run's repository get that repository's current
+    name.
     """
     own, same = case.own.repository, set()
     if ancestry is not None and case.default_head is not None:
@@ -108,10 +111,11 @@ async def _as_named_now(case: DeploymentCase, ancestry: Ancestry | None) -> list
 
 
 async def _may_precede_unknown(case: DeploymentCase, rivals: Sequence[OrderedDeployment], ancestry: Ancestry) -> bool:
-    """Return whether the commit may be an ancestor of a deployment from before `known_since`.
+    """Return whether this commit may be older than a deployment that was made before the known history starts
+    (`known_since`).
 
-    It cannot be if it was committed later, or if it descends from a commit that was deployed later, since that commit
-    has passed the same check.
+    The commit cannot be an ancestor of such a deployment if it was committed after that time. Nor can it be if it
+    descends from a commit that was deployed after that time, because that commit has passed this same check.
     """
     own, known = case.own, [one for one in rivals if one.begun_at >= case.known_since]
     if not (case.known_since and case.begun) or any(one.is_rollback for one in (own, *known)):
@@ -131,14 +135,17 @@ async def _may_precede_unknown(case: DeploymentCase, rivals: Sequence[OrderedDep
 async def _superseded_by(
     own: OrderedDeployment, rivals: Sequence[OrderedDeployment], ancestry: Ancestry | None
 ) -> tuple[str, str]:
-    """Return which of `rivals` supersedes this deployment and why, or else which one can never be compared with it.
+    """Check whether another deployment to the same environment supersedes `own`. Return `(reason, doubt)`.
 
-    Either string may be "". `rivals` are ordered by start time, latest first. The ordering of deployments is not
-    transitive, so all rivals back to the last rollback are checked.
+    `reason` names the superseding deployment and explains why. If there is none, `doubt` names a deployment whose
+    commit can never be compared with this one. Either string may be "".
+
+    `rivals` are the other deployments, ordered by start time, latest first. The ordering of deployments is not
+    transitive, so all of them are checked, back to the last rollback.
     """
     doubt = ""
-    # Set once this commit descends from a rival. That rival was not an ancestor of earlier rivals, so this commit is
-    # not either.
+    # Set once this commit is found to descend from another deployment's commit. That commit was not an ancestor of the
+    # deployments before it, so this commit cannot be one either.
     is_ahead = False
     for rival in rivals:
         is_later = rival.age > own.age

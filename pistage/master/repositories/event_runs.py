@@ -22,9 +22,9 @@ from pistage.value import replace
 
 
 class EventRate:
-    """Rate limit on the events of a repository that create runs.
+    """Rate limit on repository events, such as pushes, that create runs.
 
-    Forks and tags each have separate per-minute counts.
+    The limit is per minute. Events from forks and events for tags are each counted separately from the others.
     """
 
     def __init__(self) -> None:
@@ -64,9 +64,10 @@ async def with_runs(
 
 
 def _with_outcomes(move: HeadMove, outcomes: Sequence[FileRun | FileSkip]) -> HeadMove:
-    """Attach runs and skips to a ref update.
+    """Return the ref update with its planned runs and its skipped pipeline files attached.
 
-    A merge queue branch has two events, and a file is not skipped if either of them runs it.
+    An update of a merge queue branch counts as both a push and a pull request event. A file is recorded as skipped only
+    if neither event runs it.
     """
     runs = tuple(one for one in outcomes if isinstance(one, FileRun))
     running = {run.plan.git.file for run in runs if run.plan.git is not None}
@@ -82,9 +83,11 @@ async def _plan(
     skipper: PathFilter | None,
     made: Mapping[str, list[FileRun | FileSkip]],
 ) -> str:
-    """Plan one pipeline file, and add its runs or skips to `made`, by ref. Return why it has no run, or "".
+    """Plan one pipeline file for each ref of an event, and append the resulting run or skip to that ref's list in
+    `made`.
 
-    The run for a push also covers the pull requests of its branch, unless their conditions select additional steps.
+    Returns the reason why the file gets no run, or "" if it gets one. The run for a push also covers the pull requests
+    of its branch, unless their conditions select additional steps.
     """
     push: FileRun | None = None
     outcomes: list[FileRun | FileSkip] = []

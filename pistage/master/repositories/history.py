@@ -58,7 +58,11 @@ class CommitHistory:
             return await mirror.changed_paths(since, commit, from_merge_base=False) if await mirror.has(since) else None
 
     async def _read(self, read: Callable[[MasterMirror], Awaitable[T]], *needed: str) -> T:
-        """Run `read` on the mirror, first without its lock or the server. If that fails, fetch `needed` and retry."""
+        """Call `read` on the repository's mirror, fetching the commits in `needed` only if necessary.
+
+        The first try neither takes the mirror's lock nor contacts the Git server. If it fails, the commits are fetched
+        and `read` is called again.
+        """
         parts, repository = self._parts, self._repository
         try:
             with parts.mirror_space.reading(repository.id):

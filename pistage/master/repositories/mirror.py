@@ -61,7 +61,8 @@ class MasterMirror:
         try:
             await self._fetch(git_ref)
         except PistageError as refusal:
-            # Git may fill the disk between two size checks. The partial pack that it leaves still reveals that.
+            # The fetch may have failed because Git filled the disk between two size checks. Its partial pack is still
+            # there, so checking the free space again detects this case.
             has_more_room = refusal.code is not Code.TOO_LARGE and await self._make_room() > evictions
             if refusal.code not in {Code.TOO_LARGE, Code.STORAGE} and await self._is_sound():
                 raise
@@ -293,7 +294,8 @@ def remove_mirrors(directory: Path, names: Collection[str], needed: Collection[s
 def _local_name(git_ref: str) -> str:
     """Return the hashed name under which a remote ref is stored in the mirror.
 
-    Hashing keeps user-chosen names out of file paths, and lets a ref `a/b` follow a ref `a` without a conflict.
+    Hashing keeps user-chosen names out of file paths. It also avoids a file and directory conflict when a branch `a` is
+    deleted and a branch `a/b` is created.
     """
     return f"refs/seen/{hashlib.sha256(git_ref.encode()).hexdigest()}"
 

@@ -37,10 +37,10 @@ class PathFilter:
         self._changed: dict[str, tuple[str, ...] | None] = {}  # changed paths, by the commit compared with
 
     async def apply(self, run: FileRun, commit: Commit, stands_for: Sequence[str]) -> tuple[FileRun | FileSkip, str]:
-        """Return the run with already passed tasks skipped, or a `FileSkip` and its reason if the whole file is
-        skipped.
+        """Apply `paths` filters to a run: skip the tasks that have already passed and whose paths are unchanged.
 
-        `stands_for` lists the refs of the pull requests that the run of a push also covers.
+        Returns the updated run and "". If the whole pipeline file is skipped, returns a `FileSkip` and the reason
+        instead. `stands_for` lists the refs of the pull requests that the run of a push also covers.
         """
         if not run.plan.fingerprints:
             return run, ""

@@ -154,8 +154,8 @@ class RepositoryPoller:
             known = await repository_queries.commits_of_heads(snapshot, repository.id)
             moved = {ref: head for ref, head in reader.seen.items() if known.get(ref) != head.commit}
             moved = moved if repository.has_heads else {}
-            # Only a push that starts from the known commit proves that no earlier webhook delivery, such as for a
-            # deletion, was lost.
+            # Accept a recorded push only if it starts from the ref's last known commit. Otherwise, an earlier webhook
+            # delivery may have been lost, for example one for a deletion of the ref.
             next_pushers = [
                 await repository_queries.pusher_of(snapshot, repository.id, ref, head.commit, known.get(ref, ""))
                 for ref, head in moved.items()
@@ -269,12 +269,13 @@ class RepositoryPoller:
     async def _begin(self, repository: StoredRepository, reader: CommitReader) -> None:
         """Record the initial refs of a new repository, without creating runs.
 
-        This precedes the first fetch, which may fail for a long time, because pushes made in the meantime must get
-        runs.
+        The refs are recorded before the first fetch, which may keep failing for a long time. Pushes made in the
+        meantime are then recognized as new, and get runs.
         """
         heads = tuple(move_to(ref, head) for ref, head in reader.seen.items())
         begin = BeginHeads(repository_id=repository.id, fence=repository.fence, default_branch="", heads=heads)
-        # After a restore by version 0.3.0, no later poll would notice that the schedules are out of date.
+        # A default branch is already known after a restore by version 0.3.0. Update the schedules first in that case,
+        # because no later poll would notice that they are out of date.
         if repository.default_branch:
             await self._take_default_branch(repository, reader)
             await self._parts.replica.propose(replace(begin, default_branch=reader.default_branch))
@@ -288,7 +289,7 @@ class RepositoryPoller:
         try:
             await follow_default_branch(replica, self._parts.planner, repository, await reader.read_default_branch())
         except PistageError as refusal:
-            if refusal.code not in _OF_THE_COMMIT:  # the run for the next push reports these errors
+            if refusal.code not in _OF_THE_COMMIT:  # errors in the commit itself are reported by the next push's run
                 raise
         await replica.propose(NoteRepository(repository_id=repository.id, default_branch=name))
 

@@ -48,7 +48,8 @@ class PushTracker:
                 raise replaced_error(repository) from None
             return problem
         is_same = (found, RepositoryStanding.SAME) == (repository.forge_id, repository.standing)
-        if not is_same or self.is_replaced or self._is_doubted:  # `repository` may be older than these two flags
+        # The `repository` record may be older than these two flags, so check them too.
+        if not is_same or self.is_replaced or self._is_doubted:
             command = IdentifyRepository(repository_id=repository.id, fence=repository.fence, forge_id=found)
             self.is_replaced = (await self._replica.propose(command)).value["standing"] == RepositoryStanding.REPLACED
             self._is_doubted = False
@@ -69,9 +70,10 @@ class PushTracker:
     async def hear(
         self, repository_id: str, at_forge: ForgeRepository, *, pages: int = 1, beside: Sequence[Push] = ()
     ) -> None:
-        """Record the provider's latest pushes and merges, together with the pushes passed in `beside`.
+        """Fetch the latest pushes and merges from the Git provider, and record who made them.
 
-        Provider errors are ignored, so the affected pushers stay unknown.
+        `beside` holds additional pushes to record. Errors from the provider are ignored, so the affected pushers stay
+        unknown.
         """
         told = list(beside)
         for is_merges in (False, True):

@@ -33,9 +33,11 @@ _UNDER_WAY: Final = (StatusState.PENDING, StatusState.RUNNING)
 
 
 class _Due(Frozen, kw_only=False):
-    """A commit status to post for one check, with the statuses of its deployments.
+    """The commit statuses that are due to be posted for one check: the check's own status, and those of its
+    deployments.
 
-    `parts` are the run results in the check whose posting is not final yet.
+    Several runs can contribute to one check. `parts` holds the contributions whose final result has not been posted
+    yet.
     """
 
     status: CommitStatus
@@ -73,9 +75,9 @@ class StatusPoster:
         self._replica, self._remotes, self._url_of = replica, remotes, url_of
 
     async def load(self, repository: StoredRepository) -> list[OpenStatus]:
-        """Return the parts of all commit statuses that may still change.
+        """Return each run's contribution to the repository's commit statuses that may still change.
 
-        After a restore, the list is empty until the repository's refs have been compared.
+        After a restore, the list is empty until a poll has compared the repository's refs with the state.
         """
         if repository.is_restored:
             return []
@@ -102,7 +104,10 @@ class StatusPoster:
             raise refusal
 
     async def _batches(self, repository: StoredRepository, statuses: list[OpenStatus]) -> Iterable[list[_Due]]:
-        """Group the statuses that the provider may aggregate: by commit, or on GitLab by commit and ref."""
+        """Compute the commit statuses to post, in groups that the Git provider may combine into one overall result.
+
+        A group holds the statuses of one commit, or on GitLab those of one commit and ref.
+        """
         has_pipelines = bool(statuses) and await self._has_pipelines(repository)
         shared: defaultdict[tuple[str, str, str], list[OpenStatus]] = defaultdict(list)
         for one in statuses:
@@ -212,9 +217,10 @@ def _is_outage(error: PistageError) -> bool:
 
 
 def _must_announce_last(due: list[_Due]) -> bool:
-    """Return whether all due statuses are successes, and the first would turn the commit green prematurely.
+    """Return whether the last of these commit statuses must be posted as pending before any of the others is posted.
 
-    In that case, the last status must be posted as pending first.
+    That is needed if all of them are successes, and posting the first would turn the commit green before the rest have
+    arrived.
     """
     if len(due) < 2 or due[0].status.state is not StatusState.SUCCESS:
         return False

@@ -94,9 +94,11 @@ class Watch:
         return answer
 
     async def read(self, read: Read[T], *, is_viewer: bool) -> T:
-        """Poll the repository and return the result of `read`, with a limit on concurrent callers.
+        """Poll the repository, then call `read` on the result and return its value.
 
-        Callers with `is_viewer` are served one at a time, and reuse the last poll if it is recent.
+        The number of concurrent callers is limited.
+
+        Set `is_viewer` for read-only requests. These are served one at a time, and reuse the last poll if it is recent.
         """
         if self._readers >= limits.REPOSITORY_READERS_MAX:
             message = f"{self._readers} requests are already waiting to read {self._repository.name}"
@@ -135,7 +137,7 @@ class Watch:
             self._follow(frozenset())
 
     async def _view(self, read: Read[T]) -> T:
-        async with self._one_viewer:  # so that a push waits for at most one viewer
+        async with self._one_viewer:  # so that a push waits for at most one read-only request
             async with self._looker.mirror_lock(self._repository):
                 if self._recent is not None and time.monotonic() < self._recent[0]:
                     if isinstance(found := self._recent[1], PistageError):

@@ -29,15 +29,17 @@ from pistage.wire.secrets import RegistryLogin
 _ANSWER_S: Final = 5.0
 _NOTE_CHARS_MAX: Final = 1_000
 _POLL_S: Final = 0.02
-#: How long after an election an agent may take to connect. The agent of a personal master gets longer, because it
-#: starts together with the master.
+#: How long after an election an agent may take to connect. In a single user's local cluster, the agent gets longer,
+#: because it starts together with the master.
 _CONNECT_S, _OWN_CONNECT_S = 3.0, 15.0
 
 
 class ImageCheck:
-    """Checks whether the images of earlier results have changed, caching responses for one round of reuse decisions.
+    """Checks whether the container images of an earlier task result have changed, before that result is reused.
 
-    If the agent is disconnected, its local images are assumed to be unchanged, unless the master `is_personal`.
+    Agents' responses are cached for one round of reuse decisions. If the agent that produced the result is
+    disconnected, its local images are assumed to be unchanged. That assumption is not made in a single user's local
+    cluster (`is_personal`).
     """
 
     def __init__(self, sessions: Sessions, *, is_personal: bool, lookups: TagLookups | None = None) -> None:
@@ -47,7 +49,10 @@ class ImageCheck:
         self.notes: tuple[str, ...] = ()
 
     async def change_for(self, run: Row, task: Task, source: Row) -> str:
-        """Describe what has or may have changed since the attempt `source`. Return "" if nothing has."""
+        """Return a description of how the task's images have, or may have, changed since the earlier attempt `source`.
+
+        Returns "" if they are unchanged.
+        """
         old, self.notes = json.loads(source["images"]), ()
         policies = {name: policy for name, policy in policies_of(task).items() if policy is not None}
         tags = {
@@ -62,7 +67,10 @@ class ImageCheck:
     async def change_since(
         self, source: Row, names: Sequence[str], policies: Mapping[str, PullPolicy] | None = None
     ) -> str:
-        """Describe a change of these images on the agent of `source`. Return "" if there is none."""
+        """Ask the agent that ran the earlier attempt `source` whether the images in `names` have changed.
+
+        Returns a description of the change or possible change, or "" if there is none.
+        """
         if not names or not (await self._can_be_asked(source) or self._is_personal):
             return ""
         asked = wire.AskImages(question="", names=tuple(names), policies=policies or {})
@@ -71,7 +79,8 @@ class ImageCheck:
         if answer.runtime != source["runtime"]:
             return f"the runtime has changed from {source['runtime']} to {answer.runtime}"
         for name, old in json.loads(source["images"]).items():
-            if name in names and name not in answer.ids and "@" not in name:  # it may have been a newer one
+            # The image may have been updated before it was removed.
+            if name in names and name not in answer.ids and "@" not in name:
                 return f"the image {name} was removed from its agent, and may have changed"
             if answer.ids.get(name, old) != old:
                 return f"the image {name} has changed"
@@ -82,8 +91,8 @@ class ImageCheck:
     ) -> str:
         unknown = f"no agent could resolve the tag of the image {min(tags)}, which may have changed"
         await self._can_be_asked(source)  # after an election, this waits for the agents to connect
-        # Credentials from the pipeline file require approved code, and only a real attempt can prove that its code is
-        # the approved version.
+        # In a task that needs approval, registry credentials from the pipeline file may be used only by the approved
+        # code. Only a real attempt can prove that, so the tags cannot be resolved here.
         if self._lookups is None or (task.approval and any(task.credentials())):
             return unknown
         agents = [one for one in await self._lookups.load_agents(run, task) if self._sessions.takes_work(one.id)]

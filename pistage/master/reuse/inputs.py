@@ -1,4 +1,8 @@
-"""Collects the inputs of a run's due tasks, and computes their reuse keys."""
+"""Computes the keys for result reuse.
+
+A reuse key identifies a task's inputs, so that an earlier result with the same key can be used instead of running the
+task. This module collects those inputs for the tasks of a run that are due for a reuse decision.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +83,11 @@ class KeyMaker:
             self._stale = StalePatterns(list_files, run.git, run.last_passes, retry_of=run.retry_of)
 
     async def check_patterns(self, task: Task, planned_name: str) -> tuple[Patterns, str]:
-        """Return the task's patterns that select files, and why it must fail or "". The task needs no reuse key."""
+        """Check a task's `reuse.paths` for stale patterns, which matched files before but match none in this run.
+
+        Returns the patterns that do select files, and the reason why the task must fail, or "". This works even if the
+        task has no reuse key.
+        """
         if task.reuse is None:
             return (), ""
         key, patterns = "reuse.paths", task.reuse.paths
@@ -89,7 +97,7 @@ class KeyMaker:
             return (), self._stale.failure_if_unknown(key, patterns, problem) if self._stale else ""
         if self._stale is not None:
             return files.selecting, await self._stale.failure(key, planned_name, patterns, files.empty)
-        # A working tree may have switched to a branch that never had the files.
+        # `--fresh` skips this check, because a working tree may have switched to a branch that never had the files.
         empty = () if task.reuse.is_fresh else files.empty
         for last, suspects in passes_to_compare(self._run.last_passes, planned_name, empty).items():
             if failure := failure_for(key, planned_name, [one for one in suspects if one in last.patterns], last):
@@ -193,5 +201,5 @@ async def _secret_versions(snapshot: Snapshot, run: Row, position: int, task: Ta
         await refuse_unless_for_task(snapshot, run["id"], position, rules)
     if external := sorted(name for name in names if rules[name].source):
         raise PistageError(Code.CONFLICT, f"the secret {external[0]!r} is set with --from, so its version is unknown")
-    # Such a name is derived from the value.
+    # Secret inputs need no version, because their names are derived from their values.
     return {name: known[name][0] for name in names if not name.startswith(SECRET_GIVEN)}

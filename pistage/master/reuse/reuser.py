@@ -1,4 +1,7 @@
-"""Result reuse decisions on the leader: proposes a hit or a miss for each due task. Any doubt results in a miss."""
+"""Result reuse on the leader: decides whether each task can take an earlier result (a hit) or must run (a miss).
+
+Each decision is proposed as a Raft command. Any doubt results in a miss.
+"""
 
 from __future__ import annotations
 
@@ -117,7 +120,10 @@ class _Round:
         )
 
     async def _look_up(self, keyed: KeyedTask) -> tuple[str, str]:
-        """Return the id of the run whose result can be reused and "", or else "" and the reason for the miss."""
+        """Find an earlier result that the task can reuse.
+
+        Returns `(run id, "")` on a hit, and `("", reason)` on a miss.
+        """
         if reason := _reason_to_be_fresh(self._run, keyed.task):
             return "", reason
         async with self._replica.reader.snapshot() as snapshot:

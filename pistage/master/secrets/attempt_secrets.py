@@ -111,9 +111,10 @@ async def secrets_for(
 async def refuse_unless_for_task(
     snapshot: Snapshot, run_id: str, position: int, rules: Mapping[str, SecretRule]
 ) -> None:
-    """Raise the PistageError that `secrets_for` would raise for this task regardless of the agent.
+    """Check that a task may receive its secrets, ignoring restrictions to particular agents.
 
-    The task must not use identity tokens. `rules` maps secret names to their rules.
+    Raises the same PistageError as `secrets_for` would. The task must not use identity tokens. `rules` maps secret
+    names to their rules.
     """
     row = await attempt_queries.unplaced_task(snapshot, run_id, position)
     uses = secret_uses_of(json.loads(row["spec"]), row["late"])
@@ -153,9 +154,10 @@ async def _claims(snapshot: Snapshot, row: Row, use: StepSecret) -> dict[str, An
 
 
 def _claims_of_commit(row: Row) -> dict[str, str]:
-    """Return the claims that describe the repository and commit of a run.
+    """Return the identity token claims that describe a run's repository and commit.
 
-    They also determine the subject for a step of an action, because any branch may use that action.
+    These include the subject (`sub`). It names the repository and ref even for a step of an action, because any branch
+    may use that action.
     """
     if not row["has_repository"]:
         reason = f"the repository {row['repository']} of this run was removed, so it gets no identity tokens"
@@ -228,7 +230,8 @@ def _refuse_unless_of_repository(name: str, rule: SecretRule, row: Row) -> None:
         why, hint = "the repository of this run was removed", "push a new commit"
     elif row["repository"] not in rule.repositories:
         why, hint = f"this run is for {row['repository']}", _SKIP
-        if not (is_of_other_ref or row["is_untrusted"]):  # `--repo` replaces the list, so repeat the others
+        # The suggested command repeats the existing repositories, because `--repo` replaces the list.
+        if not (is_of_other_ref or row["is_untrusted"]):
             command = _binding(name, [*rule.repositories, row["repository"]])
             hint = f"an admin can allow it, which also renews any suspended binding of the secret: `{command}`"
     elif row["repository_id"] not in rule.repository_ids:
@@ -243,7 +246,7 @@ def _refuse_unless_of_repository(name: str, rule: SecretRule, row: Row) -> None:
 
 def _refuse_unless_labelled(name: str, rule: SecretRule, row: Row) -> None:
     labels = codec.from_json(AgentInfo, row["info"]).labels
-    # A label must also be granted: one like `os` is only self-reported.
+    # The agent's join token must also have granted the label. A label such as `os` is only self-reported.
     granted = labels if row["granted"] is None else json.loads(row["granted"])
     unmet = next((one for one in rule.agents if not (is_met(one, labels) and is_met(one, granted))), None)
     if unmet is not None:
@@ -271,7 +274,7 @@ async def _refuse_if_suspended(snapshot: Snapshot, name: str, rule: SecretRule, 
     for branch, why, renewed_at in await suspension_queries.blocking_suspensions(snapshot, row["run_id"], name):
         others = [one for one in rule.branches if one != branch]
         if branch and (branch not in rule.branches or is_among(row["ref"], others, ())):
-            continue  # the run does not rely on the suspended branch for access
+            continue  # the run's access to the secret does not depend on the suspended branch
         reason = f"the binding of the secret {name!r} to {row['repository']}"
         if renewed_at is not None:
             reason += f" was suspended, since {displayed(why)}, and this commit is older than its renewal"

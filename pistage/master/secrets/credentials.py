@@ -123,7 +123,9 @@ class Credentials:
     async def _seal_all(self) -> None:
         if await self._next_in_clear() is None:
             return
-        await self._replica.propose(ForgetLog())  # purge first: a new leader may find no plaintext left in the state
+        # Purge the plaintext from the Raft log first. If this leader fails midway, the next one may find no plaintext
+        # in the state, and would then not purge the log.
+        await self._replica.propose(ForgetLog())
         while (found := await self._next_in_clear()) is not None:
             await (self.put_webhook(found) if isinstance(found, PutWebhook) else self.put_receiver(found))
         await self._replica.propose(ForgetLog())  # purge the entries added meanwhile, and flush the state

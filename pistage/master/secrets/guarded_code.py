@@ -66,10 +66,12 @@ def accept_command(project: str, action: str) -> str:
 async def _unaccepted(
     snapshot: Snapshot, attempt: Row, asker: str, *, is_isolated: bool
 ) -> tuple[str, str | None] | None:
-    """Return the name and SHA-256 of an unaccepted action that can influence the task, or None.
+    """Find a registered action that can influence the task although no admin has accepted it.
+
+    Returns the action's name and SHA-256, or None if there is none.
 
     `asker` is the action that requests the secret. Its newest version is checked too, because the whole run may be that
-    action. The SHA-256 is None in that case.
+    action. If that version is the unaccepted one, the SHA-256 is None.
     """
     unaccepted = await action_queries.unaccepted_in(snapshot, attempt["run_id"])
     task = unaccepted and json.loads(attempt["spec"])["name"]  # for a matrix job, the name of its matrix

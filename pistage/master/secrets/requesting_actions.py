@@ -11,10 +11,11 @@ from pistage.master.state.queries import action_queries, run_queries
 
 
 async def actions_requesting(snapshot: Snapshot, row: Row, use: StepSecret) -> dict[str, bool]:
-    """Map each registered action that requests a secret to whether the run uses its newest version.
+    """Return the registered actions that count as requesting a secret, each with whether the run uses its newest
+    version.
 
-    These are the action whose source refers to the secret and, unless the use `is_exposed`, the action whose source is
-    the run's entire pipeline file.
+    Two kinds of action count. One is the action whose source refers to the secret. The other is an action that is the
+    run's entire pipeline file, but only if `use.is_exposed` is false.
     """
     pins, source = await run_queries.pinned_actions(snapshot, row["run_id"])
     texts = [pins.get(use.action)]

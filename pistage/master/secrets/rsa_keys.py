@@ -78,7 +78,9 @@ class RsaKeys:
             if seal is None:
                 return
             sealed, new_key = seal(made)
-            if sealed.version == 1:  # otherwise another leader was first, and clouds may already know its key
+            # A higher version means that another leader has stored a key already, and cloud providers may know that
+            # key.
+            if sealed.version == 1:
                 await self._replica.propose(PutSecret(owner=_OWNER, secret=sealed, rule=SecretRule(), new_key=new_key))
 
 

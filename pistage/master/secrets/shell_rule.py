@@ -1,9 +1,12 @@
-"""Prevents a debug shell from reaching a secret that its user could not use in a run of their own.
+"""Prevents users from reading secrets through a debug shell if they could not use those secrets in their own runs.
 
-Whichever comes first, the shell or the secret, blocks the other. A shell can reach every secret of its task, in any
-step, and those of tasks that share a volume or a network with it. Whatever the shell leaves behind may affect any later
-task, so the whole run is marked as debugged. Registry and checkout credentials are not a concern, because they stay on
-the agent and never enter a container.
+A shell is denied if it could reach such a secret. Conversely, once a user has opened a shell, the run is denied any
+secret that this user may not use.
+
+A shell can reach every secret of its task, in any step, and those of tasks that share a volume or a network with it.
+Files that the shell leaves behind may affect any later task, so the whole run is marked as debugged.
+
+Registry and checkout credentials are not a concern, because they stay on the agent and never enter a container.
 """
 
 from __future__ import annotations
@@ -58,11 +61,13 @@ async def refuse_if_debugged(snapshot: Snapshot, attempt: Row, uses: Sequence[St
 async def _closed_to(
     snapshot: Snapshot, run: Row, use: StepSecret, person: str, *, given_since: int | None = None
 ) -> str:
-    """Describe the secret if a run that this editor submits would not get it. Otherwise return "".
+    """Return a description of a secret if the user `person` could not get it in a run of their own, otherwise "".
 
-    An agent label does not count as a restriction, since any task can request such an agent. `given_since` is when a
-    task received the secret. A later change to the secret then blocks access, because the rule for the value that the
-    task received is unknown.
+    The user is assumed to have the editor role. A restriction to an agent label does not count, since any task can
+    request such an agent.
+
+    `given_since` is the time at which a task received the secret. If the secret was changed after that, the user counts
+    as unable to get it, because the rule that applied to the old value is unknown.
     """
     if use.name.startswith(ID_TOKEN):
         if run["repository_id"] is not None:

@@ -190,9 +190,10 @@ class SecretStore:
             yield self._next(known, floor, newest, project, name)
 
     def _next(self, known: Row | None, floor: int, newest: Row | None, project: str, name: str) -> Seal:
-        """Return a function that encrypts the version after `known`, numbered above `floor`.
+        """Return a function that encrypts the next version of a secret.
 
-        It uses the `newest` data key, or creates one if there is no usable key.
+        The version number is higher than both `floor` and that of the stored row `known`. The function uses the
+        `newest` data key, or creates a key if that one is not usable.
         """
         version = max(0 if known is None else known["version"], floor) + 1
 
@@ -223,7 +224,10 @@ class SecretStore:
             return count
 
     async def _sealed_anew(self, key_id: str) -> tuple[SealedSecret, ...]:
-        """Re-encrypt the next batch of secrets that use another data key with the data key `key_id`."""
+        """Re-encrypt a batch of secrets with the data key `key_id`.
+
+        Only secrets that do not use that key yet are selected.
+        """
         async with self._replica.reader.snapshot() as snapshot:
             rows = await secret_queries.secrets_to_reencrypt(
                 snapshot, key_id, self._lost, limits.SECRETS_SEALED_AT_ONCE

@@ -56,7 +56,7 @@ class PasswordMigration:
             try:
                 if self._given.has_passwords_left and await self._given.may_take_passwords():
                     self._given.has_passwords_left = False
-                    if await self._take_all():  # more may have been in flight during the scan
+                    if await self._take_all():  # scan again: more passwords may have been stored during this scan
                         self._given.has_passwords_left = True
             except PistageError as error:
                 self._given.has_passwords_left = True
@@ -73,7 +73,8 @@ class PasswordMigration:
                 if not found.texts:
                     continue
                 if not count:
-                    # Purge first: a new leader may find no password left in the state.
+                    # Purge the passwords from the Raft log first. If this leader fails midway, the next one may find no
+                    # password in the state, and would then not purge the log.
                     await self._replica.propose(ForgetLog())
                 for project, passwords in found.passwords.items():
                     await self._given.keep(project, passwords, _OWNER)

@@ -221,7 +221,8 @@ class IdentityProvider:
 
     def _client(self) -> aiohttp.ClientSession:
         if self._session is None:
-            # A code is single-use, so connections are never reused: the provider may have closed an idle one.
+            # Never reuse connections. The provider may have closed an idle one, and the failed request could not be
+            # retried, because an authorization code is single-use.
             self._session = aiohttp.ClientSession(
                 connector=aiohttp.TCPConnector(ssl=self._tls, force_close=True, limit=_REQUESTS_AT_ONCE),
                 timeout=aiohttp.ClientTimeout(total=_ANSWER_S),

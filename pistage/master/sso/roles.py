@@ -29,7 +29,7 @@ def sync_command(settings: SingleSignOn, user: ProviderUser, projects: Container
         for project, role in settings.groups.get(group, {}).items():
             if project in projects and role.includes(roles.get(project, role)):
                 roles[project] = role
-    # Groups with invalid names are not stored. Their roles were applied above, and no approval's `group:` can name
+    # Groups with invalid names need not be stored: their roles were applied above, and an approval rule cannot refer to
     # them.
     groups = {group for group in user.groups if 0 < len(group) <= limits.NAME_CHARS_MAX and group.isprintable()}
     if sum(map(len, groups)) > limits.USER_GROUPS_CHARS_MAX:

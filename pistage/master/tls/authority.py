@@ -45,7 +45,7 @@ class ClusterAuthority:
             .serial_number(int.from_bytes(sha256(self._identifier.digest).digest()[:16], "big") >> 1 | 1)
             .not_valid_before(_BEGIN)
             .not_valid_after(_END)
-            # Path length 1 allows `vouch_for`.
+            # A path length of 1 lets this CA cross-sign its successor; see `vouch_for`.
             .add_extension(x509.BasicConstraints(ca=True, path_length=1), critical=True)
             .add_extension(_usage(signs_certificates=True), critical=True)
             .add_extension(self._identifier, critical=False)

@@ -156,7 +156,10 @@ class RecordedKeyFingerprints:
         self._present, self._lost = list(fingerprints), settings.lost_cluster_keys
 
     def refuse_others(self) -> None:
-        """Raise PistageError `usage` if none of the previously recorded keys is present or declared lost."""
+        """Raise PistageError `usage` if this master was started with the wrong cluster key.
+
+        At least one of the keys recorded at the previous start must still be present, or be declared lost.
+        """
         last = self._load()
         if last and set(last).isdisjoint([*self._present, *self._lost]):
             raise wrong_key("the certificates of this cluster are derived from", last[0], self._present)

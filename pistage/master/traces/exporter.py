@@ -88,7 +88,8 @@ class TraceExporter:
         fresh = [end["run_id"] for end in ends if not self._is_expired(end)]
         if len(fresh) < len(ends):
             log.warning("the traces of %d runs are dropped: they are more than a day old", len(ends) - len(fresh))
-            # Count only root spans; after a long pause, there may be too many to load.
+            # Count one span per dropped run. After a long pause, there may be too many runs to load and count all their
+            # spans.
             self._status.spans_dropped += len(ends) - len(fresh)
         async for batch in self._batches(fresh):
             await self._send(session, batch, newest=ends[-1])

@@ -108,7 +108,7 @@ class OtlpEndpoint:
             if line and not line.startswith("#"):
                 name, colon, value = line.partition(":")
                 headers[name.lower()] = value.strip()
-                # Do not use its message, which quotes the line and may reveal a key.
+                # The message from `problem_of_headers` is not shown, because it quotes the line and may reveal a key.
                 if not colon or problem_of_headers(headers):
                     message = f"traces_headers_file {self._headers_file}:{number}: this header cannot be sent"
                     raise PistageError(Code.USAGE, message, hint="write lines like 'Authorization: Bearer KEY'")

@@ -27,7 +27,7 @@ _RESULTS: Final[Mapping[str, str]] = {
     State.SKIPPED: "skip",
     State.CANCELLED: "cancellation",
 }
-#: All other failure classes are infrastructure faults, reported as "error".
+#: Failure classes that are not listed here are infrastructure faults, and are reported as "error".
 _FAILURES: Final[Mapping[str, str]] = {
     FailureClass.FAILURE: "failure",
     FailureClass.OOM: "failure",
@@ -86,7 +86,7 @@ async def _below_task(
         async with reader.single() as snapshot:
             steps = await trace_queries.steps(snapshot, attempt["id"])
         for step in steps:
-            if name := step_names.get(step["id"]):  # otherwise it is a service
+            if name := step_names.get(step["id"]):  # a step that is not in `step_names` is a service
                 result = _outcome("pistage.step.result", step["state"], step["failure"] or attempt["failure"])
                 about = {"pistage.step.id": step["id"], "process.exit.code": step["exit_code"], **result}
                 yield _child(parent, span_id_of(attempt["id"], step["id"]), name, step, about)

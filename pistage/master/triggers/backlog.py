@@ -28,9 +28,10 @@ class Backlog:
     async def admit(self, about: EnabledSchedule, plan: Plan, *, is_late: bool) -> Plan:
         """Return the plan to use for a schedule's due occurrences. Call this before `has_room` and `take`.
 
-        `overlap: skip` would drop all missed occurrences except the first, and release 0.3.0 stored that setting by
-        default. It is therefore suspended from the first overdue occurrence (`is_late`) until the queue is empty,
-        during which the plan uses a concurrency group that queues.
+        For a schedule with `catch_up: all`, `overlap: skip` would drop all missed occurrences except the first. Release
+        0.3.0 stored that setting by default, so it is overridden while the schedule catches up: the returned plan then
+        has a concurrency group that queues its runs. Catching up lasts from the first overdue occurrence (`is_late`)
+        until the queue is empty.
         """
         overlap = about.schedule.overlap
         if about.schedule.catch_up is not CatchUp.ALL or plan.refusal:

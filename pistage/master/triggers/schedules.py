@@ -138,7 +138,8 @@ class CronTrigger:
         replica.on_applied(self._note)
 
     def _note(self, outcome: Outcome) -> None:
-        # Cached plans may be outdated. A plan that is still being built goes into the old cache.
+        # A changed action may invalidate cached plans. Replace the cache instead of clearing it, so that a plan which
+        # is still being built goes into the old one.
         if outcome.has_new_actions:
             self._plan_cache = _PlanCache()
         if self._is_serving and outcome.schedules:
@@ -243,9 +244,10 @@ class CronTrigger:
         self._clock_base = base
 
     def _timer(self, entry: _Entry) -> Timer:
-        """Return a schedule's timer. If the clock was set forward, only the last skipped occurrence runs.
+        """Return the timer that computes a schedule's due occurrences.
 
-        `catch_up: all` is meant for periods without a leader, not for time that the clock jumped over.
+        If the clock was set forward past some occurrences, only the last of them runs, even with `catch_up: all`. That
+        setting is meant for periods without a leader, not for time that the clock jumped over.
         """
         if entry.about.decided_until >= self._set_to or entry.timer.schedule.catch_up is not CatchUp.ALL:
             return entry.timer
@@ -348,7 +350,7 @@ class CronTrigger:
         if batch.fires:
             await self._propose(batch)
         for entry, _ in due:
-            # Recheck all at the same instant, to preserve the order of their occurrences.
+            # Recheck all schedules with a full queue at the same instant, to preserve the order of their occurrences.
             if not backlog.has_room(entry.about.id):
                 entry.due_at = now - now % _ROOM_CHECK_EVERY_MS + _ROOM_CHECK_EVERY_MS
                 heapq.heappush(self._queue, (entry.due_at, entry.about.id))
@@ -356,9 +358,9 @@ class CronTrigger:
     async def _dated(
         self, about: EnabledSchedule, timeline: Timeline, fire: Fire, made: _SizedPlan | None
     ) -> tuple[Fire, _SizedPlan | None]:
-        """Return the occurrence with its logical date, and its plan.
+        """Add the logical date to a schedule's occurrence, and return the occurrence with its plan.
 
-        A plan that was built for another date is rebuilt, in the same concurrency group.
+        If the plan was built for another date, it is rebuilt for this one and retains its concurrency group.
         """
         if made is None:
             return fire, None
@@ -497,5 +499,8 @@ def _key_of(about: EnabledSchedule) -> str:
 
 
 def _jitter_fraction(schedule_id: str) -> float:
-    """Return the fraction of its jitter, from 0 to 1, that a schedule waits. It is the same on every leader."""
+    """Return how much of its maximum jitter a schedule waits before it runs, as a fraction from 0 to 1.
+
+    The value is derived from the schedule's id, so it is the same on every leader.
+    """
     return int.from_bytes(hashlib.sha256(schedule_id.encode()).digest()[:4]) / (1 << 32)

@@ -133,7 +133,7 @@ class RestRepository:
         name, size, items = self._PAGE_SIZE[0], size or self._PAGE_SIZE[1], list[T]()
         for number in range(1, pages + 1):
             path = f"{self._path}{below}{name}={size}&page={number}"
-            # Built at run time.
+            # The type is built at run time, so the type checker cannot verify it.
             page = await self._http.fetch(list[kind | None], path, await self._token())  # type: ignore[valid-type]
             items += filter(None, page)
             if len(page) < size:
@@ -157,9 +157,9 @@ def commit_in(text: str | None) -> str:
 def open_pull_requests_of(
     about: PullRequest, commit: str | None, git_ref: str, author: ForgeUser | None = None
 ) -> list[OpenPullRequest]:
-    """Return a list with the open pull request, its title and author truncated.
+    """Build an `OpenPullRequest`, with its title and author truncated, and return it as a one-element list.
 
-    The list is empty while the provider has not determined the pull request's commit.
+    Returns an empty list if the Git provider has not determined the pull request's commit yet.
     """
     if not _COMMIT.fullmatch(commit or ""):
         return []

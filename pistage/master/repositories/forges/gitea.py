@@ -167,8 +167,8 @@ class _Repository(RestRepository):
 def _pushes_in(feed: Sequence[_Activity]) -> Iterator[Push]:
     """Yield the pushes and branch deletions in a Gitea activity feed.
 
-    A branch creation appears as an item without content. The next item compares its commit with some other branch, so
-    its "before" commit is ignored.
+    Gitea reports a new branch as two items: an empty one, then a push that is compared with some other branch. The
+    "before" commit of that push is therefore ignored.
     """
     creators: dict[str, ForgeUser] = {}
     for one in feed:

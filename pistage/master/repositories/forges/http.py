@@ -156,7 +156,7 @@ class ForgeHttp:
         known = self._pages.get(path)
         answer = await self._ask("GET", path, token, None, etag=known.etag if known else "")
         if known is None or answer.status != 304:
-            # Built at run time.
+            # The type is built at run time, so the type checker cannot verify it.
             listed: list[Item | None] = self._parsed(list[kind | None], path, answer)  # type: ignore[valid-type]
             known = _Page(
                 items=[item for item in listed if item is not None],

@@ -1,11 +1,15 @@
 """Detects state corruption by comparing the digests of the nodes' states at the same log index.
 
 If two digests differ, the majority is right. A follower reports to its leader the index up to which their states
-matched, and whether they ever differed. The leader reports the index up to which a majority shares its state. A
-follower that differs below that index is corrupt and stops. A leader stops if so many followers differ that no majority
-can share its state. If the question remains undecided for an election timeout, because a third node is down, the
-follower also stops: no response is better than two conflicting ones. Corruption therefore stops one node, not the
-cluster.
+matched, and whether they ever differed. The leader reports the index up to which a majority has the same state as it
+does.
+
+- A follower whose state differs below that index is corrupt, and stops.
+- A leader stops if so many followers differ that no majority can have its state.
+- If no majority decides within an election timeout, for example because a third node is down, the follower that differs
+  stops. No response is better than two conflicting ones.
+
+Corruption therefore stops one node, not the cluster.
 """
 
 from __future__ import annotations
@@ -14,11 +18,11 @@ from collections.abc import Sequence
 
 
 class Digests:
-    """The latest `kept` digests of this node's state, and one digest from the leader that awaits comparison.
+    """The recent digests of this node's state, and one digest from the leader that awaits comparison with them.
 
-    Under steady load, a follower never reaches the index in the latest heartbeat. It therefore holds the first digest
-    that it receives until its own state reaches that index, and ignores later ones meanwhile. Conversely, its own
-    digests are retained in case the leader applies entries more slowly.
+    Under steady load, a follower is always behind the index in the latest heartbeat. It therefore stores the first
+    digest that it receives until its own state reaches that index, and ignores later digests meanwhile. The leader may
+    also be the one that is behind, so the follower retains the last `kept` of its own digests.
     """
 
     __slots__ = ("_kept", "_ours", "_shown", "differs_at", "differs_tick", "same_at")

@@ -1,4 +1,8 @@
-"""Single-server membership changes, as described in chapter 4 of the Raft dissertation."""
+"""Membership changes, one server at a time, as described in chapter 4 of the Raft dissertation.
+
+A new node joins as a learner, which receives the log but does not vote. It can be promoted to voter once it has caught
+up.
+"""
 
 from __future__ import annotations
 

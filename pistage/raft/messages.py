@@ -101,8 +101,8 @@ class AppendResp(_Message):
 class AppendReject(_Message):
     """A follower's rejection of an `Append`, because its log has no matching entry at `prev_index`.
 
-    As a hint, none of its entries at or below `hint_index` has a term above `hint_term`. This message also informs a
-    deposed leader of the newer term.
+    `hint_index` and `hint_term` help the leader find where the logs match: none of the follower's entries up to
+    `hint_index` has a term above `hint_term`. This message also informs a deposed leader of the newer term.
     """
 
     prev_index: int

@@ -1,4 +1,8 @@
-"""Raft membership configurations, changes to them, and quorum calculation."""
+"""Raft membership configurations, changes to them, and quorum calculation.
+
+A member is a voter or a learner. A quorum is a majority of the voters. A learner receives the log, but does not vote or
+count toward a quorum.
+"""
 
 from __future__ import annotations
 

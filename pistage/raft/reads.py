@@ -46,7 +46,10 @@ def on_commit(node: NodeState, leadership: Leadership) -> None:
 
 
 def on_round(node: NodeState, leadership: Leadership, progress: FollowerProgress, number: int) -> None:
-    """Record that a follower acknowledged round `number`, and so still followed this leader after it started."""
+    """Record that a follower acknowledged the heartbeat round `number`.
+
+    This proves that it still followed this leader after the round started.
+    """
     progress.round = max(progress.round, number)
     if leadership.reads.confirming:
         _end_round(node, leadership)

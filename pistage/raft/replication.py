@@ -95,7 +95,7 @@ def _send_append(node: NodeState, progress: FollowerProgress, peer: str, entries
 def on_append_resp(node: NodeState, leadership: Leadership, progress: FollowerProgress, message: m.AppendResp) -> None:
     """Handle a follower's acknowledgment that it durably stores the log through `match_index`."""
     if message.match_index > node.log.last_index:
-        return  # it installed a later leader's snapshot, which proves nothing about this log
+        return  # the follower installed a later leader's snapshot, which proves nothing about this log
     progress.acknowledged(message.match_index, node.log.base.index + 1)
     if not advance_commit(node, leadership):
         feed(node, progress, message.src)
@@ -136,7 +136,10 @@ def advance_commit(node: NodeState, leadership: Leadership) -> bool:
 
 
 def follow(node: NodeState, leadership: Leadership) -> None:
-    """Update the leader's followers to match the current membership. A new one is probed at the last entry."""
+    """Update the leader's set of followers to match the current membership.
+
+    Replication to a new follower starts with a probe at the last log entry.
+    """
     known = leadership.followers
     next_index = max(node.log.last_index, node.log.base.index + 1)
     leadership.followers = {
@@ -226,13 +229,14 @@ def on_heartbeat(node: NodeState, message: m.Heartbeat) -> None:
 
 
 def _on_difference(node: NodeState, index: int, same_at: int) -> None:
-    """Handle a state that differs from the leader's at `index`, by halting if it is corrupt or in doubt.
+    """Halt this follower if necessary, after its state was found to differ from the leader's at `index`.
 
-    A majority is known to share the leader's state at index `same_at`.
+    A majority is known to have the leader's state up to index `same_at`. If that covers `index`, this node is corrupt
+    and halts at once. Otherwise it halts once the difference has been unresolved for an election timeout.
     """
     if same_at >= index:
         node.halt(f"the state at {index} differs from that of most masters: it is damaged", is_state_damaged=True)
     elif node.now - node.digests.differs_tick >= node.settings.election_ticks:
-        # This is checked only on heartbeats, so a leader that halts because of other followers does not stop this node
-        # too.
+        # This timeout is checked only when a heartbeat arrives. If the leader turns out to be corrupt and halts, this
+        # node therefore continues.
         node.halt(f"the state at {index} differs from the leader's, and no majority can decide which one is damaged")

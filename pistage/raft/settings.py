@@ -16,11 +16,13 @@ class RaftSettings(Frozen):
     append_bytes_max: int = 1 << 20  # so that one append does not block the connection for long
     append_entries_max: int = 1024
     appends_in_flight_max: int = 64
-    # Per follower, plus one more append. This saturates a connection with 100 ms of latency and 80 MB/s.
+    # The limit of unacknowledged bytes per follower, which one append may exceed. It is enough to saturate a connection
+    # with 100 ms of latency and 80 MB/s.
     in_flight_bytes_max: int = 8 << 20
     uncommitted_bytes_max: int = 64 << 20  # beyond this much memory, proposals are rejected as overload
     reads_waiting_max: int = 10_000
-    promote_lag_max: int = 1024  # entries that a learner may lack at promotion: seconds of work, not minutes
+    # Entries that a learner may lack when it is promoted; catching up then takes only seconds.
+    promote_lag_max: int = 1024
     digests_kept: int = 4096  # how far the leader's state may lag a follower's and still be compared
 
     def __post_init__(self) -> None:

@@ -47,9 +47,9 @@ def on_offer(node: NodeState, message: m.SnapOffer) -> None:
 def installed(node: NodeState, event: e.SnapInstalled) -> None:
     """Install a fetched snapshot if it is ahead of the commit index, replacing log and state in one write.
 
-    This happens only if the node that offered it is still the leader. The acknowledgment claims that this node shares
-    the current leader's log up to the snapshot, and another node's state may include entries that only a later term
-    committed.
+    The snapshot is ignored unless the node that offered it is still the leader. After installing, this node
+    acknowledges that it has the current leader's log up to the snapshot. That may be false for another node's snapshot,
+    which can include entries that only a later term committed.
     """
     if node.fetching is None:
         return

@@ -42,7 +42,11 @@ class Writes:
         return self.last_seq
 
     def truncate_from(self, index: int) -> None:
-        """Mark entries from `index` on as not durable, even if others replace them (the ABA problem in etcd)."""
+        """Mark the log entries from `index` on as not durable.
+
+        Writes that are already in flight stop counting for these indexes. Otherwise they would make new entries at the
+        same indexes appear durable (the ABA problem, as described in etcd).
+        """
         self.stable_index = min(self.stable_index, index - 1)
         for write in self._in_flight:
             write.last_index = min(write.last_index, index - 1)

@@ -21,7 +21,8 @@ from pistage.wire.packing import pack_value, unpack_value
 
 BLOCK_BYTES_MAX: Final = limits.BLOCK_BYTES_MAX
 _VERSION: Final = 1
-_ENTRIES_AT_ONCE: Final = 10_000  # an entry has at most 4,096 + 4,096 bytes, but typically about a hundred
+# An entry's path and link target have at most 4,096 bytes each, but a typical entry has about a hundred.
+_ENTRIES_AT_ONCE: Final = 10_000
 _TIME_MAX_NS: Final = 1 << 63  # the year 2262; some file systems allow later times
 
 
@@ -52,7 +53,7 @@ class BundleEntry(Frozen, not_compared="inode"):
     mtime_ns: int = 0
     size: int = 0
     target: str = ""  # the target of a symlink
-    is_growing: bool = False  # only the first `size` bytes need to be read; not stored
+    is_growing: bool = False  # the file may still grow, so read only its first `size` bytes; this flag is not stored
     inode: Inode | None = None  # set for files found in a file tree; not stored
 
 

@@ -54,12 +54,19 @@ def own_base_ms() -> int:
 
 
 def go_by(base_ms: int | None) -> None:
-    """Set the machine's boot time as agreed by the masters, or None to use the machine's own clock."""
+    """Correct this process's clock with the time that the masters agreed on.
+
+    `base_ms` is this machine's boot time according to the masters. None reverts to the machine's own clock.
+    """
     global _agreed_base_ms  # noqa: PLW0603 - all code in a process shares one time
     _agreed_base_ms = base_ms
 
 
 def follow(base_ms: int | None) -> None:
-    """Set the machine's boot time as an agent learned it. A master in the same process takes precedence."""
+    """Correct this process's clock with the time that an agent learned from a master.
+
+    `base_ms` is this machine's boot time according to that master. If a master runs in the same process, its correction
+    (`go_by`) takes precedence.
+    """
     global _followed_ms  # noqa: PLW0603
     _followed_ms = base_ms

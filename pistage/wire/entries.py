@@ -10,8 +10,8 @@ from pistage.core.commands import AuditEntry, Command
 from pistage.errors import Code, PistageError
 from pistage.wire.packing import pack_value, unpack_value
 
-#: The class for each command kind. Decoding by class is faster at startup, because msgspec prepares a class on first
-#: use and a master uses few.
+#: The class for each command kind. Decoding with the specific class instead of the whole union makes startup faster,
+#: because msgspec prepares each class on first use and a master uses only a few.
 _COMMANDS: Final[Mapping[str, type[Any]]] = {one.kind: one for one in get_args(Command)}
 _AUDITED: Final = "audited"  # no command has a field of this name
 

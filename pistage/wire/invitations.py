@@ -42,10 +42,10 @@ def digest_of(secret: str) -> str:
 
 
 def proof_of(digest: str, invitation: str) -> str:
-    """Return an HMAC that proves possession of an agent's secret, verifiable only with that secret's `digest`.
+    """Return an HMAC with which an agent proves that it has its secret. Verifying it requires the secret's `digest`.
 
-    The proof is valid only for the join token whose secret is `invitation`, since that token may belong to another
-    cluster.
+    The proof is tied to the join token whose secret is `invitation`. That token may belong to another cluster, which
+    must not be able to reuse the proof.
     """
     return hmac.new(digest.encode(), b"pistage agent joins " + invitation.encode(), hashlib.sha256).hexdigest()
 

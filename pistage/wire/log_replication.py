@@ -32,10 +32,10 @@ class Extent(Frozen, kw_only=False):
 
 
 class RecordBatch(Frozen, kw_only=False):
-    """A run's index records from number `start` on, with their log data.
+    """A batch of a run's logs for replication: the index records from number `start` on, with their log data.
 
-    `before` is the preceding record, or b"" if there is none. `stubs` are pairs of attempt id and stub, which replace
-    the data of attempts that exist only in the archive.
+    `before` is the preceding record, or b"" if there is none. For an attempt whose logs exist only in the archive, a
+    stub that points to the archive replaces the data. `stubs` holds pairs of attempt id and stub.
     """
 
     run_id: str
@@ -47,9 +47,10 @@ class RecordBatch(Frozen, kw_only=False):
 
 
 class Fit(Frozen, kw_only=False):
-    """Whether a batch of log records continues a master's copy.
+    """The result of checking whether a batch of log records continues a master's copy of a run's logs.
 
-    If it does, `count` is the new length of the copy. Otherwise it is the position to try next.
+    If it does, `is_taken` is true and `count` is the new number of records in the copy. Otherwise `count` is the record
+    number at which to try next.
     """
 
     is_taken: bool
@@ -69,9 +70,9 @@ class Copied(Frozen, kw_only=False):
 
 
 class Fetched(Frozen, kw_only=False):
-    """The response to `Fetch`, with the next records and their data.
+    """The response to `Fetch`, with the requested log records and their data.
 
-    If the preceding records differ, only `fit` is meaningful.
+    If the two masters' copies differ before these records, `fit` reports that, and the other fields have no meaning.
     """
 
     fit: Fit

@@ -68,8 +68,8 @@ class Histogram:
             yield _line(f"{name}_count", pairs, sum(counts))
 
 
-#: An unlabeled number, pairs of labels and a number, or a histogram. Pairs with equal labels are summed, and the
-#: earliest ones get their own series.
+#: The samples of one metric: a number without labels, pairs of label values and a number, or a histogram. Pairs with
+#: equal labels are summed. If there are too many label sets, only the first ones get their own series.
 Samples: TypeAlias = float | Iterable[tuple[LabelValues, float]] | Histogram
 
 

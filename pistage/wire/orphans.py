@@ -22,6 +22,9 @@ class WorkOwner(Frozen):
 
 
 class WorkOwners(Frozen):
-    """A list of owners to check for orphans. The response lists those whose objects can be removed."""
+    """A list of the attempts and runs that own containers, networks or volumes on an agent's machine.
+
+    The agent sends it to find orphaned objects. The response lists the owners whose objects can be removed.
+    """
 
     owners: Annotated[tuple[WorkOwner, ...], Meta(max_length=OWNERS_MAX)]

@@ -23,10 +23,13 @@ PEER_PROTOCOL: Final = 1
 
 
 class PeerHello(Frozen):
-    """The handshake message with which a master introduces itself. `group_id` is "" before it has a cluster.
+    """The handshake message with which a master introduces itself to another.
 
-    `founders` holds the node ids and URLs of the initial masters, for a founder that missed the bootstrap. `members`
-    holds the current node ids, so that a removed master learns of its removal. It is empty while there is no leader.
+    `group_id` is "" until it belongs to a cluster.
+
+    `founders` holds the node ids and URLs of the masters that created the cluster, in case one of them missed the
+    creation. `members` holds the current node ids, so that a removed master learns of its removal. It is empty while
+    there is no leader.
     """
 
     protocol: int = PEER_PROTOCOL
@@ -39,7 +42,7 @@ class PeerHello(Frozen):
     members: tuple[str, ...] = ()
     peers: tuple[str, ...] = ()  # its configured peer URLs, on which all founders must agree
     clock_ms: Instant | None = None  # its machine's clock, or None if it does not support clock queries
-    incarnation: str = ""  # the process's id; two live ones with one node id mean a copied directory
+    incarnation: str = ""  # id of the process; two live processes with one node id indicate a copied data directory
     cluster_keys: tuple[str, ...] = ()  # fingerprints of its cluster keys
     taken_by: str = ""  # in a response: the URL of another process with the caller's node id
 

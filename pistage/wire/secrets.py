@@ -29,7 +29,10 @@ class GivenSecrets(Frozen):
 
 
 class ManySecretsRequest(Frozen):
-    """A batched request for the secrets of attempts that start together. `attempts` maps each id to its fence."""
+    """A batched request for the secrets of attempts that start together.
+
+    `attempts` maps each attempt id to its fencing token.
+    """
 
     attempts: Mapping[str, int]
     incarnation: str

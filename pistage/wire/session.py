@@ -147,17 +147,21 @@ class Welcome(Tagged, tag="welcome"):
     codecs: tuple[int, ...] = (0,)  # the codecs that the agent may use for frames; see `wire.codecs`
     verdicts: tuple[HeldVerdict, ...] = ()
     live_runs: tuple[str, ...] = ()
-    heard_at: Instant | None = None  # when the hello arrived and when this was sent, in the masters' time
+    # When the hello arrived, by the masters' clock; `answered_at` is when this response was sent.
+    heard_at: Instant | None = None
     answered_at: Instant | None = None
     name: str = ""  # the name under which the masters know the agent
     note: str = ""  # a message for the agent's log about claims that were not granted
 
 
 class HeartbeatAck(Tagged, tag="heartbeat_ack"):
-    """The response to heartbeat `number`, sent only while a quorum follows this master."""
+    """The response to an agent's heartbeat `number`.
+
+    It is sent only while a quorum recognizes this master as the leader.
+    """
 
     number: int
-    heard_at: Instant | None = None  # in the masters' time
+    heard_at: Instant | None = None  # when the heartbeat arrived, by the masters' clock
     answered_at: Instant | None = None
 
 
@@ -273,9 +277,9 @@ class OpenShell(Tagged, tag="open_shell"):
 
 
 class Reported(Tagged, tag="reported"):
-    """The acknowledgment that the events of report `number` are committed.
+    """The leader's acknowledgment that the events in an agent's report `number` are committed.
 
-    The attempts in `refused` have a stale fence, and the agent must stop and remove them.
+    The attempts in `refused` have a stale fencing token, so the agent must stop and remove them.
     """
 
     number: int
@@ -334,9 +338,9 @@ class AskImages(Tagged, tag="ask_images"):
 
 
 class ImageIds(Tagged, tag="image_ids"):
-    """The response to `AskImages`, with the image id that a task would get for each name, as in `ObservedInputs`.
+    """An agent's response to `AskImages`. `ids` maps each image name to the id of the image that a task would get.
 
-    `ids` is None if the runtime is currently unavailable.
+    The ids have the same form as in `ObservedInputs`. `ids` is None if the runtime is currently unavailable.
     """
 
     question: str

@@ -27,7 +27,7 @@ class ShellOrder(StrEnum):
 
     INPUT = "I"
     END_OF_INPUT = "Z"
-    RESIZE = "R"  # ROWS COLUMNS
+    RESIZE = "R"  # the data is "ROWS COLUMNS"
     PING = "P"
 
 
@@ -35,11 +35,11 @@ class ShellAnswer(StrEnum):
     """The types of frame that a debug shell's client receives: `BEGUN` first, and `EXIT` or `ERROR` last."""
 
     BEGUN = "B"
-    STDOUT = "1"  # with a terminal, all output
+    STDOUT = "1"  # also carries stderr if the shell has a terminal
     STDERR = "2"
-    TAKEN = "T"  # COUNT: this many more bytes of input were consumed
+    TAKEN = "T"  # the data is the number of further input bytes that were consumed
     PONG = "P"
-    EXIT = "X"  # CODE
+    EXIT = "X"  # the data is the exit code
     ERROR = "E"  # problem+json as in the API, or a plain message from the supervisor
 
 

@@ -16,7 +16,10 @@ T = TypeVar("T")
 
 
 class UploadRequest(Frozen):
-    """An agent's announcement that an attempt will upload files: an `artifact`, or a cache if that is ""."""
+    """An agent's announcement that an attempt will upload files.
+
+    `artifact` is the name of the artifact, or "" if the files are a cache.
+    """
 
     attempt_id: str
     fence: int

@@ -54,7 +54,8 @@ class _OpenBatch(Mutable, kw_only=False):
     position: machine.Position
     outcomes: list[Outcome] = field(default_factory=list)
     digests: list[bytes] = field(default_factory=list)
-    # `command_version` and `log_forgotten_to`; set when only the commit remains.
+    # The state's `command_version` and `log_forgotten_to` after this batch. Set once all entries are applied and only
+    # the commit remains.
     settings: tuple[int, int] | None = None
 
 
@@ -112,13 +113,13 @@ class StateDatabase:
         return cls(path)
 
     def prepare(self, entries: Sequence[raft.Entry], slice_s: float) -> bool:
-        """Apply entries in memory for about `slice_s` seconds, so that `apply` only has to commit.
+        """Apply entries without committing them, for about `slice_s` seconds, so that `apply` only has to commit.
 
-        Safe on the event loop.
+        This is safe to call on the event loop. Return True if this method should be called again. Once it returns
+        False, call `apply` with the same entries.
 
-        Return True if this method should be called again. Afterwards, call `apply` with the same entries. If an entry
-        is large, is slow or hits a full disk, the whole batch is left to `apply`. Other errors are raised as in
-        `apply`.
+        If an entry is large, is slow or hits a full disk, the work is rolled back, and `apply` handles the whole batch.
+        Other errors are raised as in `apply`.
         """
         if self._prepared is None and any(len(entry.payload) > _SMALL_ENTRY_BYTES for entry in entries):
             return False
@@ -175,10 +176,10 @@ class StateDatabase:
         return AppliedBatch(batch.outcomes, tuple(batch.digests))
 
     def _begin(self, *, undo_in: str) -> _OpenBatch:
-        """Start the transaction for a batch.
+        """Start the transaction for a batch of Raft entries.
 
-        `undo_in` selects where SQLite stores the savepoint journal that undoes a rejected command; by default it spills
-        to a file above 64 KiB.
+        `undo_in` is the value for SQLite's `temp_store` pragma. It selects where SQLite stores the journal with which a
+        rejected command is rolled back. By default, that journal moves from memory to a file above 64 KiB.
         """
         self._db.execute(f"PRAGMA temp_store = {undo_in}")
         self._db.execute("BEGIN IMMEDIATE")
@@ -229,7 +230,7 @@ class StateDatabase:
             log.warning("the disk is full: the state checkpoint failed and will be retried")
 
     def _checkpoint_if_due(self) -> None:
-        # Raft log entries can be deleted only once the state is durable.
+        # Checkpoint early if Raft log entries are waiting to be deleted, which requires that the state is durable.
         forgets_log = self.log_forgotten_to > self.durable_index
         if forgets_log or self._sums.log_bytes >= self._checkpoint_at or self.position.index >= self._checkpoint_after:
             self.checkpoint()

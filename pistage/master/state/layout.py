@@ -9,17 +9,18 @@ from pathlib import Path
 class OnRepair(Enum):
     """How `cluster join`, `restore` and `recover` treat an entry of the data directory."""
 
-    MOVE_ASIDE = auto()  # specific to one member of one cluster; `recover` builds the new member from it
+    # Moved out of the way, because it belongs to one master of one cluster; `recover` builds the new master from it.
+    MOVE_ASIDE = auto()
     KEEP = auto()  # left in place; it shows that a master ran here, so a restore needs --replace
     REUSE = auto()  # left in place; useful or harmless to any master
     DELETE = auto()  # left over from an interrupted repair
 
 
 class MasterPath(Enum):
-    """The top-level entries of a master's data directory.
+    """The top-level files and directories in a master's data directory.
 
-    Code that writes an entry must get its path from here, and chooses the names below it. The optional third value is a
-    glob pattern for related files that are named after the entry.
+    Each member has a file name, its treatment during a repair, and optionally a glob pattern for related files. Code
+    that writes to the data directory must get the top-level path from here, and may choose any names below it.
     """
 
     LOCK = "lock", OnRepair.REUSE
@@ -36,7 +37,7 @@ class MasterPath(Enum):
     CLOCK = "clock", OnRepair.REUSE
     INBOX = "inbox", OnRepair.KEEP  # webhook senders will not resend these deliveries
     RESTORING = "restoring", OnRepair.DELETE
-    BEFORE_JOIN = "damaged", OnRepair.KEEP, "damaged-*"  # these three names get a timestamp suffix
+    BEFORE_JOIN = "damaged", OnRepair.KEEP, "damaged-*"  # this directory and the next two get a timestamp suffix
     BEFORE_RESTORE = "before-restore", OnRepair.KEEP, "before-*"
     BEFORE_RECOVERY = "before-recovery", OnRepair.KEEP, "before-*"
     LOST_AND_FOUND = "lost+found", OnRepair.REUSE  # present if the directory is the root of a file system
@@ -54,7 +55,10 @@ class MasterPath(Enum):
 
 
 def state_path(data_dir: Path, generation: int) -> Path:
-    """Return the path of the state database for a generation of the Raft log."""
+    """Return the path of the state database with the given generation number.
+
+    The Raft log records which generation is current.
+    """
     return MasterPath.STATE.within(data_dir) / str(generation) / "state.db"
 
 
@@ -64,7 +68,9 @@ def find_states(data_dir: Path) -> list[Path]:
 
 
 def find_entries(data_dir: Path, on_repair: OnRepair) -> list[Path]:
-    """Return the existing paths in `data_dir` that a repair treats as `on_repair` specifies."""
+    """Return the existing paths in `data_dir` that `cluster join`, `restore` and `recover` treat in the way
+    `on_repair`, such as those to move aside.
+    """
     return sorted({path for entry in MasterPath if entry.on_repair is on_repair for path in entry.find(data_dir)})
 
 

@@ -106,10 +106,11 @@ def require_token(
 def require_cluster_key(
     key_proofs: Collection[str], is_needed: Callable[[], bool], permissions: Permissions | None = None
 ) -> Middleware:
-    """Return middleware that requires one of `key_proofs` on routes between masters, while `is_needed()` is true.
+    """Return middleware that requires proof of a cluster key on the routes between masters, while `is_needed()` is
+    true.
 
-    Other requests to those routes get 403. Clients and agents can derive the masters' credential from the cluster
-    token, but they do not have the cluster key.
+    A request to these routes gets 403 unless it has one of `key_proofs`. The masters' credential alone is not enough,
+    because clients and agents can derive it from the cluster token. They do not have the cluster key.
     """
     known, declared = {_digest(proof) for proof in key_proofs}, permissions or {}
 

@@ -59,7 +59,9 @@ class Caller(Frozen):
 
     @property
     def witnesses(self) -> tuple[str, ...]:
-        """Return the users who could read this client's responses: its own user, and all who have seen its token."""
+        """Return the users who could read the responses to this caller: the caller's own user, and all users who have
+        seen its API token.
+        """
         return tuple(sorted({self.name, *(self.token.makers if self.token else ())}))
 
     def role_in(self, project: str) -> Role | None:
@@ -76,7 +78,8 @@ PROJECT_OF_RUN: Final = web.RequestKey("project_of_run", str)
 #: Authorizes the request again if anything has changed, and raises PistageError if it is now denied.
 Confirm = Callable[[], Awaitable[None]]
 CONFIRM: Final[web.RequestKey[Confirm]] = web.RequestKey("confirm")
-#: If a handler stores an event here, the event is set when the caller loses access, and the connection stays open.
+#: A handler can store an event under this key. If the caller loses access, the event is then set instead of the
+#: connection being closed.
 WITHDRAWN: Final = web.RequestKey("withdrawn", asyncio.Event)
 
 

@@ -64,10 +64,12 @@ PAGES: Final = (
 FILES: Final = "/console/{file:.+}"
 
 _VERSION_CHARS: Final = 16
-_VERSION: Final = re.compile(rf"[0-9a-f]{{{_VERSION_CHARS}}}")  # also matches versions from before an upgrade
+# Matches any version in a file's URL, including those from before an upgrade.
+_VERSION: Final = re.compile(rf"[0-9a-f]{{{_VERSION_CHARS}}}")
 #: Modules that a page imports lazily, possibly after an upgrade.
 _PAGE_MODULES: Final = "pages/"
-#: On these pages, browsers preload the list and the session while the modules are still loading.
+#: Maps console pages to the API request for the list that they show. Browsers preload that list and the session while
+#: the page's modules are still loading.
 _LISTS: Final = {"/": "statistics?limit=50", "/runs": "runs?limit=50"}
 _PRELOAD: Final = "<{top}/api/v1/{path}>; rel=preload; as=fetch; crossorigin"
 _TYPES: Final = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
@@ -88,10 +90,10 @@ class _Console(Frozen, kw_only=False):
 
 
 def console_routes(is_outsider: Callable[[web.Request], bool] = lambda _: False) -> list[tuple[str, str, Handler]]:
-    """Return the console's routes. They need no login, because all data comes from the authenticated API.
+    """Return the routes of the web console. They need no login, because all data comes from the authenticated API.
 
-    If `is_outsider` reports that a browser has no access to the default project, its runs are not preloaded, because
-    that request would be rejected.
+    Some pages make the browser preload their data from the API. This is omitted if `is_outsider` reports that the
+    browser has no access to the default project, because the preload would be rejected.
     """
 
     async def send_page(request: web.Request) -> web.Response:
@@ -126,7 +128,8 @@ async def _send_file(request: web.Request) -> web.Response:
     console, name = await _loaded(), request.match_info["file"]
     version, _, rest = name.partition("/")
     file = console.files.get(name) or (console.files.get(rest) if _VERSION.fullmatch(version) else None)
-    is_mixed = rest.startswith(_PAGE_MODULES) and version != console.version  # the 404 makes the outdated page reload
+    # A page from an older version gets a 404 for these modules, which makes it reload.
+    is_mixed = rest.startswith(_PAGE_MODULES) and version != console.version
     if file is None or is_mixed:
         raise web.HTTPNotFound
     return _answer(request, file, is_lasting=version == console.version)

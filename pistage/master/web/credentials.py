@@ -12,9 +12,10 @@ KEY_PROOFS: Final = "Pistage-Master-Proofs"
 
 
 def credential_of(token: str | None) -> str | None:
-    """Derive the masters' credential from the cluster token.
+    """Derive the credential that masters use with each other from the cluster token.
 
-    It keeps clients and agents off the routes between masters, unless they deliberately derive it too.
+    A separate credential prevents clients and agents from using the routes between masters by accident. It does not
+    stop one that has the cluster token and deliberately derives it.
     """
     return token and hmac.new(token.encode(), b"pistage masters", hashlib.sha256).hexdigest()
 

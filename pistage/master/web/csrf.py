@@ -159,7 +159,11 @@ def url_of(request: web.Request) -> str:
 
 
 def link_to(request: web.Request, path: str) -> dict[str, str | bool]:
-    """Return the response fields for a link to `path`. Clients use a URL that is marked `is_public_url` unchanged."""
+    """Return the response fields for a link to `path`: its `url`, and `is_public_url` if the URL is based on the
+    `public_url` setting.
+
+    Clients use such a URL unchanged.
+    """
     url = url_of(request) + path
     return {"url": url, "is_public_url": True} if has_public_url(request) else {"url": url}
 
@@ -175,7 +179,10 @@ def is_at_public_url(request: web.Request) -> bool:
 
 
 def path_prefix_of(request: web.Request) -> str:
-    """Return the prefix for this master's paths in a response. It is relative unless a proxy reports its prefix."""
+    """Return the prefix to put before this master's paths in links and redirects.
+
+    This is the path prefix that a proxy reports, if any. Otherwise it is a relative path to the root, such as `../..`.
+    """
     return _prefix_of(request) or "/".join([".."] * (request.rel_url.raw_path.count("/") - 1)) or "."
 
 

@@ -66,7 +66,8 @@ async def explain_errors(request: web.Request, handler: Handler) -> web.StreamRe
         return problem(error)
     except web.HTTPException as error:
         if error.status < 400:
-            # API clients prepend their server URL to a path, but a browser would drop the proxy's path prefix.
+            # Add the proxy's path prefix to a redirect for a browser. API clients do not need it, because they prepend
+            # their server URL.
             if csrf.wants_html(request) and (to := error.headers.get("Location", "")).startswith("/"):
                 error.headers["Location"] = csrf.path_prefix_of(request) + to
             raise

@@ -30,7 +30,8 @@ from pistage.value import Frozen
 log = logging.getLogger(__name__)
 
 _ANSWER_S: Final = 2.0  # time to read the rest of a response, so that the server sees a clean close
-#: DNS lookups have their own threads, two per request, because a silent name server blocks one beyond the timeout.
+#: DNS lookups have their own threads. There are two per concurrent request, because an unresponsive name server blocks
+#: a thread even after its request has timed out.
 _LOOKUPS_AT_ONCE: Final = 2 * limits.NOTICES_AT_ONCE
 _RULE_HINT: Final = "the masters' notice_allow setting lists the allowed addresses"
 

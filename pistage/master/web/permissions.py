@@ -129,9 +129,10 @@ def _narrowing(caller: Caller, *, of_role: bool = False) -> str:
 
 
 def _without_route(path: str) -> Permission:
-    """Return the permission required to get a 404 for an unknown path.
+    """Return the permission that a caller needs to get a 404 for a path that has no route.
 
-    Masters and agents of a later version need the 404 to distinguish a missing route from a wrong credential.
+    Masters and agents of a later version may request such paths. They must get a 404, so that they can distinguish a
+    missing route from a wrong credential.
     """
     if path.startswith("/raft/"):
         return Permission.PEER

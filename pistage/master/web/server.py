@@ -145,7 +145,7 @@ class _Connection(web.RequestHandler):
         self._cancel_limit()
         self._is_answering, self._body = True, request.content
         self._is_from_proxy = any(name in request.headers for name in _PROXY_HEADERS)
-        if request.body_exists:  # the data after the header was its body
+        if request.body_exists:  # the data received after the headers was this request's body, not the next request
             self._has_next_header = False
 
     def end(self) -> None:
@@ -167,8 +167,9 @@ class _Connection(web.RequestHandler):
 async def _note_request(request: web.Request, handler: Handler) -> web.StreamResponse:
     connection = request.protocol
     assert isinstance(connection, _Connection)
-    if connection.transport is None:  # timed out in the loop iteration in which the headers arrived
-        return web.Response(status=499)  # never read; the request body would never arrive
+    if connection.transport is None:  # the connection timed out just as the headers arrived
+        # This response is never read; do not run the handler, since the body would never arrive.
+        return web.Response(status=499)
     connection.begin(request)
     try:
         return await handler(request)

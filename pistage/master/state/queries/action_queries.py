@@ -44,7 +44,10 @@ async def is_accepted(snapshot: Snapshot, project: str, name: str, version: int 
 
 
 async def unaccepted_in(snapshot: Snapshot, run_id: str) -> str | None:
-    """Return the JSON input for `unaccepted_actions.influencing_actions` for a run, which must exist."""
+    """Return JSON that describes a run's use of actions that no admin has accepted, or None if it uses none.
+
+    The result is the input for `unaccepted_actions.influencing_actions`. The run must exist.
+    """
     [(found,)] = await snapshot.rows(f"SELECT {UNACCEPTED} FROM run WHERE id = ?", (run_id,))
     return None if found is None else str(found)
 

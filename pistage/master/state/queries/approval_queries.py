@@ -31,7 +31,8 @@ _WITH_TASK: Final = """
 approval JOIN run ON run.id = approval.run_id
 JOIN task ON task.run_id = approval.run_id AND task.position = approval.position
 """
-# An admin's confirmation of the deployment order is not the approval in the task's plan, and has no inputs.
+# SQL expression: whether a deployment is waiting for an admin to confirm it, because its order relative to other
+# deployments is unknown. This confirmation is separate from the approval in the task's plan, and has no inputs.
 _IS_CONFIRMING: Final = "deployment.state IS 'confirming'"
 _DEPLOYMENT: Final = "LEFT JOIN deployment ON deployment.run_id = task.run_id AND deployment.position = task.position"
 _PLANNED: Final = f"""
@@ -98,7 +99,9 @@ async def given_to(snapshot: Snapshot, run_id: str, task: str) -> Row | None:
 
 
 async def causes_of_waiting(snapshot: Snapshot, run_id: str, task: str) -> Causes | None:
-    """Return the causes of the run of a task that is waiting for approval, or None if the task is not waiting."""
+    """Return the pushes and accounts that led to a run (`Causes`), or None unless the run's task `task` is waiting for
+    approval.
+    """
     if (row := await snapshot.row(_CAUSES, (run_id, task))) is None:
         return None
     causes: Causes = codec.from_json(Causes, row["causes"] or "{}")

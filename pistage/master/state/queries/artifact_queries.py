@@ -66,13 +66,13 @@ WHERE task.run_id = ? ORDER BY task.position, attempt.number
 
 
 async def with_bundle(snapshot: Snapshot, bundle: str) -> list[ArtifactKey]:
-    """Return the artifacts whose content is this bundle."""
+    """Return the artifacts whose set of files has the digest `bundle`."""
     rows = await snapshot.rows(_WITH_BUNDLE, (bundle,))
     return [ArtifactKey(run_id=row["run_id"], position=row["position"], name=row["name"]) for row in rows]
 
 
 async def has_bundle(snapshot: Snapshot, bundle: str, project: str | None) -> bool:
-    """Return whether an artifact in the project has this bundle as its content.
+    """Return whether the project has an artifact whose set of files has the digest `bundle`.
 
     If `project` is None, check all projects.
     """

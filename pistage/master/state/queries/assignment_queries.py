@@ -111,7 +111,7 @@ def _assignment(row: Row) -> wire.Assign:
     head, task = _plan_from(row["plan"]), with_runtime_values(_task_from(row["spec"]), json.loads(row["late"] or "[]"))
     if row["has_walls"]:
         head, task = with_external_names(head, task, row["project"])
-    # Labels may select a Kubernetes pod template.
+    # Send the resolved agent labels, because the agent may use them to select a Kubernetes pod template.
     if any(one.kind is LateKind.AGENT for one in _task_from(row["spec"]).late):
         task = replace(task, constraints=demands.from_json(row["demand"]).constraints)
     if task.approval is not None:
@@ -142,7 +142,8 @@ def _assignment(row: Row) -> wire.Assign:
         git=head.git,
         scheduled=head.scheduled,
         keeps_service_logs=bool(task.services and row["has_service_logs"] and _has(row["info"], Feature.SERVICES)),
-        # Needs the same command version as service logs.
+        # `has_service_logs` also applies here, because reporting image pulls needs the same Raft command version as
+        # service logs.
         shows_pulls=bool(row["has_service_logs"] and _has(row["info"], Feature.PULLS)),
         records_images=bool(row["has_digests"] and _has(row["info"], Feature.TAGS)),
     )

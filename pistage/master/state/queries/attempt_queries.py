@@ -67,8 +67,10 @@ async def live_runs(snapshot: Snapshot, agent_id: str) -> list[str]:
 
 
 async def is_orphaned(snapshot: Snapshot, owner: WorkOwner) -> bool:
-    """Return whether leftover resources are orphaned: their attempt (or run, if they have no attempt) has finished, and
-    their agent is not up to remove them.
+    """Return whether the containers, networks or volumes that belong to `owner` are orphaned.
+
+    They are orphaned if their attempt has finished and their agent is not up to remove them. For resources that belong
+    to a whole run, the run must have finished.
     """
     return bool(await snapshot.value(_IS_ORPHANED, (owner.agent_id, owner.attempt_id, owner.run_id)))
 
@@ -92,9 +94,10 @@ async def run_of_attempt(snapshot: Snapshot, attempt_id: str, agent_id: str, *, 
 
 
 async def attempts_to_evict(snapshot: Snapshot, now: int, accept_ms: int) -> list[tuple[str, str, bool]]:
-    """Return the attempts to evict, as (attempt id, agent id, whether it was not accepted within `accept_ms`).
+    """Return the attempts to take away from their agents, as tuples of attempt id, agent id and a flag for the reason.
 
-    Attempts for which the flag is false are on agents whose drain deadline has passed.
+    The flag is true if the agent did not accept the attempt within `accept_ms`. It is false if the agent's drain
+    deadline has passed.
     """
     rows = await snapshot.rows(_TO_EVICT, (now, now - accept_ms))
     return [(row["id"], row["agent_id"], row["drain_until"] is None or row["drain_until"] > now) for row in rows]

@@ -95,7 +95,11 @@ def cache_bundles(db: sqlite3.Connection) -> list[str]:
 
 
 class RestoreEffects(Frozen):
-    """The parts of a restored state that may have changed since the backup. Runs and agents have display names."""
+    """The parts of a restored state that an administrator should review, because they may have changed since the
+    backup.
+
+    Runs and agents are listed by display name.
+    """
 
     unfinished_runs: list[str]
     cancelled_runs: list[str]
@@ -110,7 +114,10 @@ class RestoreEffects(Frozen):
 
 
 def restore_effects(db: sqlite3.Connection, mark: RestoreMark) -> RestoreEffects:
-    """Collect the effects of the restore that `mark` describes."""
+    """Collect the parts of a restored state that may have changed since the backup.
+
+    `mark` has the times of the restore and of the restored state.
+    """
     return RestoreEffects(
         unfinished_runs=_column(db, _UNFINISHED),
         cancelled_runs=_column(db, _CANCELLED, mark.at),

@@ -122,7 +122,7 @@ class StoringAttempt(Frozen):
     project: str
     pipeline: str
     is_untrusted: bool
-    stranger: str = ""  # this and the next three fields are as in `CacheOwner`
+    stranger: str = ""  # this and the next three fields define the scope of the caches; see `CacheOwner`
     action: str = ""
     repository_id: str = ""
     git_ref: str = ""
@@ -159,8 +159,9 @@ _OTHER_BYTES: Final = "SELECT TOTAL(size) FROM artifact WHERE run_id = ? AND NOT
 async def unstored(
     snapshot: Snapshot, run_id: str, uploads: Mapping[tuple[str, str], int]
 ) -> dict[tuple[str, str], int]:
-    """Filter uploads, keyed by attempt and name, to those whose attempt is still running and has not yet stored that
-    artifact.
+    """Return the artifact uploads that are still pending: their attempt is running and has not stored the artifact yet.
+
+    `uploads` and the result map an attempt id and an artifact name to a size.
     """
     if not uploads:
         return {}
@@ -176,10 +177,12 @@ _STORED: Final = "SELECT attempt_id, name FROM artifact WHERE run_id = ?"
 async def best_cache(snapshot: Snapshot, attempt: StoringAttempt, key: str, files_hash: str) -> Row | None:
     """Return the best cache to restore for an attempt, or None.
 
-    A cache with the same hash is preferred, and otherwise the newest with the same key and paths; the attempt's own
-    caches come first. An untrusted run can also read trusted caches, and a ref can also read those of the default
-    branch. Caches stored by older agents have no digest of their paths. They are offered for any paths, and the agent
-    checks whether they match.
+    The best match has the same `files_hash`. Otherwise it is the newest cache with the same key and paths. Caches in
+    the attempt's own scope are preferred. An untrusted run can also read trusted caches, and any ref can also read the
+    caches of the default branch.
+
+    Caches stored by older agents do not record their paths. They are offered for any paths, and the agent checks
+    whether they match.
     """
     whose = (attempt.project, attempt.pipeline, attempt.is_untrusted, attempt.stranger, attempt.action)
     return await snapshot.row(_BEST_CACHE, (*whose, key, files_hash, attempt.repository_id, attempt.git_ref))
@@ -228,8 +231,8 @@ _OF_STEPS: Final = f"""
 SELECT {CACHE_KEY}, run_id, files, size, at, used_at, NULL AS until FROM cache
 WHERE {_IS_ASKED} AND key = COALESCE(?12, key) ORDER BY {CACHE_KEY} LIMIT ?13
 """
-# A reusable result is listed like a cache, with the task as its key and the reuse key as its hash. A matrix name
-# matches its jobs.
+# Lists reusable task results in the form of caches, with the task name as the cache key and the reuse key as the file
+# hash. Filtering by the name of a matrix also finds its jobs.
 _RESULTS: Final = f"""
 SELECT * FROM (
   SELECT run.project, file AS pipeline, 0 AS is_untrusted, '' AS stranger, '' AS action, result.repository_id,
@@ -255,9 +258,9 @@ ORDER BY {CACHE_KEY} LIMIT ?13
 
 
 async def bundles(reader: Reader) -> AsyncIterator[tuple[str, ArtifactKey | None]]:
-    """Yield every bundle that the state refers to, with an artifact that uses it, or None for a cache.
+    """Yield the digest of every set of files (bundle) that an artifact or cache refers to.
 
-    A bundle may be yielded more than once.
+    Each digest comes with the key of the artifact, or with None for a cache. A digest may be yielded more than once.
     """
     for sql, first in ((_ARTIFACT_BUNDLES, ("", -1, "")), (_CACHE_BUNDLES, ("", *_BEFORE_ALL))):
         after: tuple[object, ...] = first
@@ -323,11 +326,11 @@ async def cache_count(snapshot: Snapshot) -> int:
 
 
 async def least_used_caches(snapshot: Snapshot, size: int, *, count: int = 0, unused_since: int = 0) -> list[CacheKey]:
-    """Choose least recently used caches to evict: at least `size` bytes, at least `count` caches, and all not used
-    after `unused_since`.
+    """Choose the least recently used caches for eviction.
 
-    Caches of untrusted runs are evicted first, so that they cannot displace trusted ones. Next come those of the
-    project that uses the most.
+    The choice covers at least `size` bytes and at least `count` caches, and includes the caches that were not used
+    after `unused_since`. Caches of untrusted runs are evicted first, so that they cannot displace trusted ones. Next
+    come the caches of the project that uses the most.
     """
     found: list[CacheKey] = []
     for row in await snapshot.rows(_LEAST_USED, (unused_since, size > 0, limits.STORED_REMOVALS_MAX)):

@@ -13,7 +13,7 @@ from pistage.master.state.timestamps import rfc3339
 
 
 async def holds_by_attempt(snapshot: Snapshot, run_id: str) -> dict[str, list[Hold]]:
-    """Return the holds of each attempt shown in a run, in JSON form, oldest first."""
+    """Return the pauses of failed steps ("holds") in a run, in JSON form, keyed by attempt id and oldest first."""
     found: dict[str, list[Hold]] = {}
     for row in await snapshot.rows(_OF_RUN, (run_id,)):
         found.setdefault(row["attempt_id"], []).append(_view(row))
@@ -21,12 +21,14 @@ async def holds_by_attempt(snapshot: Snapshot, run_id: str) -> dict[str, list[Ho
 
 
 def held_now(holds: list[Hold]) -> list[Hold]:
-    """Return the holds whose steps are still paused."""
+    """Return the pauses of failed steps ("holds") that have not ended yet."""
     return [hold for hold in holds if hold["outcome"] is None]
 
 
 async def orders_for(snapshot: Snapshot, agent_id: str) -> list[wire.EndHold]:
-    """Return the messages for holds that have been decided but that the agent has not yet ended."""
+    """Return the `EndHold` messages to send to an agent, one for each paused step whose outcome is decided but not yet
+    applied by the agent.
+    """
     return [
         wire.EndHold(attempt_id=attempt_id, number=number, outcome=HoldOutcome(outcome), by=by or "")
         for attempt_id, number, outcome, by in await snapshot.rows(_ORDERS, (agent_id,))

@@ -15,7 +15,11 @@ ID_CHARS: Final = 12  # length of the digest prefix that serves as a join token'
 
 
 async def invitations(snapshot: Snapshot, now: int, token_digest: str) -> list[Row]:
-    """Return all join tokens. A join token that was created under a different cluster token is reported as not open."""
+    """Return all join tokens, with the column `is_open` for those that agents can still use.
+
+    `token_digest` identifies the current cluster token. A join token that was created under a different cluster token
+    cannot be used.
+    """
     return await snapshot.rows(_INVITATIONS, (now, token_digest))
 
 
@@ -57,7 +61,8 @@ async def password_of(snapshot: Snapshot, user: str) -> str | None:
     return None if row is None else row["password"]
 
 
-#: An enrolled agent retries if the response was lost, possibly after its join token has been deleted.
+#: Also match the agent's credential. An agent that has joined repeats its request if the response was lost, possibly
+#: after its join token has been deleted.
 _IS_KNOWN: Final = """
 SELECT 1 FROM agent_invitation WHERE digest = ?1 AND COALESCE(token, ?3) = ?3
 UNION ALL SELECT 1 FROM agent_credential WHERE digest = ?2
@@ -113,17 +118,20 @@ async def credentials_of(snapshot: Snapshot, agent_id: str) -> dict[str, bool]:
 
 
 async def credentials_to_refresh(snapshot: Snapshot, now: int, *, seen_before: int) -> list[Row]:
-    """Return a batch of agent credentials to refresh or delete.
+    """Return a batch of agent credentials whose timestamp should be refreshed, or that should be deleted.
 
-    Those with `is_known` belong to registered agents and were last refreshed by `seen_before`; the others are obsolete.
+    A row with `is_known` is to be refreshed: it belongs to a registered agent, and was last refreshed at or before
+    `seen_before`. The other rows are obsolete credentials.
     """
     bounds = (seen_before, now - limits.CREDENTIAL_KEPT_MS, now)
     return await snapshot.rows(_TO_REFRESH, (*bounds, limits.CREDENTIALS_REFRESHED_AT_ONCE))
 
 
 async def is_adoption_due(snapshot: Snapshot, token_digest: str) -> bool:
-    """Return whether `AdoptAdmissions` is needed: there are join tokens of another cluster token, or credentials
-    created by an older master.
+    """Return whether any join tokens or agent credentials need to be updated by the Raft command `AdoptAdmissions`.
+
+    This applies to join tokens that are not linked to the current cluster token, and to credentials that an older
+    master created.
     """
     return bool(await snapshot.value(_IS_ADOPTION_DUE, (token_digest,)))
 
@@ -148,8 +156,8 @@ _IS_ADOPTION_DUE: Final = """
 SELECT EXISTS (SELECT 1 FROM agent_invitation WHERE token IS NOT ?)
 OR EXISTS (SELECT 1 FROM agent_credential WHERE granted_from IS NULL)
 """
-#: Until `AdoptAdmissions` upgrades its credential, an agent enrolled by older masters has the name and labels that it
-#: last registered with.
+#: An agent that joined under older masters has no granted name or labels until `AdoptAdmissions` upgrades its
+#: credential. Meanwhile, it has the name and labels that it last registered with.
 _GRANT: Final = """
 SELECT granted_name, once,
   COALESCE(credential.name, CASE WHEN granted_from IS NULL THEN agent.name END) AS name,

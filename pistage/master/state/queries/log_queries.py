@@ -14,11 +14,11 @@ from pistage.master.state.database import Snapshot
 
 
 async def output_sources(snapshot: Snapshot, run_id: str, task: str | None = None) -> list[str]:
-    """Return the runs whose logs make up this run's logs.
+    """Return the ids of all runs whose logs are shown as the logs of this run.
 
-    These are, in order: the runs that a retry carried tasks over from, the run itself, and the runs whose results it
-    reuses. The last group is included only once `task`, or else the run, has finished, because readers resume at
-    numeric offsets that must not shift.
+    The order is: earlier runs from which this retry carried over tasks, the run itself, and the runs whose results it
+    reuses. The last group is included only once the run has finished, or the given `task` has. Until then, the run's
+    own logs still grow, which would shift the offsets at which readers resume.
     """
     rows = await snapshot.rows(_SOURCES, (run_id,))
     reused = [source for source, decided in rows if decided is not None]
@@ -82,9 +82,9 @@ FROM json_each(?) AS asked JOIN removed_run ON removed_run.id = asked.value
 
 
 async def ended_steps(snapshot: Snapshot, run_id: str) -> list[Row]:
-    """Return the finished steps of a run that still has its logs.
+    """Return the finished steps of a run with the sizes of their logs, unless the run's logs were deleted.
 
-    Column 2n holds the size of stream n, and column 2n + 1 its missing bytes.
+    Columns 2 and 3 hold the size of stdout and its missing bytes, and columns 4 and 5 the same for stderr.
     """
     return await snapshot.rows(_ENDS, (run_id,))
 
@@ -166,7 +166,8 @@ async def archivable(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
 async def archived(snapshot: Snapshot, after: str, count: int, *, is_dropped: bool) -> list[Row]:
     """Return a page of archived runs, ordered by id.
 
-    `is_dropped` selects those whose logs were deleted, or those whose logs are retained.
+    If `is_dropped` is true, return only runs whose logs were deleted. Otherwise return only runs whose logs are
+    retained.
     """
     return await snapshot.rows(_ARCHIVED, (is_dropped, after, count))
 

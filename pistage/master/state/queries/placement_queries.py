@@ -27,7 +27,11 @@ async def has_unplaced(snapshot: Snapshot) -> bool:
 
 
 async def movable_attempts(snapshot: Snapshot) -> list[UnplacedAttempt]:
-    """Return the attempts that are waiting for capacity and that their agents can give back, oldest run first."""
+    """Return the attempts that could be moved to another agent, oldest run first.
+
+    These attempts are waiting for capacity on their assigned agent, and that agent supports returning them to the
+    leader.
+    """
     found = []
     for attempt_id, agent_id, since, tried_on, *row in await snapshot.rows(_MOVABLE):
         task = waiting_task(row, json.loads(tried_on))
@@ -65,16 +69,18 @@ async def agents_of_project(snapshot: Snapshot, project: str) -> list[AgentChang
 
 
 async def unplaced_work(snapshot: Snapshot) -> list[Shortage]:
-    """Return the attempts that are waiting for capacity on their agents and could run on a new one, counted by project
-    and requirements.
+    """Count the attempts that are waiting for capacity on their assigned agents and could run on a new agent instead.
+
+    The counts are grouped by project and agent requirements.
     """
     rows = await snapshot.rows(_UNPLACED)
     return [Shortage(project=project, demand=demands.from_json(demand), tasks=count) for project, demand, count in rows]
 
 
 async def agents_to_retire(snapshot: Snapshot, idle: Collection[str]) -> list[tuple[str, int, bool]]:
-    """Return the id, epoch and up state of each agent that can be retired, from among the `idle` agents and the
-    one-task agents.
+    """Return the agents that can be retired, as tuples of id, epoch and whether the agent is up.
+
+    The candidates are the agents in `idle`, and agents that run only a single task.
     """
     rows = await snapshot.rows(_UNUSED, (json.dumps(sorted(idle)),))
     return [(agent_id, epoch, bool(is_up)) for agent_id, epoch, is_up in rows]
@@ -89,8 +95,8 @@ AND (state != 'up' OR NOT {IS_NEEDED}) ORDER BY id
 _OTHERS: Final = f"""{AGENTS}
 WHERE state = 'up' AND NOT is_draining AND json_valid(info) AND id != (SELECT agent_id FROM attempt WHERE id = ?)
 """
-#: SQL expression: whether `task` is free to change agents, because no other attempt of its co-located tasks on a live
-#: agent has finished or meets the condition `holds`.
+#: SQL expression: whether `task` may move to another agent. Co-located tasks must share an agent, so it may not if
+#: another attempt in its group, on an agent that is up, has finished or meets the condition `holds`.
 _IS_FREE_UNLESS: Final = """(task.gang IS NULL OR NOT EXISTS (
   SELECT 1 FROM attempt AS earlier JOIN task AS other USING (run_id, position)
   WHERE earlier.run_id = task.run_id AND other.gang = task.gang AND earlier.is_returned IS NULL
@@ -115,8 +121,9 @@ _UNPLACED: Final = f"""
 SELECT run.project, task.demand, COUNT(*) FROM task INDEXED BY task_unplaced CROSS JOIN run ON run.id = task.run_id
 WHERE task.unplaced_at IS NOT NULL AND {_MAY_MOVE} GROUP BY 1, 2 ORDER BY 1, 2
 """
-#: Attempts that were sent together are rejected one at a time. If another one starts after all, the task is sent to
-#: that agent again.
+#: SQL expression: whether no other attempt of the tasks co-located with `task` has started. Attempts that are merely
+#: assigned do not count, because an agent rejects them one at a time. If one of them starts after all, `task` is sent
+#: to that agent again.
 _NONE_BEGUN: Final = _IS_FREE_UNLESS.format(
     holds="earlier.state NOT IN ('queued', 'running') "
     "OR EXISTS (SELECT 1 FROM step WHERE attempt_id = earlier.id AND started_at IS NOT NULL)"

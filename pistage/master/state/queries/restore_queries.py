@@ -24,5 +24,8 @@ async def unconfirmed_restore(reader: Reader) -> RestoreMark | None:
 
 
 async def counted_from(snapshot: Snapshot) -> int:
-    """Return the base from which run numbers and versions are counted. It is 0 unless the state was restored."""
+    """Return the number from which new run numbers and version numbers are counted.
+
+    It is 0 unless the state was restored from a backup.
+    """
     return int(await snapshot.value("SELECT value FROM meta WHERE key = ?", (COUNTED_FROM,)) or 0)

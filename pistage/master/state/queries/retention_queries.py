@@ -34,11 +34,14 @@ class RetentionSettings(Frozen, kw_only=False):
     """All configured retention policies, keyed by project and pipeline name."""
 
     bounds: dict[Pipeline, Retention]
-    short_names: dict[Pipeline, str] = field(default_factory=dict)  # for the pipelines of working trees
+    # For a pipeline of a working tree, its name without the tree's name.
+    short_names: dict[Pipeline, str] = field(default_factory=dict)
 
     def of(self, pipeline: Pipeline) -> Retention:
-        """Return a pipeline's retention policy: its own, or else that of its short name or its project, or else the
-        default.
+        """Return the retention policy that applies to a pipeline.
+
+        The first of these that exists is used: the pipeline's own policy, the policy for its name without the working
+        tree's name, the project's policy, and the default.
         """
         of_all = (pipeline[0], ALL_PIPELINES)
         of_all_trees = (pipeline[0], self.short_names.get(pipeline, ALL_PIPELINES))

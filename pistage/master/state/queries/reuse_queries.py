@@ -82,8 +82,9 @@ FROM task_key JOIN task USING (run_id, position) WHERE run_id = ?
 
 
 async def due_runs(snapshot: Snapshot) -> dict[str, bool]:
-    """Return the runs with tasks that await a reuse decision, oldest first, each mapped to whether its concurrency
-    group blocks it.
+    """Return the runs with tasks that are waiting for the leader to search for a reusable result, oldest first.
+
+    The result maps each run id to whether the run is blocked by its concurrency group.
     """
     return {run_id: bool(is_held) for run_id, is_held in await snapshot.rows(_DUE_RUNS)}
 
@@ -115,13 +116,17 @@ async def owners_in(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> dict
     Caches can influence a result, so the result has the same scope.
     """
     [row] = await snapshot.rows(OWNER_OF_TASK, (run_id, due[0]["position"]))
-    # A task with `reuse` has no approval, so the rows of a run's tasks differ only in their spec.
+    # Query only the first task, and substitute each task's spec. The other columns are the same for all these tasks,
+    # because a task with `reuse` has no approval.
     by_spec = {spec: cache_owner((*row[:5], spec, *row[6:])) for spec in {one["spec"] for one in due}}
     return {one["position"]: by_spec[one["spec"]] for one in due}
 
 
 async def secrets(snapshot: Snapshot, project: str, names: Iterable[str]) -> dict[str, tuple[str, str]]:
-    """Map each secret's name to a version string, which changes with its value or rule, and to its rule as JSON."""
+    """Map the name of each of these secrets to a pair: a version string, and the secret's restrictions as JSON.
+
+    The version string changes whenever the secret's value or restrictions change.
+    """
     rows = await snapshot.rows(_SECRETS, (project, json.dumps(list(names))))
     return {name: (version, rule) for name, version, rule in rows}
 

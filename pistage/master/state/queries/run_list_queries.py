@@ -67,7 +67,8 @@ async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor:
     if names is None and wanted.name_part is not None:
         also.add(_HAS_PART, wanted.name_part)
     is_by_name = names is not None and len(names) <= _NAMES_EACH
-    # Most runs succeed, so scanning all of them for other conditions would be the slowest option.
+    # Avoid the state index if the filter has `succeeded` and other conditions. Most runs succeed, so checking all of
+    # them would be the slowest option.
     is_by_state = (
         bool(wanted.states)
         and not is_by_name
@@ -184,7 +185,10 @@ def _id_at(ms: int) -> str:
 async def _newest_of(
     snapshot: Snapshot, one_of: Sequence[Mapping[str, str]], also: _Conditions, count: int, *, source: str = "run"
 ) -> Sequence[Row]:
-    """Return the newest runs that meet the conditions `also` and match all column values of any mapping in `one_of`."""
+    """Return the newest runs that meet the conditions `also` and at least one of the alternatives in `one_of`.
+
+    Each alternative maps columns to their required values.
+    """
     parts, values = [], []
     for one in one_of:
         conditions = " AND ".join([*also.sql, *(f"{column} = ?" for column in one)])

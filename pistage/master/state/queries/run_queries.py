@@ -27,7 +27,10 @@ from pistage.value import Frozen, replace
 
 
 def debugged_view(column: str | None) -> Debugged | None:
-    """Convert a run's debug mark to its JSON form, or return None if it has none."""
+    """Convert a run's `debugged` column, which records who opened a debug shell and where, to its JSON form.
+
+    Return None if the run was not debugged.
+    """
     mark = mark_in(column)
     return None if mark is None else {"by": list(mark.by), "at": rfc3339(mark.at), "run": mark.run, "task": mark.task}
 
@@ -42,7 +45,10 @@ CASE WHEN run.is_backfill AND json_valid(run.plan) THEN json_extract(run.plan, '
 
 
 def caption_view(row: Row, fallback: Caption | None = None) -> RunCaption:
-    """Convert a run's caption to its JSON form. `fallback` is used if the run has no stored caption."""
+    """Convert a run's caption (its title, parameters and scheduled time) to JSON form.
+
+    `fallback` is used if the run has no stored caption.
+    """
     caption: Caption = (row["caption"] and codec.from_json_or_none(Caption, row["caption"])) or fallback or Caption()
     return {
         "title": caption.title,
@@ -201,13 +207,15 @@ async def find_run(snapshot: Snapshot, reference: str, project: str, *, is_anywh
 
 
 async def _no_run(snapshot: Snapshot, reference: str, project: str) -> PistageError:
-    """Return the error for an unknown run, with the project's possible matches as `candidates`.
+    """Return the `not_found` error for a run reference that matches no run, with similar runs of the project as
+    `candidates`.
 
     The master never picks a candidate itself, because a retried DELETE would then delete a second run.
     """
     match = _NUMBERED.fullmatch(reference)
     name = match["name"] if match else reference
-    # A pipeline with exactly this name hides the others, even if it has no run with that number.
+    # If a pipeline has exactly this name, do not suggest pipelines whose names merely end with it, even if it has no
+    # run with that number.
     is_exact = await snapshot.row(_NEWEST, (project, name)) is not None
     asked = (project, project, f"/{name}", f"/{name}")
     names = [name] if is_exact else [one for (one,) in await snapshot.rows(_ENDING_WITH, asked)]
@@ -256,11 +264,11 @@ async def refuse_unless_task(snapshot: Snapshot, run_id: str, task: str) -> None
 
 
 async def run_titles(snapshot: Snapshot, texts: Iterable[str], project: str | None = None) -> Callable[[str], str]:
-    """Return a function that replaces the run ids in these messages with `name#42`.
+    """Return a function that replaces the run ids in the messages `texts` with run titles such as `name#42`.
 
-    The scheduler, which writes them, knows only ids.
-
-    Pass `project` for messages that quote a pipeline file, since they may contain the id of any project's run.
+    This is needed because the scheduler, which writes the messages, knows only ids. If `project` is given, only the ids
+    of its runs are replaced. Use that for messages that quote a pipeline file, which could contain the id of another
+    project's run.
     """
     named = sorted({found for text in texts for found in _ID.findall(text) if ids.is_id(found)})
     sql = "SELECT run.id, run.project, name, number FROM json_each(?) AS asked JOIN run ON run.id = asked.value"
@@ -269,7 +277,8 @@ async def run_titles(snapshot: Snapshot, texts: Iterable[str], project: str | No
     return lambda text: _ID.sub(lambda match: titles.get(match[0], match[0]), text) if titles else text
 
 
-# Task counts come from indexes, without reading the task rows. A matrix is counted only until it has jobs.
+# Task counts come from indexes, without reading the task rows. A matrix counts as one task until its jobs are created,
+# and then only the jobs count.
 _UNPLACED = "(SELECT COUNT(*) FROM task INDEXED BY task_unplaced WHERE unplaced_at IS NOT NULL AND run_id = run.id)"
 _COUNTED = ", ".join(
     f"'{state}', (SELECT COUNT(*) FROM task INDEXED BY task_by_state WHERE state = '{state}' AND run_id = run.id)"

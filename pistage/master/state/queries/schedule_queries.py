@@ -183,8 +183,9 @@ async def load_timeline(
     *,
     count: int = -1,
 ) -> Timeline:
-    """Load a schedule's timeline for (after, until], plus one stored period on each side, up to `count` periods in
-    total.
+    """Load a schedule's history of periods and their results for the time range (`after`, `until`].
+
+    The timeline also includes one stored period on each side of the range. At most `count` periods are loaded.
     """
     rows = await snapshot.rows(_AROUND, (schedule_id, after, until, count))
     if len(rows) > _ROWS_INLINE_MAX:  # inferring thousands of intervals would block the event loop for a second

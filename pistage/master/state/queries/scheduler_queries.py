@@ -89,8 +89,10 @@ ORDER BY attempt.fence, attempt.id
 
 
 def schedulable(change: Change) -> Change:
-    """Filter a change for the scheduler: a queued task whose agent requirements cannot be parsed is reported as not
-    queued.
+    """Return a state change in the form that the scheduler should receive.
+
+    If the change queues a task whose agent requirements cannot be parsed, report the task as not queued. Return any
+    other change as is.
     """
     if isinstance(change, TaskQueued) and not _can_be_read(change.task.demand):
         return TaskUnqueued(run_id=change.task.run_id, position=change.task.position)

@@ -24,7 +24,10 @@ async def listed_secrets(snapshot: Snapshot, project: str, after: str, count: in
 
 
 async def rule_and_owner(snapshot: Snapshot, project: str, name: str) -> Row | None:
-    """Return the rule of any kind of secret, the user who set or supplied it, and the time."""
+    """Return a secret's restrictions (`rule`), the user who set or supplied it, and when, or None.
+
+    This also finds internal secrets.
+    """
     return await snapshot.row("SELECT rule, owner, at FROM secret WHERE project = ? AND name = ?", (project, name))
 
 
@@ -107,12 +110,18 @@ async def set_after(snapshot: Snapshot, project: str, names: Iterable[str], at: 
 
 
 async def given_until(snapshot: Snapshot, at: int) -> list[tuple[str, str]]:
-    """Return the project and name of the secret values that were last passed to a run at or before `at`."""
+    """Return the project and name of the secrets that hold values supplied with a run, and that were last supplied at
+    or before `at`.
+    """
     return [(project, name) for project, name in await snapshot.rows(_OLD, (at,))]
 
 
 def sources_with_given_secrets(state: Path) -> Iterator[str]:
-    """Yield every stored source that may refer to a secret value passed to a run (`SECRET_GIVEN`). This call blocks."""
+    """Yield every stored pipeline source that may refer to a secret whose value was supplied with a run (prefix
+    `SECRET_GIVEN`).
+
+    This call blocks.
+    """
     with closing(connect_reader(state)) as db:
         db.execute("BEGIN")  # read all tables consistently, because a reference may move between them
         for table, column, _ in SOURCE_COLUMNS.values():
@@ -121,8 +130,10 @@ def sources_with_given_secrets(state: Path) -> Iterator[str]:
 
 
 def texts_with_passwords(db: sqlite3.Connection, of: TextOf, after: int) -> Iterator[Any]:
-    """Return the stored sources after rowid `after` that may contain a registry password, as (rowid, text, project,
+    """Return the stored pipeline files or tasks that may contain a registry password, as rows of (rowid, text, project,
     *key).
+
+    `of` selects the table, and only rows after the rowid `after` are searched.
     """
     table, column, keys = SOURCE_COLUMNS[of]
     project = "(SELECT project FROM run WHERE id = run_id)" if of is TextOf.TASK else "project"

@@ -87,7 +87,8 @@ AND EXISTS (
     AND run.git_event IS NOT 'manual')
 ORDER BY length(name) DESC LIMIT 1
 """
-# Only tasks with `reuse` have a key, and only a miss has a reason.
+# The run columns for statistics. A `task_key` row exists only for a task with `reuse`, and an empty reason in it means
+# that a result was reused.
 _RUN: Final = f"""
 {TIMED_COLUMNS}, idle_before_start_ms, retry_of, git_commit, debugged IS NOT NULL AS is_debugged,
 EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id) AS was_held,
@@ -104,8 +105,8 @@ WHERE project = ?1 AND name = ?2 AND is_untrusted IS ?4 AND git_ref = ?6 AND rep
   AND git_event IS NOT 'manual' AND is_backfill = ?5
 ORDER BY id DESC LIMIT ?3
 """
-# Only a plan has the name of the pipeline that a schedule runs, so take it from the latest run of the schedule or of
-# its file.
+# A schedule's row does not have the name of the pipeline that it runs. Take the name from the latest run of the
+# schedule's pipeline file, or of the schedule itself.
 _SCHEDULES: Final = """
 SELECT pipeline, spec, decided_until FROM (
   SELECT spec, decided_until, COALESCE(

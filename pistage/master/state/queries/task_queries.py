@@ -119,9 +119,10 @@ async def due_to_resolve(snapshot: Snapshot, count: int) -> list[Row]:
 
 
 async def needed_by(snapshot: Snapshot, due: Row, read: Sequence[str]) -> tuple[int, list[Row]]:
-    """Return the total length of the outputs of the tasks in `read`, and the dependencies of the task `due`.
+    """Load the data for evaluating the runtime expressions of the task `due`.
 
-    The list is empty if the outputs exceed the size limit.
+    Return the total length of the outputs of the tasks named in `read`, and the rows of the tasks that `due` depends
+    on. If that length exceeds the limit, no rows are returned.
     """
     about = (due["run_id"], due["needs"], json.dumps(read))
     size = int(await snapshot.value(_READ_CHARS, about) or 0)

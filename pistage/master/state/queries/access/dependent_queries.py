@@ -36,9 +36,10 @@ async def stop_reason(snapshot: Snapshot, kind: DependentKind, project: str, nam
 
 
 async def stop_reason_of_schedule(snapshot: Snapshot, row: Row) -> str:
-    """Return the reason why a schedule has stopped, or "".
+    """Return the reason why a schedule has stopped because of its owner's lost role, or "" if it has not.
 
-    A repository's schedule is taken over together with its repository.
+    A schedule that a repository declares gets the reason for the repository, because a new owner must take over the
+    whole repository.
     """
     kind = DependentKind.REPOSITORY if row["repository"] else DependentKind.SCHEDULE
     return await stop_reason(snapshot, kind, row["project"], row["repository"] or row["name"], row["owner"])

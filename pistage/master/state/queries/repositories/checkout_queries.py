@@ -13,7 +13,7 @@ SELECT COALESCE(repository, ''), IIF(is_untrusted, COALESCE(NULLIF(stranger, '')
 
 
 async def repository_and_contributor(snapshot: Snapshot, run_id: str) -> tuple[str, str]:
-    """Return the name of a run's repository, and its external contributor key if it is untrusted.
+    """Return the name of a run's repository, and the identifier of the external contributor if the run is untrusted.
 
     Each is "" if there is none.
     """

@@ -12,8 +12,9 @@ from pistage.core.repositories.environments import EnvironmentRule
 from pistage.master.state.database import Snapshot
 from pistage.value import Frozen
 
-_AT_ONCE: Final = 20  # verdicts per command; each may skip thousands of tasks
-# A lock holder whose run has not started yields to a run that has; see `environments`.
+_AT_ONCE: Final = 20  # deployments decided per Raft command; each decision may skip thousands of tasks
+# SQL expression: whether a queued deployment can take its environment's lock. It can if the lock is free, or if its own
+# run has started and the lock holder's run has not; see `environments`.
 _HAS_TURN: Final = """
 deployment.state = 'queued' AND NOT EXISTS (
   SELECT 1 FROM deployment AS holder JOIN run ON run.id = holder.run_id
@@ -40,8 +41,8 @@ _BEGUN: Final = f"""
 SELECT {_ORDERED} FROM deployment WHERE project = ? AND environment = ? AND begun IS NOT NULL
 ORDER BY begun DESC LIMIT ?
 """
-# The name of the environment's home repository outlives that repository, so removing it does not open the environment
-# to others.
+# Take the name of the environment's home repository from the deployment history. The name then survives the
+# repository's removal, which must not let other repositories deploy there.
 _ENVIRONMENT: Final = """
 SELECT fence, rule, (
   SELECT repository FROM deployment WHERE project = ?1 AND environment = ?2 AND +repository_id = home_id
@@ -52,9 +53,9 @@ _HEAD: Final = "SELECT commit_id FROM head WHERE repository_id = ? AND ref = 're
 
 
 class OrderedDeployment(Frozen):
-    """The attributes that determine the order of deployments.
+    """A deployment, with the attributes that determine its order relative to other deployments to the same environment.
 
-    A higher `age` means that the original run was created later.
+    `age` increases with the creation time of the original run, so a higher value is newer.
     """
 
     title: str
@@ -67,7 +68,10 @@ class OrderedDeployment(Frozen):
 
 
 class DeploymentCase(Frozen):
-    """A deployment that awaits the leader's verdict, with the state of its environment as of `fence`."""
+    """A deployment for which the leader must decide whether it may proceed, with the data for that decision.
+
+    `fence` identifies the version of the environment's state that this data was read from.
+    """
 
     run_id: str
     position: int
@@ -82,7 +86,7 @@ class DeploymentCase(Frozen):
     environment: str
     fence: int
     rule: EnvironmentRule
-    home: str | None  # repository of the last protected deployment
+    home: str | None  # repository of the last deployment from a default branch or from a ref that the rule allows
     begun: tuple[OrderedDeployment, ...]  # the environment's started deployments, latest first
     known_since: int = 0  # `begun` may be missing deployments from before this time
 

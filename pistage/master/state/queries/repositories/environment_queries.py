@@ -71,10 +71,11 @@ async def success_of(snapshot: Snapshot, name: str, run_id: str) -> Row | None:
 
 
 async def previous_success(snapshot: Snapshot, project: str, name: str) -> Row | None:
-    """Return the default rollback target: the last success before the current release was first deployed.
+    """Return the deployment that a rollback repeats by default, or None.
 
-    A second rollback therefore goes further back, but a rollback that did not succeed is repeated. If the target
-    release was deployed several times, its last run is returned.
+    This is the last successful deployment before the current release was first deployed, so a second rollback goes
+    further back. However, if the latest deployment is a rollback that did not succeed, its release is the target again.
+    If the target release was deployed several times, its last successful deployment is returned.
     """
     row = await current(snapshot, project, name)
     if row is not None and not (row["is_rollback"] and row["state"] != State.SUCCEEDED):

@@ -28,8 +28,8 @@ SELECT id, git_file, git_event, IIF(is_undeployed, 'succeeded', state) AS state,
   (finished_at IS NULL OR failed_before != '[]') AND {HAS_DEPLOYMENTS} AS has_deployments FROM run
 """
 _BASE: Final = "IIF(pull_request IS NULL, '', json_extract(plan, '$.git.pull_request.base'))"
-# Runs outlive their repository, whose name may be reused, so match by id. A run for an earlier base branch does not
-# reflect the pull request, and a backfill run reflects only its own date.
+# Match the repository by id, because runs outlive their repository and its name may be reused. Exclude pull request
+# runs for a different base branch, and backfill runs, which are only about a past date.
 _OF_COMMIT: Final = f"""{_RUN} WHERE id IN (
   SELECT MAX(id) FROM run INDEXED BY run_by_commit
   WHERE project = ?1 AND git_commit = ?2 AND repository_id = ?3 AND git_ref IN (?4, ?5) AND git_event != 'manual'
@@ -100,12 +100,16 @@ async def heads(snapshot: Snapshot, repository_id: str, prefix: str, after: tupl
 
 
 async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[HeadRun]:
-    """Return the runs that represent a ref's current status, for each pipeline file.
+    """Return the runs that determine the current status of a ref (`head`), for each of its pipeline files.
 
-    These are the file's newest runs of the ref's commit, or else the run that a `paths` skip relies on, or else its
-    newest run. A pull request includes the runs of its branch. If a push run exists, a scheduled run counts only if it
-    failed later. Deleted files and manual runs are ignored, and the file "" represents a whole commit that could not be
-    read. A success is not marked as current if a failed run of the same status was deleted.
+    For each file, these are its newest runs of the ref's commit. If a `paths` filter skipped the file, it is the
+    earlier run that the skip relies on. If there is neither, it is the file's newest run on the ref.
+
+    - A pull request includes the runs of its source branch.
+    - If a push started a run, a scheduled run counts only if it failed later.
+    - Deleted files and manual runs are ignored.
+    - The file name "" represents a whole commit that could not be read.
+    - A successful run does not get `is_current` if a failed run for the same commit status was deleted.
     """
     project, ref = repository["project"], head["ref"]
     about: PullRequest | None = head["pull_request"] and codec.from_json(PullRequest, head["pull_request"])
@@ -141,7 +145,10 @@ async def pull_request_runs(snapshot: Snapshot, repository: Row, commit: str) ->
 
 
 def due_files(head: Row) -> dict[str, bool]:
-    """Map each pipeline file to whether the ref's commit required a run of it. Empty if that is unknown."""
+    """Map each pipeline file to whether it had to run for the latest commit of the ref `head`.
+
+    Return an empty mapping if that is unknown.
+    """
     if head["skips"] is None:
         return {}
     skips = json.loads(head["skips"])

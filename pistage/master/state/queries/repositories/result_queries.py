@@ -1,4 +1,7 @@
-"""Queries for the latest task results, which let `paths` skip tasks, and for where each task last passed."""
+"""Queries for the latest result of each task, and for the commit at which each task last passed.
+
+A `paths` filter uses these to skip tasks whose files have not changed.
+"""
 
 from __future__ import annotations
 
@@ -45,20 +48,24 @@ ORDER BY run_id DESC, project, pipeline, task, key
 class LastPass(Frozen):
     """The ref and commit where a task last passed. For a working tree, `ref` is empty."""
 
-    task: str | None  # None for a record of another pipeline or key
+    task: str | None  # None if the record belongs to a pipeline or key other than the requested one
     run_id: str
     ref: str
     commit: str
-    patterns: tuple[str, ...]  # those that selected files; unknown for a pass of an earlier release
+    # The patterns that selected the task's files; unknown if an earlier release recorded the pass.
+    patterns: tuple[str, ...]
 
 
 async def last_passes(
     snapshot: Snapshot, repository_id: str, git: GitFacts, key: str, *, tree: tuple[str, str] = ("", "")
 ) -> list[LastPass]:
-    """Load where the repository's tasks last passed: first on the ref of `git`, then on the default branch, then on
-    any ref, each newest first.
+    """Load the commits at which the tasks of a repository last passed.
 
-    For a working tree, `repository_id` is empty and `tree` holds the project and the name of the only pipeline to load.
+    The records for the ref of `git` come first, then those for the default branch, then those for any ref. Each group
+    is ordered newest first.
+
+    For a local working tree, pass an empty `repository_id`, and the project and pipeline name as `tree`. Only that
+    pipeline is then loaded.
     """
     refs = (git.ref, BRANCHES + git.default_branch, ANY_REF) if repository_id else ("",)
     own = (git.file if repository_id else tree[1], key)
@@ -78,11 +85,10 @@ async def last_passes(
 async def last_results(
     snapshot: Snapshot, repository_id: str, git: GitFacts, stands_for: Sequence[str] = ()
 ) -> dict[str, LastResult]:
-    """Return the latest result of each task in the pipeline file of `git`, from its ref or else from the default
-    branch.
+    """Return the latest result of each task in the pipeline file that `git` names.
 
-    A task is omitted if it did not pass in a later run on one of the refs in `stands_for`, which this run also
-    represents.
+    A result comes from the ref of `git`, or from the default branch if that ref has none. `stands_for` lists other refs
+    that the new run also reports on. A task is omitted if it did not pass in a later run on one of those refs.
     """
     found = await _of_ref(snapshot, repository_id, BRANCHES + git.default_branch, git)
     found |= await _of_ref(snapshot, repository_id, git.ref, git)

@@ -39,7 +39,10 @@ ORDER BY task.position
 
 
 class OpenStatus(Frozen):
-    """One ref's contribution to a commit status. `posted` and `problem` describe the latest attempts to post it."""
+    """One ref's part of a commit status. Several refs that point to the same commit share one status.
+
+    `posted` and `problem` describe the latest attempts to post the status to the Git provider.
+    """
 
     run_id: str
     commit: str
@@ -68,8 +71,9 @@ class OpenStatus(Frozen):
 
 
 async def open_statuses(snapshot: Snapshot, repository_id: str) -> list[OpenStatus]:
-    """Return all status contributions of the commits that have at least one whose final result is not posted, oldest
-    run first.
+    """Return the statuses of a repository's commits that still have a final result to post, oldest run first.
+
+    For each such commit, the result has the parts of all refs, including those that were already posted.
     """
     found = [
         await _with_deployments(snapshot, row, await _with_tests(snapshot, _status_of(row)))
@@ -86,9 +90,10 @@ async def open_statuses(snapshot: Snapshot, repository_id: str) -> list[OpenStat
 
 
 async def checked_tasks(snapshot: Snapshot, run: Row, run_id: str) -> tuple[list[CheckedTask], set[str]]:
-    """Return a run's tasks and its `failed_before` set, for `check_without_gates`.
+    """Return a run's tasks, and the names of the tasks that failed earlier for the same commit.
 
-    Both are empty unless the run `has_deployments`.
+    These are the inputs for `check_without_gates`, which computes a commit status that ignores deployments awaiting
+    approval. Both are empty if the run has no deployments.
     """
     if not run["has_deployments"]:
         return [], set()

@@ -1,4 +1,8 @@
-"""Queries for the suspended bindings of bound secrets."""
+"""Queries for suspended secret bindings.
+
+A binding allows a repository or branch to use a secret. It is suspended, for example, when a different repository takes
+the same name, and then has no effect until an admin renews it.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +27,8 @@ SELECT secret, repository, branch, reason FROM (
   WHERE suspension.project = ?1 AND secret BETWEEN ?2 AND ?3 AND renewed_at IS NULL)
 WHERE reason IS NOT NULL AND repository = COALESCE(?4, repository) ORDER BY secret, repository, branch
 """
-# After a renewal, an earlier commit may come from an impostor who had taken the name, unless the ref still points to
-# it.
+# A renewed binding still excludes commits from before the renewal, because they may come from an impostor who had taken
+# the name. A commit that the ref still points to is exempt.
 _BARRING: Final = """
 SELECT branch, suspension.reason, renewed_at FROM run JOIN suspension ON suspension.project = run.project
   AND suspension.repository_id = run.repository_id AND (branch = '' OR 'refs/heads/' || branch = git_ref)
@@ -38,7 +42,9 @@ ORDER BY branch
 async def suspended(
     snapshot: Snapshot, project: str, *, secret: str | None = None, repository: str | None = None
 ) -> list[SuspendedBinding]:
-    """Return the suspended bindings of a secret or to a repository, in JSON form."""
+    """Return a project's suspended secret bindings in JSON form, optionally only those of one `secret` or one
+    `repository`.
+    """
     return [
         {
             "secret": row["secret"],

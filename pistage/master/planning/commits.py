@@ -94,8 +94,8 @@ async def follow_default_branch(
 async def refusal_of_schedule(replica: Replica, schedule_id: str, refresh: Refresh | None) -> str:
     """Poll a schedule's repository, then return the reason why the schedule must not run, or "" if it may.
 
-    It must not run if the Git server denies access, so that the newest commit is unknown. A mere outage does not
-    prevent the run, which then uses the latest known commit.
+    It must not run if the Git server denies access or reports the repository as moved or unknown. A mere outage does
+    not prevent the run, which then uses the latest known commit.
     """
     async with replica.reader.single() as snapshot:
         repository = await schedule_queries.repository_of(snapshot, schedule_id)

@@ -48,7 +48,7 @@ class DueRun(Frozen):
     owners: Mapping[int, CacheOwner]  # cache owner of each due task, by position
     scheduled: ScheduledTime | None = None
     last_passes: tuple[LastPass, ...] = ()
-    retry_of: str = ""  # for a retry, the run that began the series
+    retry_of: str = ""  # for a retry, the original run
 
 
 class KeyedTask(Frozen):

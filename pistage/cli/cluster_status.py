@@ -147,7 +147,7 @@ def _is_plain_and_remote(url: str | None) -> bool:
 
 
 def _distinct(ids: Sequence[str]) -> int:
-    """Return how many leading characters are needed to tell these ids apart. Ids are never cut below `_ID_CHARS`."""
+    """Return how many leading characters are needed to distinguish these ids. Ids are never cut below `_ID_CHARS`."""
     longest = max(map(len, ids), default=0)
     return next((n for n in range(_ID_CHARS, longest) if len({one[:n] for one in ids}) == len(ids)), longest)
 

@@ -15,8 +15,8 @@ from pistage.core.cron.zones import zone_named
 from pistage.core.field_versions import Since
 from pistage.value import Frozen, field
 
-#: A scheduled time that is at most this late still fires without catch-up, since the masters may have been electing a
-#: leader.
+#: A scheduled time that is overdue by at most this much still fires without catch-up, since the masters may have been
+#: electing a leader.
 LATE_MS: Final = 60_000
 #: Missed times are counted up to this limit. Beyond it, the exact number does not matter.
 COUNTED_MAX: Final = 100

@@ -133,22 +133,36 @@ def make_plan(
 ) -> PlanningResult:
     """Plan a pipeline file. Raise PistageError `invalid`, with all diagnostics in its details, if it has errors.
 
-    - `actions` looks up an action by name. `parameters` are the run's parameters. `start_node` overrides the file's.
-    - `languages` are the script languages. `default_image` is for steps without an image; "" leaves those steps to
-      agents without containers.
-    - `is_stored`: the file was already accepted, so probable mistakes in it are only warnings. `is_unattended` extends
-      this to the parameters. `rejects_unknown_keys` is for strict projects.
-    - Without `may_share`, masters of every released version can read the plan. A plan with `has_caption` needs masters
-      of version 5. Approvals are errors unless every master `knows_approvals`.
-    - With `names_secrets`, a parameter can be `{from_secret: NAME}`. With `keeps_parameters`, secret parameters must
-      have that form, since parameters are stored unchanged. `secret_suffix` returns the suffix of the secret name for a
-      supplied value.
-    - `foreign` names the parameters that come from a user with the runner role or from a payload. Using them as code is
-      an error. With a `commit`, so is any use that could select code.
-    - With a `commit`, `text` is its file `commit.git.file`, and probable mistakes are always errors. The plan gets the
-      Git context and its tasks get a checkout. The event is not matched against `on`. With `has_fingerprints`,
-      `with_skips` can apply the file's `paths`.
-    - The logical date is `scheduled`, or else `now_ms` (see `_Planner.dated`).
+    The run and its environment:
+
+    - `actions` returns an action by name, and `languages` lists the available script languages.
+    - `parameters` are the run's parameters. `start_node` overrides the start task that the file sets.
+    - `default_image` is for steps without an image. If it is "", those steps need an agent without containers.
+    - `scheduled` is the run's logical date. Without it, `now_ms` is used (see `_Planner.dated`).
+
+    How strictly the file is checked:
+
+    - `is_stored`: the file was already accepted, so probable mistakes in it are only warnings.
+    - `is_unattended`: probable mistakes in the parameters are only warnings too.
+    - `rejects_unknown_keys`: ignored keys count as probable mistakes, as in a strict project.
+
+    Compatibility with older masters:
+
+    - `may_share`: store shared parameters once per task. Without it, every released version can read the plan.
+    - `has_caption`: add the run's caption, which needs masters of version 5.
+    - `knows_approvals`: every master supports approvals. Otherwise an approval is an error.
+
+    Secret and untrusted parameters:
+
+    - `names_secrets`: a parameter can be `{from_secret: NAME}`.
+    - `keeps_parameters`: the parameters will be stored unchanged, so secret ones must use `from_secret`.
+    - `secret_suffix` returns the suffix of the secret name that is generated for a supplied value.
+    - `foreign` names the parameters that come from a webhook payload or a user with the runner role. Using them as code
+      is an error. With a `commit`, so is any use that could select code.
+
+    With a `commit`, `text` is its file `commit.git.file`, and probable mistakes are always errors. The plan gets the
+    Git context and its tasks get a checkout. The event is not matched against `on`. Set `has_fingerprints` so that
+    `with_skips` can apply the file's path filters later.
     """
     is_stored = (is_stored or is_unattended) and commit is None
     lint_report = LintReport(is_stored=is_stored, homes=HOMES, rejects_unknown_keys=rejects_unknown_keys)

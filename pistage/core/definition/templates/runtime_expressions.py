@@ -50,8 +50,9 @@ class RuntimeNames(Frozen):
     with_legs: frozenset[str] = frozenset()
     may_have_legs: frozenset[str] = frozenset()  # dependencies that call an action that is not yet known
     matrix: frozenset[str] = frozenset()
-    versions: Mapping[str, str] = field(default_factory=dict)  # a value such as 3.10, keyed by matrix name
-    closed: frozenset[tuple[str, ...]] = frozenset()  # paths below `.needs` of outputs that are not free text
+    # For each matrix list that has one, a version such as 3.10, which is misleading as a number.
+    versions: Mapping[str, str] = field(default_factory=dict)
+    closed: frozenset[tuple[str, ...]] = frozenset()  # the outputs that cannot hold free text, as paths below `.needs`
 
 
 def names_of_group(
@@ -61,7 +62,10 @@ def names_of_group(
     *,
     may_have_legs: Iterable[str] = (),
 ) -> RuntimeNames:
-    """Return the runtime names for a task with the dependencies in `needed`, their outputs, and its `matrix`."""
+    """Return the runtime values that a task's templates can read.
+
+    `needed` maps each of the task's dependencies to its outputs, and `matrix` holds the names in the task's matrix.
+    """
     outputs = {name: frozenset(one.name for one in outputs) for name, outputs in needed.items()}
     return RuntimeNames(
         needs=outputs, with_legs=frozenset(with_legs), may_have_legs=frozenset(may_have_legs), matrix=matrix
@@ -69,7 +73,11 @@ def names_of_group(
 
 
 def runtime_string(source: str, late: Mapping[str, LateText], given: Mapping[str, Value]) -> RuntimeString:
-    """Build a runtime expression from a template, the known parameters in `given`, and the runtime ones in `late`."""
+    """Build a runtime expression from the template `source`.
+
+    `given` holds the parameters whose values are already known, and `late` those that are runtime expressions
+    themselves.
+    """
     return RuntimeString(LateText(template=source, given=dumps(given), late=late))
 
 

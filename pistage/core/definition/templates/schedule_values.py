@@ -28,9 +28,10 @@ SAMPLE_TIME: Final = ScheduledTime(at="2026-03-01T02:30:00+01:00", previous="202
 def schedule_parameter(
     time: ScheduledTime | None, name: str = "", *, days: int = 0, is_date: bool = False
 ) -> ScopedParameter:
-    """Return `.schedule`, or one `name` of it moved by `days`. Without a time, as in lint, its value is not known.
+    """Return the template value `.schedule`, which describes the run's logical date, or only its field `name`.
 
-    With `is_date`, a time is reduced to its date.
+    `days` shifts the field by that many days, and `is_date` reduces it to a date. If `time` is None, as in lint, the
+    value is marked as unknown.
     """
     if time is None:
         return ScopedParameter("", _ORIGIN, is_unknown=True)

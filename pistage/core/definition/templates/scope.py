@@ -1,8 +1,11 @@
 """Template scopes: the parameters visible at one point of a pipeline file, with their origins.
 
-In an action, precedence rises from the action's `with`, to its step's `with`, to the `with` on the calling `dep` step.
-In the root file, it rises from the file's `with`, to the run's parameters, to the step's `with`. Rendered values are
-never rendered again.
+If a parameter is set in several places, the last one in these lists wins:
+
+- In the root file: the file's `with`, the run's parameters, the step's `with`.
+- In an action: the action's `with`, its step's `with`, the `with` on the calling `dep` step.
+
+Rendered values are never rendered again.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ GIVEN_TO_RUN = "given to the run"
 
 
 class ValueSupplier(Enum):
-    """The source of a value that was not chosen by the author of the script that prints it."""
+    """Who supplied a tainted value, which is a value that the script's author did not choose."""
 
     STRANGER = auto()  # a user with the runner role, or a webhook payload
     STARTER = auto()  # a user with the editor role, as a run parameter
@@ -28,9 +31,10 @@ class ValueSupplier(Enum):
 
 
 class TaintedText(Frozen):
-    """A tainted string: the `text` supplied as the parameter `name`, tracked within a value derived from it.
+    """An untrusted ("tainted") string that is tracked through template rendering. See `taint`.
 
-    It appears at the offset `at` in the form `printed`, which is None if the position is unknown. See `taint`.
+    `text` was supplied as the parameter `name`. In the rendered value, it starts at the offset `at` and appears as
+    `printed`, which filters may have changed. `printed` is None if the position is unknown.
     """
 
     name: str

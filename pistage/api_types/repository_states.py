@@ -44,7 +44,8 @@ class RepositoryHead(TypedDict, total=False):
     commit: str
     moved_at: str
     pull_request: ShownPullRequest | None
-    # Combined state of the runs; None if there are none, or if their success proves nothing about `commit`.
+    # Combined state of the runs. None if there are no runs, or if they succeeded but did not fully check `commit`, for
+    # example because a run was debugged.
     state: str | None
     summary: str  # human-readable state, or why there is none
     runs: list[RunHead]  # the newest run of each pipeline file

@@ -151,7 +151,7 @@ class Welcome(Tagged, tag="welcome"):
     heard_at: Instant | None = None
     answered_at: Instant | None = None
     name: str = ""  # the name under which the masters know the agent
-    note: str = ""  # a message for the agent's log about claims that were not granted
+    note: str = ""  # a message for the agent's log about labels that it declared but was not granted
 
 
 class HeartbeatAck(Tagged, tag="heartbeat_ack"):
@@ -284,7 +284,8 @@ class Reported(Tagged, tag="reported"):
 
     number: int
     refused: tuple[str, ...] = ()
-    digests: tuple[tuple[str, str, str], ...] = ()  # (attempt, name, digest) for each shared `ImageResolved`
+    # (attempt id, image name, recorded digest) for each `ImageResolved` event with `is_shared`.
+    digests: tuple[tuple[str, str, str], ...] = ()
 
 
 class OutputAck(Tagged, tag="log_ack"):

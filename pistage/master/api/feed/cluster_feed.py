@@ -20,7 +20,8 @@ from pistage.master.consensus.replica import Replica
 from pistage.value import Frozen
 
 _PACE_S: Final = 0.25  # minimum interval between two events of a busy run
-# Interval between updates for each listener, so that many listeners together use only a few percent of a core.
+# With many listeners, the interval between updates is this time multiplied by their number. That limits their total
+# cost to a few percent of a core.
 _PACE_OF_EACH_S: Final = 0.001
 _READ_AT_ONCE: Final = 128
 _BATCH_BYTES: Final = 64 * limits.KIB  # maximum sent to a listener at once

@@ -51,7 +51,8 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
             found = []
             for name in names[:limit]:
                 branch = await queries.default_branch(snapshot, project, name)
-                # Skip a pipeline whose runs were all partial, since `last_runs` omits those.
+                # Skip a pipeline if every one of its runs was for only a subset of its tasks, since `last_runs` omits
+                # such runs.
                 if runs := await queries.last_runs(snapshot, project, name, branch, last):
                     found.append((name, branch, runs))
             applied_index = await snapshot.applied_index()

@@ -47,8 +47,8 @@ _DEMANDS: Final[dict[str, tuple[Literal["tasks", "cpus_milli", "memory_bytes"], 
     "cpus": ("cpus_milli", 1000, "CPUs of the tasks"),
     "memory_bytes": ("memory_bytes", 1, "Memory of the tasks"),
 }
-#: Maps the normal reasons why an agent refuses work, as opposed to faults, to a status label. The keys are message
-#: texts, because released agents send nothing else.
+#: Maps the normal reasons why an agent refuses work, as opposed to faults, to a status label. The keys are the agents'
+#: messages, because released agents send no reason code.
 _ORDINARY: Final = {"": "accepting", STARTING: "starting", STOPPING: "stopping"}
 _STATUSES: Final = (*_ORDINARY.values(), "draining", "spent", "disconnected", "refusing")
 

@@ -95,7 +95,7 @@ async def due_tasks(snapshot: Snapshot, run_id: str, count: int) -> list[Row]:
 
 
 async def first_run_id(snapshot: Snapshot, run_id: str) -> str:
-    """Return the id of the run that began a series of retries."""
+    """Return the id of the original run in a series of retries."""
     return str((await snapshot.rows(_FIRST_RUN, (run_id,)))[0][0])
 
 

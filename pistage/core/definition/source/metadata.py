@@ -77,7 +77,8 @@ def name_and_notify(text: str | bytes) -> tuple[str | None, tuple[Notify, ...]]:
         report = ignored.for_document()
         name = name_field(report, document.root.get("name"), document.root)
         notify = notify_field(report, document.root.get("notify"))
-    # Omit the events, so that a partly upgraded cluster can still record the failed run.
+    # Omit `on_events`, which older masters cannot read, so that a partly upgraded cluster can still record the failed
+    # run.
     return name, without_events(notify)
 
 

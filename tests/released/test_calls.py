@@ -23,7 +23,7 @@ def test_every_call_of_a_release_is_accepted(record: Path) -> None:
         signature.bind(**{word.strip("*"): None for word in words if not word.endswith("=")})
 
 
-def test_a_request_is_copied_with_changes() -> None:
+def test_request_can_be_copied_with_changed_fields() -> None:
     assert Request("GET", "/a").but(path="/b") == Request("GET", "/b")
 
 

@@ -122,7 +122,7 @@ def with_task_inline(text: str) -> str:
     return json.dumps(document)
 
 
-def test_every_api_response_matches_the_record(cluster: Cluster) -> None:
+def test_every_api_response_matches_the_one_recorded_from_the_release(cluster: Cluster) -> None:
     before = json.loads((cluster.directory / "answers.json").read_text())
     today = answers(cluster)
     assert len(before) > 40

@@ -106,7 +106,7 @@ def test_star_import_of_a_former_module_works() -> None:
     assert "DurableLog" in names
 
 
-def test_no_module_hides_a_name_of_a_release() -> None:
+def test_no_submodule_shadows_a_released_name() -> None:
     """A module that became a package must not contain a submodule with the name of one of its released functions."""
     hidden = [
         f"{module}.{name}"

@@ -1,4 +1,7 @@
-"""Text that the state machine stores or digests keeps its released wording, so that mixed clusters agree."""
+"""Tests that strings which the state machine stores or hashes are the same as in earlier releases.
+
+Otherwise, masters of different versions in one cluster would compute different states.
+"""
 
 import json
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""Runs the access control simulator on tasks with `reuse`: two seeds by default, and many in the nightly run."""
+"""Runs the access control simulator on tasks with `reuse`, to check that no run reuses a result that it may not read.
+
+It uses two seeds by default, and many in the nightly run.
+"""
 
 import pytest
 
@@ -47,7 +50,7 @@ def test_no_run_reuses_a_result_without_permission() -> None:
 
 
 @pytest.mark.parametrize("rival", ["swap_action", "impersonate"])
-def test_run_with_uncertain_identity_does_not_share_results(rival: str) -> None:
+def test_run_with_less_trust_or_another_origin_does_not_share_reusable_results(rival: str) -> None:
     class OneRival(ReuseWorld):
         def rivals(self):
             return [getattr(self, rival)]

@@ -1,5 +1,6 @@
-"""Runs the access control simulator, with a few seeds by default and many nightly, and checks that it detects
-mutants.
+"""Runs the access control simulator, which checks random sequences of events against the threat model.
+
+It uses a few seeds by default and many nightly. It must also detect each mutant (a deliberate bug).
 """
 
 import subprocess

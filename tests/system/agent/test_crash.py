@@ -165,7 +165,9 @@ async def test_an_agent_killed_repeatedly_runs_each_step_once(master: FakeMaster
 
 
 @pytest.mark.engine
-async def test_attempt_abandoned_during_downtime_is_removed_silently(master: FakeMaster, docker: AgentProcess) -> None:
+async def test_attempt_that_masters_gave_up_during_agent_downtime_is_removed_unreported(
+    master: FakeMaster, docker: AgentProcess
+) -> None:
     assign = await master.assign(task(script("echo on; sleep 100")))
     await master.until(lambda: b"on" in master.stdout(assign.attempt_id) and bool(started(master, assign)))
     docker.kill()

@@ -45,7 +45,7 @@ async def test_draining_agent_finishes_its_tasks_but_rejects_new_ones(
     master.check_output(assign.attempt_id)
 
 
-async def test_work_that_cannot_outlive_the_agent_is_reported_lost(
+async def test_host_task_still_running_at_the_drain_timeout_is_reported_lost(
     master: FakeMaster, start_agent: StartAgent, running: dict[AgentService, asyncio.Task[None]]
 ) -> None:
     agent = await start_agent("host", drain_timeout=0.2)

@@ -99,7 +99,7 @@ async def test_step_stopped_with_its_container_is_lost_but_has_full_logs(scene: 
     assert (end.result.state, end.result.reason) == (State.LOST, "its container stopped while the command was running")
 
 
-async def test_step_that_exited_before_its_container_keeps_result_and_logs(scene: Scene) -> None:
+async def test_step_that_exited_before_its_container_stopped_keeps_its_result_and_logs(scene: Scene) -> None:
     step = script("mkdir /tried 2>/dev/null && { echo first; exit 1; }" + UNSEEN + "exit 255", retries=1)
     async with scene.without_agent(step, key="1-retry1") as (assign, container):
         trailer = rb"\x01[0-9a-f]+:255(:[0-9,]+)?\n"  # includes resource usage if the step ran long enough
@@ -128,7 +128,7 @@ async def test_logs_removed_with_their_container_become_a_gap(scene: Scene, seen
     assert end.result.state is State.LOST and "its container was removed" in end.result.reason
 
 
-async def test_unread_logs_of_a_stopped_retry_become_a_gap(scene: Scene, tmp_path: Path) -> None:
+async def test_unread_logs_of_a_retried_step_in_a_stopped_container_become_a_gap(scene: Scene, tmp_path: Path) -> None:
     step = script("mkdir /tried 2>/dev/null && exit 1" + UNSEEN + "sleep 600", retries=1)
     async with scene.without_agent(step, key="1-retry1") as (assign, _):
         expire_lease(tmp_path)

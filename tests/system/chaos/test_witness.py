@@ -42,5 +42,5 @@ def test_pid_reused_by_another_process_does_not_count_as_alive() -> None:
 
 
 @pytest.mark.parametrize(("new_s", "gap_s"), [(2.5, 1.5), (0.25, -0.75)])
-def test_gap_spans_from_the_old_attempt_to_the_start_of_the_new(new_s: float, gap_s: float) -> None:
+def test_gap_is_the_time_between_the_old_attempt_and_the_start_of_the_new_one(new_s: float, gap_s: float) -> None:
     assert agent_partitions.Trial(kind="both ways", old_s=1.0, new_s=new_s).gap_s == gap_s

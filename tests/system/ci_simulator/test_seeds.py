@@ -1,4 +1,7 @@
-"""Runs the CI simulator, with a few seeds by default and 100,000 events nightly, and checks that it detects mutants."""
+"""Runs the CI simulator, which checks commit statuses, deployments and reuse under random events.
+
+It uses a few seeds by default and 100,000 events nightly. It must also detect each mutant (a deliberate bug).
+"""
 
 import subprocess
 import sys
@@ -132,7 +135,7 @@ OF_THE_RELEASE = ("a-skip-is-a-pass", "the-newest-ref-wins", "a-shell-passes")
 
 
 @pytest.mark.timeout(nightly.seeds(900, 14_400))
-def test_no_commit_is_green_without_proof() -> None:
+def test_no_commit_gets_a_green_status_unless_its_tasks_have_passed() -> None:
     report = runs.run(range(SEEDS))
     assert report.failures == []
     assert nightly.idle(report.reached, REACHED_BY_400, SEEDS / 400) == {}

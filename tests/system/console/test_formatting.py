@@ -72,7 +72,7 @@ async def test_durations_and_times_are_formatted(page: Page) -> None:
     assert await call(page, "time.js", "time", ["2020-01-02T03:04:05Z"]) == ["2020-01-02 08:34:05 UTC+5:30"]
 
 
-async def test_messages_lose_only_backticks_and_cli_hints(page: Page) -> None:
+async def test_server_messages_are_shown_without_backticks_and_cli_hints(page: Page) -> None:
     for name, texts in (("said", REASONS), ("plain", REASONS), ("advice", HINTS)):
         assert await call(page, "said.js", name, texts) == list(texts.values())
     pieces = ("a", " ", "; ", ": ", ". ", ", or ", " (", ")", "<b>", "\n", "`b: c`")

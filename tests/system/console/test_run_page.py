@@ -379,7 +379,7 @@ async def test_attempts_without_a_node_are_shown_as_waiting(page: Page) -> None:
     assert spans == [{"kind": "waiting", "state": "queued", "from": 0, "to": 100}]
 
 
-async def test_task_has_no_logs_only_if_no_step_printed(cluster: Served, page: Page) -> None:
+async def test_task_is_shown_as_having_no_logs_only_if_no_step_printed(cluster: Served, page: Page) -> None:
     for first, last, shown in (
         ("echo built", "true", "built"),
         ("echo built", "false", "“last” has no logs."),

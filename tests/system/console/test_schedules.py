@@ -132,7 +132,7 @@ async def test_day_can_be_run_from_the_calendar_by_keyboard(cluster: Served, pag
     assert (await cluster.client.fetch_schedule("Orders"))["with"] == {}
 
 
-async def test_pipeline_page_starts_the_schedule_not_the_last_run(cluster: Served, page: Page) -> None:
+async def test_run_now_uses_the_current_schedule_instead_of_repeating_the_last_run(cluster: Served, page: Page) -> None:
     text = "name: Orders\nschedule: '0 0 29 2 *'\nrun: echo old {{ .schedule.date }}"
     await cluster.client.submit({"definition": text})
     await cluster.client.start_backfill("Orders", {"from": "2024-02-29", "to": "2024-02-29"})

@@ -1,5 +1,6 @@
-"""End-to-end tests of agents that die while containers run: a prompt restart adopts them, or tasks are retried
-elsewhere.
+"""End-to-end tests of agents that die while their containers run.
+
+An agent that restarts promptly reattaches to the containers. Otherwise, the tasks are retried on another agent.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ STAYING = COUNTS | {"run": f"[ $PISTAGE_ATTEMPT = 1 ] || exec echo again; {COUNT
 
 
 @pytest.mark.nightly("tests/system/agent/test_crash.py")
-async def test_killed_agent_adopts_all_containers_and_runs_none_twice(tmp_path: Path, engine: Any) -> None:
+async def test_restarted_agent_reattaches_to_all_containers_and_runs_none_twice(tmp_path: Path, engine: Any) -> None:
     async with (
         a_fleet(tmp_path, socket=engine.socket) as (fleet, api),
         the_engine(engine.socket, is_followed=True) as docker,

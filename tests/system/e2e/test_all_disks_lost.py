@@ -116,7 +116,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
         print(f"--- {name}\n{site.log_of(name)[-3000:]}")
 
 
-async def test_cluster_is_restored_by_the_manual_after_losing_all_disks(site: Site, tmp_path: Path) -> None:
+async def test_manual_instructions_restore_a_cluster_that_lost_all_disks(site: Site, tmp_path: Path) -> None:
     await site.configure()
     for name in MASTERS:
         site.serve(name)

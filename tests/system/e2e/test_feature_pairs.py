@@ -1,7 +1,7 @@
-"""End-to-end test of every pair of pipeline features: combined, each must still behave as the manual describes.
+"""End-to-end test of every pair of pipeline features: when combined, each must still behave as the manual describes.
 
-`first` sets an output, `make` does the work, and `use` runs after it. The nightly run combines three features at a
-time.
+The generated pipelines have three tasks: `first` sets an output, `make` does the work, and `use` runs after `make`. The
+nightly run combines three features at a time.
 """
 
 import asyncio

@@ -1,5 +1,7 @@
-"""End-to-end tests on a real Kubernetes cluster: the seed examples, `why`, `doctor`, and failed or partitioned
-nodes.
+"""End-to-end tests on a real Kubernetes cluster.
+
+They cover the example pipelines from the original specification (seed examples), the `why` and `doctor` commands, and
+failed or partitioned nodes.
 """
 
 import asyncio

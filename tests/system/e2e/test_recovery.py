@@ -47,7 +47,9 @@ async def test_a_master_killed_while_a_step_prints_loses_nothing(tmp_path: Path,
 
 @pytest.mark.parametrize("definition", [OWN_PROCESS, SHARED_CONTEXT], ids=["own process", "shared context"])
 @pytest.mark.nightly("tests/system/agent/test_crash.py")
-async def test_an_agent_killed_while_a_step_prints_adopts_it(tmp_path: Path, engine: Any, definition: str) -> None:
+async def test_agent_killed_while_a_step_prints_reattaches_to_the_step(
+    tmp_path: Path, engine: Any, definition: str
+) -> None:
     async with a_cluster(tmp_path) as (owned, api), the_engine(engine.socket) as docker:
         run = await api.submit(definition)
         for lines in (5, 15):

@@ -1,4 +1,7 @@
-"""End-to-end tests of every seed example (tests/support/seeds) on Docker, checked against the engine's own records."""
+"""End-to-end tests of the example pipelines from the project's original specification (tests/support/seeds).
+
+They run on Docker, and are checked against the engine's own records.
+"""
 
 import asyncio
 import json
@@ -114,7 +117,7 @@ async def test_build_and_lint_runs_two_containers_in_parallel(seeded: Seeded) ->
     assert "make: build" in text and "make: lint" in text
 
 
-async def test_the_pipeline_json_runs_in_its_image_on_its_network(seeded: Seeded) -> None:
+async def test_json_pipeline_example_runs_with_its_image_and_network(seeded: Seeded) -> None:
     owned, api, watch = seeded
     done = await run(api, "test.json")
     (container,) = await until(lambda: watch.containers_of(done["id"]))
@@ -173,7 +176,7 @@ async def test_an_alias_is_resolved_from_another_task_of_the_run(seeded: Seeded)
     await watch.until_clean()
 
 
-async def test_ping_starts_while_sleep_still_runs_in_the_same_container(seeded: Seeded) -> None:
+async def test_step_starts_while_an_async_step_still_runs_in_the_same_container(seeded: Seeded) -> None:
     sleep = (
         "name: Sleep\nimage: alpine\nasync: true\nwith: {duration: 16}\n"
         "run: sleep {{ .duration }}; until [ -e over ]; do sleep 0.1; done\n"

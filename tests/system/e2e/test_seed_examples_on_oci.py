@@ -1,4 +1,8 @@
-"""End-to-end test that the seed examples (tests/support/seeds) run unchanged on the `oci` runtime."""
+"""End-to-end test that the example pipelines from the project's original specification run unchanged on the `oci`
+runtime.
+
+The examples are called seed examples, and are in tests/support/seeds.
+"""
 
 import asyncio
 import json

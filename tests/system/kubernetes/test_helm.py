@@ -92,7 +92,7 @@ def pods_in(made: dict[str, Any]) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("values", [{"existingSecret": "own"}, EXTRAS])
-async def test_reused_values_of_an_old_chart_omit_only_the_health_probes(
+async def test_upgrade_with_values_of_an_old_chart_omits_only_the_health_probes(
     kubernetes: Cluster, tmp_path: Path, values: dict[str, Any]
 ) -> None:
     reused = shutil.copytree(CHART, tmp_path / "chart")
@@ -325,7 +325,9 @@ async def test_release_loses_nothing_in_an_upgrade_or_a_disk_loss(release: Relea
 
 
 @pytest.mark.nightly("tests/integration/master/backup/test_restore.py")
-async def test_manual_restores_a_release_that_lost_all_its_volumes(release: Release, tmp_path: Path) -> None:
+async def test_documented_commands_restore_a_release_that_lost_all_its_volumes(
+    release: Release, tmp_path: Path
+) -> None:
     namespace, own = release.namespace, "--selector=app.kubernetes.io/component in (master,agent)"
     ids = "--set=ids.user=1000770000,ids.group=auto,ids.fsGroup=1000770000"
     zone = "Etc/GMT+12" if (datetime.now(UTC).hour + 4) % 24 < 12 else "Etc/UTC"  # no scheduled backup interferes

@@ -42,7 +42,7 @@ def test_clone_accepts_any_path_and_ref(machine: Machine, repo: str) -> None:
     assert machine.names() == sorted([*ODD_NAMES, "--", "shop"])
 
 
-def test_full_clone_of_a_ref_has_all_branches_after_a_failed_try(machine: Machine, repo: str) -> None:
+def test_full_clone_gets_all_branches_even_after_an_earlier_clone_failed(machine: Machine, repo: str) -> None:
     assert machine.run("Clone Repository", repo=repo, ref="misspelt", path=".").has_failed_with("misspelt")
     machine.output("Clone Repository", repo=repo, ref="main", path=".", depth=0)
     assert machine.shell("git log --format=%s origin/0").split() == ["0", "+main", "main"]

@@ -87,7 +87,7 @@ def test_terraform_fails_without_configuration_state_or_backend(terraform: Machi
     assert (ended.has_failed_with("nothing to destroy"), "-or-create" in ended.out) == (True, False)
 
 
-def test_dbt_fails_with_nothing_to_build_or_with_its_own_exit_code(either_machine: Machine) -> None:
+def test_dbt_action_fails_if_there_is_nothing_to_build_or_dbt_fails(either_machine: Machine) -> None:
     either_machine.stand_in("dbt", "echo 'Nothing to do. Try checking your model configs'")
     assert either_machine.run("Run dbt", select="misspelt").has_failed_with("dbt had nothing to build")
     either_machine.stand_in("dbt", "exit 2")

@@ -40,7 +40,7 @@ def test_there_are_enough_mutants_with_unique_names() -> None:
     assert len(mutants.BY_NAME) == len(mutants.MUTANTS)
 
 
-def test_unmatched_edit_or_mutating_an_imported_module_fails() -> None:
+def test_mutation_fails_if_its_text_is_missing_or_its_module_is_already_imported() -> None:
     with pytest.raises(ValueError, match="stands there 0 times"):
         import_hook.mutated("x = 1", [("y", "z")])
     import pistage.raft.election  # noqa: F401 - like any test that uses the core
@@ -51,7 +51,7 @@ def test_unmatched_edit_or_mutating_an_imported_module_fails() -> None:
 
 # The second mutant's module also has former names.
 @pytest.mark.parametrize("mutant", ["two-votes-a-term", "small-majority"])
-def test_a_quick_mutant_is_killed_and_its_seed_replays(mutant: str) -> None:
+def test_easily_found_mutant_is_detected_again_by_replaying_its_seed(mutant: str) -> None:
     found = sim("run", "0:20", "--mutant", mutant)
     seed = found.partition("seed ")[2].partition(":")[0]
     again = sim("replay", seed, "--mutant", mutant)

@@ -160,7 +160,7 @@ async def test_removing_a_failed_deployment_run_does_not_make_it_green(tmp_path:
     ],
     ids=["no-deployment", "plain-approval", "nothing-else"],
 )
-async def test_check_is_not_green_with_plain_approvals_or_without_tests(tmp_path: Path, tasks: str) -> None:
+async def test_pending_approval_is_green_only_for_a_deployment_after_passed_tests(tmp_path: Path, tasks: str) -> None:
     async with a_checked(tmp_path, f"on: push\nimage: alpine\ntasks:\n  {tasks}\n") as ci:
         await push(ci, 1, *(() if "when: .git.tag" in tasks else ["test"]))
         await until(lambda: ci.on_run("GET", 1), 30, is_there=lambda run: "ship" in run["awaits_approval"])

@@ -223,7 +223,7 @@ async def test_environment_stays_restricted_after_its_repository_is_removed(tmp_
         assert await until(lambda: shop.watched.rows(sql), 60) == [("refused",)]
 
 
-async def test_other_branch_needs_a_rule_to_deploy_where_main_has_deployed(tmp_path: Path) -> None:
+async def test_other_branch_needs_a_rule_to_deploy_to_an_environment_used_by_main(tmp_path: Path) -> None:
     async with a_shop(tmp_path) as shop:
         tree, client = shop.watched.tree, shop.client
         await shop.push()
@@ -265,7 +265,7 @@ async def test_the_command_in_a_refusal_adds_only_that_branch_to_the_rule(tmp_pa
         assert (rule["repositories"], rule["branches"], rule["tags"]) == (["shop/prices"], ["main", "hotfix/a"], ["v*"])
 
 
-async def test_paths_skips_a_deployment_only_if_its_result_is_deployed(tmp_path: Path) -> None:
+async def test_path_filter_skips_a_deployment_only_if_that_version_is_still_deployed(tmp_path: Path) -> None:
     async with a_shop(tmp_path, HEAD + "  ship: {deploys: production, paths: [api], run: ./deploy}\n") as shop:
         await shop.push("api/a")
         await shop.finish(1)

@@ -93,7 +93,9 @@ async def test_invalid_manual_run_is_rejected_with_the_reason(tmp_path: Path) ->
         assert (manual["name"], list(manual["schema"]["properties"])) == ("shop/prices/Release", ["note", "count"])
 
 
-async def test_pipeline_listing_for_viewers_uses_a_recent_poll(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_viewer_lists_pipelines_from_a_recent_poll_without_a_new_fetch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(watch, "_RECENT_S", 3600)
     text = MANUAL + "authConfig: {username: me, password: hunter22}\n"
     async with a_watched(tmp_path, text) as watched:
@@ -117,7 +119,9 @@ async def test_pipeline_listing_for_viewers_uses_a_recent_poll(tmp_path: Path, m
 
 
 @pytest.mark.parametrize(("rest", "count"), [("", 2), ("broken: [\n", 1)])
-async def test_source_from_a_commit_never_shows_a_password(tmp_path: Path, rest: str, count: int) -> None:
+async def test_pipeline_file_from_a_commit_is_shown_with_passwords_masked(
+    tmp_path: Path, rest: str, count: int
+) -> None:
     text = "on: push\nschedule: '0 3 * * *'\nimage: alpine\nrun: x\nauthConfig: {username: me, password: hunter22}\n"
     async with a_watched(tmp_path, MANUAL) as watched:
         vera = await a_user(watched.api, "vera", default="viewer")
@@ -169,7 +173,7 @@ async def test_manual_run_uses_the_commit_and_trust_of_the_exact_ref(tmp_path: P
         assert (await start(watched.api, tag="main", commit=head))[0] == 409
 
 
-async def test_manual_success_affects_neither_the_check_nor_paths(tmp_path: Path) -> None:
+async def test_successful_manual_run_affects_neither_the_commit_check_nor_path_filters(tmp_path: Path) -> None:
     async with a_checked(tmp_path, BOTH + "uses: {test: {paths: [src], run: x}}\n") as ci:
         assert await ci.push({"src": "1"}, fails=["test"]) == ["test"]
         await start(ci.watched.api)
@@ -226,7 +230,7 @@ async def test_old_agent_gets_no_tasks_of_a_manual_run(tmp_path: Path) -> None:
             assert all('"manual"' in demand for (demand,) in await watched.rows("SELECT demand FROM task"))
 
 
-async def test_submit_needs_new_masters_and_the_same_repository(tmp_path: Path) -> None:
+async def test_manual_run_needs_upgraded_masters_and_an_unreplaced_repository(tmp_path: Path) -> None:
     plan = Plan(name="a", dialect="pistages", tasks=(), git=a_push(event=GitEvent.MANUAL))
     about = {"run_id": wire.new_id(), "project": "default", "owner": "a", "plan": plan, "source": ""}
     assert versions.version_of(c.SubmitRun(**about)) == 5

@@ -108,7 +108,7 @@ async def test_a_task_that_fails_in_a_scheduled_run_is_not_skipped_afterwards(tm
         assert await ci.push(DOCS) == ["web"]
 
 
-async def test_file_level_paths_skip_only_a_pipeline_that_has_passed(tmp_path: Path) -> None:
+async def test_top_level_path_filter_skips_a_pipeline_only_if_it_has_passed(tmp_path: Path) -> None:
     async with a_checked(tmp_path, OF_FILE + "  ship: {when: .git.branch == 'main', run: ship}\n") as ci:
         assert await ci.push({"src/a": "1"}, fails=["test"]) == ["ship", "test"]
         assert await ci.push(DOCS) == ["ship", "test"]
@@ -143,7 +143,7 @@ async def test_tasks_that_share_files_run_together(tmp_path: Path) -> None:
         assert await ci.push({"api/a": "1"}) == ["api"]
 
 
-async def test_output_default_does_not_hide_a_consumers_failure(tmp_path: Path) -> None:
+async def test_task_with_outputs_is_not_skipped_after_its_consumer_failed(tmp_path: Path) -> None:
     text = PARTS.replace("[api], ", "[api], outputs: {tag: {default: none}}, ")
     text += "  ship: {needs: [api], env: {TAG: '{{ .needs.api.outputs.tag }}'}, run: ship}\n"
     async with a_checked(tmp_path, text) as ci:
@@ -170,7 +170,9 @@ async def test_matrix_with_a_tolerated_failure_is_not_skipped(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize(("of_web", "of_pack"), [("may_fail: true, ", ""), ("", "when: always, ")])
-async def test_pass_after_a_failed_producer_does_not_count(tmp_path: Path, of_web: str, of_pack: str) -> None:
+async def test_task_that_passed_while_its_dependency_failed_is_not_skipped_later(
+    tmp_path: Path, of_web: str, of_pack: str
+) -> None:
     text = PARTS.replace("run: make web}", f"{of_web}run: make web, artifacts: {{out: out}}}}")
     text += f"  pack: {{paths: [pack], {of_pack}needs: [web], files: {{in/: web.out}}, run: pack}}\n"
     async with a_checked(tmp_path, text) as ci:
@@ -187,7 +189,9 @@ async def test_file_is_not_skipped_after_a_tolerated_deployment_failure(tmp_path
 
 
 @pytest.mark.parametrize("condition", ["", f"when: {GO}, "])
-async def test_task_runs_if_its_output_enables_a_needed_producer(tmp_path: Path, condition: str) -> None:
+async def test_task_is_not_skipped_if_its_output_decides_whether_a_needed_task_runs(
+    tmp_path: Path, condition: str
+) -> None:
     text = PARTS.replace("[api], ", "[api], outputs: {go: {default: 'yes'}}, ") + (
         f"  build: {{needs: [api], when: {GO}, reuse: {{paths: [api]}}, artifacts: {{out: out}}, run: build}}\n"
         f"  ship: {{needs: [api, build], {condition}files: {{in/: build.out}}, run: ship}}\n"

@@ -132,7 +132,7 @@ async def test_unreadable_or_oversized_commit_gets_a_failure_status(tmp_path: Pa
         assert (await watched.look())[-1].refusal == ""
 
 
-async def test_branch_is_failed_while_its_commit_is_unreadable(tmp_path: Path) -> None:
+async def test_branch_is_shown_as_failed_while_its_commit_is_unreadable(tmp_path: Path) -> None:
     async with a_watched(tmp_path, "on: push\nwhen: false\nimage: alpine\nrun: x") as watched:
 
         async def state_after(files: dict[str, str | None]) -> str:

@@ -68,7 +68,7 @@ async def test_poll_finds_all_pushers_of_the_branch_and_no_others(tmp_path: Path
         assert await answers((await ci.run_of(await ci.push(by="cy")))["id"], cy, ada) == [403, 200]
 
 
-async def test_pusher_of_a_commit_without_a_run_cannot_approve_the_next(tmp_path: Path) -> None:
+async def test_pusher_of_a_commit_that_had_no_run_cannot_approve_the_next_run(tmp_path: Path) -> None:
     async with some_deploys(tmp_path, text=GATED) as ci:
         ada, bob, cy, dan = await people(ci.api)
         await ci.push(by="ada", files={FILE: GATED.replace("on: push", "on: tag")})
@@ -152,7 +152,7 @@ async def test_author_of_a_preexisting_pull_request_is_known(tmp_path: Path) -> 
         assert (await waiting(ada, (await ci.run_of(pushed.after))["id"]))["unknown_starter"] == ""
 
 
-async def test_matching_login_with_another_account_id_is_an_unknown_pusher(tmp_path: Path) -> None:
+async def test_pusher_with_a_linked_login_but_another_account_id_is_unknown(tmp_path: Path) -> None:
     async with some_deploys(tmp_path, text=GATED) as ci:
         ada, bob, *_ = await people(ci.api)
         await propose(ci.api, c.LinkAccount(user="bob", provider=ci.forge.url, account_id="7", login="bob"))
@@ -237,7 +237,7 @@ async def test_pusher_is_unknown_when_a_branch_returns_to_a_known_commit(tmp_pat
         assert [bool((await waiting(ada, run["id"]))["unknown_starter"]) for run in (first, again)] == [False, True]
 
 
-async def test_pushers_and_starter_cannot_approve_a_file_schedule_run(tmp_path: Path) -> None:
+async def test_run_of_a_repository_schedule_cannot_be_approved_by_its_pushers_or_starter(tmp_path: Path) -> None:
     async with some_deploys(tmp_path, text=GATED) as ci:
         ada, bob, cy, dan = await people(ci.api)
         await ci.run_of(await ci.push(by="ada", files={".pistage/night.yaml": NIGHT}))

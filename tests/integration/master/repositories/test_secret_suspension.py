@@ -130,7 +130,7 @@ async def test_recreated_branch_gets_no_secrets_until_an_admin_renews_them(
         assert "older than its renewal" in await retry(ci, foreign["id"])
 
 
-async def test_branch_delivery_also_verifies_its_pull_request(tmp_path: Path) -> None:
+async def test_webhook_for_a_branch_also_unlocks_secrets_for_its_pull_request(tmp_path: Path) -> None:
     async with some_deploys(tmp_path) as ci:
         await ci.set_secret(branches=["topic"])
         await ci.run_of((await ci.forge.open_pull_request(PATH, "topic"))[1])
@@ -163,7 +163,9 @@ async def test_branch_pattern_is_not_suspended_by_a_deletion(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("is_known", [False, True])
-async def test_unknown_new_default_branch_counts_as_a_rename(tmp_path: Path, is_known: bool) -> None:
+async def test_switch_to_an_unseen_default_branch_suspends_secrets_like_a_rename(
+    tmp_path: Path, is_known: bool
+) -> None:
     async with some_deploys(tmp_path, is_polled=True) as ci:
         await ci.push("trunk")
         if is_known:

@@ -100,7 +100,7 @@ async def test_files_with_the_same_status_name_do_not_hide_a_failure(tmp_path: P
         assert (status.state, "rename one" in status.description) == ("failure", True)
 
 
-async def test_status_of_a_fully_skipped_run_is_nothing_to_do(tmp_path: Path) -> None:
+async def test_fully_skipped_run_posts_a_success_status_with_an_explanation(tmp_path: Path) -> None:
     async with a_watched(tmp_path, "on: push\nuses: {test: {when: false, image: alpine, run: x}}") as watched:
         await a_push(watched)
         (status,) = await until(lambda: watched.forge.statuses, 60)

@@ -29,7 +29,7 @@ def test_key_file_is_private_and_never_overwritten(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [file]
 
 
-def test_a_replaced_key_stays_on_the_second_line(tmp_path: Path) -> None:
+def test_rotation_keeps_the_old_key_on_the_second_line_of_the_file(tmp_path: Path) -> None:
     file = tmp_path / "key"
     old, new = make_key_file(file), replace_key(file)
     assert [key.fingerprint for key in read_cluster_keys(file)] == [new.fingerprint, old.fingerprint]

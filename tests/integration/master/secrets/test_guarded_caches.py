@@ -57,7 +57,7 @@ async def test_approved_task_shares_caches_only_with_the_same_approver(api: Api,
     assert sorted(one["is_apart"] for one in listed["items"]) == [False, True, True]
 
 
-async def test_tasks_before_an_approval_share_no_cache_with_other_files(api: Api, agent: FakeAgent) -> None:
+async def test_tasks_before_an_approval_share_no_cache_with_other_pipeline_files(api: Api, agent: FakeAgent) -> None:
     shipping = PLAIN + "  deploy: {needs: main, approve: true, run: x}\n"
     names, found = {}, []
     for text, name in ((shipping, "own"), (PLAIN, "foreign"), (shipping, "own")):

@@ -1,7 +1,7 @@
-"""Bound secrets and identity tokens go only to accepted actions, an approval covers only the secret values at that
-time, and inputs cannot inject code.
+"""Tests that secrets and identity tokens reach only reviewed code, with a fake agent.
 
-Uses a fake agent.
+An action gets a bound secret or an identity token only after an admin has accepted it. An approval covers only the
+values that the secrets had at that time. Inputs cannot inject code.
 """
 
 import base64
@@ -226,7 +226,7 @@ async def test_repository_pipeline_cannot_inject_code_into_an_action(api: Api, a
         assert expected in await given(api, agent)
 
 
-async def test_injected_run_gets_no_secret_after_its_file_is_registered(
+async def test_run_with_injected_code_gets_no_secret_even_if_its_file_is_registered_later(
     api: Api, agent: FakeAgent, eve: UserApi
 ) -> None:
     text = RELEASE.replace("run: x", "inputs: {tag: {}}\nrun: echo {{ .tag }}")

@@ -166,7 +166,9 @@ async def test_master_keeps_renewing_a_replaced_token(
         await until(lambda: vault.renewed_at(token) != first)
 
 
-async def test_renewal_returns_a_third_of_the_period_or_the_error(vault: AnyVault, settings: dict[str, Any]) -> None:
+async def test_token_renewal_returns_the_time_until_the_next_renewal_or_an_error(
+    vault: AnyVault, settings: dict[str, Any]
+) -> None:
     reader, token = VaultReader(MasterConfig(**settings)), vault.token("team/app", period_s=900)
     settings["vault_token_file"].write_text(token)
     assert await reader._renew() == (300, "")

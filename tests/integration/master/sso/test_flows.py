@@ -47,7 +47,7 @@ async def test_login_completes_only_once_in_the_browser_that_started_it(
     assert (await browser.call("GET", str(callback)))[0] == 401
 
 
-def test_flow_is_valid_for_15_minutes_under_the_same_key() -> None:
+def test_started_login_can_be_resumed_for_15_minutes_with_the_same_key() -> None:
     secret = flows.secret_for("")
     flow = flows.SsoFlows("key", lambda: 0).begin(secret, "/runs")
     assert flows.SsoFlows("key", lambda: 899_999).resume(secret, flow.state) == flow

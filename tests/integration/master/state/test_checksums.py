@@ -339,7 +339,7 @@ def test_checksums_are_durable_before_the_wal_is_truncated(tmp_path: Path, monke
     state.close()
 
 
-def test_full_disk_while_writing_the_mark_does_not_fail_the_append(
+def test_raft_log_append_succeeds_if_its_progress_marker_hits_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> int:

@@ -1,4 +1,7 @@
-"""Change signals: current waiters are woken once, and abandoned signals use no memory."""
+"""Tests of signals, with which asyncio tasks on a master wait for a change.
+
+A signal wakes its current waiters once, and uses no memory when no task waits for it.
+"""
 
 import asyncio
 

@@ -1,4 +1,7 @@
-"""The SQLite step budget: short queries run on the event loop and long ones move to a thread, with the same results."""
+"""Tests of the limit on how many SQLite instructions a query may run on the event loop (the step budget).
+
+Short queries run on the event loop. Longer ones move to a thread and return the same results.
+"""
 
 import asyncio
 import sqlite3
@@ -71,7 +74,7 @@ async def test_cancelled_query_does_not_block_checkpoints(replica: Replica) -> N
         assert tuple(await snapshot.row(COUNT_TO, (LONG,))) == (LONG, 1)
 
 
-async def test_a_loop_of_short_queries_lets_others_run(replica: Replica) -> None:
+async def test_many_short_queries_do_not_starve_the_event_loop(replica: Replica) -> None:
     has_run = asyncio.Event()
     asyncio.get_running_loop().call_soon(has_run.set)
     for _ in range(100_000):
@@ -106,7 +109,7 @@ async def test_invalid_query_raises_its_sql_error(replica: Replica) -> None:
             await snapshot.rows("SELECT * FROM nowhere")
 
 
-def test_partly_prepared_batch_yields_the_same_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batch_applied_in_several_slices_yields_the_same_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     commands = [a_run("r1", key="k"), a_run("r2", key="k"), a_run("r3", 8), a_run("r4")]  # the second is refused
     entries = [
         raft.Entry(index=n, term=1, kind=raft.EntryKind.NORMAL, payload=pack_command(one))

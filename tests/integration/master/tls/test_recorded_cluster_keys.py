@@ -12,7 +12,7 @@ from pistage.master.service import Master
 from pistage.master.tls.certificates import RecordedKeyFingerprints
 
 
-async def test_cluster_key_can_be_rotated_but_not_swapped(tmp_path: Path) -> None:
+async def test_cluster_key_can_be_rotated_but_not_replaced_by_an_unrelated_key(tmp_path: Path) -> None:
     async def start_with(file: Path) -> None:
         async with Master(
             MasterConfig(data_dir=tmp_path / "m", listen="127.0.0.1:0", tls="on", cluster_key_file=file), token=None

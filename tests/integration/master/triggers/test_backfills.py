@@ -75,7 +75,7 @@ def script_of(assign: wire.Assign) -> str | None:
     return next(assign.task.steps()).script
 
 
-async def test_day_keeps_the_result_of_its_newest_run_after_removal(tmp_path: Path) -> None:
+async def test_day_keeps_its_latest_result_after_the_run_is_removed(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
         await api.call("POST", "/api/v1/runs", data=ORDERS)
         assert (await backfill(api, 1, 3))[0] == 201
@@ -184,7 +184,7 @@ async def test_backfill_without_a_group_does_not_block_the_regular_run(tmp_path:
         assert [(await work(agent)).scheduled.at[-3:] for _ in "12"] == ["02Z", "03Z"]
 
 
-async def test_a_backfill_waits_for_another_run_of_the_same_time(tmp_path: Path) -> None:
+async def test_backfill_waits_for_another_run_of_the_same_scheduled_time(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
         await api.call("POST", "/api/v1/runs", data=ORDERS)
         await api.call("POST", f"{PATH}/run", json={"at": "2025-03-02"})
@@ -197,7 +197,9 @@ async def test_a_backfill_waits_for_another_run_of_the_same_time(tmp_path: Path)
 
 
 @pytest.mark.parametrize("change", ["cron", "role", "action"])
-async def test_backfill_stops_if_its_cron_role_or_action_changes(tmp_path: Path, change: str) -> None:
+async def test_backfill_stops_if_its_cron_expression_or_action_or_its_users_role_changes(
+    tmp_path: Path, change: str
+) -> None:
     body = {"action": "Orders", "schedule": {"cron": "@daily", "enabled": False}}
     async with a_master(tmp_path) as api:
         await api.call("PUT", "/api/v1/actions/Orders", data=ORDERS)
@@ -277,7 +279,7 @@ async def test_a_backfill_waits_for_the_approval_of_each_day(tmp_path: Path) -> 
         assert await chosen(api, "failed") == [2, 3]
 
 
-async def test_downstream_runs_inherit_backfill_dates_without_cancelling(tmp_path: Path) -> None:
+async def test_downstream_runs_inherit_backfill_dates_and_do_not_cancel_each_other(tmp_path: Path) -> None:
     later = "name: Sum\nretry: 0\nafter: Orders\nimage: busybox\n"
     later += "concurrency: {overflow: cancel-old}\nrun: sum {{ .schedule.date }}"
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
@@ -325,7 +327,7 @@ async def test_repository_backfill_does_not_change_the_branch_status(tmp_path: P
         assert after == before and before[0]["state"] == "succeeded"
 
 
-async def test_a_past_date_is_not_deployed(tmp_path: Path) -> None:
+async def test_backfill_or_run_for_a_past_date_is_rejected_if_it_would_deploy(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         text = ORDERS.partition("run: ")[0] + "tasks: {ship: {deploys: production, run: ship}}"
         assert (await api.call("POST", "/api/v1/runs", data=text))[0] == 201
@@ -377,7 +379,7 @@ async def test_backfill_runs_count_in_statistics_only_without_other_runs(
         assert shown == [[1], [2], [2]]
 
 
-async def test_time_started_manually_during_backfill_planning_runs_once(
+async def test_day_started_manually_while_a_backfill_is_planned_runs_only_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
@@ -452,7 +454,7 @@ async def test_older_agent_gets_no_day_whose_date_it_would_miscompute(tmp_path: 
         assert (time.date, time.at) == ("2025-03-01", "2025-02-28T23:30:00Z")
 
 
-async def test_second_retry_of_a_downstream_run_fixes_its_day(tmp_path: Path) -> None:
+async def test_day_succeeds_once_a_second_retry_of_its_downstream_run_passes(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
         for text in (ORDERS, LOAD):
             await api.call("POST", "/api/v1/runs", data=text)
@@ -491,7 +493,7 @@ async def test_retry_is_rejected_while_backfill_downstream_runs_continue(tmp_pat
         assert (await progress(api))["succeeded"] == 1
 
 
-async def test_day_older_than_stored_results_includes_downstream_runs(
+async def test_downstream_failure_counts_for_a_day_older_than_the_stored_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "TIME_RESULTS_KEPT", 2)

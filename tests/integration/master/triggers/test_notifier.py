@@ -353,7 +353,7 @@ async def test_next_leader_resends_an_unconfirmed_notification(tmp_path: Path) -
         assert len(bodies) == 1 and all(got.is_signed_with(SECRET) for got in receiver.got)
 
 
-async def test_a_restarted_master_continues_with_the_recorded_tries(tmp_path: Path, at_once: None) -> None:
+async def test_restarted_master_resumes_a_notification_with_its_stored_try_count(tmp_path: Path, at_once: None) -> None:
     go_on = asyncio.Event()
 
     async def third(request: web.Request) -> web.StreamResponse:
@@ -434,7 +434,7 @@ async def until_got(receiver: FakeReceiver, count: int) -> list[Any]:
 
 
 @pytest.mark.parametrize("public_url", ["", "https://ci.example.org"])
-async def test_fixed_notification_links_to_its_run(tmp_path: Path, public_url: str) -> None:
+async def test_notification_of_a_fixed_pipeline_links_to_the_run(tmp_path: Path, public_url: str) -> None:
     async with (
         a_receiver() as receiver,
         a_master(tmp_path, public_url=public_url, **LOOPBACK) as api,

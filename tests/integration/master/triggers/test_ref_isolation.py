@@ -129,7 +129,7 @@ async def test_repository_can_run_forks_without_approval(api: Api) -> None:
     assert (run["is_untrusted"], [task["state"] for task in run["tasks"]]) == (True, ["queued"])
 
 
-async def test_pusher_rather_than_repository_owner_counts_as_the_starter(api: Api) -> None:
+async def test_pusher_cannot_approve_a_run_but_the_user_who_added_the_repository_can(api: Api) -> None:
     ada, bob = [await a_user(api, name, default="admin") for name in ("ada", "bob")]
     async with api.master.context.replica.reader.snapshot() as snapshot:
         known = await repository_queries.named(snapshot, "default", NAME)
@@ -233,7 +233,7 @@ async def test_branch_deleted_and_recreated_between_polls_loses_its_caches(api: 
         assert await swap_cache(api, agent, "new") is None
 
 
-async def test_pipeline_name_in_triggers_means_the_default_branch(api: Api) -> None:
+async def test_trigger_that_names_a_pipeline_matches_only_its_default_branch_runs(api: Api) -> None:
     after = "name: {}\nimage: busybox\nrun: x\nafter: {{pipeline: shop/prices/CI, state: ended{}}}\n"
     await api.submit(after.format("Main", ""))
     await api.submit(after.format("Release", ", branch: 'release/*'"))

@@ -56,7 +56,7 @@ async def test_scheduled_pipeline_runs_immediately_with_now_or_as_an_action(tmp_
         assert await schedules(api) == {}
 
 
-async def test_scheduled_run_carries_its_nominal_time(tmp_path: Path) -> None:
+async def test_scheduled_run_carries_the_time_it_was_scheduled_for(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         before = datetime.now(UTC)
         await api.call("POST", "/api/v1/runs", data=TICK)
@@ -74,7 +74,7 @@ async def test_scheduled_run_carries_its_nominal_time(tmp_path: Path) -> None:
         assert "echo now" in json.dumps(plan)
 
 
-async def test_overlapping_times_of_a_schedule_are_skipped(tmp_path: Path) -> None:
+async def test_overlapping_occurrences_of_a_schedule_are_skipped(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await api.call("POST", "/api/v1/runs", data=TICK)
         first, second, *_ = await until_fired(api, "tick", lambda found: len(found) > 1)
@@ -103,7 +103,7 @@ async def test_a_json_pipeline_with_a_crontab_runs_once_or_repeatedly(tmp_path: 
 
 
 @pytest.mark.parametrize("is_once", [True, False])
-async def test_the_original_json_pipeline_runs_by_its_crontab(tmp_path: Path, is_once: bool) -> None:
+async def test_json_pipeline_from_the_specification_runs_on_its_crontab(tmp_path: Path, is_once: bool) -> None:
     document = json.loads(seed("test")) | {"crontab": "* * * * * *", "runOnce": is_once}
     async with a_master(tmp_path) as api:
         status, answer = await api.call("POST", "/api/v1/runs", json=document)
@@ -118,7 +118,7 @@ async def test_the_original_json_pipeline_runs_by_its_crontab(tmp_path: Path, is
             await until_fired(api, "test", lambda found: len(found) > 1)
 
 
-async def test_a_json_pipeline_that_runs_once_without_a_crontab_runs_at_once(tmp_path: Path) -> None:
+async def test_run_once_json_pipeline_without_a_crontab_starts_immediately(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         body = {key: value for key, value in PIPELINE.items() if key != "crontab"} | {"runOnce": True}
         status, run = await api.call("POST", "/api/v1/runs", json=body)
@@ -190,7 +190,7 @@ async def test_a_schedule_continues_after_a_restart_and_records_missed_times(tmp
         assert all((after - before).total_seconds() == 1 for before, after in zip(ends, times[1:], strict=False))
 
 
-async def test_past_times_of_a_schedule_are_paged(tmp_path: Path) -> None:
+async def test_past_occurrences_of_a_schedule_are_paginated(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await api.call("POST", "/api/v1/runs", data=TICK)
         whole = await until_fired(api, "tick", lambda found: len(found) > 2)
@@ -283,7 +283,7 @@ async def test_manual_and_file_schedules_do_not_replace_each_other(tmp_path: Pat
         assert (await api.call("POST", "/api/v1/runs", data=NIGHT.replace("name: night", "name: other")))[0] == 409
 
 
-async def test_many_failed_times_of_a_schedule_are_recorded_in_one_row(
+async def test_many_failed_occurrences_of_a_schedule_are_recorded_in_one_row(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with a_master(tmp_path) as api:

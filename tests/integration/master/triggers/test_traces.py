@@ -204,7 +204,9 @@ async def test_unfinished_step_span_ends_with_its_attempt(api: Api, collector: F
             assert step.span.start_time_unix_nano <= step.span.end_time_unix_nano <= task.span.end_time_unix_nano
 
 
-async def test_moved_attempt_is_neither_an_error_nor_measured(api: Api, collector: FakeReceiver) -> None:
+async def test_attempt_moved_to_another_agent_is_traced_without_an_error_or_steps(
+    api: Api, collector: FakeReceiver
+) -> None:
     lost = Result(state=State.LOST, failure=FailureClass.LOST)
     async with an_agent(api) as (agent, _):
         await api.submit()

@@ -50,7 +50,7 @@ async def test_the_inbox_forwards_deliveries_in_order_even_after_a_restart(tmp_p
     assert (taken, inbox.count, list((tmp_path / "inbox").iterdir())) == ([1, 2, 3, 4], 0, [])
 
 
-async def test_inbox_drops_rejected_deliveries_but_keeps_crashed_ones(
+async def test_inbox_drops_rejected_deliveries_but_keeps_those_that_hit_an_internal_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.master.triggers.webhook_inbox._RETRY_S", 0.0)
@@ -111,7 +111,9 @@ async def test_one_project_cannot_fill_the_whole_inbox(tmp_path: Path, monkeypat
     assert inbox.count == 1
 
 
-async def test_delivery_without_a_leader_starts_its_run_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_delivery_received_while_there_is_no_leader_starts_its_run_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """This also holds if the master restarts first, or if the sender disconnects or repeats the delivery."""
     leader_url, has_leader, asked = webhook_runs.leader_url, asyncio.Event(), asyncio.Event()
 

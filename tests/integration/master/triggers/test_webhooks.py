@@ -81,7 +81,7 @@ async def test_wrong_signature_and_unknown_webhook_get_the_same_response(tmp_pat
         assert await runs(api) == 0
 
 
-async def test_the_secret_of_a_webhook_opens_no_other_route(tmp_path: Path) -> None:
+async def test_webhook_secret_grants_no_access_to_other_routes(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await put(api)
         body = json.dumps(PUSH).encode()
@@ -298,7 +298,7 @@ async def test_a_webhook_accepts_githubs_form_encoding(tmp_path: Path) -> None:
         assert (await send(api, json.dumps(PUSH | {"n": 2}).encode(), **form))[0] == 201  # as `curl -d` sends it
 
 
-async def test_the_delivery_in_the_manual_makes_a_run(tmp_path: Path) -> None:
+async def test_example_delivery_from_the_manual_starts_a_run(tmp_path: Path) -> None:
     if shutil.which("curl") is None or shutil.which("openssl") is None:
         pytest.skip("no curl or no openssl here")
     blocks = [text.partition("\n```")[0] for text in manual.TEXT.split("```sh\n")]

@@ -68,7 +68,7 @@ async def test_endless_body_is_cut_off_at_the_size_limit(tmp_path: Path) -> None
         writer.close()
 
 
-async def test_clients_that_hang_up_do_not_exhaust_the_state_readers(tmp_path: Path) -> None:
+async def test_clients_that_hang_up_do_not_exhaust_the_database_connections(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         head = f"GET /api/v1/runs HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {TOKEN}\r\n\r\n".encode()
         for number in range(300):

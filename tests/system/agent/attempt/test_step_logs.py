@@ -196,7 +196,7 @@ async def docker(master: FakeMaster, tmp_path: Path, engine: str) -> AsyncIterat
 
 @pytest.mark.engine
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own process", "exec"])
-async def test_logs_reread_after_a_restart_are_masked_and_limited_alike(
+async def test_logs_reread_after_a_restart_get_the_same_masking_and_size_limit(
     master: FakeMaster, docker: AgentProcess, is_shared: bool
 ) -> None:
     master.store.step_bytes_max = 300_000

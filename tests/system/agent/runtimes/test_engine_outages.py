@@ -59,7 +59,7 @@ def kill_engine(directory: Path) -> None:
 
 
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own process", "exec"])
-async def test_engine_restart_loses_the_attempt_but_later_tasks_run(
+async def test_engine_restart_marks_the_attempt_lost_but_later_tasks_run(
     master: FakeMaster, start_agent: StartAgent, own_engine: Path, is_shared: bool
 ) -> None:
     agent = await start_agent("docker", engine=f"unix://{own_engine}/docker.sock")

@@ -52,7 +52,7 @@ async def test_starting_agent_removes_only_its_own_unknown_containers(
                 await client.remove(container)
 
 
-async def test_restarted_agent_adopts_only_its_own_containers(
+async def test_restarted_agent_reattaches_only_to_its_own_containers(
     master: FakeMaster, engine: str, start_agent: StartAgent, stop_agent: StopAgent, tmp_path: Path
 ) -> None:
     text = "echo on; i=0; while [ $i -lt 30 ]; do sleep 0.1; i=$((i+1)); done; echo off"

@@ -337,7 +337,7 @@ def test_followed_logs_are_exact_across_a_master_restart(shell: Shell) -> None:
         assert process.returncode == 0
 
 
-def test_demo_prints_from_its_first_line_and_exits(shell: Shell) -> None:
+def test_dev_demo_prints_its_logs_from_the_first_line_and_exits(shell: Shell) -> None:
     dev = shell.start("dev", "--demo", "--exit", "--runtime", "host", "--listen", "127.0.0.1:0")
     assert dev.stdout is not None
     assert b"hello" in dev.stdout.readline()

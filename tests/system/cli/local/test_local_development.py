@@ -74,7 +74,7 @@ def test_each_working_tree_has_its_own_run_names_and_caches(laptop: Laptop) -> N
     assert [laptop.json("cache", "rm", name)["count"] for name in ("shop/CI", "CI")] == [1, 2]
 
 
-def test_partial_run_includes_dependencies_but_is_no_pipeline_result(laptop: Laptop) -> None:
+def test_partial_run_includes_dependencies_but_does_not_count_as_a_full_run(laptop: Laptop) -> None:
     tasks = """
 notify: {url: 'http://127.0.0.1:1/', on: [succeeded]}
 tasks:
@@ -179,7 +179,7 @@ def test_reuse_follows_uncommitted_edits(laptop: Laptop) -> None:
     assert "its result was removed" in reason()
 
 
-def test_edit_between_reuse_key_and_checkout_stores_no_result(laptop: Laptop, tmp_path: Path) -> None:
+def test_no_result_is_stored_if_files_change_after_the_reuse_key_is_computed(laptop: Laptop, tmp_path: Path) -> None:
     """The second matrix job already has its reuse key when the first job edits the tree."""
     job = f"matrix: {{n: [1, 2]}}, max_parallel: 1, run: 'cat a; echo new >{tmp_path}/shop/a'"
     top = laptop.tree("shop", f"tasks:\n  test: {{reuse: true, {job}}}", {"a": "old\n"})
@@ -207,7 +207,7 @@ def test_a_local_run_fails_if_no_step_ran_and_nothing_was_reused(laptop: Laptop)
     assert "reused from" in laptop.says("run")
 
 
-def test_a_renamed_task_fails_for_a_stale_pattern_until_it_runs_fresh(laptop: Laptop) -> None:
+def test_renamed_task_whose_pattern_stopped_matching_fails_until_run_with_fresh(laptop: Laptop) -> None:
     text = "tasks:\n  old: {reuse: {paths: [api, go.sum, optional]}, run: 'true'}"
     top = laptop.tree("shop", text, {"api/a": "", "go.sum": ""})
     laptop.says("run")

@@ -1,6 +1,7 @@
-"""Small projects go through `init` and `import` with real toolchains: they pass, and fail when their code is broken.
+"""Tests that run the pipelines from `pistage init` and `pistage import` on small projects, with real toolchains.
 
-Only the names of images and the call of Corepack are changed in the files. Steps fetch their packages over the network.
+Each pipeline must pass, and must fail when the project's code is broken. The tests change only the image names and the
+call of Corepack in the pipeline files. Steps fetch their packages over the network.
 """
 
 import os
@@ -84,7 +85,9 @@ def test_init_pipeline_reports_a_broken_test_and_stores_its_cache(name: str, run
 
 @pytest.mark.parametrize("runtime", ["docker"], indirect=True)
 @pytest.mark.parametrize("marker", TOOLCHAINS)
-def test_remaining_init_templates_fail_and_pass_with_the_code(marker: str, runtime: str, call: Call) -> None:
+def test_other_init_templates_pass_with_working_code_and_fail_with_broken_code(
+    marker: str, runtime: str, call: Call
+) -> None:
     assert {one.marker for one in STARTERS} - TOOLCHAINS.keys() == {"package.json", "go.mod", "poetry.lock"}
     require_engine(REAL_TOOLS)
     write_pipeline("init", TOOLCHAINS[marker], call, REAL_TOOLS)

@@ -58,7 +58,7 @@ async def test_unresponsive_registry_is_probed_only_once(tmp_path: Path, monkeyp
             silent.accept()
 
 
-async def test_oci_is_chosen_for_good_once_the_image_is_available(
+async def test_oci_is_chosen_permanently_once_the_default_image_is_available(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.cli.local.oci_probes._REGISTRY_S", 120.0)  # the machine may be busy

@@ -91,7 +91,7 @@ def test_many_broken_expressions_parse_or_raise_a_cron_error() -> None:
     assert refused > rounds / 5
 
 
-def test_every_accepted_expression_matches_a_day() -> None:
+def test_every_accepted_expression_matches_at_least_one_day() -> None:
     rng, seen = random.Random(3), 0
     for _ in range(1_000):
         try:

@@ -119,7 +119,7 @@ def test_values_from_every_source_give_the_same_plan(spelled: str) -> None:
 
 
 @pytest.mark.parametrize(("spelled", "written"), [("True", "True"), ("1.20", "1.20"), ("0x1F", "0x1F"), ("010", "010")])
-def test_an_input_of_type_string_keeps_the_spelling(spelled: str, written: str) -> None:
+def test_string_input_keeps_a_number_like_value_as_written(spelled: str, written: str) -> None:
     text = "name: a\nimage: i\ninputs: {x: {type: string, default: DEFAULT}}\nrun: '{{ .x }}'\n"
     assert planned({}, text.replace("DEFAULT", spelled)) == [(written, None)]
     for given in entrances(spelled).values():

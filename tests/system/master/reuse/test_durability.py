@@ -1,6 +1,6 @@
-"""Tests that reusable results survive a leader change, a restore and retention, or else become misses.
+"""Tests that stored task results (`reuse`) survive a leader change, a restore and retention, or else are not reused.
 
-A hit must never succeed without its files. The masters are real, and so are most agents.
+A reused task must never succeed without its files. The masters are real, and so are most agents.
 """
 
 import shutil
@@ -72,7 +72,7 @@ async def test_revoking_an_agent_removes_its_results(tmp_path: Path) -> None:
         assert await results(api) == []
 
 
-async def test_restore_keeps_files_of_earlier_hits_but_discards_results(tmp_path: Path) -> None:
+async def test_restore_discards_reusable_results_but_keeps_the_files_of_reused_tasks(tmp_path: Path) -> None:
     async with a_master(tmp_path / "master") as api, a_real_agent([api.url], tmp_path):
         await run(api, BUILD)
         hit = await run(api, BUILD)
@@ -136,7 +136,7 @@ async def test_a_task_that_loses_an_artifact_before_it_ends_leaves_no_result(tmp
         assert await results(api) == ([] if is_removed else [("main", None)])
 
 
-async def test_expiry_decided_before_a_hit_does_not_remove_its_artifact(tmp_path: Path) -> None:
+async def test_artifact_is_not_removed_if_it_is_reused_after_its_expiry_was_decided(tmp_path: Path) -> None:
     async with a_cluster(tmp_path) as api:
         text = BUILD.replace("{bin: app}", "{bin: {paths: app, keep: 1h}}")
         first = await run(api, text)

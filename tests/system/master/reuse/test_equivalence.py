@@ -41,7 +41,7 @@ tasks:
         ("steps: [{run: SCRIPT, may_fail: true}]", "succeeded"),
     ],
 )
-async def test_failed_attempt_invalidates_results_for_other_parameters(
+async def test_failed_attempt_also_invalidates_results_stored_for_other_parameters(
     api: Api, tmp_path: Path, keys: str, state: str
 ) -> None:
     keys = keys.replace("SCRIPT", f"'! rm {tmp_path}/fail-once # $PISTAGE_PARAM_DEPTH'")

@@ -1,5 +1,6 @@
-"""Tests of reuse hits and misses on a real cluster. A hit has everything that the task produced and needs no agent.
+"""Tests of task reuse (result caching) on a real cluster.
 
+In a hit, a task takes over everything that an earlier run of it produced, and needs no agent. In a miss, it runs again.
 Each known caching pitfall of other tools has a test here.
 """
 
@@ -59,7 +60,7 @@ async def test_a_hit_has_the_outputs_artifacts_reports_and_logs_without_an_agent
         assert blocks == sorted((tmp_path / "master").rglob("files/**/*")) != []
 
 
-async def test_changed_variable_or_parameter_is_a_named_miss(api: Api) -> None:
+async def test_miss_names_the_variable_or_parameter_that_changed(api: Api) -> None:
     await run(api, BUILD)
     production = await run(api, BUILD, **{"with": {"target": "production"}})
     assert await production.file("build/bin/app") == "production\n"
@@ -70,7 +71,7 @@ async def test_changed_variable_or_parameter_is_a_named_miss(api: Api) -> None:
     assert (staging.hits, await staging.file("build/bin/app")) == (["build"], "staging\n")
 
 
-async def test_later_tasks_hit_only_if_a_rebuild_gives_the_same_bytes(api: Api) -> None:
+async def test_later_tasks_are_reused_only_if_a_rebuild_gives_the_same_bytes(api: Api) -> None:
     text = """\
 name: Chain
 tasks:
@@ -180,7 +181,7 @@ async def test_a_task_with_an_external_secret_always_runs(tmp_path: Path) -> Non
         )
 
 
-async def test_a_secret_input_counts_by_its_value(api: Api) -> None:
+async def test_result_is_reused_only_for_the_same_value_of_a_secret_input(api: Api) -> None:
     text = "name: Given\ninputs: {key: {secret: true}}\nreuse: true\nrun: echo ${#PISTAGE_PARAM_KEY}"
     runs = [await run(api, text, **{"with": {"key": key}}) for key in ("first value", "second value", "first value")]
     assert [(one.hits, await one.get("logs")) for one in runs] == [([], "11\n"), ([], "12\n"), (["main"], "11\n")]
@@ -198,7 +199,7 @@ async def test_expired_result_or_scheduled_run_is_a_miss(api: Api) -> None:
         assert said in (await started(api, "/api/v1/schedules/Nightly/run", body)).miss()
 
 
-async def test_a_task_that_was_held_or_has_a_mount_leaves_no_result(api: Api, tmp_path: Path) -> None:
+async def test_debugged_task_or_task_with_a_mount_stores_no_reusable_result(api: Api, tmp_path: Path) -> None:
     text = f"name: Held\nreuse: true\nretry: 0\nrun: test -e {tmp_path}/fixed"
     _, made = await api.call("POST", "/api/v1/runs", json={"definition": text, "hold_s": 60})
     await until(lambda: api.run(made["id"]), 60, is_there=lambda shown: shown["held"])
@@ -210,7 +211,7 @@ async def test_a_task_that_was_held_or_has_a_mount_leaves_no_result(api: Api, tm
     assert mounted.miss().startswith("it mounts a volume or a host directory")
 
 
-async def test_log_followers_get_the_logs_of_a_later_hit_once(api: Api, tmp_path: Path) -> None:
+async def test_logs_of_a_task_reused_in_mid_run_reach_followers_exactly_once(api: Api, tmp_path: Path) -> None:
     text = f"""\
 name: Late
 tasks:
@@ -264,7 +265,7 @@ tasks:
         assert await tail.read() == b"last\nfirst\n"
 
 
-async def test_run_waiting_for_its_group_reuses_the_previous_run(api: Api, tmp_path: Path) -> None:
+async def test_run_that_waited_for_its_concurrency_group_reuses_the_previous_result(api: Api, tmp_path: Path) -> None:
     text = f"name: One\nconcurrency: 1\nreuse: true\nrun: while ! test -e {tmp_path}/go; do sleep 0.02; done"
     first = await api.submit(text)
     await until(lambda: api.run(first["id"]), 60, is_there=lambda shown: shown["state"] == "running")
@@ -291,7 +292,7 @@ tasks:
     assert [(await api.call("DELETE", one.path))[0] for one in (newer, overtaken)] == [204, 204]
 
 
-async def test_failed_may_fail_step_leaves_no_result(api: Api, tmp_path: Path) -> None:
+async def test_task_with_a_tolerated_step_failure_stores_no_reusable_result(api: Api, tmp_path: Path) -> None:
     text = f"name: May\ntasks:\n  main: {{reuse: true, steps: [{{run: test -e {tmp_path}/up, may_fail: true}}]}}"
     assert (await run(api, text)).shown["state"] == "succeeded"
     (tmp_path / "up").touch()
@@ -299,7 +300,7 @@ async def test_failed_may_fail_step_leaves_no_result(api: Api, tmp_path: Path) -
     assert (await run(api, text)).hits == ["main"]
 
 
-async def test_a_failed_step_that_may_fail_removes_an_earlier_success(api: Api, tmp_path: Path) -> None:
+async def test_tolerated_step_failure_removes_an_earlier_reusable_result(api: Api, tmp_path: Path) -> None:
     text = f"name: May\ntasks:\n  main: {{reuse: true, steps: [{{run: test ! -e {tmp_path}/down, may_fail: true}}]}}"
     await run(api, text)
     (tmp_path / "down").touch()
@@ -307,7 +308,7 @@ async def test_a_failed_step_that_may_fail_removes_an_earlier_success(api: Api, 
     assert (await run(api, text)).miss() == "May#2 passed with the same inputs, but one of its steps failed"
 
 
-async def test_untrusted_run_reuses_no_result_of_a_trusted_only_agent(tmp_path: Path) -> None:
+async def test_untrusted_run_reuses_no_result_from_an_agent_that_refuses_untrusted_runs(tmp_path: Path) -> None:
     text = "name: Closed\nreuse: true\nqueue_timeout: 1ms\nrun: 'true'"
     async with a_master(tmp_path / "master") as api, a_real_agent([api.url], tmp_path, allow_untrusted=False):
         await run(api, text.replace("1ms", "1m"))

@@ -1,5 +1,6 @@
-"""Tests that reuse misses when an image tag points to another image, with real Docker and OCI runtimes and fake
-agents.
+"""Tests that a task's result is not reused once its image tag points to another image.
+
+They use real Docker and OCI runtimes, and fake agents.
 """
 
 import asyncio
@@ -71,7 +72,7 @@ async def test_a_tag_that_has_moved_on_the_agent_is_a_miss(tmp_path: Path, image
         ("docker", None, "its agent has not reported whether the images have changed since a#1"),
     ],
 )
-async def test_agent_of_a_result_is_asked_whether_its_images_changed(
+async def test_agent_that_produced_a_result_is_asked_whether_its_images_changed(
     tmp_path: Path, runtime: str, ids: dict[str, str] | None, said: str
 ) -> None:
     text, passed = "name: a\nimage: alpine\nreuse: true\nrun: make", Result(state=State.SUCCEEDED, exit_code=0)
@@ -99,7 +100,7 @@ async def test_reuse_requires_an_agent_that_reports_its_inputs(tmp_path: Path) -
         assert ((await api.ended(made["id"]))["state"], await results(api)) == ("succeeded", [])
 
 
-async def test_agent_that_accepts_no_work_does_not_count_as_gone(tmp_path: Path) -> None:
+async def test_reuse_still_checks_images_on_an_agent_that_accepts_no_work(tmp_path: Path) -> None:
     text, passed = "name: a\nimage: alpine\nreuse: true\nrun: make", Result(state=State.SUCCEEDED, exit_code=0)
     async with a_master(tmp_path, lease=600) as api, an_agent(api, features=tuple(Feature)) as (agent, _):
         await api.submit(text)

@@ -1,5 +1,7 @@
-"""Tests of `paths` filters with real Git commits: they include the files of supplying tasks, and a stale pattern fails
-its task.
+"""Tests of `paths` filters with real Git commits.
+
+A task's filter includes the files of the tasks that supply its artifacts. A stale pattern, which used to match files
+but matches none now, fails its task.
 """
 
 from pathlib import Path
@@ -19,7 +21,7 @@ MOVED = {"api/a": None, "server/a": "a\n"}
     ("supplier", "after_readme"),
     [("paths: [api, lib]", "skipped"), ("reuse: {paths: [api, lib]}", "skipped"), ("retry: 0", "succeeded")],
 )
-async def test_a_task_runs_when_the_files_of_its_supplier_change(
+async def test_task_runs_if_the_files_of_the_task_that_supplies_its_artifact_change(
     tmp_path: Path, supplier: str, after_readme: str
 ) -> None:
     text = f"""\
@@ -107,7 +109,7 @@ tasks:
 
 
 @pytest.mark.parametrize("keys", ["paths: [api, go.sum]", "reuse: {paths: [api, go.sum]}"])
-async def test_a_pipeline_that_never_runs_on_the_default_branch_is_checked(tmp_path: Path, keys: str) -> None:
+async def test_stale_patterns_are_found_in_a_pipeline_that_skips_the_default_branch(tmp_path: Path, keys: str) -> None:
     async with a_site(tmp_path, f"on: {{push: 'topic-*'}}\ntasks:\n  main: {{{keys}, run: 'true'}}") as site:
         tree = site.watched.tree
         tree.commit(FILES)
@@ -152,7 +154,7 @@ async def test_a_rename_does_not_hide_a_stale_pattern(tmp_path: Path, keys: str,
 
 
 @BOTH_KEYS
-async def test_recorded_patterns_decide_if_the_earlier_commit_cannot_be_listed(
+async def test_stored_matches_are_used_if_the_earlier_commit_cannot_be_listed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys: str
 ) -> None:
     async with a_site(tmp_path, a_pipeline(keys)) as site:
@@ -202,7 +204,7 @@ async def test_a_retry_after_a_force_push_still_finds_a_stale_pattern(tmp_path: 
             assert ended.tasks["main"]["reason"].startswith("'api' in")
 
 
-async def test_retries_of_a_commit_that_predates_the_files_pass(tmp_path: Path) -> None:
+async def test_pattern_is_not_stale_in_retries_of_a_commit_older_than_its_files(tmp_path: Path) -> None:
     async with a_site(tmp_path, "on: push\nreuse: {paths: [api, go.sum]}\nrun: test -d api") as site:
         ended = await site.push({"go.sum": ""})
         await site.push(FILES)

@@ -97,7 +97,7 @@ tasks:
         assert third.tasks["api"]["reason"].endswith("since it passed in shop/prices/ci#2")
 
 
-async def test_selected_submodule_counts_by_its_commit(tmp_path: Path) -> None:
+async def test_selected_submodule_is_compared_by_its_commit(tmp_path: Path) -> None:
     text = "on: push\ncheckout: {submodules: true}\nreuse: {paths: [lib/src]}\nrun: grep -r . ."
     async with a_site(tmp_path, text) as site:
         lib, tree = site.watched.server.repository("lib"), site.watched.tree
@@ -132,7 +132,7 @@ async def test_a_link_to_a_file_outside_the_paths_fails_the_checkout(tmp_path: P
         assert (await site.push({"api/shared": None})).shown["state"] == "succeeded"
 
 
-async def test_link_out_of_the_paths_fails_even_without_a_target(tmp_path: Path) -> None:
+async def test_symlink_to_outside_the_paths_fails_even_if_its_target_is_missing(tmp_path: Path) -> None:
     async with a_site(tmp_path, PARTS) as site:
         (api := site.watched.tree.directory / "api").mkdir()
         (api / "conf").symlink_to("../conf")

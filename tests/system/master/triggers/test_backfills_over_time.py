@@ -1,4 +1,7 @@
-"""Tests of backfills in simulated time, with failing leaders, and of their cost per day. The oracle is `zoneinfo`."""
+"""Tests of backfills in simulated time, with failing leaders, and of their cost per day.
+
+The expected dates are computed with `zoneinfo`.
+"""
 
 import asyncio
 import json

@@ -115,7 +115,9 @@ def group_of() -> Iterator[Callable[..., Group]]:
 
 
 @pytest.mark.parametrize("seed", range(nightly.seeds(1, 12)))
-def test_each_notification_is_settled_under_one_id_across_failovers(group_of: Callable[..., Group], seed: int) -> None:
+def test_each_notification_is_delivered_or_given_up_under_one_id_across_failovers(
+    group_of: Callable[..., Group], seed: int
+) -> None:
     group = group_of(seed)
     words = (GOOD, FLAKY, DOWN, GONE, HANGING, ASKING)
     for word in words:

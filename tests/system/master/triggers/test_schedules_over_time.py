@@ -132,7 +132,7 @@ def decided(group: Group, name: str, expected: list[int]) -> Counter[str]:
     return outcomes
 
 
-def test_a_minutely_schedule_decides_every_minute(group_of: Callable[[int, int], Group]) -> None:
+def test_minutely_schedule_records_an_outcome_for_every_minute(group_of: Callable[[int, int], Group]) -> None:
     begin = instant("2026-10-24T22:00")
     group = group_of(0, begin)
     group.is_deadly = False
@@ -161,7 +161,7 @@ def test_failed_occurrence_has_no_run_at_command_version_1(
 
 @pytest.mark.parametrize("seed", range(nightly.seeds(1, 4)))
 @pytest.mark.parametrize(("zone", "start", "hours"), NIGHTS)
-def test_each_occurrence_is_decided_once_across_dst_and_failovers(
+def test_each_occurrence_gets_one_outcome_across_dst_and_failovers(
     group_of: Callable[[int, int], Group], zone: str, start: str, hours: int, seed: int
 ) -> None:
     begin = instant(start)
@@ -254,14 +254,14 @@ def test_overlap_skip_applies_again_once_the_missed_times_have_run(serial: Seria
     assert decided(serial, "load", [FRIDAY + number * HOUR for number in range(1, 6)]) == {"ran": 4, "skipped": 1}
 
 
-def test_times_too_old_for_catch_up_all_leave_a_failed_run(serial: SerialGroup) -> None:
+def test_occurrences_too_old_to_catch_up_are_reported_in_a_failed_run(serial: SerialGroup) -> None:
     serial.put("load", catching_up("0 2 * * *"))
     assert len(serial.lead_after(9 * 24 * HOUR, run_s=10, for_s=100)) == 7
     ((reason,),) = serial.db.execute("SELECT reason FROM run WHERE state = 'failed'").fetchall()
     assert "from 2026-11-21T02:00:00.000Z to 2026-11-22T02:00:00.000Z did not run" in reason and "168 h" in reason
 
 
-def test_times_beyond_an_explicit_limit_are_recorded_as_missed(serial: SerialGroup) -> None:
+def test_occurrences_beyond_the_catch_up_limit_are_recorded_as_missed(serial: SerialGroup) -> None:
     serial.put("load", parse_schedule({"cron": "0 * * * *", "catch_up": {"mode": "all", "limit": 2}}))
     assert serial.lead_after(5 * HOUR, run_s=10, for_s=60) == [FRIDAY + 4 * HOUR, FRIDAY + 5 * HOUR]
     ((count, reason),) = serial.db.execute("SELECT count, reason FROM fire WHERE outcome <> 'ran'").fetchall()

@@ -84,7 +84,7 @@ async def test_volumes_of_the_run_and_the_workspace_belong_to_the_steps_user(mas
     assert master.stdout(end.attempt_id, "2") == b"1000\n1000\n"
 
 
-async def test_steps_share_the_container_of_an_image_without_a_shell(master: FakeMaster) -> None:
+async def test_steps_can_share_a_container_even_if_its_image_has_no_shell(master: FakeMaster) -> None:
     """Pistage's helper in the container also neither reacts to the step's environment nor drops any variable."""
     env = {"PATH": "/nowhere", "LD_PRELOAD": "/nowhere.so", "spring.datasource.url": "x y"}
     tried = Step(id="1", name="1", context="c1", entrypoint=("/busybox", "mkdir", "made"), retries=1, env=env)
@@ -215,7 +215,7 @@ async def test_an_image_without_tee_still_shares_its_container(master: FakeMaste
     assert (master.stdout(end.attempt_id, "2"), master.stderr(end.attempt_id, "2")) == (b"out\n", b"err\n")
 
 
-async def test_output_that_resembles_a_trailer_is_plain_output(master: FakeMaster) -> None:
+async def test_output_that_resembles_the_exit_code_marker_is_logged_unchanged(master: FakeMaster) -> None:
     end = await master.run(task(script("printf '\\001abc:0\\n'; exit 3"), script("true", id="2")))
     assert master.stdout(end.attempt_id) == b"\x01abc:0\n"
     assert end.result.exit_code == 3

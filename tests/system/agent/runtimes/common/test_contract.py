@@ -166,12 +166,12 @@ async def test_output_is_exact_on_both_streams(master: FakeMaster, text: str, is
         assert stdout == b""
 
 
-async def test_steps_of_a_context_share_its_files(master: FakeMaster) -> None:
+async def test_steps_in_one_context_see_the_same_files(master: FakeMaster) -> None:
     end = await master.run(task(script("echo kept > file"), script("cat file", id="2")))
     assert master.stdout(end.attempt_id, "2") == b"kept\n"
 
 
-async def test_paused_step_resumes_in_its_own_unshared_container(master: FakeMaster) -> None:
+async def test_paused_step_with_its_own_container_resumes_with_its_files(master: FakeMaster) -> None:
     third_time = 'echo x >>tries; n=$(wc -l <tries); printf "try $n"; [ $n = 3 ]'
     steps = script("echo once >>made"), script(third_time, id="2", context="c2"), script("cat made", id="3")
     assign = await master.assign(task(*steps, hold_s=600))

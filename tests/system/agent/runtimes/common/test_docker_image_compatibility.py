@@ -164,7 +164,7 @@ async def test_image_user_is_normalized(judges: Judges, written: str, user: str)
 
 
 @on_amd64
-async def test_oldest_variant_is_chosen_if_all_are_newer(judges: Judges) -> None:
+async def test_oldest_cpu_variant_is_chosen_if_the_image_has_only_newer_ones(judges: Judges) -> None:
     platforms = {one: {"architecture": "amd64", "variant": f"v{one}"} for one in "423"}
     entries = [judges.image(f'"config": {{"User": "{at}"}}') | {"platform": one} for at, one in platforms.items()]
     judges.put(INDEX, {"manifests": entries}, "latest")

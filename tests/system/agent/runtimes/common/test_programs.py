@@ -236,7 +236,7 @@ async def test_cancelled_removal_does_not_delete_a_later_installation(
     assert (files / "whole").exists()
 
 
-def test_only_requirements_follow_the_installer_options() -> None:
+def test_requirements_come_after_all_installer_options_and_a_double_dash() -> None:
     words = programs.install_argv(NEEDY, ("python3",), Interpreter(index="https://i"), packages="/p", index="/i")
     assert words[:4] == ["python3", "-m", "pip", "install"]
     assert words[-5:] == ["--index-url", "https://i", "--", "b", "a"]

@@ -184,7 +184,9 @@ async def test_external_network_is_found_by_name_but_not_by_id(master: FakeMaste
 
 
 @pytest.mark.parametrize("is_shared", [False, True], ids=["own", "shared"])
-async def test_externally_removed_container_loses_the_attempt(master: FakeMaster, engine: str, is_shared: bool) -> None:
+async def test_attempt_is_marked_lost_if_its_container_is_removed_externally(
+    master: FakeMaster, engine: str, is_shared: bool
+) -> None:
     assign = await master.assign(task(script("sleep 100"), *([script("true", id="2")] if is_shared else [])))
     await master.until(lambda: master.heard(StepStarted))
     async with client_of(engine) as client:
@@ -194,7 +196,9 @@ async def test_externally_removed_container_loses_the_attempt(master: FakeMaster
     assert end.result.state is State.LOST or end.result.exit_code == 137
 
 
-async def test_a_stale_fence_removes_the_container(master: FakeMaster, engine: str, docker_agent: AgentService) -> None:
+async def test_container_is_removed_if_the_master_rejects_its_attempt_as_stale(
+    master: FakeMaster, engine: str, docker_agent: AgentService
+) -> None:
     assign = await master.assign(task(script("echo on; sleep 100"), script("true", id="2")))
     await master.until(lambda: b"on" in master.stdout(assign.attempt_id))
     other = await master.assign(task(script("echo other")))

@@ -209,7 +209,7 @@ async def test_pod_resources_are_adjusted_to_limit_ranges(
     assert "BAD" not in str(await doctor(namespace))
 
 
-async def test_the_only_limit_of_a_pod_is_raised_to_the_minimum_for_pods(namespace: Namespace) -> None:
+async def test_single_container_limit_is_raised_to_the_pod_minimum_of_a_limit_range(namespace: Namespace) -> None:
     await limit(namespace, cpu(min="300m") | {"type": "Pod"})
     small = Service(name="db", image="busybox", cpus_milli=50)
     pod = await admitted(namespace, replace(PLAIN, services=(small,), resources=small.resources))
@@ -329,7 +329,7 @@ def database_image(cluster: Cluster) -> str:
     return f"registry.example.org/owned-data:{tag}"
 
 
-async def test_database_service_gets_a_usable_directory_or_a_user_hint(
+async def test_database_service_gets_a_writable_directory_or_a_hint_to_set_its_user(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace
 ) -> None:
     image = await asyncio.to_thread(database_image, restricted.cluster)
@@ -368,7 +368,7 @@ async def test_database_with_an_unnamed_user_gets_pguser_for_its_health_check(
     assert result.state is State.SUCCEEDED, result.reason
 
 
-async def test_pods_are_drainable_even_after_an_agent_restart(
+async def test_kubectl_drain_accepts_task_pods_even_after_an_agent_restart(
     master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent, restricted: Namespace
 ) -> None:
     agent = await start_agent(**settings_in(restricted))

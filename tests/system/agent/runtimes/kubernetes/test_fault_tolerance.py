@@ -69,7 +69,7 @@ async def test_pod_stops_its_steps_without_an_agent_but_retains_logs(
     assert master.stdout(assign.attempt_id) == b"on\nlater\n"
 
 
-async def test_killed_supervisor_loses_every_step_of_the_pod(
+async def test_all_steps_of_a_pod_are_marked_lost_if_its_supervisor_is_killed(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace
 ) -> None:
     await start_agent(**settings_in(restricted))

@@ -100,7 +100,7 @@ async def test_step_is_lost_if_its_pod_is_evicted_even_with_exit_code_0(
     await all_deleted(restricted, agent.agent_id)
 
 
-async def test_preempted_pod_loses_the_attempt(
+async def test_attempt_is_marked_lost_if_its_pod_is_preempted(
     master: FakeMaster, start_agent: StartAgent, restricted: Namespace, tmp_path: Path
 ) -> None:
     name, cluster = f"only-{new_id().lower()}", restricted.cluster
@@ -121,7 +121,7 @@ async def test_preempted_pod_loses_the_attempt(
         await cluster.kubectl("delete", "priorityclass", name)
 
 
-async def test_command_continues_without_an_agent_until_its_pod_is_adopted(
+async def test_command_keeps_running_until_a_restarted_agent_reattaches_to_its_pod(
     master: FakeMaster, start_agent: StartAgent, stop_agent: StopAgent, restricted: Namespace
 ) -> None:
     agent = await start_agent(**settings_in(restricted))

@@ -1,4 +1,7 @@
-"""Tests of how the `oci` runtime gets root: directly, or rootless through a user namespace that outlives the agent."""
+"""Tests of how the `oci` runtime gets root privileges: directly, or rootless through a user namespace.
+
+A separate process, the namespace holder, keeps the user namespace alive while the agent restarts.
+"""
 
 from __future__ import annotations
 

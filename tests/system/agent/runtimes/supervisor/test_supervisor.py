@@ -231,7 +231,7 @@ def test_kill_reaches_hundreds_of_child_processes(inside: Inside) -> None:
     assert inside(script) == "137\n"
 
 
-def test_pod_command_runs_once_with_no_trailer_if_the_pod_stops(inside: Inside, tmp_path: Path) -> None:
+def test_command_in_a_pod_runs_once_and_reports_no_exit_code_if_the_pod_stops(inside: Inside, tmp_path: Path) -> None:
     is_root = os.getuid() == 0
     (tmp_path / "etc/passwd").write_text("root:x:0:0::/root:/bin/sh\nbuilder:x:1234:7::/home/b:/bin/sh\n")
     (tmp_path / "etc/group").write_text("crew:x:88:other,builder\nothers:x:99:builders\n")

@@ -109,7 +109,7 @@ async def test_a_reader_that_pauses_loses_nothing(engine: Engine) -> None:
 
 
 @pytest.mark.engine
-async def test_slow_quiet_step_is_read_without_the_container_log(engine: Engine) -> None:
+async def test_step_with_little_output_is_read_without_the_container_log(engine: Engine) -> None:
     sink = SlowSink(100_000_000)
     process = await printed_through(engine, sink, "for i in 1 2 3; do echo $i; sleep 1; done")
     assert bytes(sink.streams[STDOUT]) == b"1\n2\n3\n"
@@ -200,7 +200,7 @@ async def test_only_enough_output_is_buffered_to_unblock_the_engine() -> None:
 
 
 @pytest.mark.parametrize(("messages", "may_lack_some"), [(0, False), (15, False), (16, True)])
-async def test_delayed_reader_may_miss_output_only_if_the_engine_buffer_was_full(
+async def test_slow_reader_is_flagged_as_lossy_only_if_the_engine_buffer_was_full(
     messages: int, may_lack_some: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.agent.runtimes.docker.engine.attached._BEHIND_S", -1.0)

@@ -60,7 +60,7 @@ async def test_tasks_that_share_volumes_start_one_machine(tmp_path):
         assert (await api.call("GET", "/api/v1/demand"))[1]["tasks"] == 10
 
 
-async def test_full_pool_grows_for_a_task_that_blocks_its_reserved_agents(tmp_path):
+async def test_full_pool_grows_if_its_agents_are_reserved_for_later_tasks(tmp_path):
     text = HEAD + f"tasks: {{a: {{{SHARING}}}, between: {{needs: a, run: x}}, b: {{needs: between, {SHARING}}}}}"
     async with a_pool(tmp_path, 1) as (pool, api, stack):
         for _ in range(3):

@@ -380,7 +380,7 @@ def test_master_data_paths_come_from_the_layout_module() -> None:
     )
 
 
-def test_a_view_returns_a_declared_type() -> None:
+def test_every_api_view_function_returns_a_declared_type() -> None:
     """This lets mypy check the response against the type that the OpenAPI document and the client promise."""
     assert_none(
         f"{name_of(file)}:{node.lineno} {node.name}"

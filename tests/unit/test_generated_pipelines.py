@@ -1,4 +1,6 @@
-"""The generator of the commit simulator covers every key of a pipeline file, and every pair of those keys."""
+"""Tests that the CI simulator's random pipeline generator covers every key of a pipeline file, and every pair of
+keys.
+"""
 
 import pytest
 
@@ -29,5 +31,5 @@ def test_a_new_key_or_a_known_key_at_a_new_level_is_reported(coverage: KeyCovera
     assert coverage.unlisted([*KEYS, *added]) == ["sparkle", "step.reuse"]
 
 
-def test_too_few_seeds_miss_some_pairs() -> None:
+def test_coverage_check_reports_missing_pairs_for_a_single_seed() -> None:
     assert KeyCoverage([0]).missing_pairs() != []

@@ -39,7 +39,7 @@ def classes() -> list[type]:
     return [kind for kind in found if kind.__module__.startswith("pistage.")]
 
 
-def test_not_compared_field_is_ignored_in_equality_and_order() -> None:
+def test_field_excluded_from_comparison_is_ignored_in_equality_and_order() -> None:
     assert Place(1, "a") == Place(1, "b") and len({Place(1, "a"), Place(1, "b")}) == 1
     assert Place(1, "b") < Place(2, "a") and Place(1, "b") <= Place(1, "a") and Place(1) != Place(2)
     assert Place(1) != (1, "")
@@ -85,7 +85,7 @@ def test_values_remain_compatible_with_dataclass_functions() -> None:
         step.name = "b"
 
 
-def test_number_with_preserved_spelling_is_stored_as_a_number() -> None:
+def test_number_that_remembers_its_source_text_is_stored_as_a_plain_number() -> None:
     assert codec.to_json(dict, {"a": Number("1.50"), "b": Number("7"), "c": 1e-5}) == '{"a":1.5,"b":7,"c":1e-05}'
 
 

@@ -1,5 +1,7 @@
-"""Model-based tests of task placement: returned and recalled tasks and one-task agents, under random and rare
-events.
+"""Model-based tests of task placement under random and rare events.
+
+They cover tasks that an agent hands back, tasks that the master recalls from an agent, and agents that run only one
+task. A mutant is a deliberate bug that the tests must detect.
 """
 
 from collections import Counter
@@ -57,7 +59,7 @@ async def test_placement_invariants_hold_under_random_events() -> None:
         ("not what starts", demand, "_let_through", lambda gates, line, most, begun: most),
     ],
 )
-async def test_a_mutant_is_killed(monkeypatch, found, module, name, change) -> None:
+async def test_model_detects_each_mutant(monkeypatch, found, module, name, change) -> None:
     monkeypatch.setattr(module, name, change if callable(change) else mutated(getattr(module, name), [change]))
     with pytest.raises(AssertionError, match=found):
         await play(100)
@@ -102,7 +104,7 @@ async def test_attempt_on_a_lost_agent_does_not_pin_colocated_tasks(model: Place
     assert await agents_after_recall(model) == [other]
 
 
-def test_queue_timeout_runs_while_a_returned_colocated_task_waits(model: PlacementModel) -> None:
+def test_queue_timeout_keeps_running_after_a_colocated_task_is_handed_back(model: PlacementModel) -> None:
     model.join(slots=2)
     model.submit(a_plan(*(replace(a_task(name, gang="g"), queue_timeout_s=60) for name in "ab")))
     first, _ = model.schedule()

@@ -10,7 +10,7 @@ from pistage.wire import Leaving, ToMaster
 TROUBLE = "no engine answers"
 
 
-async def test_trouble_that_clears_during_the_handshake_ends_the_session() -> None:
+async def test_agent_restarts_its_session_if_a_problem_clears_during_the_handshake() -> None:
     admission, sent = Admission(), list[ToMaster]()
 
     async def send(message: ToMaster) -> None:
@@ -39,7 +39,7 @@ async def test_each_reason_for_refusing_work_is_sent_once() -> None:
         announced.cancel()
 
 
-async def test_master_is_notified_when_only_low_disk_space_remains() -> None:
+async def test_low_disk_space_is_reported_once_another_problem_has_cleared() -> None:
     admission, sent = Admission(), asyncio.Queue[ToMaster]()
     async with asyncio.timeout(60), running(admission.announce(sent.put)):
         admission.note_trouble(LOW_DISK, of="disk")

@@ -49,7 +49,7 @@ def test_a_machine_uses_its_own_clock_unless_a_majority_disagrees(
     assert ClockAgreement(held).look(own, others, UP) == expected
 
 
-def test_without_a_majority_a_clock_that_was_set_is_trusted_after_a_while() -> None:
+def test_clock_jump_without_a_majority_is_trusted_after_a_settling_time() -> None:
     agreement = ClockAgreement()
     assert agreement.look(TRUE, (), UP) == TRUE
     assert agreement.look(TRUE + HOUR, (), UP + 1_000) == TRUE
@@ -60,7 +60,7 @@ def test_without_a_majority_a_clock_that_was_set_is_trusted_after_a_while() -> N
     assert agreement.is_sure(UP + 5_000 + SETTLING_MS)
 
 
-def test_right_after_a_start_only_a_majority_is_certain_of_the_time() -> None:
+def test_time_is_trusted_right_after_startup_only_if_a_majority_agrees() -> None:
     agreement = ClockAgreement()
     agreement.look(0, (), STARTING_MS - 1)
     assert not agreement.is_sure(STARTING_MS - 1) and agreement.is_sure(STARTING_MS + 1)
@@ -68,7 +68,7 @@ def test_right_after_a_start_only_a_majority_is_certain_of_the_time() -> None:
     assert agreement.is_sure(1)
 
 
-def test_irreversible_decisions_follow_a_clock_set_ahead_after_an_hour() -> None:
+def test_irreversible_decisions_ignore_a_forward_clock_jump_for_an_hour() -> None:
     sure = ConservativeBase(TRUE)
     sure.follow(TRUE + 24 * HOUR, UP)
     sure.follow(TRUE + 24 * HOUR, UP + HOUR - 1)

@@ -35,7 +35,7 @@ def fill(cluster: Cluster, project: str) -> int:
     return next(number for number in count() if add(cluster, project, f"w{number}"))
 
 
-def test_each_project_leaves_a_quarter_of_the_free_capacity(cluster: Cluster) -> None:
+def test_project_can_use_at_most_three_quarters_of_the_remaining_capacity(cluster: Cluster) -> None:
     cluster.apply(c.RaiseVersion(command_version=versions.NEWEST))
     assert [fill(cluster, project) for project in ("web", "api", "default")] == [12, 3, 1]
     assert add(cluster, "web", "w0") is None, "what it has can be changed"
@@ -54,7 +54,7 @@ def test_shares_do_not_apply_with_one_project_or_older_masters(cluster: Cluster,
     assert fill(cluster, project) == 16
 
 
-def test_project_with_most_pending_notifications_loses_them_first(
+def test_notifications_are_dropped_first_from_the_project_with_the_most_pending(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "NOTICES_WAITING_MAX", 3)

@@ -1,4 +1,8 @@
-"""Stored strings are reworded for display, and text that users wrote is not."""
+"""Tests of rewording stored reasons and error messages for display.
+
+The state keeps the wording of earlier releases, and a table of templates maps it to the current wording. Text that
+users wrote is never changed.
+"""
 
 import ast
 from string import Formatter
@@ -47,7 +51,7 @@ def test_every_stored_template_occurs_in_the_source() -> None:
     assert [stored for stored, _ in WORDINGS if not any(occurs(stored, strings) for strings in modules)] == []
 
 
-def test_no_template_is_hidden_by_an_earlier_one() -> None:
+def test_no_rewording_template_is_shadowed_by_an_earlier_one() -> None:
     assert [displayed(_filled(stored)) for stored, _ in WORDINGS] == [
         _filled(shown or stored) for stored, shown in WORDINGS
     ]
@@ -116,7 +120,7 @@ def test_only_the_named_fields_are_reworded() -> None:
     assert displayed_fields(fields, "reason", "notes", "absent") == expected
 
 
-def test_an_error_is_reworded_in_a_copy() -> None:
+def test_rewording_an_error_leaves_the_original_unchanged() -> None:
     error = PistageError(Code.NOT_FOUND, "no forge 'hub'", hint="see pistage forge ls")
     shown = displayed_error(error)
     assert (shown.code, shown.message, shown.hint) == (error.code, "no Git provider 'hub'", error.hint)

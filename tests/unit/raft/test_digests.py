@@ -116,7 +116,7 @@ def test_divergence_is_detected_if_the_leader_is_always_ahead() -> None:
     assert found.index(True) == 3
 
 
-def test_slow_leader_is_compared_while_the_digest_is_retained() -> None:
+def test_digest_of_a_lagging_leader_is_compared_if_the_follower_still_has_it() -> None:
     node = follower(20, digests_kept=4)
     node.step(raft.Applied(index=9, digests=(b"ours",) * 9))
     node.step(beat(5, b"theirs"))
@@ -184,13 +184,13 @@ def test_only_the_damaged_node_stops_under_load(damaged: str, batch: int) -> Non
 
 
 @pytest.mark.parametrize("damaged", ["a", "b"])
-def test_with_two_voters_a_difference_stops_the_leader(damaged: str) -> None:
+def test_divergence_between_two_voters_stops_the_leader(damaged: str) -> None:
     stopped = stopped_under_load(Group("a", "b"), damaged)
     assert [(name, is_known) for name, (_, is_known) in stopped.items()] == [("a", False)]
 
 
 @pytest.mark.parametrize("damaged", ["a", "b"])
-def test_a_difference_stops_the_follower_while_the_third_voter_is_away(damaged: str) -> None:
+def test_divergence_stops_the_follower_while_the_third_voter_is_unreachable(damaged: str) -> None:
     group = Group("a", "b", "c")
     group.isolate("c")
     stopped = stopped_under_load(group, damaged)

@@ -101,7 +101,7 @@ def test_a_removal_that_leaves_no_living_majority_is_refused() -> None:
     assert group.conf("a", "remove", "c").refusal is None
 
 
-def test_a_silent_learner_is_not_promoted_to_one_of_two_voters() -> None:
+def test_unreachable_learner_is_not_promoted_if_that_would_break_the_majority() -> None:
     group = Group("a", learners=("l",))
     group.elect("a")
     group.deliver()

@@ -133,7 +133,7 @@ def test_section_5_3_rejection_hint_skips_a_whole_term() -> None:
     assert terms(group["b"]) == terms(group["a"])
 
 
-def test_figure_8_an_entry_of_an_older_term_is_not_committed_by_counting() -> None:
+def test_figure_8_entry_of_an_older_term_is_not_committed_by_counting_replicas() -> None:
     group = Group("a", "b", "c", "d", "e", settings=replace(SETTINGS, append_entries_max=1))
     for name, log in {"a": [1, 2], "b": [1, 2], "c": [1], "d": [1], "e": [1, 3]}.items():
         group.members[name].disk = [normal(index, term) for index, term in enumerate(log, 1)]

@@ -140,7 +140,7 @@ def test_a_node_that_has_the_entries_keeps_its_log_instead_of_a_snapshot() -> No
     assert node.log.last_index == 3
 
 
-def test_node_past_an_offered_snapshot_responds_with_its_index() -> None:
+def test_node_already_ahead_of_an_offered_snapshot_responds_with_its_index() -> None:
     node = one("a", term=1, log=[1, 1, 1], applied=3)
     (answer,) = messages(node.step(raft.Recv(message=m.SnapOffer(src="b", dst="a", term=1, index=2))))
     assert isinstance(answer, m.AppendResp)

@@ -1,4 +1,7 @@
-"""Tests of the bundle format, which indexes the files of an artifact or cache."""
+"""Tests of the bundle format, which indexes the files of an artifact or cache.
+
+A bundle has blocks of file entries, and a root record that lists all its blocks.
+"""
 
 import random
 
@@ -34,7 +37,7 @@ def test_many_entries_are_in_blocks_of_bounded_size() -> None:
     assert bundles.unpack_entries(packed) == many
 
 
-def test_the_root_names_every_block() -> None:
+def test_root_record_lists_every_block_and_round_trips() -> None:
     contents = (bundles.block_of(b"one"), bundles.block_of(b"two"))
     root = BundleRoot(contents=contents, entries=(bundles.block_of(b"e"),), files=2, size=6)
     assert bundles.unpack_root(root.pack()) == root
@@ -70,7 +73,7 @@ def test_corrupt_index_is_read_or_cleanly_rejected() -> None:
                 assert error.message == "this is not a valid index of stored files"
 
 
-def test_root_stores_a_validated_top_directory() -> None:
+def test_top_directory_in_the_root_record_cannot_escape() -> None:
     root = BundleRoot(contents=(), entries=(), files=0, size=0, top="a/\udcff")
     assert bundles.unpack_root(root.pack()) == root
     with pytest.raises(PistageError):

@@ -15,7 +15,7 @@ from tests.support.core.plans import a_plan, a_task
 
 @pytest.mark.parametrize("size", [0, 1, 255, 256, 65_536, 300_000])
 @pytest.mark.parametrize("values", [[], ["log", "a" * 26, "1", 1, 1 << 40, 7, 0], list(range(14))])
-def test_pack_with_bytes_matches_packing_one_list(values: list[object], size: int) -> None:
+def test_packing_with_trailing_bytes_equals_packing_a_single_list(values: list[object], size: int) -> None:
     data = b"\xc6" * size
     assert unpack_value(pack_with_bytes(values, data)) == unpack_value(pack_value([*values, data])) == [*values, data]
 
@@ -33,7 +33,7 @@ def test_command_with_an_unpackable_value_is_rejected(value: object) -> None:
         pack_command(command)
 
 
-def test_submission_unpacks_the_same_for_any_position_of_the_plan() -> None:
+def test_submit_command_unpacks_the_same_wherever_its_plan_key_is() -> None:
     """Release 0.3.0 packs the plan as the first key."""
     rng = Random(1)
     for n in range(100):

@@ -195,7 +195,7 @@ async def test_polling_survives_hung_servers_and_master_downtime(tmp_path: Path)
             writer.close()
 
 
-async def test_ref_move_with_a_stale_fence_or_commit_is_rejected(tmp_path: Path) -> None:
+async def test_ref_update_with_a_stale_fencing_token_or_commit_is_rejected(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched:
         ((fence, before),) = await watched.rows("SELECT fence, commit_id FROM repository, head")
         move = c.HeadMove(ref="refs/heads/main", before=before, after="b" * 40)

@@ -116,7 +116,7 @@ async def test_setup_failure_is_the_skip_reason_of_all_steps() -> None:
     assert steps.is_stop_noted
 
 
-async def test_final_failure_steps_wait_for_async_steps() -> None:
+async def test_trailing_on_failure_steps_wait_for_async_steps() -> None:
     """No remaining step could stop the async step, so waiting for it blocks nothing."""
     published = asyncio.Event()
 
@@ -133,7 +133,7 @@ async def test_final_failure_steps_wait_for_async_steps() -> None:
     assert steps.ran[-1] == "tell"
 
 
-async def test_step_that_may_stop_an_async_step_does_not_wait_for_it() -> None:
+async def test_cleanup_step_that_could_stop_an_async_step_does_not_wait_for_it() -> None:
     stopped = asyncio.Event()
 
     async def server(_: StopController) -> bool:

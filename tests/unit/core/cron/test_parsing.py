@@ -41,7 +41,7 @@ def test_sunday_is_1_in_quartz_and_0_or_7_in_cron() -> None:
     assert parse_cron("0 0 * * 5-7").weekdays.values == {5, 6, 0}
 
 
-def test_with_five_fields_a_question_mark_is_a_star_and_1_is_monday() -> None:
+def test_five_field_cron_treats_question_mark_as_star_and_day_1_as_monday() -> None:
     assert parse_cron("0 9 ? * 1").weekdays.values == {1}
     assert parse_cron("0 9 1 * ?").days.values == {1}
     assert parse_cron("0 9 ? * *").dialect == "cron"
@@ -58,7 +58,7 @@ def test_with_five_fields_a_question_mark_is_a_star_and_1_is_monday() -> None:
         ("0 9 1 * ? 2030", "write 0 0 9 1 * ? 2030"),
     ],
 )
-def test_the_hint_for_quartz_keeps_the_intended_days(text: str, hint: str | None) -> None:
+def test_suggested_quartz_expression_selects_the_intended_days(text: str, hint: str | None) -> None:
     with pytest.raises(CronError) as refused:
         parse_cron(text)
     assert refused.value.hint == hint
@@ -75,7 +75,7 @@ def test_fields_with_lists_ranges_steps_and_names_are_parsed() -> None:
     assert (cron.minutes.is_star, cron.hours.is_star, cron.years.values) == (True, False, frozenset())
 
 
-def test_quartz_days_that_depend_on_the_month_become_rules() -> None:
+def test_quartz_last_nearest_weekday_and_nth_weekday_forms_are_parsed() -> None:
     assert parse_cron("0 0 0 L,L-3,LW,L-3W,15W,2 * ?").day_rules == (
         DayRule(day=0, is_from_end=True),
         DayRule(day=3, is_from_end=True),

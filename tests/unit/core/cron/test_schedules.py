@@ -64,7 +64,7 @@ def test_missed_times_are_counted_up_to_a_limit() -> None:
     assert (missed.first, missed.last, missed.count) == (NOON + 1000, NOON + 30 * 24 * 60 * MINUTE - 1000, None)
 
 
-def test_jitter_delays_an_occurrence_but_keeps_its_nominal_time() -> None:
+def test_jitter_delays_an_occurrence_but_keeps_its_scheduled_time() -> None:
     late = timer("0 * * * *", share=0.5, jitter_ms=10 * MINUTE)
     assert late.next_due(NOON - 1) == NOON + 5 * MINUTE
     assert late.due(NOON - 1, NOON + 5 * MINUTE - 1) == DueOccurrences()

@@ -40,7 +40,7 @@ def intervals(timeline: Timeline, first: int, last: int) -> list[tuple[int, int,
         ("30 2 * * *", "02T02:30", "0 * * * *", "02T15:10", "02T18:00", "02T17:00"),  # times were missed
     ],
 )
-def test_a_run_continues_from_the_last_interval_unless_a_time_was_lost(
+def test_period_starts_where_the_last_one_ended_unless_an_occurrence_was_missed(
     *, old: str, last: str, new: str, edited: str, time: str, previous: str
 ) -> None:
     timeline = Timeline(Schedule(cron=new), ran(old, last), retimed_at=at(edited))
@@ -53,7 +53,7 @@ def test_moving_the_time_later_does_not_repeat_the_run_of_today() -> None:
     assert Timeline(replace(schedule, is_once=True), stored).regular_period(at("02T15:00")).since == at("02T02:30")
 
 
-def test_one_hour_does_not_cover_its_day() -> None:
+def test_earlier_hourly_run_covers_only_its_hour_of_a_daily_schedule() -> None:
     timeline = Timeline(Schedule(cron="30 2 * * *"), ran("0 * * * *", "02T14:00"))
     assert intervals(timeline, 2, 3) == [
         (2, at("01T02:30"), at("02T13:00"), "missing"),
@@ -72,7 +72,7 @@ def test_time_pushed_past_midnight_by_dst_keeps_its_date() -> None:
 
 
 @pytest.mark.parametrize("cron", ["30 2 * * *", "30 1 * * *", "0 20 * * *"])
-def test_results_with_only_an_instant_cover_their_days_and_no_others(cron: str) -> None:
+def test_results_stored_without_a_period_cover_only_their_own_days(cron: str) -> None:
     stored: list[Period] = []
     for time in ("02T02:30", "03T02:30", "05T02:30"):
         period = inferred_period(at(time), Recurrence(cron, "UTC"), stored)

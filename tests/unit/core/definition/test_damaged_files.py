@@ -34,7 +34,7 @@ def test_damaged_generated_files_lose_nothing_silently(seed: int) -> None:
     assert counts["error"] > 10
 
 
-def test_the_property_detects_a_missing_check(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_damage_test_fails_if_a_validation_check_is_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
     text = "on: push\ntasks:\n  a:\n    run: make\n    env:\n      A: b\n    deploys: production\n"
     assert try_mutations(text, Random(0), 10_000)[1] == []
     monkeypatch.setattr(fields, "check_values", lambda *_: None)

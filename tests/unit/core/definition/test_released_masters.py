@@ -32,7 +32,9 @@ SHARED = json.dumps(
     "text", [STEPS, PIPELINE, SHARED, CLEANUP], ids=["steps", "pipeline", "shared parameters", "cleanup"]
 )
 @pytest.mark.parametrize(("may_share", "version"), [(False, 1), (True, 2)])
-def test_plan_needs_version_2_only_if_sharing_is_allowed(text: str, may_share: bool, version: int) -> None:
+def test_plan_needs_command_version_2_only_if_it_may_use_shared_parameters(
+    text: str, may_share: bool, version: int
+) -> None:
     plan = make_plan(text, actions=library({}), may_share=may_share).plan
     command = c.SubmitRun(at=1, run_id="r", project="default", owner="o", plan=plan, source=text)
     assert versions.version_of(command) == version

@@ -52,7 +52,7 @@ def step_with(task: Task, **outputs: object) -> Step:
     return next(iter(with_shared_parameters(with_runtime_values(task, known(task, **outputs).values)).steps()))
 
 
-def test_a_plan_holds_the_template_until_the_value_is_known() -> None:
+def test_plan_keeps_a_runtime_expression_unevaluated_until_its_value_is_known() -> None:
     task = use_of(env={"REF": "{{ .tag }}-{{ .needs.build.outputs.version }}", "PLAIN": "p"})
     assert next(iter(task.steps())).env == {"REF": "{{ .tag }}-{{ .needs.build.outputs.version }}", "PLAIN": "p"}
     assert step_with(task, version="2").env == {"REF": "v1-2", "PLAIN": "p"}

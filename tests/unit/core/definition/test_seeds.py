@@ -11,7 +11,7 @@ PISTAGES = "git clone git@github.com:projecteru2/pistages.git"
 
 
 @pytest.mark.parametrize("name", sorted(file.stem for file in SEEDS.iterdir()))
-def test_every_seed_document_passes_lint(name: str) -> None:
+def test_every_example_from_the_specification_passes_lint(name: str) -> None:
     assert lint(seed(name), actions=None).is_ok
 
 
@@ -30,7 +30,7 @@ def test_image_of_the_dep_step_overrides_that_of_the_action() -> None:
     assert [pin.name for pin in plan.pins] == ["Clone Pistages"]
 
 
-def test_with_passes_the_repository_to_the_action() -> None:
+def test_with_key_passes_the_repository_to_the_action() -> None:
     (task,) = plan_of(seed("build-with-repo"), seed_actions()).tasks
     assert runs(task) == [("bitnami/git", "c1", "git clone git@github.com:anrs/aa.git")]
     (step,) = task.steps()
@@ -80,7 +80,7 @@ uses:
 """
 
 
-def test_ping_starts_while_sleep_still_runs_in_the_same_container() -> None:
+def test_ping_example_runs_an_async_sleep_and_a_ping_in_one_container() -> None:
     plan = plan_of(PING, seed_actions())
     assert [task.name for task in plan.tasks] == ["first", "second"]
     for task in plan.tasks:
@@ -91,7 +91,7 @@ def test_ping_starts_while_sleep_still_runs_in_the_same_container() -> None:
         assert task.body.kind == "sequence"
 
 
-def test_sleep_on_its_own_sleeps_sixteen_seconds() -> None:
+def test_sleep_example_uses_its_default_of_sixteen_seconds() -> None:
     (task,) = plan_of(SLEEP).tasks
     assert runs(task) == [("alpine", "c1", "sleep 16")]
 
@@ -101,7 +101,7 @@ def test_numbers_in_a_flow_mapping_stay_as_written() -> None:
     assert runs(task) == [("alpine", "c1", "sleep 1.50")]
 
 
-def test_the_pipeline_json_of_the_seed_can_be_planned_as_written() -> None:
+def test_json_pipeline_example_can_be_planned_as_written() -> None:
     result = planned(seed("test"))
     plan = result.plan
     assert result.findings == ()

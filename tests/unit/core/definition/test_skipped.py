@@ -102,7 +102,7 @@ def test_only_steps_that_run_require_labels(source: str, step: dict[str, object]
     assert (labels(source, "true", steps=steps), labels(source, "", steps=steps)) == (["gpu=true"], [])
 
 
-def test_labels_apply_unconditionally_with_a_shared_volume() -> None:
+def test_labels_of_a_skipped_step_still_apply_if_the_task_has_a_shared_volume() -> None:
     assert labels("matrix", "", volumes=["v:/v"], steps=[{"run": "x", "when": "X", "agent": "gpu"}]) == ["gpu"]
 
 

@@ -47,7 +47,7 @@ def test_status_is_tracked_per_ref_only_after_the_upgrade() -> None:
     assert claims_after(cluster, "x", "y", "x") == ["main", "x", "y"]
 
 
-def test_upgrade_scopes_the_second_repository_at_the_same_url() -> None:
+def test_upgrade_gives_a_second_repository_at_the_same_url_its_own_status_names() -> None:
     cluster, scopes = a_cluster(), "SELECT status_scope FROM repository ORDER BY id"
     assert cluster.db.execute(scopes).fetchall() == [("",), ("",)]
     cluster.apply(c.RaiseVersion(command_version=5))
@@ -73,7 +73,7 @@ def test_fields_unknown_to_version_4_require_version_5() -> None:
     assert ({*map(versions.version_of, old)}, {*map(versions.version_of, new)}) == ({4}, {5})
 
 
-def test_repositories_keep_their_scopes_when_moved_in_any_order() -> None:
+def test_repositories_keep_their_status_names_when_moved_in_any_order() -> None:
     cluster, there = a_cluster(), Repository(url="http://git/shop/new.git", forge="git", path="shop/new")
     cluster.apply(c.RaiseVersion(command_version=5))
     for name in "ba":

@@ -32,7 +32,7 @@ def test_successful_run_records_its_history(cluster: Cluster) -> None:
     ]
 
 
-def test_the_fence_of_an_attempt_is_the_log_index_of_its_assignment(cluster: Cluster) -> None:
+def test_fencing_token_of_an_attempt_is_the_log_index_of_its_assignment(cluster: Cluster) -> None:
     cluster.register()
     cluster.submit()
     outcome = cluster.assign()
@@ -135,7 +135,7 @@ def test_each_class_of_failure_has_a_limit_of_its_own(cluster: Cluster) -> None:
     assert cluster.run()[0] == "lost"
 
 
-def test_stale_fence_is_rejected_but_a_repeated_report_is_not(cluster: Cluster) -> None:
+def test_stale_fencing_token_is_rejected_but_a_repeated_report_is_not(cluster: Cluster) -> None:
     cluster.register()
     cluster.submit()
     fence = int(str(cluster.assign().value["fence"]))

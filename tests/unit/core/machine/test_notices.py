@@ -110,7 +110,7 @@ def test_delivery_attempts_are_recorded_once_and_in_order(state: State) -> None:
         state.record("r", 3, NoticeState.WAITING, due_at=9)
 
 
-def test_due_time_is_required_exactly_for_waiting_notifications() -> None:
+def test_only_a_waiting_notification_has_a_due_time_and_it_must_have_one() -> None:
     for verdict, due_at in ((NoticeState.WAITING, None), (NoticeState.DELIVERED, 5), (NoticeState.GIVEN_UP, 5)):
         with pytest.raises(ValueError, match="due"):
             c.RecordTry(at=1, run_id="r", position=1, number=1, verdict=verdict, due_at=due_at)

@@ -334,7 +334,7 @@ def test_a_repeated_retry_request_makes_one_run(cluster: Cluster) -> None:
     assert outcome.value == {"run_id": "r2", "number": 2, "is_new": False}
 
 
-def test_a_retry_that_keeps_every_task_ends_at_once(cluster: Cluster) -> None:
+def test_retry_with_no_task_to_rerun_finishes_immediately(cluster: Cluster) -> None:
     cluster.register()
     cluster.submit()
     cluster.assign()

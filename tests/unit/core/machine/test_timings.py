@@ -58,7 +58,7 @@ def test_an_attempt_that_never_starts_a_step_is_not_measured(cluster: Cluster) -
     assert timings(cluster, c.Finished(**accepted(cluster, 2_000), at=3_000, result=FAILED)) == []
 
 
-def test_a_retry_waits_from_the_end_of_its_backoff(cluster: Cluster) -> None:
+def test_wait_time_of_a_retry_is_measured_from_the_end_of_its_backoff(cluster: Cluster) -> None:
     key, lost = accepted(cluster, 2_000), Result(state=State.LOST, failure=FailureClass.LOST)
     events = c.StepStarted(**key, at=2_000, step="1"), c.Finished(**key, at=2_500, result=lost)
     assert timings(cluster, *events) == [("wait", 1_000), ("duration", 500)]

@@ -34,7 +34,9 @@ TASK = only_task("name: a\nimage: alpine\nrun: make")
         ),
     ],
 )
-def test_an_alphabet_allows_usual_strings_only(alphabet: Alphabet, allowed: list[str], rejected: list[str]) -> None:
+def test_each_character_allowlist_accepts_only_ordinary_strings(
+    alphabet: Alphabet, allowed: list[str], rejected: list[str]
+) -> None:
     assert [text for text in allowed + rejected if alphabet.allows(text)] == allowed
 
 
@@ -58,7 +60,7 @@ def test_an_allowed_mount_path_stays_one_field_of_a_mount_option() -> None:
         "user: 'a,b'",
     ],
 )
-def test_lint_reports_a_string_outside_its_alphabet(keys: str) -> None:
+def test_lint_reports_a_string_with_disallowed_characters(keys: str) -> None:
     (error,) = lint(f"name: a\nimage: alpine\nrun: make\n{keys}", actions=None).errors
     assert "," in error.message
 

@@ -32,13 +32,13 @@ def test_plugin_variables_describe_the_run() -> None:
         "https://x.org/a/team/app/",
     ],
 )
-def test_a_repository_has_an_owner_and_a_name(repository: str) -> None:
+def test_repository_is_split_into_owner_and_name_variables(repository: str) -> None:
     known = plugin_variables(FACTS, {"repo": repository})
     assert (known["CI_REPO"], known["CI_REPO_OWNER"], known["DRONE_REPO_NAME"]) == ("team/app", "team", "app")
     assert ("CI_REPO_URL" in known) == ("://" in repository)
 
 
-def test_a_ref_names_a_branch_or_a_tag() -> None:
+def test_branch_or_tag_variable_is_derived_from_the_ref() -> None:
     assert plugin_variables(FACTS, {"ref": "refs/heads/a/b"})["CI_COMMIT_BRANCH"] == "a/b"
     assert plugin_variables(FACTS, {"ref": "refs/tags/v1"})["DRONE_TAG"] == "v1"
     assert plugin_variables(FACTS, {"ref": "refs/heads/a", "branch": "b"})["CI_COMMIT_BRANCH"] == "b"
@@ -62,12 +62,12 @@ def test_a_ref_names_a_branch_or_a_tag() -> None:
         ({"ref": "refs/pull/7/head"}, "pull_request", "refs/pull/7/head"),
     ],
 )
-def test_the_event_and_the_ref_follow_from_each_other(given: dict[str, str], event: str, ref: str) -> None:
+def test_event_and_ref_variables_are_derived_from_each_other(given: dict[str, str], event: str, ref: str) -> None:
     known = plugin_variables(FACTS, given)
     assert (known["DRONE_BUILD_EVENT"], known["DRONE_COMMIT_REF"]) == (event, ref)
 
 
-def test_a_ref_names_a_pull_request() -> None:
+def test_pull_request_variable_is_derived_from_the_ref() -> None:
     assert plugin_variables(FACTS, {"ref": "refs/merge-requests/7/head"})["CI_COMMIT_PULL_REQUEST"] == "7"
 
 
@@ -82,7 +82,7 @@ def test_id_encodes_its_creation_time() -> None:
     assert time_of(make_id(1_700_000_000_123, bytes(10))) == 1_700_000_000_123
 
 
-def test_the_manual_has_the_variables_of_each_parameter() -> None:
+def test_manual_lists_the_plugin_variables_of_each_parameter() -> None:
     rows = [re.findall(r"`(\w+)`", row) for row in re.findall(r"^\| `.*\|$", manual.TEXT, re.MULTILINE)]
     for names, variables in FROM_PARAMETERS:
         assert any({*names, *variables} <= set(row) for row in rows), names

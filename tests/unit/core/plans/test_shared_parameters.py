@@ -51,7 +51,7 @@ def test_few_parameters_are_stored_on_each_step() -> None:
     assert (task.parameters, len(given(task)[0]), with_shared_parameters(task)) == ((), 2, task)
 
 
-def test_sharing_excludes_actions_and_works_in_pipeline_json() -> None:
+def test_shared_parameters_do_not_reach_actions_and_work_in_pipeline_json() -> None:
     action = {"Act": "name: Act\nimage: i\nuses: {main: [{image: i, run: x}, {run: y}]}\nwith: {z: 1}\n"}
     text = json.dumps({"name": "a", "uses": {"main": [{"image": "i", "run": "x"}, {"dep": "Act"}]}, "with": MANY})
     first, *inner = given(with_shared_parameters(plan_of(text, action).tasks[0]))

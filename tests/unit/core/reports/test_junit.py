@@ -221,7 +221,7 @@ def test_results_before_a_parse_error_are_counted() -> None:
     assert counts(results) == (1, 1, 0)
 
 
-def test_a_doctype_alone_loads_nothing() -> None:
+def test_external_dtd_of_a_doctype_is_not_loaded() -> None:
     assert counts(read("<!DOCTYPE a SYSTEM 'a.dtd'><a><testcase name='x'/></a>")) == (1, 0, 0)
 
 

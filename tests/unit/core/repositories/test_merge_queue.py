@@ -33,7 +33,7 @@ def test_entries_built_on_a_removed_entry_may_contain_fork_code() -> None:
     assert [has_code_of_fork(set(added), seen, PULLS) for added in ("ab", "abc", "bc")] == [True, True, False]
 
 
-def test_a_fork_that_claims_a_queued_commit_changes_nothing() -> None:
+def test_fork_pull_request_at_a_queued_commit_does_not_mark_it_as_fork_code() -> None:
     seen = queue((1, "0", "a")) | {
         "refs/pull/9": ObservedHead(commit="f", git_ref="refs/pull/9/head", pull_request=PULLS[9])
     }

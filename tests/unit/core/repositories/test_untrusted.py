@@ -39,19 +39,19 @@ def test_strict_project_trusts_ordinary_branches() -> None:
     assert not is_marked({}, is_strict=True, **request())
 
 
-def test_pattern_marks_branches_except_the_default_branch() -> None:
+def test_pattern_makes_branches_untrusted_except_the_default_branch() -> None:
     settings = {"untrusted_branches": ("try/**", "m*")}
     marked = [is_marked(settings, branch=name) for name in ("try/a/b", "mine", "main", "topic")]
     assert (marked, is_marked(settings, **request("try/a"))) == ([True, True, False, False], True)
 
 
 @pytest.mark.parametrize("facts", [{"branch": "topic"}, {"event": GitEvent.TAG, "tag": "v1"}, request()])
-def test_with_marked_authors_an_unknown_sender_is_untrusted(facts: dict[str, Any]) -> None:
+def test_unknown_sender_is_untrusted_if_any_author_is_listed_as_untrusted(facts: dict[str, Any]) -> None:
     settings = {"untrusted_authors": ("Intern",)}
     assert [is_marked(settings, sender=login, **facts) for login in ("intern", "", "ada")] == [True, True, False]
 
 
-def test_pull_request_is_marked_by_the_pusher_of_its_branch() -> None:
+def test_pull_request_is_untrusted_if_its_pusher_is_untrusted_or_unknown() -> None:
     git = GitFacts(repository="r", commit="c", sender="ada", **request())
     distrust = UntrustedRules.of(Repository(url="u", untrusted_authors=("intern",)), is_strict=False)
     assert [distrust.marked(git, pusher).is_untrusted for pusher in ("intern", "", "bea")] == [True, True, False]

@@ -114,7 +114,7 @@ def test_patterns_that_would_take_too_long_are_refused(monkeypatch: pytest.Monke
         files.digest(["?"])
 
 
-def test_the_search_for_empty_patterns_has_the_same_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_search_for_patterns_that_match_no_file_is_also_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pistage.core.limits.REUSE_MATCHES_MAX", 15)
     files = listing({str(number): "100644 blob 1" for number in range(10)})
     with pytest.raises(PistageError, match="take too long to match"):

@@ -233,7 +233,7 @@ def test_change_is_described_in_pipeline_file_terms(old: str, new: str, named: l
     assert changed_inputs(keys[0].inputs, keys[1].inputs) == named
 
 
-def test_a_change_among_very_many_inputs_is_still_a_change() -> None:
+def test_change_is_detected_even_among_too_many_inputs_to_list() -> None:
     many = {f"in/{number}": "1" for number in range(400)}
     old, new = (key_of(replace(INPUTS, artifacts=many | {"in/399": digest})).inputs for digest in "12")
     assert (len(old), changed_inputs(old, new)) == (301, ["further inputs"])

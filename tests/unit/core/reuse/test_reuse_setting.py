@@ -133,7 +133,9 @@ def test_a_task_that_calls_an_action_with_effects_cannot_be_reused(step: str, ha
         ("true", "", []),
     ],
 )
-def test_a_pipeline_with_effects_needs_a_task_without_reuse(effects: str, other: str, codes: list[str]) -> None:
+def test_pipeline_with_side_effects_needs_a_task_that_is_never_reused(
+    effects: str, other: str, codes: list[str]
+) -> None:
     tasks = f"{{build: {{reuse: true, run: make}}, ship: {{{other}run: ship}}}}"
     text = f"name: A\nimage: alpine\nwith: {{push: true}}\neffects: {effects}\ntasks: {tasks}"
     assert [one.code for one in lint(text, actions=None).findings] == codes

@@ -13,7 +13,7 @@ from tests.support.core.plans import a_plan, a_task, retrying
 OOM = Result(state=State.FAILED, failure=FailureClass.OOM, exit_code=137, reason="out of memory")
 
 
-def test_memory_growth_of_one_task_raises_the_demand_of_all() -> None:
+def test_raising_the_memory_of_one_task_raises_the_agent_size_needed_by_all() -> None:
     """Found by tests.support.scheduler_simulator: a task went to an agent too small for its grown partner."""
     cluster = Cluster()
     growing = replace(retrying(oom=1), memory=MemoryGrowth(factor=4.0))

@@ -65,7 +65,7 @@ def test_free_resources_are_shown_with_the_requested_ones(desk: Desk) -> None:
     assert brief(desk, "four") == "a1: 0 of 2 slots free"
 
 
-def test_waiting_for_a_turn_differs_from_being_unplaceable(desk: Desk) -> None:
+def test_task_waiting_for_capacity_is_distinguished_from_one_no_agent_can_run(desk: Desk) -> None:
     desk.agent("a1", slots=1)
     desk.agent("a2", is_present=False)
     desk.task("busy")

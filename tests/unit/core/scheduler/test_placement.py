@@ -28,7 +28,7 @@ def test_by_default_the_emptiest_agent_is_chosen(desk: Desk) -> None:
     assert sorted(places.values()) == ["a1", "a2", "a2"]
 
 
-def test_a_queue_that_packs_fills_one_agent_before_the_next(desk: Desk) -> None:
+def test_queue_with_the_pack_strategy_fills_one_agent_before_the_next(desk: Desk) -> None:
     desk.take(ch.QueueChanged(ch.QueueSettings(name="default", placing="pack")))
     for name in ("a1", "a2", "a3"):
         desk.agent(name, slots=3)
@@ -68,7 +68,7 @@ def test_every_kind_of_resource_is_reserved(desk: Desk, want: Resources, count: 
     assert len(desk.places()) == 1
 
 
-def test_agents_with_gpus_are_the_last_choice_for_tasks_without(desk: Desk) -> None:
+def test_task_without_gpus_goes_to_an_agent_with_gpus_only_as_a_last_choice(desk: Desk) -> None:
     desk.agent("a1", gpus=1, slots=8)
     desk.agent("a2", slots=1)
     desk.task("plain")
@@ -217,7 +217,7 @@ def test_the_oldest_run_is_placed_first(desk: Desk) -> None:
     assert order_of(desk, 2) == ["old", "new"]
 
 
-def test_priority_goes_before_age(desk: Desk) -> None:
+def test_higher_priority_run_is_placed_before_an_older_run(desk: Desk) -> None:
     desk.agent(slots=1)
     desk.task("old", created_at=100)
     desk.task("urgent", created_at=500, priority=5)
@@ -307,7 +307,7 @@ def test_no_agent_is_reserved_for_a_backfill(desk: Desk) -> None:
 
 
 @pytest.mark.parametrize("end", ["runs", "is cancelled"])
-def test_backfill_yields_to_regular_runs_of_its_group(desk: Desk, end: str) -> None:
+def test_backfill_waits_behind_regular_runs_of_its_concurrency_group(desk: Desk, end: str) -> None:
     desk.agent("a1", slots=4)
     group = {"group": "p/orders", "group_limit": 1}
     desk.task("old day", is_backfill=True, priority=1_000, **group)
@@ -417,7 +417,7 @@ def test_an_expired_task_is_reported_once(desk: Desk) -> None:
     assert desk.decide().expired == (task.id,)
 
 
-def test_decision_stops_at_its_maximum_and_reports_more_work(desk: Desk) -> None:
+def test_scheduling_pass_stops_at_its_placement_limit_and_reports_more_work(desk: Desk) -> None:
     desk.agent(slots=10)
     for number in range(5):
         desk.task(f"t{number}")
@@ -426,7 +426,7 @@ def test_decision_stops_at_its_maximum_and_reports_more_work(desk: Desk) -> None
     assert len(desk.decide().placements) == 3
 
 
-def test_placed_tasks_leave_no_expirations_behind(desk: Desk) -> None:
+def test_queue_timeout_entries_of_placed_tasks_do_not_accumulate(desk: Desk) -> None:
     desk.agent(slots=10)
     patient = desk.task("patient", expires_at=desk.now + 10**9, constraints=needs_label("none"))
     for number in range(5_000):
@@ -438,7 +438,7 @@ def test_placed_tasks_leave_no_expirations_behind(desk: Desk) -> None:
     assert desk.decide().expired == (patient.id,)
 
 
-def test_a_removed_agent_that_returns_counts_its_old_reservations(desk: Desk) -> None:
+def test_slot_accounting_stays_correct_if_a_removed_agent_returns(desk: Desk) -> None:
     desk.agent("a1", slots=1)
     task = desk.task("t")
     assert len(desk.decide().placements) == 1
@@ -451,7 +451,9 @@ def test_a_removed_agent_that_returns_counts_its_old_reservations(desk: Desk) ->
     assert desk.places() == {}
 
 
-def test_capacity_on_many_agents_is_found_over_several_decisions(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_capacity_on_many_agents_is_found_over_several_scheduling_passes(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("pistage.core.scheduler.shapes._CHECKS_AT_ONCE", 64)
     for number in range(40):
         desk.agent(f"a{number}", is_present=False, slots=1)

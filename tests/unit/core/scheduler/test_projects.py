@@ -142,7 +142,7 @@ def test_quota_is_reserved_for_a_starving_task(desk: Desk) -> None:
     assert desk.places().keys() == {"small"}
 
 
-def test_quota_reservation_yields_to_urgency_and_ends_with_its_task(desk: Desk) -> None:
+def test_quota_reserved_for_a_task_goes_to_higher_priorities_and_ends_with_the_task(desk: Desk) -> None:
     starve(desk)
     desk.task("urgent", project="web", priority=100, resources=cores(1))
     desk.places()
@@ -182,7 +182,7 @@ def test_no_agent_is_reserved_for_a_task_over_its_quota() -> None:
 # --- agents -----------------------------------------------------------------------------------------------------------
 
 
-def test_dedicated_agent_serves_only_its_projects_which_prefer_it() -> None:
+def test_dedicated_agent_serves_only_its_projects_and_is_their_first_choice() -> None:
     desk = Desk()
     desk.agent("own", projects=frozenset({"web"}), slots=2)
     desk.task("other", project="api")
@@ -337,7 +337,7 @@ def order_of(desk: Desk) -> list[str]:
 
 
 @pytest.mark.parametrize(("has_walls", "order"), [(True, ["other", "high", "low"]), (False, ["high", "other", "low"])])
-def test_the_priority_of_a_run_counts_only_in_its_project(desk: Desk, has_walls: bool, order: list[str]) -> None:
+def test_run_priority_orders_runs_only_within_their_project(desk: Desk, has_walls: bool, order: list[str]) -> None:
     desk.take(ch.QueueScopeChanged(is_by_project=has_walls))
     for name, project, priority in (("other", "api", 0), ("low", "web", 0), ("high", "web", 1000)):
         desk.now += 1
@@ -345,7 +345,7 @@ def test_the_priority_of_a_run_counts_only_in_its_project(desk: Desk, has_walls:
     assert order_of(desk) == order
 
 
-def test_the_priority_of_a_queue_counts_among_projects(desk: Desk) -> None:
+def test_queue_priority_orders_runs_across_projects(desk: Desk) -> None:
     desk.take(ch.QueueChanged(ch.QueueSettings(name="urgent", priority=1)))
     desk.task("first", project="api", priority=1000)
     desk.now += 1

@@ -19,7 +19,7 @@ def test_run_over_the_limit_stays_blocked_after_a_rejection() -> None:
     assert desk.decide().placements == ()
 
 
-def test_a_run_places_its_other_tasks_once_one_placement_is_committed() -> None:
+def test_run_keeps_its_concurrency_slot_if_only_one_placement_is_rejected() -> None:
     desk = Desk()
     desk.agent(slots=4)
     one = desk.task("one", run_id="r", group="p/g", group_limit=1)

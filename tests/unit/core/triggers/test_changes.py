@@ -36,7 +36,7 @@ def test_push_matches_by_any_file_of_any_commit(patterns: list[str], is_skipped:
     assert changes_none_of(patterns, push(ADDED, REMOVED)) is is_skipped
 
 
-def test_a_push_that_lists_all_its_commits_is_judged_by_them() -> None:
+def test_push_with_a_complete_commit_list_is_filtered_by_its_files() -> None:
     assert changes_none_of(["docs"], push(ADDED, REMOVED, {"added": 3, "modified": []}, total_commits_count=3))
 
 

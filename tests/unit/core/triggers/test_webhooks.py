@@ -68,7 +68,7 @@ def test_all_conditions_must_match_one_of_their_values() -> None:
         ({"pr.fork": True, "by": ["x", "y"]}, {"by": "y"}, True),
     ],
 )
-def test_delivery_is_untrusted_unless_every_marker_is_ruled_out(
+def test_delivery_is_untrusted_unless_every_untrusted_condition_is_false(
     untrusted: Any, payload: dict[str, Any], expected: bool
 ) -> None:
     webhook = parse_webhook(inputs={}, parameters={}, when={}, events=[], window_s=None, untrusted=untrusted)
@@ -176,7 +176,7 @@ def test_payload_with_a_duplicate_used_key_is_rejected() -> None:
         (None, {}, True),
     ],
 )
-def test_fork_rule_trusts_missing_fork_data_only_for_pushes(event: str | None, payload: Any, expected: bool) -> None:
+def test_payload_without_fork_data_is_trusted_only_for_a_push(event: str | None, payload: Any, expected: bool) -> None:
     rule = {"pull_request.head.repo.fork": True}
     webhook = parse_webhook(inputs={}, parameters={}, when={}, events=[], window_s=None, untrusted=rule)
     assert is_untrusted(webhook, json.loads(relevant_payload(webhook, json.dumps(payload).encode())), event) is expected
@@ -211,7 +211,7 @@ def test_fork_rule_trusts_only_branches_of_the_repository_itself(head: Any, expe
         ({"after": "0" * 40}, {}, {"after": "0" * 40}, False),
     ],
 )
-def test_branch_deletion_is_skipped_unless_the_webhook_uses_it(
+def test_branch_deletion_is_skipped_unless_the_webhook_reads_the_deleted_field(
     payload: Any, inputs: dict[str, str], when: dict[str, Any], expected: bool
 ) -> None:
     webhook = parse_webhook(inputs=inputs, parameters={}, when=when, events=[], window_s=None)

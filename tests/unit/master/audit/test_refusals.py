@@ -28,7 +28,7 @@ def test_long_flood_is_logged_immediately_and_takes_few_rows() -> None:
     assert len(rows) < 75
 
 
-def test_kinds_are_limited_per_sender_without_affecting_others() -> None:
+def test_distinct_rejections_are_limited_per_sender_without_affecting_others() -> None:
     refusals = RejectionCounter()
     for number in range(1000):
         refusals.count(replace(REFUSED, target=str(number)), START_MS)

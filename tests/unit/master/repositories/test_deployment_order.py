@@ -86,7 +86,7 @@ async def test_without_a_rule_a_branch_never_supersedes_the_default_branch() -> 
     assert (await verdict_of(replace(ON_MAIN, rule=rule), graph)).refusal
 
 
-async def test_only_an_old_divergent_commit_is_doubted_with_unknown_history() -> None:
+async def test_unknown_history_needs_confirmation_only_for_an_old_divergent_commit() -> None:
     graph = Graph({"0": {"0"}, "1": {"0", "1"}, "2": {"0", "2"}, "3": {"0", "2", "3"}, "9": {"0", "9"}})
     before = replace(ON_MAIN.own, is_protected=True)
     since = replace(before, age=2, commit="2", begun_at=6)

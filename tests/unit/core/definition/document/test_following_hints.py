@@ -1,4 +1,4 @@
-"""Following a hint about another tool's syntax gives the pipeline that the author meant.
+"""Tests of the hints about another CI tool's syntax: following a hint must give the pipeline that the author meant.
 
 Each case writes a key as a user of the other tool would, takes the replacement from the hint, and checks the plan.
 """
@@ -356,7 +356,7 @@ def test_following_a_hint_gives_what_the_author_meant(case: Case) -> None:
         assert case.fix.removeprefix("dep: ").partition(" and when")[0] in ACTIONS
 
 
-def test_every_entry_of_the_tables_has_a_case() -> None:
+def test_every_hint_is_covered_by_a_test_case() -> None:
     tables = (unknown_keys._ADVICE, *unknown_keys._OWN.values(), *unknown_keys._BY_VALUE.values())
     entries = {
         *(advice.hint.replace("<value>", "30") for table in tables for advice in table.values()),
@@ -426,7 +426,7 @@ NOTES = {
 
 
 @pytest.mark.parametrize(("expression", "event", "value"), EXPRESSIONS)
-def test_a_translated_expression_has_the_value_that_it_has_at_github(
+def test_translated_expression_has_the_same_value_as_on_github(
     expression: str, event: dict[str, Any], value: str
 ) -> None:
     entry = f'env: {{A: "{{{{ {translated(expression).text} }}}}"}}'
@@ -434,7 +434,7 @@ def test_a_translated_expression_has_the_value_that_it_has_at_github(
 
 
 @pytest.mark.parametrize(("expression", "here"), RUNTIME_EXPRESSIONS.items())
-def test_a_translated_runtime_expression_is_left_for_the_run(expression: str, here: str) -> None:
+def test_translated_runtime_expression_is_not_evaluated_while_planning(expression: str, here: str) -> None:
     needed = "check: {outputs: [go], run: x}, pre-check: {outputs: [go], run: x}"
     env = f'{{A: "{{{{ {translated(expression).text} }}}}"}}'
     task = f"{{needs: [check, pre-check], matrix: {{python: [a]}}, env: {env}, run: x}}"
@@ -448,7 +448,7 @@ def test_a_name_without_an_equivalent_is_not_translated(expression: str, advice:
     assert text is None and advice in note
 
 
-def test_every_name_of_an_expression_has_a_case() -> None:
+def test_every_translatable_expression_name_is_covered_by_a_test_case() -> None:
     patterns = [pattern for pattern, _, _ in foreign_expressions._NAMES]
     names = [*(one for one, _, _ in EXPRESSIONS), *RUNTIME_EXPRESSIONS, *NOTES]
     assert {next(one for one in patterns if re.fullmatch(one, name)) for name in names} == set(patterns)

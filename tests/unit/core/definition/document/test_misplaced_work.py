@@ -1,4 +1,8 @@
-"""Tests that commands and guards are errors where they have no effect, while harmless unknown keys only warn."""
+"""Tests of keys in the wrong place in a pipeline file.
+
+A command or a guard (such as `when` or `approve`) that would have no effect is an error. A harmless unknown key is only
+a warning.
+"""
 
 import json
 
@@ -86,7 +90,7 @@ CORRECT = [
 
 
 @pytest.mark.parametrize(("text", "line"), LOST)
-def test_misplaced_work_is_an_error_but_only_warns_in_a_stored_file(text: str, line: int) -> None:
+def test_misplaced_command_or_guard_is_an_error_but_a_warning_in_a_stored_file(text: str, line: int) -> None:
     assert [one.line for one in lint(text, actions=ACTIONS).errors] == [line]
     stored = make_plan(text, actions=ACTIONS, is_stored=True, rejects_unknown_keys=True)
     assert line in [one.line for one in stored.findings]
@@ -99,7 +103,7 @@ def test_harmless_key_is_an_error_only_in_a_strict_project(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", CORRECT)
-def test_intended_names_and_data_get_no_diagnostics(text: str) -> None:
+def test_valid_names_and_data_that_resemble_keys_get_no_diagnostics(text: str) -> None:
     assert make_plan(text, actions=ACTIONS, rejects_unknown_keys=True).findings == ()
 
 
@@ -122,5 +126,5 @@ def test_an_ambiguous_line_gets_a_warning(text: str, line: int) -> None:
     assert {one.line for one in make_plan(text, actions=ACTIONS).findings} == {line}
 
 
-def test_many_harmless_keys_do_not_hide_a_task() -> None:
+def test_misplaced_task_is_still_reported_after_many_harmless_unknown_keys() -> None:
     assert lint(task("run: make", *(f"key{n}: a" for n in range(100)), "licences: {run: x}"), actions=None).errors

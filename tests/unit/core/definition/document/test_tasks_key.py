@@ -24,7 +24,7 @@ def test_action_can_use_the_tasks_key() -> None:
     assert [step.script for step in task.steps()] == ["make", "make test"]
 
 
-def test_on_accepts_only_events_in_a_file_with_tasks() -> None:
+def test_on_key_accepts_only_events_in_a_file_with_tasks() -> None:
     assert lint("image: alpine\non: {push: main}\n" + TASKS, actions=None).findings == ()
     assert not lint(TOP + "on: {retry: 2}\n" + TASKS, actions=None).is_ok
 
@@ -50,7 +50,7 @@ def test_errors_match_those_for_uses_but_name_the_tasks_key() -> None:
         ("pipelineTasks: [{name: main, steps: [{image: a}]}]", "'tasks' is called 'pipelineTasks' here"),
     ],
 )
-def test_tasks_with_other_work_is_rejected_unless_the_file_is_stored(work: str, message: str) -> None:
+def test_tasks_key_next_to_other_commands_is_rejected_unless_the_file_is_stored(work: str, message: str) -> None:
     """Earlier releases also ignore `tasks` in such a stored file, so a leader change does not change what runs."""
     text = f"{'name: a' if 'pipeline' in work else TOP}\n{work}\n{TASKS}"
     assert [one["message"] for one in refused(text)] == [message]

@@ -1,4 +1,7 @@
-"""Tests of unknown keys: misspellings and keys of other tools are rejected on submission, but notes are accepted."""
+"""Tests of unknown keys in pipeline files.
+
+Misspellings and keys of other CI tools are rejected on submission. Keys that only annotate the file are accepted.
+"""
 
 import json
 
@@ -120,13 +123,13 @@ def test_a_misplaced_key_is_reported_with_its_right_place(text: str, expected: s
     assert expected in said(text)
 
 
-def test_a_title_of_a_step_or_task_is_still_a_note() -> None:
+def test_title_key_on_a_step_or_task_is_only_a_warning() -> None:
     for text in (in_step("title"), in_group("title")):
         assert [(one.severity, one.code) for one in planned(text).findings] == [("warning", "misplaced-key")]
 
 
 @pytest.mark.parametrize("key", ["id", "comment", "comments", "notes", "owner", "version", "x-team", "x-needs", "说明"])
-def test_unknown_key_that_is_a_note_is_accepted(key: str) -> None:
+def test_unknown_key_used_as_a_comment_is_accepted(key: str) -> None:
     for text in (in_step(key), in_group(key), f"{LEAF}{key}: 1\n"):
         findings = planned(text).findings
         assert [(one.severity, one.code) for one in findings] == [("warning", "unknown-key")] * (key[:2] != "x-")

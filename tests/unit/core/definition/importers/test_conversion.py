@@ -107,7 +107,7 @@ def test_small_file_that_expands_hugely_is_rejected(text: str) -> None:
     assert "too large" in converted(text).text
 
 
-def test_lint_of_a_foreign_file_reports_the_import_remarks() -> None:
+def test_lint_of_another_tools_file_reports_what_an_import_would_change() -> None:
     found = lint(workflow("{uses: a/b@v1}, {uses: codecov/codecov-action@v5}"), actions=None).findings
     assert "pistage import" in (found[0].hint or "")
     assert any(one.code == "todo" and "'a/b': actions are not run" in one.message for one in found)

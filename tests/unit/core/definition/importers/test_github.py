@@ -49,7 +49,7 @@ def _condition(random: Random, depth: int) -> str:
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_converted_condition_matches_its_constant_folded_form(seed: int) -> None:
+def test_converted_condition_gives_the_same_result_with_its_values_inlined(seed: int) -> None:
     condition = _condition(Random(seed), 2)
     names = ("event_name", "ref_type", "head_ref", "event.head_commit.message", "base_ref")
     at_github = [
@@ -66,7 +66,7 @@ def test_converted_condition_matches_its_constant_folded_form(seed: int) -> None
         assert holds(condition.replace("<", "github.").replace(">", ""), **facts) is holds(written), (condition, facts)
 
 
-def test_include_extends_and_adds_jobs_as_at_github() -> None:
+def test_matrix_include_extends_and_adds_jobs_as_on_github() -> None:
     matrix = """{fruit: [apple, pear], animal: [cat, dog], exclude: [{fruit: pear, animal: dog}], include: [
       {color: green}, {color: pink, animal: cat}, {fruit: apple, shape: circle}, {fruit: banana}]}"""
     step = "{run: x, env: {A: '${{ matrix.fruit }} ${{ matrix.animal }} ${{ matrix.color }} ${{ matrix.shape }}'}}"
@@ -104,7 +104,7 @@ def test_other_operating_systems_are_dropped_from_a_matrix() -> None:
         ("dotnet", "8.x", "mcr.microsoft.com/dotnet/sdk:8.0"),
     ],
 )
-def test_a_version_becomes_a_tag_that_exists(language: str, version: str, image: str) -> None:
+def test_tool_version_becomes_an_image_tag_that_exists(language: str, version: str, image: str) -> None:
     assert image_of(language, version) == image
 
 
@@ -124,7 +124,7 @@ jobs:
     assert list(what_runs(text)) == ["b"] and list(what_runs(text, **of_tag("v1"))) == ["b", "c"]
 
 
-def test_inputs_have_no_defaults_in_a_push() -> None:
+def test_workflow_dispatch_defaults_do_not_apply_to_a_push() -> None:
     inputs = "{dry-run: {type: boolean, default: true}, to: {type: choice, options: [a, b]}, note: {required: true}}"
     step = "{run: x, env: {A: '${{ inputs.to }}${{ inputs.note }}'}}, {run: y, if: inputs.dry-run}"
     text = workflow(step, top=f"on: {{push: , workflow_dispatch: {{inputs: {inputs}}}}}")
@@ -185,7 +185,7 @@ def test_unsupported_feature_becomes_a_todo(text: str, todo: str) -> None:
 @pytest.mark.parametrize(
     ("condition", "remark"), [("'!cancelled()'", "also runs"), ("failure() || cancelled()", "does not run")]
 )
-def test_a_difference_after_a_cancellation_is_reported(condition: str, remark: str) -> None:
+def test_import_reports_conditions_that_behave_differently_after_a_cancel(condition: str, remark: str) -> None:
     assert remark in said(workflow(f"{{run: x}}, {{run: y, if: {condition}}}"), "changed")
 
 

@@ -141,7 +141,7 @@ def test_secret_passed_on_under_its_own_name_is_detected() -> None:
     assert converted(text).secrets == ("api-token", "npm-token") and not said(text)
 
 
-def test_variables_that_a_service_loses_are_reported() -> None:
+def test_variables_that_are_not_passed_to_a_service_are_reported() -> None:
     text = "a: {image: i, script: x, services: [postgres], variables: {A: b, POSTGRES_DB: t_$CI_COMMIT_SHA}}"
     assert "'postgres' does not get POSTGRES_DB:" in said(text, "changed")
 

@@ -164,7 +164,7 @@ def test_value_in_the_syntax_of_another_tool_gets_a_hint(keys: str, hint: str) -
     assert hint in said
 
 
-def test_artifacts_may_be_called_paths() -> None:
+def test_artifact_may_be_named_paths() -> None:
     text = "name: a\nimage: alpine\nrun: x\nartifacts: {paths: a/, reports: b/}\n"
     assert [one.name for one in plan_of(text).tasks[0].artifacts] == ["paths", "reports"]
 
@@ -207,5 +207,5 @@ def test_task_or_job_may_be_named_like_a_key(name: str) -> None:
     assert hints(f"on: push\njobs: {{{name}: {job}}}") == hints(f"on: push\njobs: {{build: {job}}}")
 
 
-def test_the_script_of_a_plugin_may_read_variables() -> None:
+def test_shell_variables_in_a_plugin_script_setting_get_no_warning() -> None:
     assert lint("name: a\nimage: ssh\nsettings: {script: [cd $HOME]}", actions=None).findings == ()

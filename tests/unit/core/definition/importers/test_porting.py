@@ -140,7 +140,7 @@ def test_hints_about_branches_point_to_the_git_context() -> None:
         ("github.head_ref != '' || github.event.pull_request.number == 1", [False, False]),
     ],
 )
-def test_a_translated_condition_holds_when_the_original_does(expression: str, holds: list[bool]) -> None:
+def test_translated_condition_is_true_exactly_when_the_original_is(expression: str, holds: list[bool]) -> None:
     text = f'name: a\nwith: {{dry_run: false}}\nrun: x\nwhen: "{translated(expression).text}"'
     plans = [make_plan(text, actions=actions, commit=commit_of(ref, text)).plan for ref in (MAIN, TAG)]
     assert [plan.tasks[0].skip_reason is None for plan in plans] == holds

@@ -262,7 +262,7 @@ def test_without_inputs_every_parameter_is_accepted() -> None:
 # --- together with `with` ----------------------------------------------------------------------------------------
 
 
-def test_with_values_can_use_inputs_but_cannot_be_overridden() -> None:
+def test_values_under_the_with_key_can_use_inputs_but_cannot_be_overridden() -> None:
     text = "name: a\nimage: i\ninputs: {env: {default: dev}}\nwith: {host: '{{ .env }}.example.org'}\n"
     text += "run: ping {{ .host }}\n"
     assert only_step(text).script == "ping dev.example.org"
@@ -277,7 +277,7 @@ def test_a_name_in_both_inputs_and_with_is_an_error() -> None:
     assert (finding["code"], finding["line"], finding["path"]) == ("repeated-name", 4, "with.x")
 
 
-def test_the_with_of_a_step_can_override_an_input() -> None:
+def test_step_parameter_can_override_an_input() -> None:
     text = (
         "name: a\ninputs: {x: {default: '1'}}\nuses:\n  main:\n    - {image: i, run: 'echo {{ .x }}', with: {x: 2}}\n"
     )
@@ -309,7 +309,7 @@ ACTIONS = {"Deploy": DEPLOY}
 USE = "name: Use\nuses:\n  main:\n    - dep: Deploy\n      with: {env: staging%s}\n"
 
 
-def test_with_of_a_dep_is_converted_to_the_input_types() -> None:
+def test_parameters_of_a_dep_step_are_converted_to_the_input_types() -> None:
     step = only_step(USE % ", replicas: '3', dry: true, hosts: x", ACTIONS)
     assert step.script == "deploy staging v1 3 true x"
     assert {one.name: one.origin for one in step.parameters} == {
@@ -321,7 +321,7 @@ def test_with_of_a_dep_is_converted_to_the_input_types() -> None:
     }
 
 
-def test_errors_in_with_of_a_dep_have_their_positions() -> None:
+def test_errors_in_parameters_of_a_dep_step_have_their_positions() -> None:
     text = "name: Use\nuses:\n  main:\n    - dep: Deploy\n      with:\n        replicas: 99\n"
     text += "        hosts: [a, B]\n        tga: v2\n"
     findings = refused(text, ACTIONS)

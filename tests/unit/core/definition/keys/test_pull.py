@@ -42,7 +42,7 @@ def test_an_invalid_or_misplaced_policy_is_an_error(text: str, message: str) -> 
 
 
 @pytest.mark.parametrize("keys", ["", "pull: missing", "services: {db: {image: db, pull: never}}"])
-def test_only_a_policy_requires_newer_masters_and_agents(keys: str) -> None:
+def test_plan_requires_newer_masters_and_agents_only_if_it_sets_a_pull_policy(keys: str) -> None:
     plan = plan_of(f"name: a\nimage: i\nrun: x\n{keys}")
     assert (max(versions_in(plan)) == 6) is bool(keys)
     assert (Feature.TAGS in demand.from_json(demand.demands_of(plan)[0]).features) is bool(keys)

@@ -213,7 +213,7 @@ def test_volumes_are_mounted_declared_or_both() -> None:
     )
 
 
-def test_declarations_may_be_a_mapping() -> None:
+def test_volumes_and_networks_can_be_declared_as_a_mapping() -> None:
     plan = plan_of(
         "name: a\nimage: i\nrun: x\nvolumes: {cache: }\nnetworks: {net: {driver: overlay, external: true}}\n"
     )

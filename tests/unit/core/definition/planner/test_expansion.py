@@ -40,7 +40,7 @@ def test_actions_are_expanded_recursively_and_pinned() -> None:
     assert all(len(pin.sha256) == 64 and pin.version == 1 for pin in plan.pins)
 
 
-def test_dep_with_run_is_rejected_but_wins_in_a_stored_file() -> None:
+def test_step_with_both_dep_and_run_is_rejected_but_a_stored_file_uses_dep() -> None:
     text = group("{dep: Two Steps, run: never}")
     assert [one["code"] for one in refused(text, ACTIONS)] == ["dep-wins"]
     result = make_plan(text, actions=library(ACTIONS), is_stored=True)
@@ -86,14 +86,14 @@ def test_task_or_pipeline_image_applies_to_first_steps_without_one() -> None:
     assert images == {"one": ["base", "base"], "two": ["mine"], "three": ["alpine", "debian"], "four": ["base"]}
 
 
-def test_after_a_dep_the_next_step_continues_in_the_container_of_main() -> None:
+def test_step_after_a_dep_continues_in_the_container_of_the_actions_main_task() -> None:
     task = only_task(group("dep: Sides", "run: after"), ACTIONS)
     assert runs(task)[-1] == ("main", "c2", "after")
     task = only_task(group("dep: Two Steps", "run: after"), ACTIONS)
     assert runs(task)[-1] == ("debian", "c2", "after")
 
 
-def test_from_selects_the_task_whose_container_is_continued() -> None:
+def test_from_key_selects_the_action_task_in_whose_container_a_step_continues() -> None:
     task = only_task(group("dep: Two Groups", "{run: after, from: two}"), ACTIONS)
     assert runs(task)[-1] == ("two", "c2", "after")
     task = only_task(group("dep: Sides", "{run: after, from: side}"), ACTIONS)
@@ -158,13 +158,13 @@ def test_async_works_on_a_step_an_action_and_a_dep() -> None:
     assert [node.is_async for node in nodes] == [True, False, True, True]
 
 
-def test_on_sets_the_retries_and_hooks_of_a_step() -> None:
+def test_on_key_sets_the_retries_and_hooks_of_a_step() -> None:
     on = "{retry: 2, reentry: 'clean {{ .x }}', failed: [report, '{{ .x }}']}"
     step = only_step(f"name: a\nimage: alpine\nrun: x\non: {on}\nwith: {{x: 1}}\n")
     assert (step.retries, step.reentry, step.failed) == (2, ("clean 1",), ("report", "1"))
 
 
-def test_on_of_a_dep_overrides_that_of_each_action_step() -> None:
+def test_on_key_of_a_dep_step_overrides_the_on_key_of_each_action_step() -> None:
     action = "name: Own\nuses:\n  main:\n    - {image: i, run: a, on: {retry: 1, failed: mine}}\n    - run: b\n"
     task = only_task(group("{dep: Own, on: {retry: 3}}"), {"Own": action})
     assert [(step.retries, step.failed) for step in task.steps()] == [(3, ("mine",)), (3, ())]
@@ -261,7 +261,7 @@ def test_skipped_steps_need_no_parameters() -> None:
     assert task.skip_reason == "its condition is false: .deploy"
 
 
-def test_a_skipped_dep_skips_all_its_steps_and_keeps_its_contexts() -> None:
+def test_skipped_dep_skips_all_its_steps_but_later_steps_still_use_its_image() -> None:
     task = only_task(group("{dep: Two Steps, when: false}", "run: after"), ACTIONS)
     assert [step.skip_reason is None for step in task.steps()] == [False, False, True]
     assert runs(task)[-1] == ("debian", "c2", "after")
@@ -292,7 +292,7 @@ def test_steps_are_named_after_their_name_action_or_first_line() -> None:
     assert [step.action for step in task.steps()] == [None, None, "Bare", "Bare", None]
 
 
-def test_dep_on_the_own_name_runs_the_registered_action() -> None:
+def test_dep_with_the_pipelines_own_name_runs_the_registered_action() -> None:
     assert only_step("name: Bare\nuses: {main: [{dep: Bare, image: i}]}\n", ACTIONS).script == "bare"
 
 

@@ -44,7 +44,7 @@ def verdicts(uses: str, top: str = "") -> set[tuple[str, str]]:
         ("a: [{dep: Cached}], b: {image: mine, run: x, cache: {paths: [tools], key: k}}", "", "Cached"),
     ],
 )
-def test_unrelated_work_of_the_caller_keeps_the_action_isolated(uses: str, top: str, action: str) -> None:
+def test_action_stays_isolated_if_its_caller_has_unrelated_steps(uses: str, top: str, action: str) -> None:
     assert verdicts(uses, top) == {(action, "")}
 
 
@@ -75,12 +75,12 @@ def test_unrelated_work_of_the_caller_keeps_the_action_isolated(uses: str, top: 
         ("a: [{dep: Cached}, {image: mine, run: x, cache: {paths: [tools], key: k}}]", "", "shares the caches"),
     ],
 )
-def test_sharing_with_the_caller_ends_isolation_with_a_reason(uses: str, top: str, shared: str) -> None:
+def test_action_that_shares_state_with_its_caller_is_reported_as_not_isolated(uses: str, top: str, shared: str) -> None:
     [(action, said)] = verdicts(uses, top)
     assert action == "" and shared in said
 
 
-def test_customized_call_of_an_action_counts_as_the_caller() -> None:
+def test_action_is_not_isolated_if_it_shares_a_volume_with_a_customized_call() -> None:
     found = verdicts("a: [{dep: Stored}], b: [{dep: Stored, env: {PATH: /mine}}]")
     assert {said for _, said in found} == {
         "Stored shares the volume 'data' with its caller",

@@ -30,7 +30,7 @@ def test_true_uses_the_defaults_and_false_disables_approval() -> None:
     assert only_task(ONE + "approve: false").approval is None
 
 
-def test_both_dialects_read_every_key() -> None:
+def test_yaml_and_pipeline_json_accept_every_approval_key() -> None:
     said = {"by": ["ada", "role:admin", "group:Site Ops"], "self": True, "message": "Go?", "timeout": "30d"}
     task = {"name": "t", "steps": [{"image": "i"}], "approve": said}
     expected = Approval(by=tuple(said["by"]), allows_self=True, message="Go?", timeout_s=30 * 86_400)

@@ -280,7 +280,7 @@ def test_random_scripts_survive_wrapping_in_a_pipeline_file() -> None:
         assert (step.program.text, step.program.args, step.env) == (text, tuple(words), {"A": words[1]})
 
 
-def test_a_literal_renders_as_its_original_text() -> None:
+def test_escaped_template_text_renders_as_the_original_text() -> None:
     rng = random.Random(7)
     for _ in range(2_000):
         text = "".join(rng.choices("{{{%}-'\"# \nraw if end", k=rng.randrange(20)))

@@ -1,4 +1,7 @@
-"""Tests of the `secrets` key: it takes names only, merges like `env`, and records which action requests a secret."""
+"""Tests of the `secrets` key: it takes names only, and is merged like `env`.
+
+The plan also records whether an action or its caller requests each secret, because a secret can be bound to an action.
+"""
 
 import json
 
@@ -75,7 +78,7 @@ def asked_by(text: str) -> list[str]:
     return [one.action for step in only_task(text, {"Release": RELEASE}).steps() for one in step.secrets]
 
 
-def test_isolated_action_requests_its_own_secrets() -> None:
+def test_secrets_of_an_isolated_action_are_attributed_to_the_action() -> None:
     assert asked_by("name: a\nuses: {main: [{dep: Release, with: {x: 1}, timeout: 1m}]}\n") == ["Release"]
     assert asked_by(RELEASE) == [""]
 
@@ -92,22 +95,22 @@ def test_isolated_action_requests_its_own_secrets() -> None:
         "{dep: Release, secrets: {OTHER: release-token}}",
     ],
 )
-def test_caller_that_modifies_an_action_requests_its_secrets(step: str) -> None:
+def test_secrets_of_a_modified_action_are_attributed_to_its_caller(step: str) -> None:
     assert set(asked_by(f"name: a\nuses: {{main: [{step}]}}\n")) == {""}
 
 
 @pytest.mark.parametrize("key", ["env: {PATH: /mine}", "volumes: ['mine:/usr/bin']", "workspace: shared"])
-def test_pipeline_wide_settings_make_the_caller_request_the_secrets(key: str) -> None:
+def test_pipeline_wide_settings_attribute_action_secrets_to_the_caller(key: str) -> None:
     assert asked_by(f"name: a\n{key}\nuses: {{main: [{{dep: Release}}]}}\n") == [""]
 
 
-def test_action_in_a_shared_container_does_not_request_secrets() -> None:
+def test_secrets_are_not_attributed_to_an_action_in_a_shared_container() -> None:
     release = RELEASE.replace("image: tools\n", "")
     task = only_task("name: a\nuses: {main: [{image: mine, run: x}, {dep: Release}]}\n", {"Release": release})
     assert [one.action for step in task.steps() for one in step.secrets] == [""]
 
 
-def test_extra_mounts_expose_the_secrets_of_a_plan() -> None:
+def test_extra_mounts_mark_the_secrets_of_a_plan_as_exposed() -> None:
     plan = plan_of("name: a\nuses: {main: [{dep: Release}]}\n", {"Release": RELEASE})
     mounted = with_mounts(plan, [Mount(kind="bind", source="/mine", target="/usr/bin")])
     for made, is_exposed in ((plan, False), (mounted, True), (with_mounts(plan, []), False)):

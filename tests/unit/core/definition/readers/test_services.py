@@ -98,7 +98,7 @@ def test_services_and_shared_memory_are_reserved() -> None:
 
 
 @pytest.mark.parametrize("text", [*map(document, NEW_KEYS), document("", "shm_size: 1g")])
-def test_new_service_keys_need_new_nodes_and_work_in_untrusted_runs(text: str) -> None:
+def test_new_service_keys_need_upgraded_masters_and_agents_and_allow_untrusted_runs(text: str) -> None:
     assert Feature.SERVICES in demand_of(text).features
     assert max(versions_in(plan_of(text))) == 5
     assert not confined(plan_of(text), receivers=(), is_queue_open=True)[0].refusal

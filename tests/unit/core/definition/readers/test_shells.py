@@ -40,7 +40,7 @@ def test_invalid_shell_is_rejected(shell: str) -> None:
     assert [one["code"] for one in refused(f"name: a\nrun: x\nshell: {shell}")] == ["bad-shell"]
 
 
-def test_every_event_has_a_compat_name() -> None:
+def test_every_git_event_has_a_name_in_compat_mode() -> None:
     assert set(GitEvent) <= EVENTS.keys()
 
 
@@ -74,7 +74,7 @@ def test_todo_is_the_only_error_in_lint_run_and_push(text: str) -> None:
 
 @pytest.mark.parametrize("key", ["todo", "TODO", "todos", "compat", "title"])
 @pytest.mark.parametrize("note", ["a note", "[a]", "'{{ x'"])
-def test_note_that_earlier_releases_ignored_changes_nothing(key: str, note: str) -> None:
+def test_new_key_used_as_a_comment_in_earlier_releases_changes_nothing(key: str, note: str) -> None:
     for text in ("run: x\nKEY", "KEY\nuses: {a: [{run: x}]}", "uses: {a: {KEY, steps: [{command: x, KEY}]}}"):
         noted, plain = (f"name: a\n{text.replace('KEY', f'{one}: {note}')}" for one in (key, "x-note"))
         assert plan_of(noted).tasks == plan_of(plain).tasks
@@ -85,7 +85,7 @@ def test_a_todo_in_a_called_file_fails_the_push() -> None:
     assert [one.code for one in errors_at(commit)] == ["todo"]
 
 
-def test_mappings_are_values_of_a_matrix() -> None:
+def test_matrix_values_may_be_mappings() -> None:
     matrix = "{t: [{cc: gcc, v: 1}, {cc: clang, v: 2}], n: [a, b], exclude: [{t: {cc: gcc}, n: a}]}"
     task = only_task(f"name: a\ntasks: {{a: {{matrix: {matrix}, env: {{CC: '{{{{ .matrix.t.cc }}}}'}}, run: x}}}}")
     legs = resolve_task(task, ()).legs or ()

@@ -115,7 +115,7 @@ def test_skip_marker_in_the_commit_message_prevents_a_run(words: str) -> None:
         ("{schedule: [{cron: '0 0 * * *'}]}", "at the top level"),
     ],
 )
-def test_invalid_on_gets_a_hint_and_fails_the_run(on: str, hint: str) -> None:
+def test_invalid_on_key_gets_a_hint_and_fails_the_run(on: str, hint: str) -> None:
     for work in (WORK, "run: x\n"):
         text = f"name: a\non: {on}\n{work}"
         (error,) = lint(text, actions=None).errors
@@ -125,7 +125,7 @@ def test_invalid_on_gets_a_hint_and_fails_the_run(on: str, hint: str) -> None:
         assert make_plan(text, actions=library({}), is_stored=True).plan.tasks  # earlier releases ignored `on`
 
 
-def test_on_in_a_single_step_file_takes_events_and_retry() -> None:
+def test_on_key_in_a_single_step_file_accepts_both_events_and_retry() -> None:
     assert reason_for_no_run(a_commit("on: {retry: 2}\nrun: x")) == "it has no 'on'"
     commit = a_commit("on: {push: main, retry: 2}\nrun: x")
     assert reason_for_no_run(commit) is None
@@ -134,6 +134,6 @@ def test_on_in_a_single_step_file_takes_events_and_retry() -> None:
     assert only_task("name: a\non: {retry: 2}\nrun: x").retry == Retry()
 
 
-def test_file_with_on_does_not_retry_failures_by_default() -> None:
+def test_file_triggered_by_git_events_does_not_retry_failures_by_default() -> None:
     assert set(plan_at(a_commit(f"on: push\n{WORK}")).tasks[0].retry.limits) == {FailureClass.LOST, FailureClass.PULL}
     assert plan_at(a_commit(f"on: push\nretry: 2\n{WORK}")).tasks[0].retry.limits[FailureClass.FAILURE] == 2

@@ -46,7 +46,7 @@ def test_key_that_is_invalid_in_a_repository_is_an_error(text: str, code: str) -
     assert [one.code for one in errors_at(a_commit(text), is_stored=True)] == [code]
 
 
-def test_stored_file_still_ignores_keys_that_releases_ignored() -> None:
+def test_stored_file_still_ignores_keys_that_earlier_releases_ignored() -> None:
     text = "name: a\nuses: {a: {checkout: self, paths: {a: b}, run: x}}"
     assert make_plan(text, actions=library({}), is_stored=True).plan.tasks[0].checkout is None
 

@@ -79,7 +79,7 @@ def test_filter_that_cannot_match_gets_a_warning_with_a_hint(on: str, hint: str)
         "{push: true, tag: true, paths: src}",
     ],
 )
-def test_an_on_that_can_match_gets_no_warning(on: str) -> None:
+def test_event_filter_that_can_match_gets_no_warning(on: str) -> None:
     assert findings_of(on) == ()
 
 

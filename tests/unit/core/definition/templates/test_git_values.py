@@ -1,4 +1,7 @@
-"""Tests of `.git` in templates: the Git context cannot be overridden, and its free text never becomes code."""
+"""Tests of `.git` in templates.
+
+The Git context cannot be overridden. Its free text (arbitrary strings such as a commit message) never becomes code.
+"""
 
 import shlex
 
@@ -116,12 +119,12 @@ def test_lint_suggests_the_variable_for_free_text() -> None:
     assert error.hint == 'write "$PISTAGE_GIT_BRANCH"'
 
 
-def test_script_may_use_safe_fields_and_test_free_text() -> None:
+def test_script_may_insert_safe_git_fields_and_use_free_text_in_conditions() -> None:
     text = "run: x {{ .git.short_commit }} {{ 'a' if .git.branch == 'main' else 'b' }}{% if .git.tag %} c{% endif %}"
     assert next(plan_at(a_commit(text)).tasks[0].steps()).script == "x aaaaaaa a"
 
 
-def test_an_action_that_quotes_its_parameter_takes_free_text() -> None:
+def test_free_text_may_be_passed_to_an_action_that_quotes_it() -> None:
     commit = a_commit("uses: {a: [{dep: Say, with: {text: '{{ .git.message }}'}}]}", message=HOSTILE)
     step = next(plan_at(commit, {"Say": "name: Say\nrun: echo {{ .text | q }}"}).tasks[0].steps())
     assert shlex.split(step.script or "") == ["echo", HOSTILE]

@@ -167,7 +167,7 @@ def test_random_input_is_a_scheduled_time_or_is_rejected() -> None:
     assert named > 100
 
 
-def test_script_sets_schedule_variables_itself_for_older_masters() -> None:
+def test_schedule_variables_are_inlined_into_the_script_for_older_masters() -> None:
     named, other = (without_date(plan_of(f"{NIGHT}run: x {word}")) for word in ("$PISTAGE_SCHEDULE_DATE", "y"))
     assert (named.scheduled, other.scheduled, next(other.tasks[0].steps()).script) == (None, None, "x y")
     assert " PISTAGE_SCHEDULE_DATE=2026-03-30 " in next(named.tasks[0].steps()).script

@@ -42,7 +42,7 @@ def test_step_values_override_run_parameters_which_override_defaults() -> None:
     assert x_of(GROUP, x="given") == ("echo step", "with of the step")
 
 
-def test_with_of_a_dep_overrides_the_action_and_its_steps() -> None:
+def test_parameters_of_a_dep_step_override_those_of_the_action_and_its_steps() -> None:
     use = "name: a\nuses:\n  main:\n    - dep: Say\n"
     assert x_of(use, {"Say": ACTION}) == ("echo action", "with of action Say")
     assert x_of(use, {"Say": INNER}) == ("echo step of action", "with of a step of action Say")
@@ -51,7 +51,7 @@ def test_with_of_a_dep_overrides_the_action_and_its_steps() -> None:
     assert x_of(beside, {"Say": INNER}) == ("echo beside", "with beside dep Say")
 
 
-def test_with_of_a_dep_is_rendered_in_the_scope_of_the_caller() -> None:
+def test_parameters_of_a_dep_step_are_rendered_in_the_scope_of_the_caller() -> None:
     text = "name: a\nuses:\n  main:\n    - dep: Say\n      with: {x: '{{ .x }}!'}\nwith: {x: mine}\n"
     assert x_of(text, {"Say": ACTION}) == ("echo mine!", "with beside dep Say")
 
@@ -73,13 +73,13 @@ def test_image_inside_with_is_an_ordinary_parameter() -> None:
     assert (task.contexts[0].image, next(task.steps()).script) == ("alpine", "echo debian")
 
 
-def test_a_null_in_with_is_a_parameter_without_a_value() -> None:
+def test_null_under_the_with_key_declares_a_parameter_without_a_value() -> None:
     text = "name: a\nimage: alpine\nrun: echo {{ .x }}\nwith:\n  x:\n"
     assert [finding["code"] for finding in refused(text)] == ["missing-parameter"]
     assert only_step(text, x="1").script == "echo 1"
 
 
-def test_null_in_with_of_a_dep_keeps_the_default() -> None:
+def test_null_parameter_of_a_dep_step_keeps_the_default() -> None:
     text = "name: a\nuses:\n  main:\n    - dep: Say\n      with: {x: null}\n"
     assert x_of(text, {"Say": ACTION}) == ("echo action", "with of action Say")
 
@@ -95,7 +95,7 @@ def test_a_default_that_is_replaced_is_not_rendered() -> None:
     assert only_step(text, x="given").script == "echo given"
 
 
-def test_a_lone_template_in_with_keeps_the_type() -> None:
+def test_parameter_that_is_a_single_template_keeps_the_type_of_its_value() -> None:
     action = "name: Say\nimage: alpine\nrun: echo {{ .x | join('+') }} {% if .f %}y{% else %}n{% endif %}\n"
     text = "name: a\nuses:\n  main:\n    - dep: Say\n      with: {x: '{{ .x }}', f: '{{ .f }}'}\n"
     text += "with: {x: [1, b], f: false}\n"
@@ -115,12 +115,12 @@ def test_every_parameter_is_also_a_variable() -> None:
     }
 
 
-def test_parameters_with_the_same_variable_are_an_error() -> None:
+def test_parameters_that_map_to_the_same_variable_name_are_an_error() -> None:
     (finding,) = refused("name: a\nimage: alpine\nrun: x\nwith: {a-b: 1}\n", None, {"A_B": 2})
     assert finding["code"] == "parameter-collision"
 
 
-def test_parameters_of_a_step_with_the_same_variable_are_an_error() -> None:
+def test_step_parameters_that_map_to_the_same_variable_name_are_an_error() -> None:
     text = "name: a\nuses:\n  main:\n    - {image: i, run: x, with: {a_b: 2}}\nwith: {a-b: 1}\n"
     assert [(f["code"], f["path"]) for f in refused(text)] == [("parameter-collision", "uses.main[0].with.a_b")]
 

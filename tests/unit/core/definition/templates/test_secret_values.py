@@ -109,7 +109,7 @@ def test_a_stored_secret_can_be_a_parameter() -> None:
     assert finding["code"] == "wrong-input"  # this caller may not refer to stored secrets
 
 
-def test_secret_named_by_a_run_parameter_counts_as_exposed() -> None:
+def test_secret_named_by_a_run_parameter_is_marked_as_exposed() -> None:
     default = "name: Deploy\nimage: i\ninputs: {token: {secret: true, default: {from_secret: a}}}\nrun: x\n"
     assert [one.is_exposed for one in given(default)[0].secrets] == [False]
     assert [one.is_exposed for one in given(default, token={"from_secret": "a"})[0].secrets] == [True]
@@ -200,6 +200,6 @@ def test_schedule_must_use_a_stored_secret_for_a_secret_input() -> None:
     assert lint(scheduled(""), actions=None).findings == ()
 
 
-def test_an_empty_value_is_no_secret() -> None:
+def test_empty_value_of_a_secret_input_is_not_treated_as_secret() -> None:
     step, values = given(ASKS + "env: {A: '{{ .token }}'}\nrun: x\n", token="")
     assert (step.secrets, values, step.env) == ((), {}, {"A": ""})

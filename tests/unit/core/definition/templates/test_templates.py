@@ -207,7 +207,7 @@ def test_template_work_without_output_is_limited() -> None:
         render(parse_template("{{ .x | upper | lower | length }}" * 1000), {"x": "x" * 2**17}, Fuel())
 
 
-def test_filters_spend_fuel_in_proportion_to_their_output() -> None:
+def test_filters_use_up_the_work_budget_in_proportion_to_their_output() -> None:
     for name, apply in FILTERS.items():
         for value in ("ß" * 1000, "'" * 1000, "\u0390" * 1000, "\x00" * 1000):
             if name in ("int", "float", "join", "replace", "starts_with", "ends_with"):

@@ -100,7 +100,7 @@ def test_output_cannot_choose_code_in_a_run_with_free_text(task: str) -> None:
     assert "free-text" in {one.code for one in errors_at(**started(a_file(task, OUTPUT), note="1"))}
 
 
-def test_output_may_name_an_image_if_enumerated_or_without_free_text() -> None:
+def test_output_may_name_an_image_if_it_has_options_or_the_run_has_no_free_text() -> None:
     task = "{run: x, image: 'app:{{ @ }}'}"
     assert plan_at(**started(a_file(task, OUTPUT, output="{options: [a, b]}"), note="1")).tasks
     assert plan_at(**started(a_file(task, OUTPUT))).tasks
@@ -112,7 +112,7 @@ def test_lint_detects_free_text_in_an_input_without_a_value() -> None:
     assert error.code == "free-text" and '"$PISTAGE_PARAM_NOTE"' in (error.hint or "")
 
 
-def test_without_manual_only_untrusted_parameters_are_free_text() -> None:
+def test_without_a_manual_trigger_only_untrusted_parameters_are_free_text() -> None:
     text = a_file("{run: x, image: 'app:{{ @ }}'}", declared="{default: a}", on="push")
     assert plan_at(a_commit(text), parameters={"note": "b"}).tasks[1].contexts[0].image == "app:b"
     assert [one.code for one in errors_at(a_commit(text), parameters={"note": "b"}, foreign=["note"])] == ["free-text"]

@@ -86,7 +86,7 @@ def test_runs_of_the_user_are_cancelled_when_the_role_expires(cluster: Cluster) 
     assert (cluster.run("shop")[0], cluster.run("lab")[0]) == ("cancelled", "queued")
 
 
-def test_cluster_admin_by_group_expires_once_any_project_is_strict(cluster: Cluster) -> None:
+def test_cluster_admin_role_from_a_group_expires_once_any_project_is_strict(cluster: Cluster) -> None:
     log_in(cluster, LOGIN_AT, is_operator=True)
     assert ada_at(cluster, END).is_operator
     make_strict(cluster)

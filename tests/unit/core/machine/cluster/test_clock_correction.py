@@ -91,7 +91,7 @@ def test_occurrence_that_ran_early_does_not_run_again(cluster: Cluster) -> None:
     assert fence(cluster)
 
 
-def test_missed_range_with_an_early_run_creates_no_second_run(cluster: Cluster) -> None:
+def test_missed_occurrences_that_include_one_that_ran_early_create_no_second_run(cluster: Cluster) -> None:
     new = c.NewSchedule(id="id-night", name="night", schedule=Schedule(cron="0 * * * *"))
     given = {"project": "default", "owner": "o", "definition": "night", "source": "x"}
     cluster.apply(c.PutSchedules(at=NOW, since=NOW, schedules=(new,), **given))

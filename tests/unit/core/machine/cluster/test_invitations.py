@@ -106,7 +106,7 @@ def test_join_token_expires_with_the_login_that_created_it(cluster: Cluster) -> 
     assert admit(cluster, "b") is Code.UNAUTHENTICATED
 
 
-def test_join_token_stays_revoked_if_the_old_cluster_token_returns(cluster: Cluster) -> None:
+def test_join_token_stays_revoked_if_the_old_cluster_token_is_restored(cluster: Cluster) -> None:
     invite(cluster, agents=9)
     for token, digest, outcome in (
         ("t1", "a", None),

@@ -71,7 +71,7 @@ def reason(shop: DeployingCluster, run_id: str, task: str = "ship") -> str:
     return str(shop.db.execute("SELECT reason FROM task WHERE run_id = ? AND name = ?", (run_id, task)).fetchone()[0])
 
 
-async def test_lock_is_held_through_retries_and_cancel_then_passed_in_order(
+async def test_lock_is_held_through_retries_and_cancellation_then_granted_in_order(
     shop: DeployingCluster,
 ) -> None:
     await start(shop, "r1", ship(retry=retrying(failure=1)))
@@ -113,7 +113,7 @@ async def test_untrusted_run_cannot_deploy_even_with_may_fail(shop: DeployingClu
     assert shop.db.execute("SELECT COUNT(*) FROM environment").fetchone() == (0,)
 
 
-async def test_verdict_that_predates_another_deployment_is_ignored(shop: DeployingCluster) -> None:
+async def test_leader_decision_made_before_another_deployment_is_ignored(shop: DeployingCluster) -> None:
     await start(shop, "r1", ship(approval=Approval()))
     await shop.propose(
         c.DecideApproval(run_id="r1", task="ship", owner="cluster", role_max=Role.ADMIN, is_approved=True)
@@ -144,7 +144,7 @@ async def test_a_matrix_holds_one_lock_and_is_superseded_as_a_whole(shop: Deploy
 @pytest.mark.parametrize(
     ("version", "end"), [(5, ("succeeded", "")), (6, ("failed", "the matrix job 'ship:b' failed"))]
 )
-async def test_a_deployment_fails_with_a_matrix_job_that_may_fail(
+async def test_deployment_fails_if_a_matrix_job_fails_even_with_may_fail(
     shop: DeployingCluster, version: int, end: tuple[str, str]
 ) -> None:
     shop.apply(c.RaiseVersion(at=1, command_version=version))
@@ -202,7 +202,7 @@ async def test_a_rollback_changes_no_other_environment(shop: DeployingCluster) -
     assert list(shop.states("r4").values()) == ["skipped", "queued", "pending"]
 
 
-async def test_blocked_lock_holder_yields_to_the_run_that_blocks_it(shop: DeployingCluster) -> None:
+async def test_run_holding_the_lock_is_cancelled_if_the_run_it_waits_for_needs_the_lock(shop: DeployingCluster) -> None:
     group = Concurrency(group="one")
     shop.submit(replace(a_plan(ship()), concurrency=group), "r1")
     shop.submit(replace(a_plan(a_task("test"), ship()), concurrency=group), "r2")

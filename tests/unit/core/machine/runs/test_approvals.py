@@ -194,7 +194,7 @@ def test_automatic_retry_needs_no_new_approval(cluster: Cluster) -> None:
     assert (cluster.states()["deploy"], cluster.kinds().count("approval_asked")) == ("queued", 1)
 
 
-def test_retry_needs_a_new_approval_from_a_user_who_started_no_run(cluster: Cluster) -> None:
+def test_retry_needs_a_new_approval_from_a_user_who_started_none_of_its_runs(cluster: Cluster) -> None:
     cluster.apply(c.AddUser(name="cy", is_operator=True, owner="cluster"))
     ask(cluster)
     for earlier, run_id, owner in (("r1", "r2", "bob"), ("r2", "r3", "ada")):
@@ -208,7 +208,7 @@ def test_retry_needs_a_new_approval_from_a_user_who_started_no_run(cluster: Clus
     assert codes == [Code.FORBIDDEN, Code.FORBIDDEN, Code.FORBIDDEN, None]
 
 
-def test_neither_owner_can_approve_a_downstream_run(cluster: Cluster) -> None:
+def test_owners_of_the_upstream_run_and_the_trigger_cannot_approve_a_downstream_run(cluster: Cluster) -> None:
     rule = AfterRule(afters=(After(pipeline="demo", state=Ending.SUCCEEDED),))
     put = c.PutAfter(at=cluster.now, id="a", project="default", owner="ada", definition="next", source="", rule=rule)
     fence = cluster.apply(put).index

@@ -58,7 +58,7 @@ def test_an_artifact_of_the_next_attempt_replaces_that_of_the_last(cluster: Clus
     assert artifacts(cluster) == [("r1", "app", "b3", None), ("r1", "log", "b2", None)]
 
 
-def test_artifact_with_a_stale_fence_is_rejected(cluster: Cluster) -> None:
+def test_artifact_with_a_stale_fencing_token_is_rejected(cluster: Cluster) -> None:
     cluster.submit()
     key = begin(cluster)
     assert cluster.report(artifact(key | {"fence": 1})).value == {"refused": [key["attempt_id"]]}
@@ -97,7 +97,7 @@ def test_removing_a_run_deletes_artifacts_and_reports_but_not_caches(cluster: Cl
     assert len(caches(cluster)) == 1  # a cache belongs to the pipeline
 
 
-def test_a_cache_is_replaced_by_its_key_and_the_hash_of_its_files(cluster: Cluster) -> None:
+def test_cache_replaces_only_an_entry_with_the_same_key_and_file_hash(cluster: Cluster) -> None:
     cluster.submit(a_plan(a_task(), name="demo"))
     key = begin(cluster)
     cluster.report(cache(key), cache(key, files_hash="h2"), cache(key, "b2"))
@@ -109,7 +109,7 @@ def test_a_cache_is_replaced_by_its_key_and_the_hash_of_its_files(cluster: Clust
     assert cluster.apply(c.RemoveCaches(at=at, keys=(used, used))).value == {"removed": 1}
 
 
-def test_notes_and_reports_come_with_the_end_of_an_attempt(cluster: Cluster) -> None:
+def test_notes_and_test_reports_are_stored_when_an_attempt_finishes(cluster: Cluster) -> None:
     cluster.submit()
     key = begin(cluster)
     cluster.report(c.Finished(**key, result=DONE, reports='{"passed":1}', notes=("no room",)))

@@ -87,7 +87,7 @@ def test_pipeline_of_an_untrusted_webhook_is_not_restricted(cluster: Cluster) ->
     assert (column(cluster, "SELECT queue FROM run"), notified(cluster)) == (["closed"], ["closed", "open", None])
 
 
-def test_allow_lists_start_with_the_upgrade_and_admit_existing_objects(older: Cluster) -> None:
+def test_upgrade_adds_existing_objects_to_the_allow_lists_for_untrusted_runs(older: Cluster) -> None:
     older.submit(furnish(older), is_untrusted=True)
     assert notified(older) == ["closed", "open", None]
     older.apply(c.PutAction(**ABOUT, name="Earlier", text="1", sha256="1"))

@@ -78,7 +78,7 @@ def test_finished_run_starts_one_downstream_run(cluster: Cluster) -> None:
     assert cluster.db.execute("SELECT COUNT(*) FROM run").fetchone() == (2,)
 
 
-def test_the_leader_is_informed_of_due_runs(cluster: Cluster) -> None:
+def test_leader_is_notified_when_a_downstream_run_is_due(cluster: Cluster) -> None:
     assert not put(cluster).has_due_afters
     cluster.submit(a_plan(name="build"))
     outcome = cluster.run_to("main", DONE)
@@ -103,7 +103,7 @@ def test_only_the_chosen_results_start_a_downstream_run(cluster: Cluster, wanted
 
 
 @pytest.mark.parametrize("state", list(State))
-def test_only_terminal_states_count_as_ends(state: State) -> None:
+def test_after_conditions_match_only_the_corresponding_terminal_states(state: State) -> None:
     met = {wanted for wanted in Ending if After(pipeline="x", state=wanted).is_met_by(state)}
     assert (Ending.ENDED in met) is state.is_terminal
     assert (Ending.FAILED in met) is (state in {State.FAILED, State.LOST})
@@ -125,7 +125,7 @@ def test_runs_of_other_projects_start_nothing(cluster: Cluster) -> None:
     assert due(cluster) == []
 
 
-def test_every_rule_that_follows_a_pipeline_becomes_due(cluster: Cluster) -> None:
+def test_finished_run_triggers_every_rule_that_names_its_pipeline(cluster: Cluster) -> None:
     put(cluster)
     put(cluster, "report", "build", "test")
     end(cluster, "r1")
@@ -133,7 +133,7 @@ def test_every_rule_that_follows_a_pipeline_becomes_due(cluster: Cluster) -> Non
     assert due(cluster) == [("id-deploy", "r1"), ("id-report", "r1"), ("id-report", "r2")]
 
 
-def test_due_runs_are_decided_one_by_one_and_failures_have_a_reason(cluster: Cluster) -> None:
+def test_each_due_downstream_run_starts_once_or_fails_with_a_reason(cluster: Cluster) -> None:
     put(cluster)
     for run_id in ("r1", "r2", "r3"):
         end(cluster, run_id)
@@ -147,7 +147,7 @@ def test_due_runs_are_decided_one_by_one_and_failures_have_a_reason(cluster: Clu
     assert due(cluster) == [("id-deploy", "r3")]
 
 
-def test_a_leader_with_an_outdated_rule_decides_nothing(cluster: Cluster) -> None:
+def test_leader_with_an_outdated_rule_starts_no_downstream_run(cluster: Cluster) -> None:
     put(cluster)
     end(cluster, "r1")
     (old,) = cluster.db.execute("SELECT fence FROM after_rule").fetchone()
@@ -222,7 +222,7 @@ def test_an_endless_chain_of_runs_is_stopped(cluster: Cluster) -> None:
     assert row == (last, "skipped", None, "it would be number 21 of runs that came after each other; at most 20 do")
 
 
-def test_a_retry_keeps_the_position_in_a_chain_of_runs(cluster: Cluster) -> None:
+def test_retry_keeps_the_depth_of_its_run_in_a_chain_of_downstream_runs(cluster: Cluster) -> None:
     put(cluster)
     put(cluster, "check", "deploy")
     end(cluster, "r1")

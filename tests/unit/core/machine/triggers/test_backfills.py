@@ -54,7 +54,7 @@ def displaced(cluster: Cluster) -> int:
 
 
 @pytest.mark.parametrize(("old_s", "regular_s", "limit"), [(6, 6, 1), (9, 9, 1), (41, 4, 1), (45, 8, 1), (35, 17, 2)])
-def test_backfill_displaces_no_run_that_would_have_finished_in_time(
+def test_backfill_causes_no_overflow_of_runs_that_would_have_finished_in_time(
     cluster: Cluster, overflow: Overflow, old_s: int, regular_s: int, limit: int
 ) -> None:
     play(cluster, overflow, old_s=old_s, regular_s=regular_s, limit=limit)
@@ -62,7 +62,7 @@ def test_backfill_displaces_no_run_that_would_have_finished_in_time(
 
 
 @pytest.mark.parametrize("regular_s", [13, 25, 1000])
-def test_overflow_applies_again_once_a_run_is_too_long_by_itself(
+def test_overflow_policy_applies_again_if_regular_runs_overlap_without_a_backfill(
     cluster: Cluster, overflow: Overflow, regular_s: int
 ) -> None:
     play(cluster, overflow, old_s=5, regular_s=regular_s)

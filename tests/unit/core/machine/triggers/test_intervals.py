@@ -115,7 +115,7 @@ def test_unnamed_file_is_recognized_if_one_push_renames_and_edits_it(source: str
 
 
 @pytest.mark.parametrize(("source", "is_related"), [(UNNAMED, True), ("schedule: '@daily'\nrun: other\n", False)])
-def test_another_repository_of_the_same_name_needs_the_same_pipeline(source: str, is_related: bool) -> None:
+def test_same_named_repository_inherits_history_only_for_the_same_pipeline(source: str, is_related: bool) -> None:
     former = identity_of("shop/night", ' ["old", "night.yaml", ""]', "{}", "old", UNNAMED)
     new = identity_of("shop/night", ' ["new", "night.yaml", ""]', "{}", "new", source)
     assert (new.likeness(former) is not None) is is_related

@@ -48,7 +48,7 @@ def retry(cluster: Cluster, run_id: str, of: str) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_run_is_a_fix_if_it_turns_the_newest_branch_result_green(cluster: Cluster, seed: int) -> None:
+def test_run_counts_as_a_fix_if_it_turns_the_newest_branch_result_green(cluster: Cluster, seed: int) -> None:
     rng = random.Random(seed)
     commit_of: dict[str, tuple[str, int]] = {}
     running: list[str] = []
@@ -104,7 +104,7 @@ def test_a_run_that_was_debugged_or_ran_nothing_fixes_nothing(cluster: Cluster) 
     assert fixes(cluster) == ["4"]
 
 
-def test_fix_is_notified_once_and_always_excludes_missed_events(cluster: Cluster) -> None:
+def test_fix_is_notified_once_and_on_always_does_not_include_missed_occurrences(cluster: Cluster) -> None:
     put(cluster, "both", on=(End.SUCCEEDED,), on_events=(NoticeEvent.FIXED,))
     put(cluster, "failures", on=(End.FAILED,))
     for run_id, passes in (("1", False), ("2", True)):

@@ -1,4 +1,6 @@
-"""Tests of schedules in the state machine: deciding occurrences, overlap and pauses."""
+"""Tests of schedules in the state machine: whether each occurrence runs, is skipped or is missed, overlap, and
+pauses.
+"""
 
 import json
 from collections.abc import Iterator
@@ -64,13 +66,13 @@ def test_occurrence_creates_exactly_one_run(cluster: Cluster) -> None:
     assert history(cluster) == [(2 * HOUR, "ran", "")]
 
 
-def test_occurrences_are_decided_in_order(cluster: Cluster) -> None:
+def test_occurrences_are_processed_in_order(cluster: Cluster) -> None:
     put(cluster)
     fire(cluster, 3 * HOUR)
     assert fire(cluster, 2 * HOUR) == "another leader decided meanwhile"
 
 
-def test_a_leader_that_missed_a_decision_cannot_skip_times(cluster: Cluster) -> None:
+def test_leader_with_outdated_progress_cannot_skip_occurrences(cluster: Cluster) -> None:
     put(cluster)
     before = decided_until(cluster)
     fire(cluster, 2 * HOUR)
@@ -78,7 +80,7 @@ def test_a_leader_that_missed_a_decision_cannot_skip_times(cluster: Cluster) -> 
     assert history(cluster) == [(2 * HOUR, "ran", "")]
 
 
-def test_a_leader_with_an_outdated_schedule_decides_nothing(cluster: Cluster) -> None:
+def test_leader_with_an_outdated_schedule_cannot_process_occurrences(cluster: Cluster) -> None:
     put(cluster)
     old = fence(cluster)
     put(cluster, source="another text")
@@ -107,7 +109,7 @@ def test_schedule_serialized_by_another_version_counts_as_unchanged(cluster: Clu
     assert fence(cluster) == known
 
 
-def test_a_changed_schedule_does_not_repeat_decided_times(cluster: Cluster) -> None:
+def test_changed_schedule_does_not_repeat_processed_occurrences(cluster: Cluster) -> None:
     put(cluster)
     fire(cluster, 5 * HOUR)
     put(cluster, jitter_ms=1)
@@ -115,7 +117,7 @@ def test_a_changed_schedule_does_not_repeat_decided_times(cluster: Cluster) -> N
     assert fire(cluster, 6 * HOUR) == ""
 
 
-def test_times_before_a_schedule_was_set_or_resumed_are_skipped(cluster: Cluster) -> None:
+def test_occurrences_before_a_schedule_was_set_or_resumed_are_skipped(cluster: Cluster) -> None:
     cluster.now = 3 * HOUR
     put(cluster)
     assert fire(cluster, 2 * HOUR) == "another leader decided meanwhile"
@@ -128,7 +130,7 @@ def test_times_before_a_schedule_was_set_or_resumed_are_skipped(cluster: Cluster
     assert (fire(cluster, 5 * HOUR), fire(cluster, 6 * HOUR)) == ("another leader decided meanwhile", "")
 
 
-def test_due_times_use_the_changed_schedule_unless_its_times_changed(
+def test_due_occurrences_survive_a_schedule_edit_unless_it_changes_the_times(
     cluster: Cluster,
 ) -> None:
     put(cluster)
@@ -214,7 +216,7 @@ def test_an_overlapping_run_can_replace_the_old_one(cluster: Cluster) -> None:
     assert [state for *_, state in runs(cluster)] == ["cancelled", "queued"]
 
 
-def test_concurrency_group_of_the_pipeline_replaces_overlap(cluster: Cluster) -> None:
+def test_concurrency_group_of_the_pipeline_overrides_the_overlap_policy(cluster: Cluster) -> None:
     put(cluster, "night", "day")
     plan = replace(a_plan(name="night"), concurrency=Concurrency(group="deploy"))
     fire(cluster, HOUR, plan=plan)
@@ -331,7 +333,7 @@ def test_removing_a_schedule_keeps_only_its_runs(cluster: Cluster) -> None:
     assert runs(cluster) == [("id-night", HOUR, "queued")]
 
 
-def test_retry_keeps_the_nominal_time_but_not_the_schedule_id(cluster: Cluster) -> None:
+def test_retry_keeps_the_scheduled_time_but_not_the_schedule_id(cluster: Cluster) -> None:
     cluster.register()
     put(cluster)
     fire(cluster, HOUR)

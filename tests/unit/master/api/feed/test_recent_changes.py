@@ -28,7 +28,7 @@ def test_changes_of_one_entry_are_returned_together(monkeypatch: pytest.MonkeyPa
     assert (things_since(ring, 10), things_since(ring, 11)) == ([A, B, C], [])
 
 
-def test_listener_behind_an_evicted_change_gets_none(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_listener_that_missed_an_evicted_change_cannot_catch_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recent_changes, "_CHANGES_MAX", 2)
     ring = RecentChanges(10)
     start = ring.newest

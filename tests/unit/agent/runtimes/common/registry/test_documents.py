@@ -29,7 +29,7 @@ def chosen(wanted: str, *listed: str) -> str:
     return listed[manifest.manifest_for(ImagePlatform(**platform(wanted))).size]
 
 
-def test_default_variant_is_preferred_and_a_named_one_is_required() -> None:
+def test_default_cpu_variant_is_preferred_but_a_requested_variant_must_exist() -> None:
     assert chosen("linux/amd64", "windows/amd64", "linux/amd64/v3", "linux/amd64") == "linux/amd64"
     assert chosen("linux/arm64", "linux/amd64", "linux/arm64/v8") == "linux/arm64/v8"
     assert chosen("linux/arm", "linux/arm/v6", "linux/arm/v7") == "linux/arm/v7"

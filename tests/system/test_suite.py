@@ -32,7 +32,7 @@ def collected(directory: Path, *words: str, nightly: str = "") -> set[str]:
     return {line.partition("::test_")[2] for line in said.splitlines() if "::" in line}
 
 
-def test_by_day_marker_defers_other_cases_to_the_nightly_run(tmp_path: Path) -> None:
+def test_cases_not_selected_by_the_by_day_marker_run_only_nightly(tmp_path: Path) -> None:
     by_day, by_night = (
         {"some[1-host]", "some[2-host]", "all[host]", "all[docker]"},
         {"some[1-docker]", "some[2-docker]"},

@@ -50,7 +50,7 @@ def test_no_run_reuses_a_result_without_permission() -> None:
 
 
 @pytest.mark.parametrize("rival", ["swap_action", "impersonate"])
-def test_swapping_an_action_or_impersonating_a_pipeline_cannot_share_results(rival: str) -> None:
+def test_replacing_an_action_or_repository_does_not_leak_reusable_results(rival: str) -> None:
     class OneRival(ReuseWorld):
         def rivals(self):
             return [getattr(self, rival)]

@@ -12,7 +12,7 @@ from tests.support.chaos import agent_partitions, witness
 from tests.support.chaos.cluster import until
 
 
-async def test_witness_records_its_start_and_last_sign_of_life(tmp_path: Path) -> None:
+async def test_witness_records_its_start_time_and_latest_heartbeat(tmp_path: Path) -> None:
     before_s = witness.now_s()
     process = await asyncio.create_subprocess_exec(
         "/bin/sh",

@@ -110,7 +110,7 @@ def test_empty_file_fails_validation(machine: Machine) -> None:
     assert machine.run("Validate CSV", files=["blank"]).has_failed_with("the first line is empty")
 
 
-def test_only_a_line_feed_ends_a_line_of_json(machine: Machine) -> None:
+def test_json_lines_are_split_only_at_line_feeds(machine: Machine) -> None:
     machine.write("a", '"one\u2028two"\r\n"three"\n')
     machine.write("schema", '{"type": "string"}')
     assert machine.output("Validate JSON", files=["a"], lines=True, schema="schema").endswith("all fit the schema\n")

@@ -144,7 +144,7 @@ def test_public_address_is_allowed(text: str) -> None:
         ("169.254.1.0/24", ["169.254.1.9"], ["169.254.169.254"]),
     ],
 )
-def test_loopback_and_metadata_addresses_need_an_explicit_range(
+def test_loopback_and_metadata_addresses_must_be_allowed_explicitly(
     allowed: str, lets: list[str], refuses: list[str]
 ) -> None:
     rules = AddressRules.of([allowed])

@@ -327,7 +327,7 @@ async def test_short_tail_drops_one_byte_because_a_gap_must_precede_it() -> None
     assert store.streams[KEY].kept == b"123456789abc"
 
 
-async def test_rejection_of_a_full_stream_clears_once_its_gap_is_accepted() -> None:
+async def test_rejection_error_is_cleared_once_the_master_accepts_the_size_limit_gap() -> None:
     outbox = Outbox(wait_s=0.05)
     outbox.open(KEY, is_new=True)
     await outbox.put(KEY, 0, b"x")

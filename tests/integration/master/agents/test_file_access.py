@@ -149,7 +149,7 @@ async def test_resent_older_checkpoint_without_upload_receipts_is_ignored(tmp_pa
         assert (reported.refused, await kept(api, "artifact")) == ((), [later])
 
 
-async def test_agent_keeps_access_to_a_cache_that_is_replaced(tmp_path: Path) -> None:
+async def test_agent_can_still_read_its_cache_after_the_entry_is_replaced(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_invited(api) as agent:
         await api.submit(CACHED)
         await api.submit(CACHED)

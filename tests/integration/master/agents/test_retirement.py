@@ -62,7 +62,7 @@ async def test_a_retry_needs_another_one_task_agent(tmp_path):
 
 
 @pytest.mark.parametrize("is_once", [True, False])
-async def test_an_agent_stays_while_a_task_needs_its_volumes(tmp_path, is_once):
+async def test_agent_is_not_retired_while_a_task_needs_its_volumes(tmp_path, is_once):
     agent_id, idle = wire.new_id(), wire.AgentHeartbeat(number=1, is_idle=not is_once)
     async with a_master(tmp_path, lease=600) as api, shown(api, agent_id) as own:
         assert await join(api, await a_line(api, is_once=is_once), agent_id) == 204

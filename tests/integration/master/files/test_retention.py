@@ -111,7 +111,7 @@ async def test_sweep_removes_nothing_while_an_index_is_unreadable(
         assert caplog.text.count("artifacts whose files are lost: 'Hello#1' main/report (") == 1
 
 
-async def test_lost_cache_does_not_block_the_sweep(tmp_path: Path) -> None:
+async def test_cache_with_lost_blocks_does_not_stop_the_removal_of_unused_blocks(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         kept = await put_bundle(api, b"kept")
         await store(api, report=(kept, None))

@@ -210,7 +210,9 @@ async def test_a_master_that_was_away_catches_up_in_batches(tmp_path: Path, monk
         assert max(sizes) < 13_000
 
 
-async def test_the_sweep_repairs_runs_that_are_not_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_background_repair_replicates_the_logs_of_inactive_runs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("pistage.master.logs.replication_leader.LISTED_AT_ONCE", 4)
     runs = [wire.new_id() for _ in range(15)]
     async with a_group(tmp_path) as group:

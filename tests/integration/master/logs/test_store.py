@@ -80,14 +80,14 @@ async def test_unrelated_files_in_the_log_directory_are_ignored(tmp_path: Path) 
     assert (tmp_path / RUN / ATTEMPT / "1.1.bak").read_bytes() == b"hello"
 
 
-async def test_a_batch_holds_at_least_one_record(tmp_path: Path) -> None:
+async def test_replication_batch_has_one_record_even_if_it_exceeds_the_size_limit(tmp_path: Path) -> None:
     async with a_store(tmp_path) as store:
         for offset in range(2):
             await put(store, a_frame(b"x", offset))
         assert len((await store.read_batch(RUN, 0, 2, 1)).records) == RECORD_BYTES
 
 
-async def test_stubs_count_towards_the_size_of_a_batch(tmp_path: Path) -> None:
+async def test_archive_stubs_count_towards_the_size_of_a_replication_batch(tmp_path: Path) -> None:
     async with a_store(tmp_path) as store:
         attempts = [wire.new_id() for _ in range(4)]
         for attempt in attempts:
@@ -321,7 +321,7 @@ async def written(store: OutputStore, count: int) -> list[FrameRecord]:
 
 
 @pytest.mark.parametrize("step", ["../1", "", "1/2", "٣"])
-async def test_a_frame_cannot_name_a_path(tmp_path: Path, step: str) -> None:
+async def test_path_traversal_in_the_ids_of_a_log_frame_is_rejected(tmp_path: Path, step: str) -> None:
     async with a_store(tmp_path) as store:
         with pytest.raises(PistageError):
             await store.append(RUN, a_frame(b"x", step=step), term=0)

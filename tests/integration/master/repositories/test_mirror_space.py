@@ -69,7 +69,9 @@ async def test_eviction_does_not_deadlock_with_a_waiting_fetch(tmp_path: Path, m
         assert (disk / "busy").exists()
 
 
-async def test_cancelled_eviction_is_still_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_eviction_is_counted_even_if_it_is_cancelled_during_the_removal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def cancel_while_removing(mirror: Path) -> None:
         monkeypatch.undo()
         eviction.get_loop().call_soon_threadsafe(eviction.cancel)

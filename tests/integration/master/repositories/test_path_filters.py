@@ -130,7 +130,7 @@ async def test_submodule_update_matches_any_path_below_it(tmp_path: Path) -> Non
         assert await ci.work() == ["api"]
 
 
-async def test_tasks_that_share_files_run_together(tmp_path: Path) -> None:
+async def test_tasks_that_share_artifacts_or_volumes_are_not_skipped_separately(tmp_path: Path) -> None:
     text = PARTS.replace("make web}", "make web, artifacts: {out: out}}") + (
         "  pack: {paths: [pack], needs: [web], files: {in/: web.out}, run: pack}\n"
         "  build: {paths: [lib], volumes: ['out:/out'], run: build}\n"

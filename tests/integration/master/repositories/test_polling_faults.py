@@ -80,7 +80,7 @@ async def test_huge_commit_message_is_truncated_and_a_tag_of_a_huge_blob_is_igno
         assert (plan.refusal, plan.git.message) == ("", "x" * limits.COMMIT_MESSAGE_CHARS_MAX)
 
 
-async def test_mirror_with_damage_that_fetch_misses_is_recreated(tmp_path: Path) -> None:
+async def test_mirror_is_recreated_if_it_has_damage_that_git_fetch_does_not_detect(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched:
         (pack,) = (tmp_path / "master/mirrors").rglob("*.pack")
         content = bytearray(pack.read_bytes())

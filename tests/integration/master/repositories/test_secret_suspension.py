@@ -154,7 +154,7 @@ async def test_missed_branch_deletion_is_detected_before_the_next_run(tmp_path: 
         assert "is suspended" in await ci.given()
 
 
-async def test_branch_pattern_is_not_suspended_by_a_deletion(tmp_path: Path) -> None:
+async def test_secret_bound_to_a_branch_pattern_is_not_suspended_by_a_branch_deletion(tmp_path: Path) -> None:
     async with some_deploys(tmp_path) as ci:
         await ci.set_secret(branches=["main", "release/*"])
         assert await ci.deploy("release/1") == VALUE

@@ -84,7 +84,7 @@ async def test_stdout_and_stderr_are_masked_separately() -> None:
     assert step.stdout.kept == SECRET[:9].encode()
 
 
-async def test_gap_is_recorded_once_before_bytes_buffered_for_masking() -> None:
+async def test_gap_is_recorded_once_and_precedes_bytes_held_back_for_masking() -> None:
     step = Step(SECRET)
     step.output.begin_part()
     await step.output.write(STDOUT, 0, b"before " + SECRET[:9].encode())

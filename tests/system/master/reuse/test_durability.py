@@ -123,7 +123,9 @@ async def test_a_result_whose_files_are_removed_or_lost_is_a_miss(tmp_path: Path
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
-async def test_a_task_that_loses_an_artifact_before_it_ends_leaves_no_result(tmp_path: Path, is_removed: bool) -> None:
+async def test_task_whose_artifact_is_removed_while_it_runs_stores_no_reusable_result(
+    tmp_path: Path, is_removed: bool
+) -> None:
     async with a_master(tmp_path, lease=600) as api, an_agent(api, features=tuple(Feature)) as (agent, _):
         made = await api.submit(f"{BUILD}\nimage: alpine")
         await agent.accept(assign := await agent.receive(wire.Assign))

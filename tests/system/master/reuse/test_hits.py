@@ -132,7 +132,7 @@ async def test_a_failure_is_never_stored_and_removes_an_earlier_success(api: Api
     assert (await run(api, text)).shown["state"] == "failed"
 
 
-async def test_a_task_leaves_a_result_only_if_it_passes_without_a_retry(api: Api, tmp_path: Path) -> None:
+async def test_task_stores_a_reusable_result_only_if_it_passes_without_a_retry(api: Api, tmp_path: Path) -> None:
     action = f"name: Twice\nrun: test -e {tmp_path}/tried || ! touch {tmp_path}/tried"
     assert (await api.call("PUT", "/api/v1/actions/Twice", data=action))[0] == 201
     text = "name: Nested\ntasks:\n  main: {reuse: true, retry: {limit: 1, backoff: {initial: 10ms}}, dep: Twice}"
@@ -275,7 +275,7 @@ async def test_run_that_waited_for_its_concurrency_group_reuses_the_previous_res
     assert Ended(api, await api.ended(second.shown["id"])).hits == ["main"]
 
 
-async def test_two_runs_never_reuse_each_other(api: Api, tmp_path: Path) -> None:
+async def test_run_reuses_only_results_of_older_runs(api: Api, tmp_path: Path) -> None:
     text = f"""\
 name: Race
 tasks:

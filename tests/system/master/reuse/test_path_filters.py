@@ -58,7 +58,7 @@ async def test_a_stale_pattern_fails_its_task_until_it_is_corrected(tmp_path: Pa
 
 
 @pytest.mark.parametrize("keys", ["paths: PATTERNS", "reuse: {paths: PATTERNS}"])
-async def test_a_branch_is_compared_with_its_merge_base(tmp_path: Path, keys: str) -> None:
+async def test_stale_patterns_on_a_branch_are_judged_against_its_merge_base(tmp_path: Path, keys: str) -> None:
     keys = keys.replace("PATTERNS", "['api/*', new, go.sum]")
     text = f"on: push\ntasks:\n  main: {{{keys}, matrix: {{n: [1, 2]}}, run: 'true'}}"
     async with a_site(tmp_path, text) as site:
@@ -169,7 +169,7 @@ async def test_stored_matches_are_used_if_the_earlier_commit_cannot_be_listed(
 
 
 @BOTH_KEYS
-async def test_a_task_fails_while_its_own_commit_cannot_be_listed(
+async def test_task_fails_if_the_files_of_its_commit_cannot_be_listed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys: str
 ) -> None:
     async with a_site(tmp_path, a_pipeline(keys)) as site:

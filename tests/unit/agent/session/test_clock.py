@@ -32,7 +32,7 @@ def test_wrong_clock_is_corrected_by_the_first_response(off: list[int], ahead: i
     agents.close()
 
 
-def test_correct_clock_is_used_but_its_jumps_are_ignored(off: list[int]) -> None:
+def test_agent_uses_its_own_correct_clock_but_ignores_sudden_jumps(off: list[int]) -> None:
     agents, right = AgentClock(), clock.machine_ms()
     agents.observe(clock.boottime_ms() / 1000, right + 300, right + 300)
     assert abs(now_ms() - right) < 200, "a little is no reason to go by another's"

@@ -47,7 +47,7 @@ def test_period_starts_where_the_last_one_ended_unless_an_occurrence_was_missed(
     assert timeline.regular_period(at(time)).since == at(previous)
 
 
-def test_moving_the_time_later_does_not_repeat_the_run_of_today() -> None:
+def test_moving_a_daily_schedule_to_a_later_hour_does_not_run_it_twice_that_day() -> None:
     stored, schedule = ran("30 2 * * *", "02T02:30"), Schedule(cron="0 15 * * *")
     assert Timeline(schedule, stored).regular_period(at("02T15:00")) is None
     assert Timeline(replace(schedule, is_once=True), stored).regular_period(at("02T15:00")).since == at("02T02:30")

@@ -212,7 +212,7 @@ def test_project_uses_shared_agents_only_if_allowed(desk: Desk) -> None:
     assert desk.places() == {"b": "a1"}
 
 
-def test_colocated_task_explains_that_its_agent_was_reassigned() -> None:
+def test_explanation_reports_that_a_colocated_tasks_agent_left_its_project() -> None:
     desk = Desk()
     desk.agent("home")
     desk.task("first", run_id="r", gang="g", project="web")

@@ -81,7 +81,7 @@ async def test_resource_usage_is_reported_by_queue_project_and_label(tmp_path: P
         assert await scraped(api, "pistage_label_offered_cpus") == dict(zip(labels, (9.5, 1.5, 8), strict=True))
 
 
-async def test_only_a_faulty_agent_is_counted_as_refusing(tmp_path: Path) -> None:
+async def test_only_a_faulty_agent_is_counted_as_refusing_work(tmp_path: Path) -> None:
     stopping = Admission()
     stopping.leave()
     async with a_master(tmp_path, lease=LEASE_S) as api, an_agent(api) as (agent, _):
@@ -95,7 +95,7 @@ async def test_only_a_faulty_agent_is_counted_as_refusing(tmp_path: Path) -> Non
         await until_shown(api, "pistage_agents_up", {'{status="draining"}': 1})
 
 
-async def test_starting_agent_counts_as_refusing_once_its_runtime_fails(
+async def test_starting_agent_is_counted_as_refusing_work_once_its_runtime_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.agent.service._OPENING_S", 0)

@@ -167,13 +167,13 @@ def test_misspelt_key_in_a_stored_file_is_only_a_warning() -> None:
         assert warning.message.endswith("it is ignored")
 
 
-def test_exports_of_the_original_project_are_accepted() -> None:
+def test_json_exported_by_the_original_project_is_accepted() -> None:
     task = {"_id": "1", "name": "t", "alias": "T", "dependencies": [], "nextPipelines": [], "steps": [{"image": "i"}]}
     exported = {"_id": "1", "_class": "Pipeline", "name": "a", "isAvailable": 1, "finished": False, "pipeline": [task]}
     assert planned(json.dumps(exported)).findings == ()
 
 
-def test_a_pipeline_needs_a_name_only_for_a_trigger() -> None:
+def test_json_pipeline_needs_a_name_only_if_it_has_a_trigger() -> None:
     old = {"networks": [{"name": "n"}], "pipeline": [{"name": "t", "steps": [{"image": "i"}]}]}
     result = planned(json.dumps(old))
     assert (result.plan.name, [one.code for one in result.findings]) == ("pipeline", ["no-name"])

@@ -72,7 +72,7 @@ def test_a_sequence_reserves_the_peak_of_each_resource() -> None:
     assert reservation(BIG, SMALL) == Resources(cpus_milli=2000, memory_bytes=2 * 2**30, gpus=1)
 
 
-def test_a_container_that_is_shared_is_counted_once() -> None:
+def test_container_shared_by_several_steps_is_reserved_once() -> None:
     assert reservation(BIG, "run: y", "run: z") == Resources(cpus_milli=2000, memory_bytes=2**30)
 
 

@@ -120,7 +120,7 @@ def test_on_success_and_on_failure_decide_when_a_step_runs(flags: dict[str, bool
 DIAMOND = (task("a"), task("b", "a"), task("c", "a"), task("d", "b", "c"), task("lone"), task("e", "d"))
 
 
-def test_start_node_skips_exactly_its_dependencies() -> None:
+def test_start_node_skips_exactly_the_tasks_that_it_depends_on() -> None:
     plan = plan_of(pipeline(*DIAMOND, startNode="d"))
     skipped = {each.name for each in plan.tasks if each.skip_reason is not None}
     assert skipped == {"a", "b", "c"}

@@ -58,7 +58,7 @@ def test_action_is_isolated_only_in_a_task_without_a_checkout() -> None:
     assert alone.action == "Deploy"
 
 
-def test_a_file_is_never_taken_for_a_registered_action() -> None:
+def test_repository_file_is_never_mistaken_for_a_registered_action() -> None:
     actions = dict.fromkeys(("Deploy", "./deploy.yaml", ".pistage/deploy.yaml"), DEPLOY)
     for commit in (a_commit("checkout: false\ndep: ./deploy.yaml", {"deploy.yaml": DEPLOY}), a_commit(DEPLOY)):
         plan = plan_at(commit, actions)

@@ -135,7 +135,7 @@ def test_unrepresentable_parameter_value_is_rejected(value: object) -> None:
     assert finding["code"] == "bad-parameter"
 
 
-def test_a_given_null_counts_as_absent() -> None:
+def test_parameter_supplied_as_null_counts_as_absent() -> None:
     assert x_of(ROOT, x=None) == ("echo definition", "with of the definition")
 
 

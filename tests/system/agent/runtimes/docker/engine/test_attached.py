@@ -224,7 +224,7 @@ async def test_readers_of_exited_containers_have_priority() -> None:
     assert busy.left == 2
 
 
-async def test_engine_error_message_breaks_the_stream() -> None:
+async def test_error_message_from_the_engine_raises_instead_of_being_logged() -> None:
     stream: Any = Piped(1, number=3)
     with pytest.raises(OSError, match="the engine reported"):
         await AttachedOutput(stream, UrgentReads()).read_out()

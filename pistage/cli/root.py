@@ -258,13 +258,24 @@ def _call_verb(words: list[str]) -> Any:
         return cli.invoke(context)
 
 
+def _show_click_error(error: click.ClickException) -> None:
+    context = error.ctx if isinstance(error, click.UsageError) else None
+    if "unexpected extra argument" not in error.message:
+        error.show()
+    elif context and context.parent and (context.parent.command.name, context.command.name) == ("secret", "set"):
+        # Click's message would repeat the argument, which is probably the secret.
+        message = "expected only NAME; the value is read from a prompt, standard input or --file"
+        click.UsageError(message, context).show()
+    else:
+        error.show()
+        terminal.echo("A name with spaces needs quotes: 'Night Build#7'", err=True)
+
+
 def _report_error(error: BaseException) -> int:
     """Print an error and return its exit code."""
     match error:
         case click.ClickException():
-            error.show()
-            if "unexpected extra argument" in error.message:
-                terminal.echo("A name with spaces needs quotes: 'Night Build#7'", err=True)
+            _show_click_error(error)
             code = error.exit_code
         case KeyboardInterrupt():
             terminal.echo("interrupted", err=True)

@@ -162,7 +162,7 @@ def _say_request(run: Run, event: Event, server_hint: str = "") -> None:
         for line in request_lines(event.fields):
             stdio.print_message(line, fg="yellow")
     elif event.kind == "step_held" and not _is_past(run, event):
-        stdio.print_message(terminal.one_line(f"task {task}: held: {event.fields['reason']}"), fg="yellow")
+        stdio.print_message(terminal.one_line(f"task {task}: paused: {event.fields['reason']}"), fg="yellow")
         for line in command_lines(f"{run['name']}#{run['number']}", str(task), server_hint):
             stdio.print_message(f"  {line}", fg="yellow")
 

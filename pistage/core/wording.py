@@ -113,6 +113,14 @@ WORDINGS: Final[tuple[tuple[str, str | None], ...]] = (
         "setting it up again",
     ),
     ("an admin takes it over{rest}", "an admin can take it over{rest}"),
+    (
+        "an editor takes it over: pistage cron add {rest}",
+        "an editor can take it over: pistage schedule add {rest}",
+    ),
+    (
+        "an editor takes it over: pistage notice add {rest}",
+        "an editor can take it over: pistage notification add {rest}",
+    ),
     ("an editor takes it over{rest}", "an editor can take it over{rest}"),
     ("its maker {user} has lost their role", "its creator {user} has lost their role"),
     ("this run is of {user}, who {rest}", "this run was started by {user}, who {rest}"),
@@ -126,8 +134,16 @@ WORDINGS: Final[tuple[tuple[str, str | None], ...]] = (
     ("more than {n} notices wait, {rest}", "more than {n} notifications are pending, {rest}"),
     # Errors of commands
     (
-        "only a person decides on an approval, and {users} is no user",
-        "approving or rejecting a task requires a login, which {users} does not have",
+        "only a person decides on an approval, and {cluster} is no user",
+        "the cluster token cannot approve or reject a task; log in as a user",
+    ),
+    (
+        "only a person decides on an approval, and {local} is no user",
+        "local access cannot approve or reject a task; log in as a user",
+    ),
+    (
+        "only a person decides on an approval, and {word} is no user",
+        "{word} cannot approve or reject a task; log in as a user",
     ),
     (
         "only a person decides on an approval, and {word} is a service account",
@@ -147,6 +163,9 @@ WORDINGS: Final[tuple[tuple[str, str | None], ...]] = (
         "this line of `pistage agent token` was used already, or is too old",
         "this join token was already used, or has expired",
     ),
+    ("{run}/{text} is not held: it is being cancelled", "{run}/{text} is not paused: it is being cancelled"),
+    ("{run}/{text} is not held", "{run}/{text} is not paused"),
+    ("step {word} of {text} is not held", "step {word} of {text} is not paused"),
     ("agent {word} is at work on {rest}", "agent {word} is running {rest}"),
     (
         "the newest version of the action {name}, {n}, has another text than this one",
@@ -211,6 +230,8 @@ _PLACEHOLDERS: Final = {
     "run": r"(?:(?![:;] ).){1,200}?#\d{1,20}",  # a title such as CI#12
     "user": r"[^\s,]{1,100}+(?: \(former\))?",
     "users": r"[^\s,:;]{1,100}+(?:, [^\s,:;]{1,100}+){0,50}",  # displayed through `actor_name`
+    "cluster": r"cluster",  # the reserved identities of `core.access`
+    "local": r"local",
     "text": r"(?:(?!; ).){1,1000}?",  # part of one clause
     "more": r"(?:(?!; ).){0,1000}",  # the rest of the clause, if any
     "rest": r".*",  # the rest of the string
@@ -220,6 +241,7 @@ _INITIALS: Final = frozenset(stored[0] for stored, _ in WORDINGS)
 _SEPARATOR: Final = "; "
 #: Display names for the reserved identities of `core.access`, which would read as user names.
 _IDENTITIES: Final = {"cluster": "a user with the cluster token", "local": "a local user"}
+_UNMET_NEED: Final = r"(needs '.+', which) ended (failed|skipped|cancelled)"
 
 
 @overload
@@ -265,6 +287,13 @@ def displayed_error(error: PistageError) -> PistageError:
     if message == error.message:
         return error
     return PistageError(error.code, message, hint=error.hint, details=error.details)
+
+
+def displayed_in_cli(reason: str) -> str:
+    """Reword the reason of a task that was skipped because of its `needs`, which the API must return as stored."""
+    if (found := re.fullmatch(_UNMET_NEED, reason)) is None:
+        return reason
+    return f"{found[1]} failed" if found[2] == "failed" else f"{found[1]} was {found[2]}"
 
 
 def actor_name(name: str) -> str:

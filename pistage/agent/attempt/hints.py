@@ -113,7 +113,8 @@ def _of_file_of_machine(task: Task, step: Step, path: PurePosixPath) -> str:
         return f"if {path.parent} is a directory of your machine, mount it with 'volumes' or --mount"
     is_empty = next(task.steps()).id == step.id and not task.files and task.checkout is None and step.cache is None
     if is_empty and path.is_relative_to(_WORKSPACE):
-        return f"{_WORKSPACE} starts empty: clone your files into it, or mount them (pistage run --mount .:/src)"
+        mount = "mount them (pistage run --mount .:/src) and write workdir: /src"
+        return f"{_WORKSPACE} starts empty: clone your files into it, or {mount}"
     return ""
 
 

@@ -15,7 +15,7 @@ AGENT_RECONNECT_NOTE: Final = "the attempt is lost unless the agent reconnects b
 _OUTCOMES: Final = {
     "resumed": "resumed",
     "failed": "left to fail",
-    "expired": "the hold expired",
+    "expired": "the pause expired",
     "drained": "the pause ended because the agent is draining or stopping",
     "stopped": "the pause ended with the attempt",
 }
@@ -36,9 +36,9 @@ def outcome_text(outcome: str, by: str | None) -> str:
 
 
 def held_text(hold: Mapping[str, Any]) -> str:
-    """Describe a current pause, such as "held for 29m10s more: the command ended with exit code 1"."""
+    """Describe a current pause, such as "paused for 29m10s more: the command ended with exit code 1"."""
     left_s = -(stdio.elapsed_s({"started_at": hold["until"]}) or 0.0)
-    return terminal.one_line(f"held for {stdio.duration(left_s)} more: {hold['reason']}")
+    return terminal.one_line(f"paused for {stdio.duration(left_s)} more: {hold['reason']}")
 
 
 def absent_agent(task: Mapping[str, Any]) -> str:

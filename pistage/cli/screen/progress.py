@@ -14,6 +14,7 @@ from pistage.cli.screen.approvals import request_lines
 from pistage.cli.screen.holds import command_lines
 from pistage.core import limits
 from pistage.core.plans.service_steps import service_step
+from pistage.core.wording import displayed_in_cli
 
 if TYPE_CHECKING:
     from pistage.client import Event, Run, Source, Task
@@ -272,7 +273,7 @@ def format_state(state: str, elapsed: str, reason: str) -> str:
     """Format a state with its duration and reason, such as "failed after 1.2s: exit code 3"."""
     word = "for" if state == "running" else "after"
     after = f" {word} {elapsed}" if elapsed else ""
-    return f"{state}{after}{': ' + with_project(reason) if reason else ''}"
+    return f"{state}{after}{': ' + with_project(displayed_in_cli(reason)) if reason else ''}"
 
 
 def is_retried_by_default(retry_limits: Mapping[str, int] | None, failure: Any) -> bool:
@@ -313,7 +314,7 @@ def _apply_hold(event: Event, task: TaskProgress) -> None:
     step = task.steps.setdefault(step_id, ProgressItem(step_id))
     if event.kind == "step_held":
         step.state, name = "held", f"{shortened(task.name)}/{shortened(step.name)}"
-        held = f"step {name}: held for {stdio.duration(fields['hold_s'])}: {fields['reason']}"
+        held = f"step {name}: paused for {stdio.duration(fields['hold_s'])}: {fields['reason']}"
         task.held[step_id] = terminal.one_line(held)
     elif task.held.pop(step_id, None) is not None:
         step.state = "running"

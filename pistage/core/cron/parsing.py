@@ -101,7 +101,8 @@ def parse_cron(text: str) -> Cron:
     if len(parts) not in (5, 6, 7):
         macro = f"@{expression.lower()}"
         raise CronError(
-            f"a crontab has 5 fields, 6 with seconds first, or 7 in Quartz; '{_shown(written)}' has {len(parts)}",
+            "a cron expression has 5 fields, 6 with seconds first, or 7 in Quartz; "
+            f"'{_shown(written)}' has {len(parts)}",
             f"write '{macro}'" if macro in _MACROS else "for example, write 30 2 * * *",
         )
     if len(parts) == 5:

@@ -68,7 +68,7 @@ class Explanation(Frozen):
                 "not connected)"
             )
         if not all(one.reasons for one in self.agents):
-            return "waiting for its turn" if self.turn is None else _position_text(self.turn)
+            return "waits for its turn" if self.turn is None else _position_text(self.turn)
         alike: dict[str, list[str]] = {}
         for one in self.agents:
             alike.setdefault(", ".join(one.reasons), []).append(one.agent)
@@ -160,7 +160,7 @@ class Explainer:
             group = task.group.partition("/")[2]
             holds.append(f"concurrency group {group}: {len(runs)} of {task.group_limit} running ({_named(runs)})")
         elif task.is_backfill and task.group in gates.awaited:
-            holds.append("a backfill run waits behind the other runs of its concurrency group")
+            holds.append("waits behind the other runs of its concurrency group, since it is in a backfill")
         if queue.limit is not None and (count := gates.count_in_queue(line.band)) >= queue.limit:
             named = _named(gates.queues.get(queue.name, {}).get(project.name, set())) or f"of {_OTHER_PROJECTS}"
             holds.append(f"queue {queue.name}: {count} of {queue.limit} runs running ({named})")

@@ -105,7 +105,7 @@ def visible_projects(caller: Caller, projects: Mapping[str, Project]) -> list[Pr
 def no_project(name: str, caller: Caller, projects: Mapping[str, Project]) -> PistageError:
     """Build the error for a project that does not exist or is hidden from the caller."""
     known = ", ".join(project.name for project in visible_projects(caller, projects)[:_NAMED_MAX])
-    choose = f"known: {known}; select one with --project, PISTAGE_PROJECT or `project:` in client.yaml"
+    choose = f"your projects: {known}; select one with --project, PISTAGE_PROJECT or `project:` in client.yaml"
     hint = choose if known else "ask an admin of the project for a role: pistage member add NAME --role ROLE"
     return PistageError(Code.NOT_FOUND, f"no project {name[:50]!r}", hint=hint)
 

@@ -107,6 +107,14 @@ def test_commands_of_other_tools_get_a_suggestion(
     assert told in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("verb", ["set", "add"])
+def test_secret_value_given_as_an_argument_is_not_echoed(verb: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert execute(["secret", verb, "deploy-key", "hunter2"]) == 2
+    out, err = capsys.readouterr()
+    assert "the value is read from a prompt, standard input or --file" in err
+    assert "hunter2" not in out + err and "needs quotes" not in err
+
+
 def test_help_is_also_a_command(capsys: pytest.CaptureFixture[str]) -> None:
     assert execute(["help", "ps"]) == 0
     assert capsys.readouterr().out.startswith("Usage: pistage ps")

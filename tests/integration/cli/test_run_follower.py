@@ -175,9 +175,9 @@ def test_both_screens_show_debug_commands_while_a_step_is_held(capsys: pytest.Ca
     said = capsys.readouterr().err
     assert said.endswith("step build/compile: resumed by ada\n")
     for text in (said, drawn([*HISTORY, held]), drawn([*HISTORY, held], height=14)):
-        assert "step build/compile: held for 30m00s: code" in text and "\x1b[2J" not in text
+        assert "step build/compile: paused for 30m00s: code" in text and "\x1b[2J" not in text
         assert "pistage debug 'demo#1/build'" in text and "pistage resume 'demo#1/build'" in text
-    assert "held" not in drawn([*HISTORY, held, resumed])
+    assert not any(word in drawn([*HISTORY, held, resumed]) for word in ("held", "paused"))
 
 
 def test_plain_screen_prints_the_result_after_the_last_log_line(capsys: pytest.CaptureFixture[str]) -> None:

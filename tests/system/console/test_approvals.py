@@ -49,7 +49,7 @@ async def test_tasks_can_be_approved_with_inputs_or_rejected(cluster: Served, pa
 
     await cluster.client.add_user("ada")
     await page.reload()
-    await expect(cards).to_contain_text("approving or rejecting a task requires a login")
+    await expect(cards).to_contain_text("cannot approve or reject a task; log in as a user")
     await expect(cards.get_by_role("button")).to_have_count(0)
 
 

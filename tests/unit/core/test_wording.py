@@ -6,7 +6,7 @@ from string import Formatter
 import pytest
 
 from pistage.core import wording
-from pistage.core.wording import WORDINGS, displayed, displayed_error, displayed_fields
+from pistage.core.wording import WORDINGS, displayed, displayed_error, displayed_fields, displayed_in_cli
 from pistage.errors import Code, PistageError
 from tests.support.paths import ROOT
 
@@ -107,6 +107,14 @@ def test_text_of_users_is_unchanged(text: str | None) -> None:
 @pytest.mark.parametrize("part", ["task 'a': ", "a, ", "#1", "'", "a.yaml", "1"])
 def test_long_repetitive_text_needs_no_recursion_or_backtracking(part: str) -> None:
     assert displayed(part * 20_000) == part * 20_000
+
+
+@pytest.mark.parametrize(
+    ("state", "shown"), [("failed", "failed"), ("skipped", "was skipped"), ("cancelled", "was cancelled")]
+)
+def test_unmet_need_is_reworded_only_in_the_cli(state: str, shown: str) -> None:
+    stored = f"needs 'a', which ended {state}"
+    assert (displayed(stored), displayed_in_cli(stored)) == (stored, f"needs 'a', which {shown}")
 
 
 def test_only_the_named_fields_are_reworded() -> None:

@@ -185,7 +185,7 @@ TRIGGERS_HINT: Final = (
 _LOCKS: Final = "resource_group concurrency_group lock mutex synchronization"
 _NEEDS: Final = "needs depends_on depends deps dependencies requires run_after wait_for upstream"
 _MAY_FAIL: Final = "continue_on_error continue_on allow_failure allow_failures soft_fail failure"
-_SHARDS: Final = "to run several jobs, write in the task matrix: {shard: [1, 2, 3, 4]}, and read $PISTAGE_MATRIX_SHARD"
+_SHARDS: Final = "for several jobs, write matrix: {shard: [1, 2, 3, 4]} in the task, and read $PISTAGE_MATRIX_SHARD"
 #: Each row has a Pistage key, its names in other tools, and a hint. The key is "" unless it means the same at every
 #: level. The tools are GitHub, GitLab, Woodpecker, Drone, Argo, Tekton, Compose, Airflow, Dagu, Buildkite, CircleCI and
 #: Azure. Purely informational keys (`id`, `version`) are omitted.
@@ -269,22 +269,22 @@ _TABLE: Final = (
     ("", "depends_on_past", "there is no equivalent: a scheduled run starts even if the previous one failed"),
     ("", "on trigger triggers events workflow", TRIGGERS_HINT),
     ("may_fail", _MAY_FAIL, "write may_fail: true, on a step or a task"),
-    ("matrix", "matrix strategy", "write it in a task: matrix: {python: ['3.12', '3.13']}"),
+    ("matrix", "matrix strategy", "in a task, write matrix: {python: ['3.12', '3.13']}"),
     ("", "parallel parallelism", _SHARDS),
-    ("", "with_items with_param", "write in the task matrix: {item: [a, b]}, and read $PISTAGE_MATRIX_ITEM"),
+    ("", "with_items with_param", "in the task, write matrix: {item: [a, b]}, and read $PISTAGE_MATRIX_ITEM"),
     (
         "cache",
         "cache caches save_cache restore_cache",
-        "write it in a step: cache: {paths: [/root/.npm], key: node22, files: [package-lock.json]}",
+        "in a step, write cache: {paths: [/root/.npm], key: node22, files: [package-lock.json]}",
     ),
     (
         "artifacts",
         "artifacts artifact store_artifacts persist_to_workspace",
-        "add to the task that creates the files: artifacts: {report: report.html}",
+        "in the task that creates the files, write artifacts: {report: report.html}",
     ),
-    ("files", "files attach_workspace", "add to the task that downloads the artifact: files: {dist/: build.dist}"),
-    ("reports", "reports store_test_results", "add to the task that runs the tests: reports: {junit: junit.xml}"),
-    ("outputs", "outputs output", "add to the task outputs: [version], and write the file $PISTAGE_OUTPUTS/version"),
+    ("files", "files attach_workspace", "in the task that needs the artifact, write files: {dist/: build.dist}"),
+    ("reports", "reports store_test_results", "in the task that runs the tests, write reports: {junit: junit.xml}"),
+    ("outputs", "outputs output", "in the task, write outputs: [version], and create $PISTAGE_OUTPUTS/version"),
     (
         "secrets",
         "secrets secret credentials",
@@ -337,7 +337,7 @@ _BY_VALUE: Final[Mapping[str, Mapping[str, _Advice]]] = {
         ),
     ),
     r"ubuntu-[\w.]+": _rows(("", "runs_on", "steps run in containers: for example, write image: ubuntu:24.04")),
-    r"[A-Za-z][\w/-]*|\{name( url)?": _rows(("deploys", "environment", "write in the task deploys: production")),
+    r"[A-Za-z][\w/-]*|\{name( url)?": _rows(("deploys", "environment", "in the task, write deploys: production")),
     r"\{changes": _rows(("paths", "only", BY_PATHS)),
     r"\{.*|\d.*": _rows(
         ("", "wait_for", "'needs' only waits for tasks; wait in a step: run: until test -e FILE; do sleep 5; done")
@@ -351,6 +351,7 @@ _BY_VALUE: Final[Mapping[str, Mapping[str, _Advice]]] = {
 _OWN: Final[Mapping[str, Mapping[str, _Advice]]] = {
     "a pipeline file": _rows(
         ("", "depends_on run_after upstream", "to follow another pipeline write after: Build; 'needs' orders tasks"),
+        ("", "tags labels", "to keep it as a note, start its name with 'x-'; to select agents, write agent: gpu=true"),
         ("", "parallelism", "the tasks of a run cannot be limited; 'max_parallel' limits the jobs of a matrix"),
         ("", "suspend paused", "write schedule: {cron: '30 2 * * *', enabled: false}"),
         ("", "manual", "to start it by hand write on: {manual: true}; to wait for a user, 'approve' in a task"),

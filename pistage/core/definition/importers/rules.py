@@ -176,10 +176,10 @@ def is_branch(name: str) -> str | None:
     return f".git.branch == '{name}'" if re.fullmatch(r"\w[\w./-]*", name) else None
 
 
-def ask_for_events(at: SourcePosition, events: str, report: DocumentReport) -> None:
-    """Report that the file needs `on`, because the other tool triggers it on `events` implicitly."""
+def ask_for_events(at: SourcePosition, tool: str, events: str, report: DocumentReport) -> None:
+    """Report that the file needs `on`, because `tool` triggers it on `events` implicitly."""
     hint = f"write on: {{{events}}}, and {IN_REPOSITORY}. Each task then starts with the files of the commit"
-    report.error(at, "no-event", "the other tool runs this file on every push; Pistage needs 'on'", hint)
+    report.error(at, "no-event", f"unlike {tool}, Pistage needs 'on' to run this file on Git events", hint)
 
 
 def workdir(key: ForeignKey) -> Entries:

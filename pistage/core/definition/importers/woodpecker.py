@@ -55,7 +55,7 @@ def _steps(key: ForeignKey) -> Entries:
     if "true" in (text_at(key.owner, "skip_clone"), text_at(key.owner, "clone", "disable")):
         hint = "write checkout: false and workspace: shared"
         key.report.error(key.at, "own-workspace", "the original steps share a workspace that starts empty", hint)
-    ask_for_events(key.at, "push: true, tag: true, pull_request: true", key.report)
+    ask_for_events(key.at, "Woodpecker and Drone", "push: true, tag: true, pull_request: true", key.report)
     is_named = isinstance(key.value, MapNode)
     written = key.value.entries.values() if isinstance(key.value, MapNode) else items_of(key.value)
     steps = list_node(key.value, [_step(one, key.report) for one in written])
@@ -170,7 +170,7 @@ _TOP: Final[Mapping[str, Rule]] = {
     "labels": unsupported_key("remove it, or choose a machine by its labels: agent: gpu=true"),
 }
 _STEP: Final[Mapping[str, Rule]] = {
-    "commands": lambda key: key.is_called("run", "write 'run', with all lines in one list", lines_of(key.value)),
+    "commands": lambda key: key.is_called("run", "write run: with the commands as one flat list", lines_of(key.value)),
     "environment": _environment,
     "secrets": _secrets,
     "when": _when,

@@ -208,7 +208,7 @@ def _hint_for(key: str, on: MapNode) -> str:
     if key in _IGNORING:
         return f"write paths: {_listed(on, 'paths') or repr(['!docs'])}"
     if key in ON.keys:
-        return f"write it in a step: on: {{{key}: …}}"
+        return f"in a step, write on: {{{key}: …}}"
     if key in _FOREIGN:
         return _FOREIGN[key]
     near = closest_match(key, EVENTS.keys)

@@ -72,6 +72,7 @@ def test_hint_for_a_first_step_explains_the_empty_workspace() -> None:
     step = script("./build.sh")
     said = "/bin/sh: 1: ./build.sh: not found\n"
     assert of_missing_file(task(step), step, said).startswith("/workspace starts empty")
+    assert of_missing_file(task(step), step, said).endswith("--mount .:/src) and write workdir: /src")
     assert of_missing_file(task(step, checkout=Checkout()), step, said) == ""
     own = replace(step, workdir="/src")
     assert of_missing_file(task(own), own, said) == ""
@@ -82,6 +83,6 @@ def test_missing_program_is_not_mistaken_for_a_workspace_file() -> None:
     said = "[FATAL tini (7)] exec {} failed: No such file or directory\n"
     assert of_missing_file(task(step), step, said.format("/bin/sh")).startswith("its image has no shell")
     assert of_missing_file(task(step), step, said.format("make")) == ""
-    assert of_missing_file(task(step), step, said.format("./make")).startswith("/workspace is empty")
+    assert of_missing_file(task(step), step, said.format("./make")).startswith("/workspace starts empty")
     step = replace(step, script=None, entrypoint=("make", "all"))
     assert of_missing_file(task(step), step, "make: No such file or directory\n") == ""

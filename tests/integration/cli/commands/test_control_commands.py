@@ -133,7 +133,7 @@ def test_why_explains_each_task_state(
     assert "attempt 1 on box-1: failed after 2.00s: exit code 3; retried with 1.0 GiB of memory" in out
     assert "b  pending: needs a (running)\n" in out
     assert "c  cancelled: enough\n    it was cancelled by ann " in out
-    assert "d  skipped: needs 'c', which ended cancelled" in out
+    assert "d  skipped: needs 'c', which was cancelled" in out
     assert "box-2: label gpu=true is missing\n    no existing agent can ever run this task" in out
     assert "f  queued: the reason is not known yet" in out
     assert out.count("set `retry: 0` to turn this off") == 1

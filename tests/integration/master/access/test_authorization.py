@@ -61,7 +61,7 @@ async def test_hidden_project_is_indistinguishable_from_a_missing_one(api: Api) 
     await propose(api, c.RemoveProject(name="shop"))
     assert hidden == await ada.call("GET", f"{RUNS}?project=shop")
     assert hidden[0] == 404
-    assert hidden[1]["hint"].startswith("known: default; select one with --project, PISTAGE_PROJECT")
+    assert hidden[1]["hint"].startswith("your projects: default; select one with --project, PISTAGE_PROJECT")
 
 
 async def test_403_hint_names_the_missing_role(api: Api) -> None:

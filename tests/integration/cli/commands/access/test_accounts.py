@@ -159,7 +159,8 @@ def test_missing_approval_input_error_suggests_the_with_option(served: Served, v
     served.do(served.api.submit(HELLO_YAML + "approve: {inputs: {ticket: {required: true}}}\n"))
     refused = verb("approve Hello#1/main")
     assert "the input 'ticket' of the approval is required" in refused.err
-    assert "--with NAME=VALUE" in refused.err
+    assert "add --with ticket=VALUE" in refused.err and "provide" not in refused.err
+    assert verb("approve Hello#1/main --with ticket=VALUE").code == 0
 
 
 def test_doctor_checks_the_user_and_the_selected_project(

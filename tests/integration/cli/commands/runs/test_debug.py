@@ -116,5 +116,5 @@ def test_followed_logs_print_hold_and_approval_notes_to_stderr(
     assert pistage("logs", "-f", "demo#1") == 0
     out, err = capfdbinary.readouterr()
     assert out == b"hello\n"
-    assert err.startswith(b"task b: waits\n  to continue: pistage approve b\ntask a: held: exit code 1\n")
+    assert err.startswith(b"task b: waits\n  to continue: pistage approve b\ntask a: paused: exit code 1\n")
     assert b"pistage resume 'demo#1/a'" in err

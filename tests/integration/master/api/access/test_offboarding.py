@@ -110,7 +110,8 @@ async def test_dependents_of_a_removed_user_stop_with_a_takeover_hint(api: Api, 
     assert [one["kind"] for one in items] == ["after", "receiver", "repository", "run", "schedule", "token", "webhook"]
     assert {one["stopped"] for one in await listed(api)} == {""}
     assert (await api.call("DELETE", path))[0] == 204
-    for one, verb in zip(await listed(api), ("repo add", "cron add", "webhook add", "run", "notice add"), strict=True):
+    verbs = ("repo add", "schedule add", "webhook add", "run", "notification add")
+    for one, verb in zip(await listed(api), verbs, strict=True):
         assert f"pistage {verb}" in one["stopped"]
     assert (await newest(api, "Hello", 1))["state"] == "cancelled"
     assert (await ci.call("GET", "/api/v1/runs"))[0] == 401
@@ -136,7 +137,7 @@ async def test_transfer_keeps_triggers_running_with_new_credentials(api: Api, pa
     assert (status, set(new)) == (201, {"webhook", "token"})
     *triggers, receiver = await listed(api)
     assert {(one["owner"], one["stopped"]) for one in triggers} == {("bob", "")}
-    assert "pistage notice add chat URL" in receiver["stopped"]  # the removed user chose its URL
+    assert "pistage notification add chat URL" in receiver["stopped"]  # the removed user chose its URL
     assert [await deliver(api, secret, "again") for secret in (deliveries.SECRET, new["webhook"])] == [403, 201]
     assert [(await one.call("GET", "/api/v1/runs"))[0] for one in (ci, UserApi(api, "", new["token"]))] == [401, 200]
     runs = [await newest(api, name, number) for name, number in (("Hello", 1), ("Build", 1), ("Build", 2))]

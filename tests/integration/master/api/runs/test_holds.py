@@ -111,7 +111,7 @@ async def test_a_task_that_is_cancelled_or_lost_cannot_be_resumed(api: Api) -> N
         assign = await a_held_run(api, agent)
         await api.call("POST", f"/api/v1/runs/{assign.run_id}/cancel")
         status, refusal = await resume(api, assign.run_id)
-        assert (status, refusal["detail"]) == (409, "Hello#1/main is not held: it is being cancelled")
+        assert (status, refusal["detail"]) == (409, "Hello#1/main is not paused: it is being cancelled")
     await api.call("DELETE", f"/api/v1/agents/{agent.id}?force=1")
     run = await api.ended(assign.run_id)
     assert (run["held"], run["tasks"][0]["attempts"][0]["holds"][0]["outcome"]) == ([], "stopped")

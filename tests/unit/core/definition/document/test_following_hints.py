@@ -161,6 +161,7 @@ CASES = [
     Case("task", "trigger", "{project: b}", "after: Build", lambda f: f.lint.afters[0].pipeline == "Build", "file"),
     Case("task", "runs-on runner host node nodeSelector pool agents affinity tags labels", "[gpu]", "agent: gpu=true",
          lambda f: label(f) == [("gpu", ("true",))]),
+    Case("file", "tags labels", "[gpu]", "agent: gpu=true", lambda f: label(f) == [("gpu", ("true",))]),
     Case("task", "os arch platform", "linux/arm64", "agent: arch=arm64", lambda f: label(f) == [("arch", ("arm64",))]),
     Case("task", "runs-on executor vmImage", "ubuntu-latest", "image: ubuntu:24.04",
          lambda f: f.image == "ubuntu:24.04" and not label(f)),

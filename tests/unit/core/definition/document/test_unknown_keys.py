@@ -212,12 +212,21 @@ def test_a_misspelt_action_is_refused_with_a_suggestion() -> None:
     assert [one.hint for one in lint(text, actions=actions).findings] == [caught.value.hint]
 
 
+@pytest.mark.parametrize("key", ["tags", "labels"])
+def test_top_level_tags_are_not_mistaken_for_agent_labels(key: str) -> None:
+    text = f"name: a\nimage: i\nrun: x\n{key}: [daily]\n"
+    (finding,) = lint(text, actions=None).findings
+    assert (finding.severity, finding.message) == ("warning", f"'{key}' is not recognized in a pipeline file")
+    assert "'x-'" in finding.hint
+    assert not lint(text.replace(key, f"x-{key}"), actions=None).findings
+
+
 @pytest.mark.parametrize("key", ["cache", "artifacts", "files", "reports"])
 def test_hint_for_misplaced_file_keys_gives_a_valid_example(key: str) -> None:
     is_cache = key == "cache"
     (finding,) = refused(in_group(key) if is_cache else in_step(key))
     place, _, example = str(finding["hint"]).partition(f"{key}: ")
-    assert ("in a step" if is_cache else "add to the task") in place
+    assert ("in a step" if is_cache else "in the task") in place
     first = "  build: {artifacts: {dist: x}, steps: [{image: i, run: x}]}\n"
     text = in_step(key, example) if is_cache else in_group(key, example) + f"    needs: [build]\n{first}"
     assert planned(text).findings == ()

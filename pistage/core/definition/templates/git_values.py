@@ -44,7 +44,7 @@ def has_git_context(scope: Scope) -> bool:
 
 def unknown_git_fields(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]:
     """Yield a message and a hint for each field of `.git` that a template reads but that does not exist."""
-    from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain texts do not need
+    from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain text does not need
 
     for path in (path for one in expressions_in(segments) for path in paths_of({GIT}, one.tree)):
         known: Value = _ALL

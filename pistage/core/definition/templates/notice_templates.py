@@ -101,7 +101,7 @@ def _with_field(value: Any, path: Sequence[str]) -> Any:
 
 
 def _paths_of(expression: Expression) -> Iterator[tuple[str, ...]]:
-    from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain texts do not need
+    from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain text does not need
 
     return paths_of(expression.names, expression.tree)
 

@@ -147,7 +147,7 @@ def _problems_of_need(path: tuple[str, ...], names: RuntimeNames) -> Iterator[tu
 
 def _paths_in(segments: list[Segment]) -> Iterator[tuple[str, ...]]:
     """Yield the runtime paths in a template, such as ("needs", "build", "outputs", "version")."""
-    from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain texts do not need
+    from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain text does not need
 
     for segment in segments:
         match segment:

@@ -66,7 +66,7 @@ def days_added_in(node: Node | None) -> int:
 
 def problems_of_schedule(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]:
     """Yield a message and a hint for each field of `.schedule` that a template reads but that does not exist."""
-    from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain texts do not need
+    from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain text does not need
 
     for path in (path for one in expressions_in(segments) for path in paths_of({SCHEDULE}, one.tree)):
         if path[1:] and path[1] not in SCHEDULE_NAMES:

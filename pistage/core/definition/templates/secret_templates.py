@@ -33,7 +33,7 @@ def _passed_on(template: Template, used: Mapping[str, Value], fuel: Fuel) -> str
     """Return the value of a template that forwards a parameter, or a part of one, unchanged. Otherwise return None."""
     if template.expression is None:
         return None
-    from pistage.core.definition.templates.expressions import is_path  # noqa: PLC0415 - imports Jinja2, which plain texts do not need
+    from pistage.core.definition.templates.expressions import is_path  # noqa: PLC0415 - imports Jinja2, which plain text does not need
 
     value = value_of_expression(template.expression, used, fuel)
     if isinstance(value, SecretText):

@@ -119,7 +119,7 @@ def value_of_expression(expression: Expression, names: Mapping[str, Value], fuel
 
 
 def _evaluated(expression: Expression, names: Mapping[str, Value], fuel: Fuel) -> Value:
-    from pistage.core.definition.templates.evaluation import evaluate  # noqa: PLC0415 - imports Jinja2, which plain texts do not need
+    from pistage.core.definition.templates.evaluation import evaluate  # noqa: PLC0415 - imports Jinja2, which plain text does not need
 
     return evaluate(expression.tree, names, fuel)
 

@@ -65,7 +65,10 @@ def bounds_of(schedule: Schedule, first: date, last: date) -> tuple[int, int]:
 
 
 def slots_between(schedule: Schedule, after: int, until: int) -> Iterator[Slot]:
-    """Yield a slot for each scheduled time in (`after`, `until`], in order."""
+    """Yield each time in (`after`, `until`] at which the schedule fires, in order.
+
+    Each comes as a `Slot`, which adds its local date and the part of that date that it covers.
+    """
     cron, zone = parse_cron(schedule.cron), zone_named(schedule.timezone)
     at = next_after(cron, zone, after)
     while at is not None and at <= until:

@@ -286,9 +286,11 @@ class Timeline:
 
 
 def inferred_period(nominal: int, recurrence: Recurrence, earlier: Sequence[Period]) -> Period:
-    """Reconstruct the period of a run result that was stored with only its scheduled time, `nominal`.
+    """Estimate the time interval that a scheduled run covered, for a history entry that stores only the scheduled time,
+    `nominal`.
 
-    The start of the period is estimated from the cron expression and the `earlier` periods.
+    The interval ends at that time. Its start is estimated from the cron expression and from `earlier`, the preceding
+    intervals.
     """
     low = earlier[-1].nominal if earlier else BEGINNING
     if earlier and recurrence.next_time(low) == nominal:
@@ -310,7 +312,10 @@ def _is_daily(period: Period) -> bool:
 
 
 def _first_date(period: Period) -> date:
-    """Return the first date that a period covers. A weekly period includes the six dates before its own."""
+    """Return the first date that one occurrence of a schedule covers.
+
+    For example, a weekly occurrence covers its own date and the six dates before it.
+    """
     if (time := _only_time(period.recurrence, period.day)) is None:
         return period.day
     return period.recurrence.date_of(period.recurrence.last_time(BEGINNING, time - 1)) + _DAY

@@ -192,7 +192,8 @@ class DocumentReport:
 
     @contextmanager
     def of_former_note(self) -> Iterator[DocumentReport]:
-        """Yield a report that downgrades errors to warnings, for checking a key that an earlier release ignored.
+        """Yield a reporter that downgrades errors to warnings, for checking a key that an earlier Pistage release
+        ignored.
 
         Existing files may use such a key for arbitrary notes, and must not start to fail.
         """

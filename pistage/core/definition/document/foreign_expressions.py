@@ -29,7 +29,10 @@ class Translation(Frozen, kw_only=False):
 
 
 def of_pull_request(name: str) -> str:
-    """Return an expression for a field of the pull request, which is empty if there is no pull request."""
+    """Return the template expression that reads the field `name` of the run's pull request.
+
+    The expression evaluates to an empty string in a run without a pull request.
+    """
     return f".git.pull_request.{name} if .git.pull_request else ''"
 
 

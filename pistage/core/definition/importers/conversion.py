@@ -109,7 +109,10 @@ class Conversion(Mutable, kw_only=False):
 
     @contextmanager
     def attempt(self, draft: Draft, at: SourcePosition, label: str) -> Iterator[None]:
-        """Catch a `NotConvertedError` in the `with` block and add it to the draft as a `todo`."""
+        """Let the import continue if the code in the `with` block cannot convert something.
+
+        Its `NotConvertedError` becomes a `todo` note in `draft`, the output being built.
+        """
         try:
             yield
         except NotConvertedError as error:

@@ -162,7 +162,7 @@ class ExpressionScope(Frozen):
         return isinstance(term, KnownTerm) and len(set(map(repr, term.values.values()))) == 1
 
     def jobs_with(self, term: KnownTerm) -> list[int]:
-        """Return the matrix jobs for which `term` is true."""
+        """Return the indexes of the matrix jobs in which `term`, an evaluated GitHub Actions expression, is true."""
         return [job for job in self.jobs if is_true(term.values[job])]
 
     def evaluate(self, tree: Tree) -> Term:

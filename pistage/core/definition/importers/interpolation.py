@@ -25,7 +25,10 @@ from pistage.value import Frozen, replace
 
 
 class _Use(Enum):
-    """How a string in a pipeline is used, which determines what expands it."""
+    """The role of a string in a pipeline file, such as a script, a name or literal text.
+
+    The role determines whether variable syntax such as `$HOME` in the string is ever expanded.
+    """
 
     OTHER = auto()
     SCRIPT = auto()  # a shell or an interpreter reads it

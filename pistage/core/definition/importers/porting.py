@@ -29,9 +29,10 @@ _LISTED_TASKS: Final = "write tasks: {build: {run: make}}; in pipeline JSON the 
 
 
 def draft_of(root: MapNode, tool: OtherTool, report: DocumentReport) -> MapNode:
-    """Report the changes that another tool's file needs, and return the pipeline that results from them.
+    """Report what must change to port another CI tool's file to Pistage, and return the file with those changes
+    applied.
 
-    The result is empty for the tools that `pistage import` converts.
+    For GitHub Actions and GitLab, which `pistage import` converts, the returned mapping is empty.
     """
     if tool in {OtherTool.GITHUB, OtherTool.GITLAB}:
         return as_mapping(

@@ -40,15 +40,18 @@ class ForeignKey(Frozen, kw_only=False):
         return text_at(self.value)
 
     def is_called(self, name: str, hint: str, value: Node | None = None) -> Entries:
-        """Report that this key is called `name` in Pistage.
+        """Report that this key of another CI tool is called `name` in Pistage.
 
-        If `value` is given, it is added to the draft pipeline under the new name, so that it gets checked too.
+        If `value` is given, return it under the new name, so that it is checked as part of the ported pipeline.
         """
         self.report.error(self.at, _CODE, f"'{shortened(self.at.text)}' is called '{name}' here", hint)
         return {} if value is None else {name: value}
 
     def changes(self, hint: str, why: str = "is not supported here") -> Entries:
-        """Report that the key must change, and drop it from the draft."""
+        """Report that this key of another CI tool cannot be used as written, with the reason `why` and the fix `hint`.
+
+        Return no replacement entries, so the ported pipeline omits the key.
+        """
         self.report.error(self.at, _CODE, f"'{shortened(self.at.text)}' {why}", hint)
         return {}
 
@@ -90,7 +93,10 @@ def ported(node: Node, rules: Mapping[str, Rule], report: DocumentReport) -> Nod
 
 
 def ported_step(node: Node, rules: Mapping[str, Rule], report: DocumentReport) -> Node:
-    """Apply porting rules to a step. A step left without a command gets a dummy, so that its other keys are checked."""
+    """Port a step of another CI tool to Pistage, using `rules`, which has a conversion function per key.
+
+    A step that is left without a command gets `run: true`, so that its other keys can still be checked.
+    """
     step = ported(node, rules, report)
     if isinstance(step, MapNode) and not any(step.get(key) for key in COMMANDS):
         return with_entries(step, {"run": text_node(step, "true")})

@@ -121,7 +121,10 @@ def _unknown(name: str, declared: Inputs, whose: str, *, looks_near: bool) -> In
 
 
 def convert_input_value(domain: InputDomain, value: object, label: str, at: At = ()) -> tuple[Value, list[InputFault]]:
-    """Convert `value` to the type of `domain`, and return it with its errors. It is valid only if there are none."""
+    """Convert a value supplied for an input to the input's type, and check it against the constraints in `domain`.
+
+    Return the converted value and a list of errors. The value is usable only if the list is empty.
+    """
     problem = _problem_of(value)
     if problem is not None:
         return None, [InputFault(at, WRONG, f"{label} {problem[0]}", problem[1])]

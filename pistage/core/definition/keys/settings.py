@@ -143,9 +143,9 @@ _NONE = SharedSettings()
 
 
 def without(variables: Mapping[str, T], nearer: Mapping[str, object]) -> dict[str, T]:
-    """Return `variables` without the names that also occur in `nearer`, the variables of an inner level.
+    """Return `variables` without those that `nearer` overrides, as when a step's `env` overrides its task's.
 
-    Secrets embedded in the value of a removed variable are removed too.
+    The entries for secrets that are embedded in an overridden variable's value are removed too.
     """
     return {name: value for name, value in variables.items() if name.partition(INSIDE)[0] not in nearer}
 

@@ -118,7 +118,11 @@ class Expander(Mutable, kw_only=False):
         return replace(use, own=use.asking(read_settings(node, report, SETTINGS_AT[KeyPlacement.DEFINITION])))
 
     def group(self, use: CallSite, group: TaskSource, task: TaskBuilder) -> ExpandedTask:
-        """Expand one task of a pipeline file into plan steps. The call site `use` must be a result of `settled`."""
+        """Expand one task of a pipeline file or action into the steps of the plan, inlining the actions that it calls.
+
+        `use` holds the parameters and settings that the file receives from its caller. It must be a result of
+        `settled`.
+        """
         report = use.definition.report
         if task.takes_matrix and len(use.chain) == 1:
             names = RuntimeNames(needs={}, matrix=names_in_matrix(group.matrix))

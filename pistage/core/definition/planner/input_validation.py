@@ -178,7 +178,10 @@ def _with_hidden_secrets(inputs: Inputs, admitted: Scope) -> Scope:
 
 
 def check_scheduled(inputs: Inputs | None, node: Node | None, report: DocumentReport, renderer: Renderer) -> None:
-    """Validate each schedule's `with` against the inputs. Missing inputs may be supplied when the schedule is set."""
+    """Validate the parameters in each schedule's `with` key against the pipeline's declared inputs.
+
+    A missing input is not an error, because it can still be supplied when the schedule is set.
+    """
     if inputs is None:
         return
     for item in node.items if isinstance(node, ListNode) else (node,):
@@ -251,7 +254,11 @@ def _valid_values(
     *,
     whose: str = "",
 ) -> Mapping[str, Value]:
-    """Return the valid supplied and default values of the inputs. Each error is passed to `tell`."""
+    """Validate the supplied values `known` against the declared inputs, and return the valid ones together with the
+    defaults.
+
+    `coming` names the inputs whose values may arrive later. The callback `tell` receives each error.
+    """
     if not inputs.is_sound:
         return {}
     try:

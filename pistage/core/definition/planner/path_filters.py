@@ -244,10 +244,10 @@ def _last_with(volume: str, task: Task, tasks: Mapping[str, Task]) -> Iterator[s
 
 
 def _may_run_without(task: Task, source: Task) -> bool:
-    """Return whether `task` might run although `source`, from which it gets files, is skipped.
+    """Return whether `task` might run although `source`, a task whose files it needs, is skipped.
 
-    This can happen if `source` is selected by the outputs of a task that does not also select `task`. Those outputs
-    fall back to their defaults when a path filter skips their task.
+    This can happen if the outputs of a third task decide whether `source` runs, but not whether `task` runs. When a
+    path filter skips that third task, its outputs fall back to their defaults.
     """
     selectors = _selectors_of(source)
     return bool(selectors) and not selectors <= _selectors_of(task)

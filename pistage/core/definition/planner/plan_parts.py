@@ -1,4 +1,7 @@
-"""The intermediate result that the planners of both dialects produce, from which the plan is assembled."""
+"""The planner's intermediate result, from which the final plan is assembled.
+
+It is the same for both file formats, YAML tasks and pipeline JSON.
+"""
 
 from __future__ import annotations
 

@@ -347,7 +347,11 @@ class _Planner:
             self.lint_report.sort()
 
     def _note_name(self, root: MapNode) -> None:
-        """Record the name, for lint and to detect actions that call this file. The dialect's parser validates it."""
+        """Record the pipeline's name, which lint reports and which is needed to detect an action that calls this
+        pipeline.
+
+        An invalid name is not reported here, because the parser of the file does that later.
+        """
         self.name = name_field(LintReport().for_document(), root.get("name"), root)
         if root.get("name") is None and self.library.commit is not None:
             self.name = name_by_file(self.library.commit.git.file)

@@ -40,7 +40,11 @@ def _held(node: Node, weights: dict[str, int]) -> frozenset[str]:
 
 
 def _peak(node: Node, weights: dict[str, int]) -> frozenset[str]:
-    """Return the containers that exist when `node` uses the most resources."""
+    """Return the containers that exist together at the point where a step or group of steps, `node`, uses the most
+    resources.
+
+    `weights` gives each container's resource usage.
+    """
     match node:
         case Step():
             return _held(node, weights)

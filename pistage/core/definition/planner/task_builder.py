@@ -223,9 +223,11 @@ class TaskBuilder(Mutable, kw_only=False):
         return tuple(replace(one, value=str(one.value)) for one in parameters) if late else parameters
 
     def add_constraints(self, constraints: _Constraints | None, conditions: tuple[RuntimeString, ...] = ()) -> None:
-        """Add agent constraints. A task runs on one agent, which must satisfy the constraints of all its steps.
+        """Add a step's requirements on agent labels to its task, which runs on one agent that must satisfy all its
+        steps.
 
-        Constraints of a step with runtime `conditions` are deferred until `settle_constraints`.
+        If the step has `conditions` that are evaluated only during the run, its requirements are deferred until
+        `settle_constraints`.
         """
         if constraints and conditions:
             self._conditional.append((constraints, conditions))
@@ -267,7 +269,12 @@ class TaskBuilder(Mutable, kw_only=False):
             self.late.append(LateValue(kind=LateKind.MESSAGE, text=approval.message.late))
 
     def add_environment(self, name: str | None, report: DocumentReport, at: SourcePosition) -> None:
-        """Make the whole task a deployment to `name`, from its own `deploys` or that of a called action."""
+        """Mark the task being built as a deployment to the environment `name`.
+
+        Report an error if it already deploys to another one.
+
+        The name comes from the `deploys` key of the task, or of an action that the task calls.
+        """
         if name is not None and self._deploys not in {None, name}:
             message = f"this action deploys to '{shortened(name)}', but its task deploys to another environment"
             report.error(at, "bad-deployment", message, "give each environment a task of its own")

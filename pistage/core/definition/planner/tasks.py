@@ -104,7 +104,10 @@ def _check_effects(definition: Definition, tasks: Sequence[Task], scope: Scope, 
 
 
 def _with_action(group: TaskSource, library: Library, report: DocumentReport) -> TaskSource:
-    """Mark the task as inheriting a matrix if its only step calls an action that has one."""
+    """Return the task with a flag for whether it inherits a matrix from an action.
+
+    It does if it has no matrix of its own, and its only step calls an action with a matrix.
+    """
     dep = group.steps[0].dep if len(group.steps) == 1 and group.matrix is None else None
     action = None if dep is None else library.definition_of(dep, report, ())
     if action is None:

@@ -66,7 +66,10 @@ class RuntimeEvaluator(Mutable, kw_only=False):
         return text_of(self.value(late), self.fuel)
 
     def value(self, late: LateText) -> Value:
-        """Evaluate an expression. The result keeps its type if the template is a single expression."""
+        """Evaluate a template that had to wait for the run, for example because it reads another task's outputs.
+
+        A template that is a single expression keeps that expression's type, such as a number or a list.
+        """
         given: dict[str, Any] = loads(late.given)
         inner = {name: self.value(one) for name, one in late.late.items()}
         if late.is_structure:

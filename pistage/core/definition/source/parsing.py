@@ -153,9 +153,11 @@ def parse_pistages(
 
 
 def _is_left_to_do(node: MapNode, report: DocumentReport, *, has_work: bool) -> bool:
-    """Report a `todo` key, and return whether it replaces a command or steps.
+    """Report the `todo` key of `node`, which marks unfinished work, and return whether it takes the place of a command
+    or steps.
 
-    A `todo` that replaces them is an error, in every release. A `todo` next to them (`has_work`) is only a warning.
+    `has_work` is whether the node also has a command or steps. If so, the `todo` is only a warning. Otherwise it is an
+    error, in every release.
     """
     todo = node.entries.get("todo")
     tell = report.warn if has_work else report.error

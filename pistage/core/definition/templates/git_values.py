@@ -33,7 +33,10 @@ _QUOTING: Final = frozenset({"q", "quote"})
 
 
 def git_parameter(git: GitFacts | None) -> ScopedParameter:
-    """Return the `.git` parameter, which no `with` can override. Without `git`, as in lint, its value is unknown."""
+    """Return the template parameter `.git`, which describes the run's repository, ref, commit and event.
+
+    No `with` key can override it. If `git` is None, as in lint, its value is marked as unknown.
+    """
     return ScopedParameter({} if git is None else _values_of(git), _ORIGIN, is_binding=True, is_unknown=git is None)
 
 

@@ -66,10 +66,10 @@ class ScriptChecks(Mutable, kw_only=False):
                     self.injected.append(one)
 
     def check_image(self, node: Node | None, scope: Scope, report: DocumentReport) -> None:
-        """Record the untrusted values that determine who publishes an image, for example through its registry or
+        """Record the untrusted parameters that could choose the publisher of a container image, such as its registry or
         namespace.
 
-        `refuse_chosen_images` decides later whether they are errors.
+        Nothing is reported yet: `refuse_chosen_images` decides later whether they are errors.
         """
         if not isinstance(node, ScalarNode) or scope.is_skipped:
             return

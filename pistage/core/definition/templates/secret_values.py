@@ -115,9 +115,10 @@ def _unnamed(_: str) -> str:
 
 
 class SecretNames(Mutable, kw_only=False):
-    """Assigns secret names to the secret values of a plan.
+    """Gives each secret value in a plan a name, so that the plan can hold the name instead of the value.
 
-    `values` collects the supplied values by name, which the masters must store.
+    `values` maps the generated names to the values that were supplied directly. The masters must store these as
+    secrets.
     """
 
     suffix_of: Callable[[str], str] = _unnamed

@@ -50,7 +50,11 @@ def chooses_code(variable: str) -> bool:
 
 
 def problem_of_text(name: str, place: str = "here") -> tuple[str, str]:
-    """Return the message and hint for a name from `input_texts_in` that is used where free text is not allowed."""
+    """Return the error message and hint for a free-text input or output that a template uses where it could select code
+    to run.
+
+    `name` comes from `input_texts_in`.
+    """
     closed = "give it 'options', or a type such as version, date or integer; a 'pattern' is not enough"
     if name.startswith(f"{NEEDS}."):
         message = f"'.{shortened(name)}' may contain free text given to this run, and could select code {place}"

@@ -109,7 +109,9 @@ class _DataclassFields:
 
 
 class _Shown:
-    """Mixin of `Frozen` and `Mutable`: a `repr` that omits secrets, and compatibility with `dataclasses`."""
+    """Gives the value classes `Frozen` and `Mutable` a `repr` that omits secrets, and makes the functions of the
+    `dataclasses` module accept them.
+    """
 
     __slots__ = ()
     __dataclass_fields__: ClassVar[Any] = _DataclassFields()
@@ -166,7 +168,11 @@ def _is_hidden(hint: object) -> bool:
 
 @cache
 def dataclass_fields_of(kind: type[Struct]) -> dict[str, Any]:
-    """Return the `__dataclass_fields__` of a dataclass with the same fields, and with the tag as the field `kind`."""
+    """Build `__dataclass_fields__` for a msgspec struct class, so that the `dataclasses` module can treat it as a
+    dataclass.
+
+    The struct's tag, if it has one, appears as a field named `kind`.
+    """
     import dataclasses  # noqa: PLC0415  # slow to import, and most commands do not need it
 
     tag = kind.__struct_config__.tag

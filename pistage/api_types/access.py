@@ -82,6 +82,8 @@ class UserDependent(TypedDict, total=False):
 
 
 class UserDependents(TypedDict, total=False):
-    """The resources that stop working when a user leaves, or that were transferred to a new owner."""
+    """The response that lists a departing user's resources: those that stop working without the user, or those that
+    were transferred to a new owner.
+    """
 
     items: list[UserDependent]

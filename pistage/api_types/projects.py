@@ -53,7 +53,9 @@ class OpenDefault(TypedDict, total=False):
 
 
 class Strictness(TypedDict, total=False):
-    """Whether a project is strict, and the resources that strict mode affects."""
+    """Whether a project is strict (uses safer defaults for teams), with a list of the security risks that the
+    permissive defaults cause in it.
+    """
 
     is_strict: bool
     items: list[OpenDefault]

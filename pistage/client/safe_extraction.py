@@ -49,7 +49,10 @@ class ArtifactExtractor:
         self.left_out: list[str] = []
 
     def expect(self, entries: Sequence[Entry]) -> None:
-        """Start on the next page of entries. Pass their content to `take` afterwards."""
+        """Start extracting the next batch of an artifact's files, directories and links.
+
+        The caller must then pass the content of these files to `take`.
+        """
         self._entries = iter(entries)
         self._begin_next()
 

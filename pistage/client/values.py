@@ -143,6 +143,6 @@ class Pattern(ClientValue):
     ignores_case: bool = False
 
     def parameters(self) -> dict[str, str]:
-        """Return the pattern as query parameters."""
+        """Return the URL query parameters that make a log request search for this pattern."""
         given = {"grep": self.text} | ({"regex": "1"} if self.is_regex else {})
         return given | ({"ignore_case": "1"} if self.ignores_case else {})

@@ -106,7 +106,10 @@ def _variable(key: str) -> str:
 
 
 def _variables(known: Mapping[str, Any], environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the PISTAGE_* values for the `known` keys, stripped of whitespace such as Windows carriage returns."""
+    """Read the settings named in `known` from PISTAGE_* environment variables.
+
+    Whitespace, such as Windows carriage returns, is stripped, and empty values are omitted.
+    """
     seen = {key: strip_invisible(environ.get(_variable(key), "")) for key in known}
     return {key: text for key, text in seen.items() if text}
 

@@ -28,7 +28,7 @@ def open_paths(data_dir: Path, paths: Sequence[str]) -> None:
 
 
 def close_paths(data_dir: Path) -> None:
-    """Revoke all paths that `open_paths` has allowed."""
+    """Revoke the permission of the agent in `data_dir` to use the local paths that `open_paths` allowed."""
     (data_dir / _FILE).unlink(missing_ok=True)
 
 

@@ -1,4 +1,6 @@
-"""Compatibility shims for the key lists, readers and schemas that `pistage.core.definition.keys.table` replaced."""
+"""Keeps old imports working for the lists, parsers and schemas of pipeline file keys, which
+`pistage.core.definition.keys.table` has replaced.
+"""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@ from pistage.client.value_base import ClientValue
 
 
 class Record(ClientValue):
-    """Base class of frozen values whose fields are declared by class annotations."""
+    """Base class that makes each subclass a frozen dataclass. It exists for code written for earlier releases."""
 
     def __init_subclass__(cls, *, kw_only: bool = True) -> None:
         try:

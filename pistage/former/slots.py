@@ -19,9 +19,9 @@ SELECT nominal, run_id, state FROM time_result WHERE schedule_id = ? AND nominal
 
 
 async def results_of(snapshot: Snapshot, schedule_id: str, slots: Sequence[Slot]) -> list[tuple[TimeState, str]]:
-    """Return a schedule's result for each of the consecutive time `slots`.
+    """Return a schedule's result in each of the consecutive time ranges `slots`.
 
-    Each result comes with the ID of the run that determines it, or "" if the slot has no run.
+    Each item is a state and the id of the run that determines that state. The id is "" if the range has no run.
     """
     if not slots:
         return []

@@ -45,9 +45,11 @@ class Send(Frozen):
 
 
 class Apply(Frozen):
-    """A request to apply entries that are committed and locally durable.
+    """The Raft node's request to apply log entries to the state machine.
 
-    The driver must apply entries of all kinds in order, and then report `Applied`.
+    The entries are committed and on this node's disk.
+
+    The code that runs the node must apply all of them in order, whatever their kind, and then report `Applied`.
     """
 
     entries: tuple[Entry, ...]
@@ -116,9 +118,10 @@ class RoleChanged(Frozen):
 
 
 class Fatal(Frozen):
-    """A request to stop the process and report `reason`, because continuing could violate Raft's safety guarantees.
+    """The Raft node's request to stop the process and report `reason`, because continuing could violate Raft's safety
+    guarantees.
 
-    The core ignores all further events.
+    The node ignores all further events.
     """
 
     reason: str

@@ -36,7 +36,10 @@ class Digests:
         self._shown: tuple[int, bytes] | None = None
 
     def restart_at(self, index: int, digest: bytes) -> None:
-        """Reset the digest history after a snapshot has replaced the state."""
+        """Discard the recorded state digests after a snapshot has replaced this node's state.
+
+        Comparisons with other nodes resume from the snapshot's `index` and `digest`.
+        """
         self._ours = {index: digest}
         self.differs_at = None
 

@@ -63,7 +63,8 @@ class PreVoteResp(_Message):
 class Vote(_Message):
     """A candidate's RequestVote message (§5.2).
 
-    `is_transfer` means that the leader requested this election, so voters ignore its lease.
+    `is_transfer` means that the leader is handing over leadership to this candidate. Voters then respond even if they
+    have recently heard from the leader.
     """
 
     last_index: int
@@ -124,7 +125,11 @@ class Heartbeat(_Message):
 
 
 class HeartbeatResp(_Message):
-    """The response to `Heartbeat`. It bypasses the disk queue, so it confirms the sender's term but no writes."""
+    """A follower's response to `Heartbeat`.
+
+    It is sent without waiting for pending disk writes, so it confirms the follower's term but not that any entry is
+    stored.
+    """
 
     round: int
     applied: int

@@ -14,7 +14,10 @@ from pistage.raft.state import Leadership, NodeState, WaitingRead
 
 
 def ask(node: NodeState, token: int) -> None:
-    """Start a read on this node. A follower forwards it to the leader."""
+    """Start a linearizable read for the client request that `token` identifies.
+
+    A follower asks the leader for the log index to read at (ReadIndex).
+    """
     if node.leadership is not None:
         _enter(node, node.leadership, WaitingRead(None, token))
     elif node.leader is None:

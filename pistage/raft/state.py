@@ -80,7 +80,9 @@ class NodeState:
 
     @property
     def is_disk_well(self) -> bool:
-        """Return whether the disk is neither full nor stalled, as elections and leadership require."""
+        """Return whether this node's disk is neither full nor stalled. Elections and leadership require a working
+        disk.
+        """
         return not self.writes.is_disk_full and not self.writes.is_stalled(self.now, self.settings.election_ticks)
 
     def send(self, message: m.Message) -> None:
@@ -96,7 +98,7 @@ class NodeState:
         self._out.append(action)
 
     def refuse(self, token: int, refusal: Refusal) -> None:
-        """Reply to the request `token` with a rejection."""
+        """Reject the client request that `token` identifies. The reply carries the reason and the current leader."""
         self._out.append(a.Reply(token=token, refusal=refusal, leader=self.leader))
 
     def append(self, entries: Sequence[Entry]) -> None:

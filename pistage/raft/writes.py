@@ -14,7 +14,9 @@ class _Write(Mutable, kw_only=False):
 
 
 class Writes:
-    """The queue of in-flight writes, which become durable in `seq` order.
+    """Tracks the disk writes that a Raft node has requested and that are not yet confirmed.
+
+    They become durable in the order of their sequence numbers (`seq`).
 
     `stable_index` is the last log index that is durable.
     """

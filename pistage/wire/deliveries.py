@@ -12,10 +12,11 @@ from pistage.value import Frozen, replace
 
 
 class AcceptedDelivery(Frozen):
-    """A webhook delivery with a valid signature.
+    """A webhook request whose signature a master has verified, in the form in which it is forwarded to the leader.
 
     `payload` is JSON with only the values that the webhook uses. If there is no payload, `refusal` gives the reason.
-    `proof` shows the leader that the forwarding master verified the delivery with the webhook's secret.
+    `proof` is an HMAC under the webhook's secret, which shows the leader that the forwarding master did verify the
+    request.
     """
 
     id: str

@@ -1,6 +1,7 @@
-"""The endpoint at which an agent checks whether the cluster has a restore from backup that is not confirmed yet.
+"""The endpoint at which an agent asks whether the cluster was restored from a backup and the restore still awaits
+confirmation.
 
-An empty response means that there is no such restore.
+An empty response means no.
 """
 
 RESTORE_PATH = "/agent/v1/restore"

@@ -263,9 +263,9 @@ class ShellTerminal(Frozen):
 
 
 class OpenShell(Tagged, tag="open_shell"):
-    """A master's request to run `command`, or else a shell, in a step's environment.
+    """A master's request to an agent to open a debug shell in a step's environment, or to run `command` there if given.
 
-    The agent opens a separate connection to this master for the shell's frames.
+    The agent opens a separate connection to this master for the shell's input and output.
     """
 
     shell_id: str

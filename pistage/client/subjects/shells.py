@@ -28,10 +28,13 @@ class ShellCalls(Calls):
         size: tuple[int, int] | None = None,
         terminal: str = "xterm",
     ) -> AsyncIterator[ShellSession]:
-        """Run `command`, or else a shell, in a paused or running step. This permanently marks the run as debugged.
+        """Open a debug shell in a paused or running step, and yield its session.
 
-        With `size` (rows, columns), the command gets a terminal whose TERM is `terminal`. Its processes are stopped
-        when the block exits. This method needs an event loop, even on a blocking network.
+        This permanently marks the run as debugged.
+
+        `command` is run instead of a shell, if given. With `size` (rows, columns), the command gets a terminal whose
+        TERM variable is `terminal`. Its processes are stopped when the `async with` block exits. This method needs an
+        event loop, even if the client otherwise uses blocking sockets.
         """
         from pistage.client.shells.session import connected
 

@@ -63,9 +63,9 @@ class TriggerCalls(Calls):
         return cast("Backfill", await self._send("DELETE", f"/schedules/{quoted(name)}/backfill", {}))
 
     async def fetch_days(self, name: str, *, limit: int | None = None, cursor: str | None = None) -> Page:
-        """Fetch one page of a schedule's results, grouped by date in its time zone, newest first.
+        """Fetch one page of the results of a schedule's runs, grouped by day in the schedule's time zone, newest first.
 
-        The page covers `limit` days back from the date `cursor`.
+        The page starts at the date `cursor` and goes back `limit` days.
         """
         return await self._page(f"/schedules/{quoted(name)}/days", {"limit": limit, "cursor": cursor})
 

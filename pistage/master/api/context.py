@@ -136,7 +136,10 @@ class ApiContext(Masters, kw_only=False):
         return ("", True) if explanation is None else (explanation.brief, explanation.is_placeable)
 
     def refuse_unless_space(self) -> None:
-        """Raise PistageError `storage` if the master's disk is nearly full. See `state.directories`."""
+        """Reject a request with PistageError `storage` if the master's disk is nearly full.
+
+        The check is in `state.directories`.
+        """
         refuse_unless_space(self.settings)
 
     # The following helpers exist for programs written against earlier releases. Route classes use `callers` instead.

@@ -9,7 +9,9 @@ from pistage.value import Frozen
 
 
 class Masters(Frozen, kw_only=False):
-    """This master's view of the cluster, with the components needed to forward a request to another master."""
+    """Finds the URLs of the leader and the other masters, and holds the components needed to forward a request to one
+    of them.
+    """
 
     replica: Replica
     peers: Peers

@@ -200,7 +200,10 @@ def _answered_by(route: declaration.Route, handler: Handler, masters: Masters) -
 
 
 def _for_any_name(path: str) -> str:
-    """Rewrite the placeholders of a path to also match braces and newlines, which aiohttp's defaults do not."""
+    """Rewrite a route's path pattern so that placeholders such as `{name}` also match values with braces and newlines.
+
+    By default, aiohttp does not match those.
+    """
     return re.sub(r"{(\w+)}", r"{\1:[^/]+}", re.sub(r":(\.[+*])}", r":(?s:\1)}", path))
 
 

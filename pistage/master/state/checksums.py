@@ -102,10 +102,12 @@ class PageChecksums:
         self._page_size = 0
 
     def verify(self) -> int:
-        """Verify the checksum of every page. Call this before the database is opened.
+        """Check the database file for corruption by verifying the checksum of every page.
 
-        Return the progress marker (`mark`) that was passed to the latest `checkpoint`, or 0 if there was none. Raise
-        DamagedError, with the file name and a remedy, if a page is corrupt.
+        Call this before the database is opened.
+
+        Return the progress marker that was stored with the checksums by the latest `checkpoint` call, or 0 if there was
+        none. Raise DamagedError, with the file name and a remedy, if a page is corrupt.
         """
         if not self._sums_path.exists():
             return 0

@@ -49,7 +49,9 @@ class AppliedBatch(Frozen, kw_only=False):
 
 
 class _OpenBatch(Mutable, kw_only=False):
-    """The entries applied so far in a transaction that is not yet committed."""
+    """The progress of a SQLite transaction that is not yet committed: how far it has applied the Raft log, and the
+    outcome and state digest of each entry.
+    """
 
     position: machine.Position
     outcomes: list[Outcome] = field(default_factory=list)

@@ -30,7 +30,10 @@ class CredentialKind(Enum):
 
 
 class Credential(Frozen, kw_only=False):
-    """The credential that a client presented. `secret` is its API token or session cookie, and may be invalid."""
+    """The credential that a client sent with a request, before it is verified.
+
+    `secret` is the API token or the value of the session cookie.
+    """
 
     kind: CredentialKind
     secret: Hidden[str] = ""

@@ -83,10 +83,14 @@ def origin_of(request: web.Request) -> PageOrigin:
 
 
 def reject_cross_origin(request: web.Request, *, is_by_cookie: bool = False) -> None:
-    """Raise PistageError `forbidden` for a cross-origin modifying request, WebSocket or event stream.
+    """Protect against cross-site request forgery.
 
-    If `is_by_cookie` is true, the request must also state its origin. Event streams are exempt from that: without TLS,
-    browsers send no origin for same-origin streams, and they never expose a stream to another origin.
+    Raise PistageError `forbidden` if a page from another origin sends a modifying request, or opens a WebSocket or an
+    event stream.
+
+    `is_by_cookie` means that the request is authenticated by a session cookie. Such a request is also rejected if its
+    origin is unknown, unless it only opens an event stream. Without TLS, browsers send no origin for same-origin
+    streams, and they never expose a stream to another origin.
     """
     page, is_socket = origin_of(request), request.headers.get(hdrs.UPGRADE, "").lower() == "websocket"
     is_change = request.method not in _READS or is_socket

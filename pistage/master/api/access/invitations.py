@@ -171,7 +171,11 @@ class JoinTokenHandlers(Mutable, kw_only=False):
         return web.Response(status=204)
 
     async def _refuse_used_id(self, agent_id: str) -> None:
-        """Reject an agent id that is another agent's name, or that would inherit the tasks of a revoked agent."""
+        """Raise PistageError if a joining agent may not use this id.
+
+        That is the case if the id is another agent's name, or if it belongs to a revoked agent that still has tasks
+        assigned.
+        """
         async with self.replica.reader.single() as snapshot:
             if await invitation_queries.is_name_of_other_agent(snapshot, agent_id, agent_id):
                 raise PistageError(Code.CONFLICT, "this id is the name of another agent", hint="remove the file `id`")

@@ -229,11 +229,11 @@ class RunEvents:
         ]
 
     async def wait(self, news: asyncio.Event) -> None:
-        """Wait until there is new log output or a heartbeat is due, and then for this follower's turn on the event
-        loop.
+        """Suspend a client's log stream until there is new output, which the event `news` signals, or until a heartbeat
+        is due.
 
-        Only one follower waits for the `news` event itself, and it then wakes the others in turn. Waking a thousand
-        tasks at once for each line would block the event loop.
+        If many clients follow the same run, only one waits for `news` itself, and the others are then woken in turns.
+        Waking a thousand asyncio tasks at once for each line would block the event loop.
         """
         turns = self._cache.turns
         if self._has_watcher and not news.is_set():

@@ -141,9 +141,11 @@ class EventStream:
         return self._run_events.encode(OutputPiece(self._source, self._at, record, 0, self._part, len(data)), data)
 
     async def _write_gaps(self, what: str, first: int) -> None:
-        """Send events for the gaps of one kind ("dropped" or "lost") that are not stored as log records.
+        """Notify the client of missing log output, with one event for each missing part that has no log record of its
+        own.
 
-        Gaps with a number below `first` are skipped.
+        `what` is "dropped" for output that was deleted, or "lost" for output that was lost. Events with a number below
+        `first` are skipped.
         """
         number = 0 if what == "dropped" else SOURCE_RECORDS_MAX // 2
         for record, missing in await self._run_events.gaps(what, self._source, self._live):

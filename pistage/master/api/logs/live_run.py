@@ -47,7 +47,12 @@ class LiveRunStatus(Frozen):
         return self.context.output_store.signals.changed(run_id)
 
     async def readable(self, run_id: str) -> int:
-        """Return how many log records may be read. Raises PistageError `unavailable` if this master lost leadership."""
+        """Return how many of a run's log records replication currently allows this master to serve.
+
+        There is no limit if the client accepts stale data.
+
+        Raises PistageError `unavailable` if this master lost leadership.
+        """
         return OFFSET_MAX if self.is_stale else await self.context.replication.readable(run_id)
 
     async def is_over(self, run_id: str, news: asyncio.Event) -> bool:

@@ -65,7 +65,10 @@ class _SearchedRun(Frozen, kw_only=False):
 
     @property
     def pairs(self) -> str:
-        """Return the JSON members that identify this run, to be inserted into each matching line."""
+        """Return the run's id, name and number as a JSON fragment without braces.
+
+        It is inserted into each search result to show which run the matching line is from.
+        """
         named = {"run": self.id, "name": self.name, "number": self.number}
         return json.dumps(named, ensure_ascii=False)[1:-1] + ", "
 
@@ -195,7 +198,10 @@ class _Search:
             await self._context.replication.readable(run_id)
 
     async def _search_run(self, run: _SearchedRun, at: _Cursor) -> _Cursor | None:
-        """Write a run's matching lines, starting at `at`. Returns the cursor to continue from, or None at the end."""
+        """Search one run's logs from the position `at`, and send the matching lines to the client.
+
+        Return the position at which the next request must continue, or None if the whole run was searched.
+        """
         options = replace(self._options, offset=at.line, limit=self._left + at.sent)
         skipped = at.sent
         selection = StreamSelection(run.id, [run.id], options.query)

@@ -144,7 +144,10 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
                     await post_to_leader(self.masters, url, _WAKE_PATH, codec.to_json(_Wake, wake).encode())
 
     async def _wake(self, wake: _Wake) -> None:
-        """Record the delivery's pushes, then trigger a poll. This order ensures that the poll sees the pushes."""
+        """Record the pushes that a Git provider's webhook reported, then trigger a poll of the repository.
+
+        This order ensures that the poll sees the pushes.
+        """
         try:
             if wake.pushes and self.replica.command_version >= versions.PUSHES_SINCE:
                 await self.replica.propose(NotePushes(repository_id=wake.repository_id, pushes=wake.pushes))

@@ -73,9 +73,10 @@ class _Addition(Frozen):
     forge_id: str = ""  # the provider's id for the repository at the requested URL
 
     def is_other_at(self, url: str) -> bool:
-        """Return whether the Git provider's id for the repository at `url` differs from that of the stored repository.
+        """Return whether `url` points to a different repository than the one already stored under this name, according
+        to the ids that the Git provider assigns.
 
-        Return False if the two are on different servers, whose ids are not comparable.
+        Return False if the two are on different servers, because their ids are then not comparable.
         """
         if self.known is None or not is_same_server(url, self.known.settings.url):
             return False
@@ -223,11 +224,12 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         return {"hook": None, "warnings": warnings + ([] if known is None else await self._remove_hook(known))}
 
     async def _give_up(self, known: StoredRepository, *, is_asked_for: bool, is_elsewhere: bool) -> list[str]:
-        """Delete a stored repository, so that a different one can take its name without inheriting anything.
+        """Delete the stored repository `known` because a different repository is being added under its name and must
+        not inherit anything from it.
 
         Return warnings for the user.
 
-        Raises PistageError unless the caller explicitly requested the move (`is_asked_for`).
+        Raises PistageError unless the user explicitly requested the replacement (`is_asked_for`).
         """
         if not is_asked_for:
             raise replaced_error(known)

@@ -198,7 +198,10 @@ def _state_of(row: Row) -> State:
 
 
 def _cancelled_with_run(row: Row, facts: _RunFacts) -> Cancellation | None:
-    """Return the cancellation of the whole run if it explains the state of this task, otherwise None."""
+    """Return the details of the run's cancellation, to explain why the task in `row` stopped or will stop.
+
+    Return None if the run was not cancelled, or if the task finished in a state other than `cancelled`.
+    """
     state = State(row["state"])
     return facts.cancelled_run if state is State.CANCELLED or not state.is_terminal else None
 

@@ -1,4 +1,7 @@
-"""API routes for schedule backfills: starting and cancelling one, and listing past occurrences by day."""
+"""API routes for backfills, which run a schedule for past dates.
+
+They start and cancel a backfill, and list a schedule's past results by day.
+"""
 
 from __future__ import annotations
 

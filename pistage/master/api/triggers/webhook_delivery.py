@@ -188,7 +188,10 @@ def name_in(headers: Mapping[str, str], header: str = GITHUB_DELIVERY) -> str:
 
 
 def delivery_of(request: web.Request, proof: Proof, body: bytes) -> Delivery:
-    """Build a `Delivery` from a request, its proof and its body."""
+    """Collect the delivery id, event type, content type and body of a webhook request in a `Delivery`.
+
+    `proof` is the signature or secret that the sender presented.
+    """
     name = name_in(request.headers, GITLAB_DELIVERY if proof.is_secret else GITHUB_DELIVERY)
     return Delivery(
         proof=proof, name=name, event=_event_in(request.headers, proof), content_type=request.content_type, body=body

@@ -54,5 +54,7 @@ async def due_runs(snapshot: Snapshot, count: int) -> list[tuple[Row, tuple[str,
 
 
 async def source_of(snapshot: Snapshot, rule_id: str) -> str:
-    """Return the pipeline file that a trigger runs, or "" if the trigger was deleted."""
+    """Return the pipeline file that an `after` rule runs when another pipeline finishes, or "" if the rule was
+    deleted.
+    """
     return str(await snapshot.value("SELECT source FROM after_rule WHERE id = ?", (rule_id,)) or "")

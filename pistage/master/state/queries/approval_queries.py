@@ -119,7 +119,10 @@ async def overdue(snapshot: Snapshot, now: int, count: int) -> tuple[tuple[str, 
 
 
 async def demands(snapshot: Snapshot, project: str, secrets: Iterable[str]) -> dict[str, tuple[str, ...]]:
-    """Return the required approvers of each of these secrets that requires an approval."""
+    """Map the name of each secret in `secrets` to those who must approve its use by a task.
+
+    Secrets that need no approval are omitted.
+    """
     return demands_in(await snapshot.rows(RULES, (project, json.dumps(sorted(secrets)))))
 
 

@@ -29,7 +29,7 @@ class LiveAttempt(Frozen, kw_only=False):
     cleanup_until: int | None  # deadline for cleanup work; None if there is no limit
 
     def cancel(self, now: int) -> wire.Cancel | None:
-        """Return the message that cancels this attempt, or None if it is not being cancelled."""
+        """Return the message that orders the agent to cancel this attempt, or None if no cancellation was requested."""
         if self.cancel_reason is None:
             return None
         return cancellation(self.attempt_id, self.cancel_reason, self.cleanup_until, now)
@@ -142,7 +142,10 @@ async def requesting_attempt(
 
 
 async def unplaced_task(snapshot: Snapshot, run_id: str, position: int) -> Row:
-    """Return the same task and run columns as `requesting_attempt`, for a task that has no attempt or agent yet."""
+    """Load the details of a task and its run before the task is assigned to an agent.
+
+    The row has the same task and run columns as the one that `requesting_attempt` loads for an assigned task.
+    """
     [row] = await snapshot.rows(_UNPLACED, (run_id, position))
     return row
 

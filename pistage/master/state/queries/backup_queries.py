@@ -114,9 +114,10 @@ class RestoreEffects(Frozen):
 
 
 def restore_effects(db: sqlite3.Connection, mark: RestoreMark) -> RestoreEffects:
-    """Collect the parts of a restored state that may have changed since the backup.
+    """List what an administrator should review after a restore because the backup may be out of date, such as
+    unfinished runs, pending approvals, users and admitted agents.
 
-    `mark` has the times of the restore and of the restored state.
+    `mark` holds the time of the restore and the time that the restored data dates from.
     """
     return RestoreEffects(
         unfinished_runs=_column(db, _UNFINISHED),

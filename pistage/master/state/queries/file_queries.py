@@ -109,7 +109,11 @@ def _directory(directory: str, task: str, row: Row) -> str:
 
 
 def directory_of_leg(matrix: str, leg: str) -> str:
-    """Return the directory name for a matrix job's files: its matrix values, with `/` encoded as `%2F`."""
+    """Return the name of the directory for the files of the matrix job `leg`.
+
+    It is the job's name without the prefix `<matrix>:`, percent-encoded where needed. For example, `test:linux/arm`
+    gives `linux%2Farm`.
+    """
     values = leg.removeprefix(f"{matrix}:").replace("%", "%25").replace("/", "%2F")
     return values.replace(".", "%2E") if values in {".", ".."} else values
 
@@ -285,7 +289,11 @@ SELECT bundle, {CACHE_KEY} FROM cache WHERE ({CACHE_KEY}) > (?, ?, ?, ?, ?, ?, ?
 
 
 async def artifact_title(snapshot: Snapshot, key: ArtifactKey) -> str:
-    """Return the arguments that identify an artifact to `pistage artifact rm`, or "" if its run was deleted."""
+    """Return the command-line arguments with which a user can name an artifact in `pistage artifact rm`: `pipeline#42
+    task/artifact`, quoted for a shell.
+
+    Return "" if the artifact's run was deleted.
+    """
     row = await snapshot.row(_TITLE, (key.run_id, key.position))
     return "" if row is None else shlex.join([f"{row['run']}#{row['number']}", f"{row['task']}/{key.name}"])
 

@@ -82,9 +82,10 @@ FROM task_key JOIN task USING (run_id, position) WHERE run_id = ?
 
 
 async def due_runs(snapshot: Snapshot) -> dict[str, bool]:
-    """Return the runs with tasks that are waiting for the leader to search for a reusable result, oldest first.
+    """Return the runs for which the leader must check whether a task can reuse an earlier result instead of running,
+    oldest first.
 
-    The result maps each run id to whether the run is blocked by its concurrency group.
+    Each run id maps to whether the run is blocked by its concurrency group.
     """
     return {run_id: bool(is_held) for run_id, is_held in await snapshot.rows(_DUE_RUNS)}
 

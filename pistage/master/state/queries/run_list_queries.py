@@ -121,7 +121,10 @@ def _by_states(wanted: RunFilter) -> RunFilter:
 
 
 async def _names_of(snapshot: Snapshot, wanted: RunFilter) -> Sequence[str] | None:
-    """Return the pipeline names that a filter matches, or None if it matches all or too many."""
+    """Return the pipeline names that match a filter for the run list.
+
+    Return None if the filter does not restrict names, or if too many names match to list them.
+    """
     if wanted.name_part is None:
         return None if wanted.name is None else await matching_pipeline_names(snapshot, wanted.project, wanted.name)
     given = (wanted.name_part, wanted.project, wanted.name, _NAMES_MAX + 1)
@@ -156,7 +159,10 @@ async def newest_id(snapshot: Snapshot, now: int) -> str:
 
 
 def _conditions_of(wanted: RunFilter, cursor: str | None) -> _Conditions:
-    """Return a filter's SQL conditions, except those on names, states and Git context."""
+    """Translate a filter for the run list into SQL conditions, such as those on project, owner and time.
+
+    Conditions on pipeline names, run states and Git context are not included.
+    """
     found = _Conditions()
     found.add("project = ?", wanted.project)
     if cursor is not None:

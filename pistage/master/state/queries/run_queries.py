@@ -83,7 +83,10 @@ async def plan_of(snapshot: Snapshot, run_id: str) -> Plan:
 
 
 async def plan_of_task(snapshot: Snapshot, run_id: str, name: str) -> Plan:
-    """Return a run's plan with only the named task. For a matrix job, that task is its matrix."""
+    """Load a run's plan, omitting all tasks except the one called `name`.
+
+    If `name` is a matrix job, the plan contains the matrix task that the job was expanded from.
+    """
     head: Plan = codec.from_json(Plan, await snapshot.value("SELECT plan FROM run WHERE id = ?", (run_id,)))
     specs = await snapshot.rows(
         "SELECT spec FROM task WHERE run_id = ?1"
@@ -315,7 +318,10 @@ RUN_HEAD: Final = f"SELECT {RUN_COLUMNS}, {WARNINGS} AS warnings, {_APPLIED_INDE
 
 
 async def head(snapshot: Snapshot, run_id: str) -> Row:
-    """Return a run's `RUN_COLUMNS`, `warnings` and `applied_index`, or raise PistageError `not_found`."""
+    """Load a run's summary row, without its tasks, or raise PistageError `not_found`.
+
+    The row has `RUN_COLUMNS`, `warnings` and `applied_index`.
+    """
     row = await snapshot.row(RUN_HEAD, (run_id,))
     if row is None:
         raise PistageError(Code.NOT_FOUND, f"no run {run_id}", hint="pistage ps lists the runs")

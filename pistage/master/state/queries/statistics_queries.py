@@ -50,7 +50,11 @@ async def last_runs(snapshot: Snapshot, project: str, name: str, branch: str | N
 
 
 async def schedules_of(snapshot: Snapshot, project: str, names: Sequence[str]) -> list[Row]:
-    """Return `pipeline`, `spec` and `decided_until` for each enabled schedule of these pipelines."""
+    """Load the enabled schedules of the named pipelines.
+
+    Each row has the `pipeline`, the schedule's settings (`spec`), and the time up to which its occurrences have been
+    processed (`decided_until`).
+    """
     return await snapshot.rows(_SCHEDULES, (project, json.dumps(names), BRANCHES))
 
 

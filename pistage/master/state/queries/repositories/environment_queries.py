@@ -71,11 +71,13 @@ async def success_of(snapshot: Snapshot, name: str, run_id: str) -> Row | None:
 
 
 async def previous_success(snapshot: Snapshot, project: str, name: str) -> Row | None:
-    """Return the deployment that a rollback repeats by default, or None.
+    """Return the deployment that a rollback of an environment returns to by default, or None if there is none.
 
-    This is the last successful deployment before the current release was first deployed, so a second rollback goes
-    further back. However, if the latest deployment is a rollback that did not succeed, its release is the target again.
-    If the target release was deployed several times, its last successful deployment is returned.
+    Normally, the target is the release that was last deployed successfully before the current release first appeared. A
+    second rollback therefore goes further back. If the latest deployment is a rollback that did not succeed, the target
+    is the same as for that rollback.
+
+    Of several deployments of the target release, the last successful one is returned.
     """
     row = await current(snapshot, project, name)
     if row is not None and not (row["is_rollback"] and row["state"] != State.SUCCEEDED):

@@ -140,7 +140,10 @@ async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[H
 
 
 async def pull_request_runs(snapshot: Snapshot, repository: Row, commit: str) -> list[Row]:
-    """Return `pull_request` and `state` for each file's newest trusted pull request run of a commit, newest first."""
+    """Look up how a commit fared in pull requests, newest run first.
+
+    For each pipeline file, return the `pull_request` and `state` of its newest trusted pull request run on that commit.
+    """
     return await snapshot.rows(_IN_PULL_REQUESTS, (repository["project"], commit, repository["id"]))
 
 

@@ -82,11 +82,11 @@ class Backfill(Frozen):
         return replace(fresh, resumed_at=max(self.cursor, self.resumed_at or self.cursor))
 
     def chooses(self, state: TimeState, nominal: int | None = None) -> bool:
-        """Return whether the backfill selects the scheduled time `nominal`, whose latest result is `state`.
+        """Return whether the backfill includes the scheduled time `nominal`, given the `state` of that time's latest
+        run.
 
-        A resumed backfill treats the times up to `resumed_at` differently, since it has been through them before. It
-        does not repeat those that succeeded. It selects those that are still running, in order to wait for their
-        result.
+        A resumed backfill has already been through the times up to `resumed_at`. Among those, it omits the ones that
+        succeeded, and includes the ones still running in order to wait for their result.
         """
         if nominal is None or self.resumed_at is None or nominal > self.resumed_at:
             return state in _CHOSEN[self.only]

@@ -116,9 +116,9 @@ def logical_time(schedule: Schedule | None, at: int) -> ScheduledTime:
 
 
 def time_of(schedule: Schedule, schedule_id: str, nominal: int, *, is_backfill: bool = False) -> ScheduledTime:
-    """Return the logical date of a run for the scheduled time `nominal`.
+    """Return the logical date (the date that a run is for) of the run that a schedule starts for the time `nominal`.
 
-    The value also identifies the schedule, so that the run's result is recorded for that scheduled time.
+    The result also holds the schedule's id, so that the run's outcome can be recorded in that schedule's history.
     """
     return replace(logical_time(schedule, nominal), schedule_id=schedule_id, nominal=nominal, is_backfill=is_backfill)
 

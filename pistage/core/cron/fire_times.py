@@ -48,7 +48,9 @@ def next_after(cron: Cron, zone: ZoneInfo, after_ms: int) -> int | None:
 
 
 def times_between(cron: Cron, zone: ZoneInfo, after_ms: int, until_ms: int, limit: int) -> tuple[int, ...]:
-    """Return the first `limit` occurrences in (`after_ms`, `until_ms`], in order."""
+    """Return the times in (`after_ms`, `until_ms`] at which a cron expression fires, in order, stopping after `limit`
+    of them.
+    """
     times: list[int] = []
     due = next_after(cron, zone, after_ms)
     while due is not None and due <= until_ms and len(times) < limit:

@@ -36,9 +36,11 @@ class _LongStepError(CronError):
 
 
 class _Shape(Frozen, kw_only=False):
-    """The name and valid values of a cron field, and the syntax that it allows.
+    """The rules for one field of a cron expression, such as the minutes: its name, its valid values and its allowed
+    syntax.
 
-    Only Quartz fields allow ranges that wrap around, accept `/5` for `*/5`, and limit the size of a step.
+    Only fields in the Quartz dialect allow ranges that wrap around, accept `/5` for `*/5`, and limit the size of a
+    step.
     """
 
     name: str
@@ -145,7 +147,10 @@ def _is_quartz(parts: list[str]) -> bool:
 
 
 def _with_seconds(parts: list[str]) -> list[str]:
-    """Convert five fields to Quartz form. Days of the week become names, since Quartz numbers them from 1."""
+    """Convert the five fields of a classic cron expression to the six of the Quartz dialect, which starts with seconds.
+
+    Weekday numbers become names, because Quartz counts from 1 where classic cron counts from 0.
+    """
     days = re.sub(r"(?<![#/0-9])[0-7](?![0-9])", lambda day: _DAYS[int(day[0]) % 7], parts[4])
     return ["0", *parts[:4], "?" if days == "*" else days]
 

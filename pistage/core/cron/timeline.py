@@ -51,7 +51,7 @@ class Recurrence(Frozen, kw_only=False):
         return after if found is None else found
 
     def times(self, after: int, until: int) -> Iterator[int]:
-        """Yield the times in (after, until]."""
+        """Yield the times in (`after`, `until`] at which the cron expression fires."""
         while (after := self.next_time(after)) <= until and after != END:
             yield after
 
@@ -88,10 +88,10 @@ class Recurrence(Frozen, kw_only=False):
 
 
 class Period(Frozen, kw_only=False):
-    """The time interval (since, nominal] and the date that one occurrence of a schedule covers, with the result of its
-    run.
+    """One occurrence of a schedule: the time interval and the date that it covers, and the result of its run.
 
-    If the occurrence has no run, its state is `MISSING`.
+    The interval is (`since`, `nominal`], where `nominal` is the scheduled time. If the occurrence has no run, its state
+    is `MISSING`.
     """
 
     since: int
@@ -102,9 +102,11 @@ class Period(Frozen, kw_only=False):
     run_id: str = ""
 
     def scheduled_time(self, schedule_id: str, *, is_backfill: bool = False, is_stored: bool = True) -> ScheduledTime:
-        """Return the logical date of a run for this period.
+        """Return the logical date (the date that a run is for) to attach to the run that covers this period of a
+        schedule.
 
-        If `is_stored` is false, omit the fields that masters of version 5 cannot read.
+        If `is_stored` is false, the cron expression and the separate `day` are omitted, because masters of version 5
+        cannot read them.
         """
         zone = self.recurrence.timezone
         time = ScheduledTime(
@@ -120,12 +122,12 @@ class Period(Frozen, kw_only=False):
 
 
 class Timeline:
-    """Computes the periods of a schedule, which are the intervals that its runs cover, including those that have no
-    run.
+    """Divides a schedule's history into periods.
 
-    `stored` is a consecutive, ordered excerpt of the periods in the schedule's history. The computed periods are
-    correct between the first and the last of them. Outside that range, they are correct only if the history has no
-    further periods there.
+    A period is the time interval that one occurrence covers, whether or not it has a run.
+
+    `stored` holds consecutive periods that were saved with their runs, in order. The gaps between them are filled by
+    computation. Results outside the stored range are correct only if the history has no further periods there.
 
     `retimed_at` is when the cron expression or the time zone last changed. Run results up to `forgotten_until` have
     been deleted.
@@ -139,7 +141,12 @@ class Timeline:
         self._is_once = schedule.is_once  # a one-time schedule may be re-enabled for a date that already ran
 
     def periods(self, first: date, last: date, *, after: int = BEGINNING, until: int = END) -> Iterator[Period]:
-        """Yield the periods of the dates from `first` to `last` that end in (after, until], in order."""
+        """Yield, in order, the schedule's periods for the dates from `first` to `last`.
+
+        A period is the time interval that one occurrence covers.
+
+        Only periods that end in (`after`, `until`] are included.
+        """
         before, end = self.recurrence.bounds(first, last)
         start = bisect_left(self.stored, max(after, before - DRIFT_MS), key=lambda one: one.nominal)
         for index in range(start, len(self.stored) + 1):
@@ -168,7 +175,9 @@ class Timeline:
         return replace(period, since=left.nominal) if is_seamless else period
 
     def add(self, period: Period) -> None:
-        """Add a period to the stored periods in advance, because its run is about to be created."""
+        """Record that a run is about to be created for `period`, so that later computations treat this interval as
+        already in the schedule's history.
+        """
         index = bisect_left(self.stored, period.nominal, key=lambda one: one.nominal)
         if self.stored[index : index + 1] != [period]:
             self.stored.insert(index, period)
@@ -254,12 +263,14 @@ class Timeline:
     def _end_of_gap(
         self, left: Period | None, right: Period, start: int, head: list[tuple[int, date]]
     ) -> tuple[list[tuple[int, date]], int]:
-        """Compute the irregular periods at the end of a gap in the history, which precedes the stored period `right`.
+        """Compute the last periods of a gap in a schedule's history, so that they join up with `right`, the stored
+        period after the gap.
+
+        A period is the interval and date that one run covers. These last ones can deviate from the cron expression in
+        two ways. A daily time is dropped if `right` already covers its date. An earlier date whose time falls within
+        `right` gets a period that ends where the gap ends.
 
         Return the end and the date of each, and the instant up to which the cron expression applies normally.
-
-        A daily time is dropped if `right` already covers its date. If the time of an earlier date falls within `right`,
-        that date gets a period that ends where the gap ends.
         """
         stop, shown = right.since, self.recurrence.local_date(right.since)
         tail: list[tuple[int, date]] = []

@@ -75,7 +75,10 @@ class Level(Frozen):
 
 
 def level_of(what: str, *declared: KeySpec, has_work: bool = False, is_pipeline: bool = False) -> Level:
-    """Build a level from key declarations. If two keys have the same name, the later one wins."""
+    """Describe one kind of mapping in a pipeline file, such as a step, by the keys that are valid in it.
+
+    If two declared keys have the same name, the later one wins.
+    """
     named = {key.name: key for key in declared}
     return Level(
         what=what, keys=frozenset(named), declared=tuple(named.values()), has_work=has_work, is_pipeline=is_pipeline

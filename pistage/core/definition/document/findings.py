@@ -66,7 +66,7 @@ def origin_of(action: str | None) -> str:
 
 
 class KeyHome(Frozen):
-    """The levels where a key is valid, worded for the diagnostic that reports the key as misplaced."""
+    """Where a pipeline key belongs, such as "a task or a step", for the message that reports the key as misplaced."""
 
     level: str | None = None  # the first of file, task and step that accepts the key
     only: str = ""  # every level that accepts the key; if set, using the key elsewhere is reported as misplaced
@@ -162,7 +162,10 @@ class DocumentReport:
 
     @property
     def forgives_slips(self) -> bool:
-        """Return whether probable mistakes are only warnings, which is true for stored files and actions."""
+        """Return whether probable mistakes, such as a misspelled key, are warnings instead of errors.
+
+        They are warnings in a file that was already accepted and stored, and in a called action.
+        """
         return self.lint_report.is_stored or self.is_of_action
 
     @property
@@ -184,7 +187,11 @@ class DocumentReport:
     def slip(
         self, at: SourcePosition, code: str, message: str, hint: str | None = None, *, effect: str = "; it is ignored"
     ) -> None:
-        """Report a probable mistake: an error on submission, but a warning in a stored file or an action."""
+        """Report a probable mistake, such as a misspelled key.
+
+        It is an error in a newly submitted file. It is only a warning in a file that was already accepted and stored,
+        or in a called action.
+        """
         if self.forgives_slips:
             self._add("warning", at, code, f"{message}{effect}", hint)
         else:

@@ -66,7 +66,9 @@ def is_guard(report: DocumentReport, name: str, value: Node) -> bool:
 
 
 def has_events(key: str, value: Node) -> bool:
-    """Check whether an unknown top-level key is a repository event, or a misspelled `on`."""
+    """Return whether an unknown top-level key looks like a mistyped trigger: an event such as `push` that belongs under
+    `on`, or a misspelling of `on`.
+    """
     return key in _EVENTS or (len(key) <= 3 and re.search("[noNO]", key) is not None and _names_event(value))
 
 

@@ -18,7 +18,9 @@ class SourceText:
 
     @cached_property
     def references(self) -> frozenset[str]:
-        """Return the names that the file references as `.name` or `$name`, in lower case."""
+        """Return the lowercase names of the parameters and variables that the file's source appears to use, as in
+        `.name` or `$name`.
+        """
         pattern = r"(?:(?<![\w/])\.(?:matrix\.)?|\$\{?(?:PISTAGE_(?:[A-Z]+_)?)?)(\w+)"
         return frozenset(name.lower() for name in re.findall(pattern, self._text))
 

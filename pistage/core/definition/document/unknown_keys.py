@@ -47,9 +47,11 @@ class _Advice(Frozen, kw_only=False):
 def explain_unknown_key(
     key: str, level: Level, value: str = "", homes: Mapping[str, KeyHome] | None = None
 ) -> UnknownKey:
-    """Return the diagnostic for a `key` that is not valid at `level`.
+    """Explain why `key` is not valid in a file, task or step (`level`), for example because it is misspelled or
+    misplaced.
 
-    `value` is the text of a scalar value, `[` for a list, or `{` followed by the keys of a mapping.
+    `value` summarizes the key's value, to allow better hints: the text of a scalar, `[` for a list, or `{` followed by
+    the keys of a mapping.
     """
     homes = homes or {}
     if key in UNSUPPORTED_KEYS:
@@ -76,7 +78,11 @@ def explain_unknown_key(
 
 
 def _advice_for(key: str, level: Level, value: str) -> _Advice | None:
-    """Return the most specific advice for another tool's key: by its value, then its level, then its name alone."""
+    """Look up advice on how to replace a key of another CI tool, or return None.
+
+    Advice for this particular value is preferred, then advice for this kind of mapping (`level`), then general advice
+    for the key.
+    """
     name = _plain(key)
     general = _OWN.get(level.what, {}).get(name) or (_ADVICE.get(name) if level.has_work else None)
     for pattern, rows in _BY_VALUE.items() if general else ():

@@ -81,7 +81,10 @@ class Conversion(Mutable, kw_only=False):
     work: int = 0
 
     def spend(self, work: int) -> None:
-        """Add `work` to the work counter, and raise `ConversionTooLargeError` if that exceeds the limit."""
+        """Charge `work` units to the import's budget, which stops a file from expanding without limit.
+
+        Raise `ConversionTooLargeError` if the budget is exceeded.
+        """
         self.work += work
         if self.work > _WORK_MAX:
             raise ConversionTooLargeError
@@ -268,9 +271,10 @@ def draft_by(converter: Converter, root: MapNode, conversion: Conversion) -> Dra
 
 
 def report_conversion(root: MapNode, report: DocumentReport, converter: Converter, what: str) -> Node:
-    """Convert another tool's file and report the remarks as `lint` diagnostics.
+    """Lint another CI tool's file by converting it as `pistage import` would, and reporting each problem of the
+    conversion.
 
-    Return an empty mapping, because nothing remains to be checked as a pipeline.
+    Return an empty mapping, so that the caller has nothing left to check as a Pistage pipeline.
     """
     report.error(root, "no-dialect", f"this is {what}", "convert it with pistage import FILE")
     draft_by(converter, root, conversion := Conversion())

@@ -127,7 +127,10 @@ def inputs_of(with_: MapNode) -> dict[str, str]:
 
 
 def script_for(step: ActionStep) -> str:
-    """Convert an action and return the script that replaces it, or "". The script may contain GitHub expressions."""
+    """Convert a step that uses a GitHub action, and return the shell script that replaces it, or "" if it needs none.
+
+    The script may still contain `${{ }}` expressions.
+    """
     script = ACTIONS[step.name](step) or ""
     if step.given:
         raise NotConvertedError(f"its input '{shortened(next(iter(step.given)))}' is not converted")
@@ -162,7 +165,12 @@ def _take_image(step: ActionStep, language: str, versions: Mapping[int, str]) ->
 
 
 def _set_up(step: ActionStep, language: str, *files: str) -> str:
-    """Convert a `setup-*` action. The version is read from `files` if the step names no version or file."""
+    """Convert a GitHub action such as `setup-python` by choosing an image for the language.
+
+    Return an install script if the version has no image, otherwise "".
+
+    If the step names neither a version nor a version file, the version is read from the first of `files` that exists.
+    """
     step.ignore("check-latest allow-prereleases cache-dependency-path token package-manager-cache")
     versions, file = step.scope.texts(step.source(f"{language}-version")), step.text(f"{language}-version-file")
     read = step.job.conversion.read

@@ -37,9 +37,9 @@ _TESTS: Final = {
 
 
 class KnownTerm(Frozen, kw_only=False):
-    """A value that is known during the import, for each matrix job.
+    """The value of a GitHub Actions expression that the importer can compute itself, with one value per matrix job.
 
-    `variable`, if set, names the environment variable that holds the value while the step runs.
+    `variable`, if set, names an environment variable that also holds the value while the step runs.
     """
 
     values: Mapping[int, Any]
@@ -51,9 +51,11 @@ class KnownTerm(Frozen, kw_only=False):
 
 
 class PlannedTerm(Frozen, kw_only=False):
-    """A value that is known when the run is planned, represented as a Pistage expression.
+    """A GitHub Actions value that the importer cannot compute but Pistage can when it plans a run.
 
-    If there are only a few possible values, `cases` maps each of them to its condition.
+    It is represented as a Pistage template expression.
+
+    If there are only a few possible values, `cases` maps each of them to the condition under which it occurs.
     """
 
     expression: str
@@ -65,10 +67,10 @@ class PlannedTerm(Frozen, kw_only=False):
 
 
 class RunningTerm(Frozen, kw_only=False):
-    """A value that is known only in the step's shell.
+    """A GitHub Actions value that is known only while a step runs, such as a secret. It is represented as shell code.
 
-    `word` is its shell form for use inside double quotes, or None if the value is not a string. `test` is a bash
-    command that succeeds if the value is true.
+    `word` expands to the value inside double quotes, and is None if the value is not a string. `test` is a bash command
+    that succeeds if the value is true.
     """
 
     word: str | None
@@ -91,7 +93,10 @@ class VariesError(NotConvertedError):
 
 
 def planned_text(expression: str, variable: str = "") -> PlannedTerm:
-    """Return the term for a Pistage expression that evaluates to a string."""
+    """Represent a converted GitHub value as the Pistage template expression `expression`, which yields a string.
+
+    The value counts as true if the string is not empty.
+    """
     return PlannedTerm(expression, f"{atom(expression)} != ''", is_text=True, variable=variable)
 
 
@@ -101,7 +106,9 @@ def planned_condition(condition: str) -> PlannedTerm:
 
 
 def running_variable(name: str) -> RunningTerm:
-    """Return the term for an environment variable that the step's shell reads."""
+    """Represent a GitHub Actions value that a converted script reads from the environment variable `name` at run
+    time.
+    """
     return RunningTerm(f"${{{name}-}}", f'[[ -n "${{{name}-}}" ]]')
 
 
@@ -127,14 +134,17 @@ class ExpressionScope(Frozen):
         return [self.constant(part) if isinstance(part, str) else self.evaluate(part) for part in parts_of(text)]
 
     def term(self, text: str) -> Term:
-        """Evaluate `text` as one value. A string that consists of a single expression keeps that expression's type."""
+        """Evaluate a workflow string that may contain `${{ }}` expressions.
+
+        If the whole string is one expression, the result keeps that expression's type. Otherwise it is a string.
+        """
         terms = self.terms(text)
         return terms[0] if len(terms) == 1 else self.joined(terms)
 
     def texts(self, text: str) -> ByJob:
-        """Evaluate `text` to a string for each matrix job.
+        """Evaluate the `${{ }}` expressions in `text`, and return the resulting string for each matrix job.
 
-        Raise `NotConvertedError` if it is not known during the import.
+        Raise `NotConvertedError` if the result depends on something that is known only when the pipeline runs.
         """
         if not isinstance(term := self.term(text), KnownTerm):
             raise NotConvertedError(f"{shortened(text)} is not known before the run: write the value literally")
@@ -192,7 +202,10 @@ class ExpressionScope(Frozen):
         return self.joined([known.get(part) or self.constant(part) for part in parts if part])
 
     def joined(self, terms: Sequence[Term]) -> Term:
-        """Concatenate `terms` into one string term."""
+        """Concatenate the evaluated parts of a workflow string into one value.
+
+        The result is a constant, a template expression or shell code, depending on when its parts are known.
+        """
         if len(known := [one.texts for one in terms if isinstance(one, KnownTerm)]) == len(terms):
             self.conversion.spend(sum(len(text) for texts in known for text in texts.values()) // 100)
             return KnownTerm({job: "".join(texts[job] for texts in known) for job in self.jobs})
@@ -240,9 +253,10 @@ class ExpressionScope(Frozen):
         return planned_condition(_TESTS[name][0].format(one, two))
 
     def _check_strings(self, name: str, terms: Sequence[Term]) -> None:
-        """Raise `NotConvertedError` unless this is a supported comparison of strings.
+        """Raise `NotConvertedError` unless the GitHub operator or function `name` is a supported comparison and all its
+        operands are strings.
 
-        GitHub compares other types as numbers.
+        Other operands are not converted, because GitHub coerces them to numbers.
         """
         values = [value for one in terms if isinstance(one, KnownTerm) for value in one.values.values()]
         are_texts = all(one.is_text for one in terms if isinstance(one, PlannedTerm))
@@ -271,7 +285,11 @@ class ExpressionScope(Frozen):
         return RunningTerm(None, _TESTS[name][1].format(*map(self.word, terms)))
 
     def planned(self, term: Term) -> PlannedTerm:
-        """Convert `term` to a Pistage expression, for use in a template or a condition."""
+        """Convert `term`, an evaluated GitHub Actions expression, to a Pistage expression for a template or a
+        condition.
+
+        Raise `NotConvertedError` if only a running script can know its value.
+        """
         if isinstance(term, RunningTerm):
             raise NotConvertedError("secrets and values of earlier steps are known only in scripts: use it in 'run'")
         if isinstance(term, PlannedTerm):
@@ -291,14 +309,20 @@ class ExpressionScope(Frozen):
         return PlannedTerm(f".matrix.{name}" if name else "".join(cases) + literal(last), truth, is_text)
 
     def test(self, term: Term) -> str:
-        """Return a bash command that succeeds if `term` is true."""
+        """Convert `term`, an evaluated GitHub Actions expression, to a bash command that succeeds if the expression is
+        true.
+        """
         if isinstance(term, RunningTerm):
             self._bind_secret(term)
             return term.test
         return f'[[ "{self.word(planned_condition(self.planned(term).truth))}" == true ]]'
 
     def word(self, term: Term) -> str:
-        """Return shell code that expands to the value of `term` inside double quotes."""
+        """Convert `term`, an evaluated GitHub Actions expression, to shell text for use inside double quotes, such as
+        `${NAME}`.
+
+        This may add an environment variable to the step.
+        """
         if isinstance(term, RunningTerm):
             if term.word is None:
                 raise NotConvertedError(

@@ -76,10 +76,11 @@ class WorkflowJobs(Mutable):
         return {name: self._tasks[name] for name in jobs.entries if name in self._tasks}
 
     def _passed_on(self, need: str) -> Iterable[str]:
-        """Return the extra jobs that a job must wait for because it depends on the job `need`.
+        """Return the indirect dependencies that a converted job must list explicitly because it depends on the job
+        `need`.
 
-        These are the dependencies of `need`, if `need` was dropped or runs even when they fail. Otherwise there are
-        none.
+        If `need` was dropped, or runs even after failures, waiting for it does not show that its own dependencies
+        passed, so those are returned. Otherwise the result is empty.
         """
         return self._earlier[need] if self._tasks.get(need, {"when": "always"}).get("when") == "always" else ()
 

@@ -400,7 +400,10 @@ def _duration(text: str) -> str:
 
 
 def _connect(job: _Job, jobs: Mapping[str, _Job]) -> None:
-    """Set the task's `needs`, and restore the artifacts of earlier jobs at their original paths."""
+    """Convert a GitLab job's stage or `needs` to task dependencies.
+
+    Also make the task download the artifacts of earlier jobs and copy them to their original paths, as GitLab does.
+    """
     job.variables.conversion.spend(len(jobs))
     if job.node.get("needs") is None:
         sources = sorted(

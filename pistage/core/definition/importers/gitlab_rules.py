@@ -72,9 +72,11 @@ class JobVariables(Frozen):
     matrix: frozenset[str] = field(default_factory=frozenset)
 
     def parts(self, text: str, chain: tuple[str, ...] = ()) -> Iterator[tuple[str, str]]:
-        """Expand the variables in `text` that the file defines, and yield the result in parts.
+        """Expand the GitLab variables in `text` that the file defines, and split the result at the variables that
+        remain.
 
-        Each part is a literal string and the name of the undefined variable that follows it, or "".
+        Yield pairs of literal text and the name of the remaining variable that follows it. The name is "" if none
+        follows.
         """
         self.conversion.spend(5 * (1 + len(chain)) + len(text) // 100)
         at = 0

@@ -39,7 +39,11 @@ class MatrixRows:
         return {"include": [{name: value for name, value in row.items() if value} or row for row in rows]}
 
     def name_of(self, texts: ByJob) -> str | None:
-        """Return the matrix dimension whose value in each job equals that job's string in `texts`, or None."""
+        """Find a matrix variable that already holds the wanted string in every matrix job, and return its name, or
+        None.
+
+        `texts` maps each job to its wanted string.
+        """
         return next((name for name in self.names if all(self.rows[job][name] == texts[job] for job in texts)), None)
 
     def condition(self, wanted: Collection[int], jobs: Collection[int]) -> str:
@@ -57,7 +61,10 @@ class MatrixRows:
         return among(expression, taken) if len(set(taken)) <= len(set(others)) else negated(among(expression, others))
 
     def template(self, texts: ByJob) -> str:
-        """Return a template that renders to each job's string in `texts`."""
+        """Build one template that renders to a different string in each matrix job, by reading `.matrix`.
+
+        `texts` maps each job to its wanted string.
+        """
         if len(set(texts.values())) == 1:
             return escaped(next(iter(texts.values())))
         name = self.name_of(texts) or self._deciding(texts)[0]
@@ -70,9 +77,10 @@ class MatrixRows:
         return f"{{% {branches}else %}}{usual}{{% endif %}}" if others else usual
 
     def _forms(self, text: str, name: str, value: str) -> list[str]:
-        """Return candidate templates for `text`, best first.
+        """Return templates that would produce `text` in a matrix job where `.matrix.NAME` equals `value`, best first.
 
-        Templates that use the matrix value come first, because they keep working when a user adds another value.
+        Templates that read the matrix value rank above the literal text, because they still work when a user extends
+        the matrix.
         """
         parts = {f".matrix.{name}": value, f".matrix.{name} | replace('.x', '')": value.replace(".x", "")}
         found = ((expression, text.rpartition(part)) for expression, part in parts.items() if part and part in text)

@@ -1,4 +1,8 @@
-"""Building blocks for porting rules, which report how another tool's key must change and return its replacement."""
+"""Helpers for writing porting rules.
+
+A porting rule handles one key of another CI tool's file: it reports how the key must change for Pistage, and returns
+the replacement.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ class ForeignKey(Frozen, kw_only=False):
 
     @property
     def text(self) -> str:
-        """Return the value if it is a scalar, and otherwise ""."""
+        """Return this key's value as a string, or "" if the value is a list or a mapping."""
         return text_at(self.value)
 
     def is_called(self, name: str, hint: str, value: Node | None = None) -> Entries:

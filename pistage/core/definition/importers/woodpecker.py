@@ -108,7 +108,10 @@ def _when(key: ForeignKey) -> Entries:
 
 
 def _way(way: MapNode) -> str | None:
-    """Convert one entry of `when` to a condition. For a pull request, `branch` means the target branch."""
+    """Convert one entry of a Woodpecker `when` list to a Pistage condition.
+
+    If the entry covers pull requests, its `branch` filter is applied to their target branch.
+    """
     filters = {name: _filter(name, node) for name, node in way.entries.items()}
     if (branch := filters.get("branch")) and "pull_request" in texts_of(way.get("event")):
         filters["branch"] = branch.replace(".git.branch", _BASE_OR_BRANCH)

@@ -15,7 +15,10 @@ from pistage.value import replace
 
 
 def _keys_at(place: KeyPlacement, but: Iterable[str] = ()) -> list[KeySpec]:
-    """Return the keys valid at `place`, with the names and aliases of its dialect."""
+    """Return the declarations of the keys that are valid in a file, task or step (`place`), except those in `but`.
+
+    Each is spelled as in the file format of `place`, which is YAML or pipeline JSON.
+    """
     keys = [key for key in KEYS if place in key.places and key.name not in but]
     if place not in JSON:
         return [replace(key, spellings=()) if key.spellings else key for key in keys]

@@ -68,7 +68,9 @@ class SharedSettings(Frozen):
 
     @property
     def retried(self) -> tuple[FailureClass, ...]:
-        """Return the classes of failure after which a step is retried."""
+        """Return the kinds of failure after which a step with these settings is retried: those from `retry`, or else
+        the defaults.
+        """
         return RETRIED_DEFAULT if self.retry is None else self.retry.in_place
 
     @property

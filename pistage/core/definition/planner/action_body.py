@@ -12,7 +12,10 @@ from pistage.value import replace
 
 
 def body_of(definition: Definition, groups: Mapping[str, Block]) -> Node:
-    """Return the node for an action's body: its only step, the steps of its only task, or its tasks in parallel."""
+    """Combine the expanded tasks of an action into the one plan node that replaces the call of that action.
+
+    The node is a single step, a sequence of steps or, if the action has several tasks, a parallel block.
+    """
     if len(groups) > 1:
         return _parallel(definition, groups)
     (block,) = groups.values()

@@ -163,7 +163,11 @@ class Expander(Mutable, kw_only=False):
         )
 
     def _ask_for_approval(self, use: CallSite, group: TaskSource, task: TaskBuilder) -> None:
-        """Add the approval of `group` to the task being built, unless it belongs to an action that the plan skips."""
+        """Make the task being built wait for a manual approval if `group`, the task as written in the file, has an
+        `approve` key.
+
+        The `approve` key of a skipped action is validated but has no effect.
+        """
         report = use.definition.report
         approval = approval_field(
             report,
@@ -483,7 +487,10 @@ class Expander(Mutable, kw_only=False):
 def matrix_of(
     group: TaskSource, scope: Scope, report: DocumentReport, renderer: Renderer
 ) -> tuple[Matrix | None, tuple[LateValue, ...]]:
-    """Return a task's matrix and the matrix lists that are runtime expressions.
+    """Read a task's `matrix` key.
+
+    Return the matrix and, separately, those of its lists that can be evaluated only during the run, such as another
+    task's output.
 
     The matrix is None if the task has none, or after an error.
     """

@@ -64,7 +64,10 @@ def import_foreign_file(text: str, origin: str, *, read: FileReader, machine: Cr
 
 
 def _checked(name: str, draft: Draft, conversion: Conversion, origin: str) -> ImportedFile:
-    """Lint a converted draft, add each error to its `todo`, and return the resulting file."""
+    """Turn the result of an import into a pipeline file, with the conversion remarks as comments at the top.
+
+    The result is linted first, and up to 20 errors are added to its `todo` key for the user to fix.
+    """
     draft.setdefault("name", shortened(origin.rpartition("/")[2].partition(".")[0]) or "CI")
     errors = [one for one in lint(yaml_of(draft, []), actions=None).errors if one.code != "todo"]
     remarks = list({(one.kind, one.message): one for one in reversed(conversion.remarks)}.values())

@@ -30,9 +30,10 @@ _STORED = f"{{{FROM_SECRET}: NAME}}"
 
 
 def validate_run_inputs(inputs: Inputs | None, given: Scope, report: DocumentReport, renderer: Renderer) -> Scope:
-    """Return the scope of the root file: the supplied values, converted to the input types, and the defaults.
+    """Validate a run's parameters against the pipeline's declared inputs, and return the template scope with the
+    converted values and the defaults.
 
-    Lint supplies no parameters, so required inputs are recorded as needed instead.
+    Lint has no parameters, so it records the required inputs as needed instead of reporting them as missing.
     """
     if inputs is None:
         return given
@@ -129,9 +130,11 @@ def validate_action_inputs(
     with_: Node | None,
     dep: Node,
 ) -> Scope:
-    """Return the scope of the action `name`, after validating the values from the `dep` step's `with`.
+    """Validate the parameters that a step passes to the action `name` against the action's declared inputs.
 
-    `given` holds the rendered values of `with_`.
+    Return the action's template scope, with the defaults added.
+
+    `with_` is the calling step's `with` key, and `given` holds its rendered values.
     """
     if inputs is None:
         return given

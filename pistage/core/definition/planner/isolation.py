@@ -19,10 +19,10 @@ Storage = tuple[str, str]
 
 
 class ActionUse(Frozen):
-    """One call of an action within a task.
+    """One call of an action within a task, recorded to check that the action is isolated from its caller.
 
-    `steps` are the numbers of the steps that the call expanded to. If the caller passed something that breaks the
-    action's isolation, such as an image, `given` describes it. Otherwise it is empty.
+    `steps` are the numbers of the steps that the call expanded to. `given` describes anything that the caller passed
+    and that breaks isolation, such as an image. It is empty if there is nothing of the kind.
     """
 
     action: str
@@ -34,10 +34,13 @@ class ActionUse(Frozen):
 def with_isolation_checked(
     tasks: tuple[Task, ...], uses: Sequence[ActionUse], declared_in: Mapping[Storage, tuple[str, ...]]
 ) -> tuple[Task, ...]:
-    """Withdraw an action's bound secrets from each call that is not isolated from its caller, and return the tasks.
+    """Return the tasks without access to an action's secrets wherever the action's caller could read them.
 
-    The secrets of such a call lose the mark that identifies the action as their requester. `declared_in` maps each
-    declared volume and network to the chain of actions that declared it.
+    A secret can be restricted to one action. A call of that action loses such secrets if it is not isolated from its
+    caller, for example because they share a container. This is done by removing the mark that identifies the action as
+    the secret's requester.
+
+    `declared_in` maps each declared volume and network to the chain of actions that declared it.
     """
     shared: dict[str, dict[tuple[str, str], str]] = {}  # keyed by task, then by (step, action)
     asking = {secret.action for task in tasks for step in task.steps() for secret in step.secrets}
@@ -63,9 +66,12 @@ def _unbound(shared: Mapping[tuple[str, str], str], step: Step) -> Step:
 
 
 class _Others:
-    """The rest of a plan as seen from one action: the steps that are not the action's, and the resources that they use.
+    """The containers, caches, volumes and networks that steps outside one action use.
 
-    A call of the action counts as part of the rest if its caller passed something that breaks isolation.
+    It is used to check that the action shares none of them.
+
+    A call of the action itself counts as outside if its caller passed something that breaks isolation, such as an
+    image.
     """
 
     def __init__(self, tasks: Sequence[Task], uses: Sequence[ActionUse], declared: set[Storage]) -> None:

@@ -69,7 +69,10 @@ def with_only(plan: Plan, names: Sequence[str]) -> Plan:
 
 
 def _chosen(plan: Plan, name: str) -> tuple[Task, str | None]:
-    """Resolve a name from `--only` to a task and, if it names a matrix job, to that job's label."""
+    """Find the task that an `--only` argument such as `test` or `test:3.12` selects.
+
+    Return it with the label of the selected matrix job (`3.12`), or with None for the whole task.
+    """
     found = (one for one in plan.tasks if name == one.name or (one.matrix and name.startswith(f"{one.name}:")))
     if (task := max(found, key=lambda one: len(one.name), default=None)) is None:
         hint = f"the tasks are {', '.join(one.name for one in plan.tasks[:20])}{', …' * (len(plan.tasks) > 20)}"

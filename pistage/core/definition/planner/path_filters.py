@@ -24,12 +24,12 @@ _READ_BY_GIT: Final = ("**/.gitattributes", ".gitmodules")  # these files affect
 
 
 class LastResult(Frozen):
-    """The latest result of a task, or of a whole file, on a ref.
+    """How a task, or a whole pipeline file, last ended on a Git ref.
 
-    Path filters use it to decide whether to skip the task.
+    Path filters use this to decide whether it can be skipped.
 
-    It comes from the last run in which the task was due to run. `commit` is a commit with the same relevant files as
-    that run.
+    The result comes from the last run in which the task was due to run. `commit` is a commit in which the task's
+    relevant files are the same as in that run.
     """
 
     run_id: str
@@ -122,10 +122,11 @@ def _holding(
         return changes[commit].reason_to_skip(files) is not None
 
     def compared_for(name: str) -> frozenset[str]:
-        """Return the tasks whose files must be unchanged for the last result of `name` to be valid.
+        """Return the tasks whose files must be unchanged before a path filter can reuse the last result of the task
+        `name`.
 
-        These are the tasks from which it gets data, and the task itself if it has `paths`. Without `paths`, it always
-        runs.
+        These are the tasks from which it gets data, plus the task itself if it has a `paths` filter. A task without
+        `paths` always runs.
         """
         return flow.all_sources_of({name} - {WHOLE_FILE}) | ({name} & filters.keys())
 
@@ -153,9 +154,11 @@ def _files_without_paths(task: Task) -> NameFilter:
 
 
 def _of_same_definition(fingerprint: Fingerprint, results: Mapping[str, LastResult]) -> LastResult | None:
-    """Return the last result for a fingerprint's task, or None if it failed or the task's definition has changed since.
+    """Return a task's last result if a path filter may rely on it.
 
-    The result of a whole file is still accepted if it covers more tasks than the fingerprint does.
+    Return None if the task failed, or if `fingerprint` shows that its definition has changed since.
+
+    The result of a whole pipeline file remains usable if that run had additional tasks.
     """
     last = results.get(fingerprint.task)
     is_good = last is not None and (last.has_passed or last.was_not_needed)

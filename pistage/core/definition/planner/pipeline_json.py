@@ -212,7 +212,9 @@ class _Pipeline(Frozen, kw_only=False):
     def with_files(
         self, task: Task, node: MapNode, needed: Mapping[str, frozenset[str]], late: RuntimeNames | None
     ) -> Task:
-        """Return the task with its artifacts to upload, its files to download, its reports and its `reuse`."""
+        """Read the `artifacts`, `files`, `reports` and `reuse` keys of a task in pipeline JSON, and return the task
+        with these settings.
+        """
         node = self._with_late_texts(node, ("artifacts", "reports"), late)
         kept = self._files_reader().of_group(node.get("artifacts"), node.get("files"), node.get("reports"), needed)
         late_values = (*task.late, *kept.late)

@@ -496,10 +496,12 @@ class _Planner:
 
 
 def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprints: bool) -> Plan:
-    """Apply the final safeguards to a plan.
+    """Finish a plan by restricting its secrets if necessary, and adding the data for path filters.
 
-    If a supplied parameter is used as code, the plan loses access to secrets that are bound to an action. With
-    `has_fingerprints`, the fingerprints for path filters are added.
+    If a parameter supplied to the run becomes shell code or selects an image, the plan loses access to secrets that are
+    restricted to an action.
+
+    With `has_fingerprints`, hashes of the task definitions are added, from which path filters detect changed tasks.
     """
     commit = planner.library.commit
     code = next((one for one in planner.renderer.scripts.injected if one.giver is not ValueSupplier.CALLER), None)
@@ -521,7 +523,10 @@ def _planned(planner: _Planner, plan: Plan) -> PlanningResult:
 
 
 def _plan_fields(root: MapNode, report: DocumentReport, dialect: str) -> dict[str, Any]:
-    """Return the values of the keys that set fields of the plan itself, keyed by field name."""
+    """Read the top-level keys of a pipeline file that map directly to fields of `Plan`.
+
+    Return their values by field name.
+    """
     return {key.sets[1]: value for key, value in read_keys(report, root, OF_PLAN[dialect]) if key.sets}
 
 
@@ -535,8 +540,8 @@ def _of_commit(plan: Plan, commit: Commit) -> Plan:
 
 
 def _has_no_start(root: MapNode, commit: Commit) -> bool:
-    """Return whether nothing appears to start a pipeline file: it has inputs but no trigger, and no other file mentions
-    it.
+    """Return whether a repository's pipeline file appears never to run: it declares inputs but has no trigger, and no
+    other file mentions it.
     """
     if root.get("inputs") is None or parts_of_on(root)[0] is not None or root.get("schedule") is not None:
         return False

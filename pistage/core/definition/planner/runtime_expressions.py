@@ -75,7 +75,10 @@ def resolve_task(task: Task, needed: Sequence[NeededTask]) -> ResolvedTask:
 
 
 def _values_of(needed: NeededTask) -> Value:
-    """Return the value of `.needs.NAME` for a dependency."""
+    """Build the value that templates read as `.needs.NAME` for a finished dependency.
+
+    It holds the task's outputs or, for a matrix task, the matrix values, state and outputs of each job.
+    """
     if needed.legs is None:
         return {"outputs": with_defaults(needed.declared, needed.outputs)}
     return {

@@ -146,7 +146,10 @@ class TaskBuilder(Mutable, kw_only=False):
         return str(self._steps)
 
     def sharing(self, step: Step, around: tuple[Parameter, ...], report: DocumentReport, at: SourcePosition) -> Step:
-        """Store the parameters that all steps share once in the task, and return `step` without them.
+        """Move the parameters that a task's steps have in common from `step` to the task, so that the plan stores them
+        only once.
+
+        Return the step without them.
 
         `around` holds the parameters visible to the step.
         """
@@ -214,7 +217,10 @@ class TaskBuilder(Mutable, kw_only=False):
         return Cache(key=str(cache.key), paths=paths, files=files)
 
     def shared_parameters(self) -> tuple[Parameter, ...]:
-        """Return the parameters that the task stores for all its steps. Call this once, after all steps are built."""
+        """Return the parameters that the steps have in common, which the plan stores once on the task.
+
+        Call this only once, after all steps are built.
+        """
         return self._with_plain_texts(self.shared.parameters, "")
 
     def _with_plain_texts(self, parameters: tuple[Parameter, ...], at: str) -> tuple[Parameter, ...]:
@@ -257,7 +263,11 @@ class TaskBuilder(Mutable, kw_only=False):
             self.late += [_late_agent(one, at) for one in constraints]
 
     def add_approval(self, approval: Approval | None, report: DocumentReport, at: SourcePosition) -> None:
-        """Make the whole task wait for an approval, which is either its own or that of a called action."""
+        """Make the task being built wait for a manual approval, required by the task itself or by an action that it
+        calls.
+
+        Report an error if the task already has a different approval.
+        """
         if approval is None or approval == self._approval:
             return
         if self._approval is not None:

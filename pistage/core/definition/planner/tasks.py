@@ -48,7 +48,7 @@ from pistage.value import replace
 
 
 def plan_groups(definition: Definition, given: Scope, library: Library, renderer: Renderer) -> PlanParts:
-    """Plan the tasks of the root file with the run's parameters."""
+    """Plan all tasks of the pipeline file being run, using the run's parameters in `given`."""
     report = definition.report
     PlanSizeCounter(library).check(definition)
     needs = needs_of(definition.groups, report)
@@ -138,8 +138,10 @@ def _concurrency(definition: Definition, scope: Scope, renderer: Renderer, libra
 
 
 def _in_group(use: CallSite, group: TaskSource, needed: Sequence[TaskSource]) -> CallSite:
-    """Return the call site `use` with a scope in which templates can read the task's matrix and its dependencies'
-    outputs.
+    """Return a copy of the file's context `use` in which templates can also read `.matrix` and `.needs` of the task
+    `group`.
+
+    `needed` holds that task's dependencies.
     """
     names = names_of_group(
         {one.name: one.outputs for one in needed},

@@ -106,9 +106,10 @@ def names_of_artifacts(node: Node | None) -> frozenset[str]:
 def workspace_with_files(
     asked: Workspace | None, keys: Mapping[str, Node | None], report: DocumentReport
 ) -> Workspace | None:
-    """Return the workspace mode of a task: shared if any of the file-related `keys` is set, otherwise the mode `asked`.
+    """Decide whether the containers of a task share one workspace.
 
-    Combining those keys with `workspace: own` is an error.
+    They must if the task sets any of `keys`, such as `artifacts`, and `workspace: own` is then an error. Otherwise the
+    result is `asked`, the mode that the file requests.
     """
     present = [key for key, node in keys.items() if node is not None]
     if present and asked is Workspace.OWN:
@@ -143,7 +144,11 @@ class FilesReader(Frozen, kw_only=False):
     def of_group(
         self, artifacts: Node | None, files: Node | None, reports: Node | None, needed: Mapping[str, frozenset[str]]
     ) -> TaskFileSettings:
-        """Read a task's `artifacts`, `files` and `reports`. `needed` maps its dependencies to their artifact names."""
+        """Read a task's `artifacts`, `files` and `reports` keys.
+
+        `files` downloads artifacts of other tasks, so it is checked against `needed`, which maps each dependency to the
+        names of its artifacts.
+        """
         late: dict[str, LateValue] = {}
         kept = self._artifacts(artifacts, late)
         read = self._reports(reports, late)
@@ -336,7 +341,10 @@ def _entries_of(mapping: MapNode | None) -> Iterator[tuple[str, SourcePosition, 
 
 
 def _plain(patterns: tuple[str, ...], late: dict[str, LateValue]) -> tuple[str, ...]:
-    """Return the patterns as plain strings, and add those that are runtime expressions to `late`."""
+    """Prepare file patterns for storage in a plan by converting them to plain strings.
+
+    Patterns that must be evaluated during the run are also recorded in `late`.
+    """
     late |= runtime_patterns(patterns)
     return tuple(map(str, patterns))
 

@@ -38,9 +38,9 @@ def caption_field(report: DocumentReport, title: Node | None, scope: Scope, rend
 
 
 def supplied_parameters(tasks: Iterable[Task]) -> dict[str, object]:
-    """Recover the parameters supplied to a run from its steps.
+    """Reconstruct the parameters with which a run was started, from the copies that its planned steps hold.
 
-    A secret parameter is included only as a reference to a stored secret.
+    A secret parameter is included only if it refers to a stored secret, and then as `{from_secret: NAME}`.
     """
     given: dict[str, object] = {}
     for step in (step for task in tasks for step in task.steps()):

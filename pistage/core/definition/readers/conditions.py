@@ -47,7 +47,10 @@ class ConditionResult(Frozen, kw_only=False):
 def evaluate_when(  # noqa: PLR0911  # one return for each form of `when`
     node: Node | None, scope: Scope, renderer: Renderer, report: DocumentReport
 ) -> ConditionResult:
-    """Evaluate a `when` in its scope."""
+    """Evaluate the `when` key of a file, task or step during planning.
+
+    The result is a keyword such as `always`, a decision to run or skip, or a condition that must wait for the run.
+    """
     if isinstance(node, ScalarNode) and node.kind is ScalarKind.TEXT:
         node = replace(node, text=node.text.strip())  # a YAML block scalar ends with a newline
         _check_its_meaning(node, scope, renderer, report)

@@ -52,5 +52,8 @@ def parse_failure_hooks(node: MapNode, report: DocumentReport) -> FailureHooks:
 
 
 def _scripts(texts: tuple[str, ...] | None) -> tuple[str, ...] | None:
-    """Normalize line endings, because a shell treats a trailing carriage return as part of the last word."""
+    """Convert the line endings of hook scripts to newlines.
+
+    A shell would treat a trailing carriage return as part of the last word.
+    """
     return None if texts is None else tuple(map(with_newlines, texts))

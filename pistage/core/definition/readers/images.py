@@ -40,10 +40,11 @@ class InheritedImages(Frozen):
 
 
 class PreviousContainer(Frozen):
-    """The container in which the previous step ended, and in which the next step can continue.
+    """The container in which the previous step ended. A following step without an image runs in it too.
 
-    `context` is the container's id. It is None after an action with several tasks and no `main`. The next step must
-    then use `from` to select one of `choices`, the containers of those tasks.
+    `context` is the container's id. It is None if the previous step called an action that has several tasks, none of
+    them named `main`. The next step must then name one of those tasks with `from`, and `choices` holds their
+    containers.
     """
 
     context: str | None
@@ -100,7 +101,10 @@ def _chosen(previous: PreviousContainer, wanted: Node, report: DocumentReport) -
 
 
 def check_inherits(node: MapNode, report: DocumentReport) -> None:
-    """Report container settings on a step that runs in another step's container."""
+    """Report an error for each container setting of a step that has no image.
+
+    Such a step runs in the previous step's container, so the setting would have no effect.
+    """
     for key in _CONTEXT_KEYS:
         if node.get(key) is not None:
             report.error(

@@ -74,9 +74,10 @@ def plugin_settings(
 
 
 def _without_secrets(node: Node, place: str, named: dict[str, Node]) -> Node:
-    """Return the node with each `{from_secret: NAME}` replaced by a placeholder.
+    """Replace each `{from_secret: NAME}` in a plugin setting with a placeholder, and return the new node.
 
-    Each secret's name is added to `named`, keyed by the setting's variable and the secret's position within the value.
+    The secret names are collected in `named`. Each key there is the setting's environment variable, followed by the
+    secret's position within the value.
     """
     match node:
         case MapNode() if FROM_SECRET in node.entries:

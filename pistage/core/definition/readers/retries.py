@@ -54,7 +54,10 @@ RETRY: Final = level_of(
 
 
 class RetrySetting(Frozen, kw_only=False):
-    """A parsed `retry`: the policy for a task, and the number of retries for a step."""
+    """The parsed `retry` key.
+
+    `task` is the policy that applies if the key is on a task, and `limit` is the number of retries if it is on a step.
+    """
 
     task: Retry
     limit: int
@@ -62,7 +65,7 @@ class RetrySetting(Frozen, kw_only=False):
 
     @property
     def in_place(self) -> tuple[FailureClass, ...]:
-        """Return the classes of failure after which a step is retried in its container."""
+        """Return the kinds of failure, such as a timeout, after which a step is run again in its existing container."""
         return tuple(kind for kind in (*RETRIED_DEFAULT, FailureClass.TIMEOUT) if kind in self.task.limits)
 
 

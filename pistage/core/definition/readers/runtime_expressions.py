@@ -1,7 +1,9 @@
-"""Evaluation of runtime expressions, with the same checks and conversions that planning applies to known values.
+"""Evaluation of runtime expressions, which are templates that read task outputs or matrix values during the run.
 
-The planner records which conversion an expression needs among the expression's known parameters (`given`). It uses
-names that no template can refer to. Masters of earlier releases ignore these names and use the value unconverted.
+Their results get the same checks and conversions as values known during planning.
+
+The planner records each required conversion as an extra parameter of the expression (in `given`), under a name that no
+template can refer to. Masters of earlier releases ignore these parameters and use the value unconverted.
 """
 
 from __future__ import annotations
@@ -33,7 +35,10 @@ def as_input(text: RuntimeString, label: str, declared: str) -> RuntimeString:
 
 
 def as_setting(text: RuntimeString) -> RuntimeString:
-    """Mark a runtime expression to be formatted as a plugin setting by `setting_of`."""
+    """Mark a template that is evaluated during the run as the value of a plugin setting.
+
+    Its result is then formatted by `setting_of`, which for example joins a list with commas.
+    """
     return _noted(text, _SETTING, True)
 
 
@@ -62,7 +67,10 @@ class RuntimeEvaluator(Mutable, kw_only=False):
     _domains: dict[str, InputDomain] = field(default_factory=dict)
 
     def text(self, late: LateText) -> str:
-        """Evaluate an expression to a string. Raise TemplateError if it refers to something without a value."""
+        """Evaluate a template that was deferred until the run, and return the result as a string.
+
+        Raise TemplateError if it refers to a missing value.
+        """
         return text_of(self.value(late), self.fuel)
 
     def value(self, late: LateText) -> Value:

@@ -121,9 +121,12 @@ def schedules_field(
 
 
 def dropped_times(schedule: Schedule, group: Concurrency | None) -> tuple[str, str] | None:
-    """Return a warning and a hint if a schedule with `catch_up: all` would drop times, otherwise None.
+    """Return a warning and a hint if `catch_up: all` cannot run every missed time because another setting prevents it,
+    such as `limit: 1`.
 
-    `group` is the pipeline's concurrency group.
+    Otherwise return None.
+
+    `group` is the pipeline's `concurrency` setting, which can also prevent it.
     """
     if schedule.catch_up is not CatchUp.ALL:
         return None

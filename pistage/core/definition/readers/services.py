@@ -213,7 +213,10 @@ def _health(report: DocumentReport, node: Node | None) -> HealthCheck | None:
 
 
 def _check(command: str, interval_s: float | None, retries: int | None) -> HealthCheck:
-    """Build a health check. By default, `retries` is so high that only the time limit ends the wait."""
+    """Build the health check of a service container.
+
+    If `retries` is None, the check repeats until the service's startup time limit.
+    """
     interval_s = interval_s or HealthCheck(command=command).interval_s
     interval_s = min(interval_s, limits.SERVICE_READY_TIMEOUT_S - _LAST_CHECK_S)
     if retries is None:

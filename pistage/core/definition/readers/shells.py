@@ -23,7 +23,10 @@ class ShellSetting(Frozen):
     compat: Compat | None = None
 
     def over(self, far: ShellSetting) -> ShellSetting:
-        """Return these keys, with absent ones taken from the outer level `far`."""
+        """Merge these `shell` and `compat` settings with those of an enclosing task or file, `far`.
+
+        These settings take precedence.
+        """
         return ShellSetting(shell=self.shell or far.shell, compat=self.compat or far.compat)
 
 

@@ -106,7 +106,10 @@ def _declared(report: DocumentReport, node: Node | None, label: str) -> dict[str
 def _declarations(
     report: DocumentReport, node: Node | None, label: str
 ) -> Iterator[tuple[str, SourcePosition, Node | None]]:
-    """Yield the name, position and settings (or None) of each declaration."""
+    """Yield the name, source position and settings of each volume or network that `node` declares.
+
+    The settings are None for a bare name in a list.
+    """
     if isinstance(node, MapNode):
         yield from ((name, node.keys[name], item) for name, item in node.entries.items())
         return

@@ -180,7 +180,9 @@ def _filter_of(report: DocumentReport, kind: GitEvent, on: MapNode) -> NameFilte
 
 
 def _instead_of(kind: GitEvent, node: MapNode) -> Iterator[str]:
-    """Yield the `on` entries that are equivalent to an event with GitHub Actions filters."""
+    """Yield the Pistage `on` entries to suggest for a trigger written in GitHub Actions style, such as `push:
+    {branches: [main]}`.
+    """
     branches, tags, paths = (_listed(node, name) for name in ("branches", "tags", "paths"))
     if kind is GitEvent.TAG:
         yield f"tag: {tags or 'true'}"

@@ -151,9 +151,10 @@ def _check_exclusions(report: DocumentReport, node: Node, names: NameFilter, key
 
 
 def _samples_of(pattern: str) -> Iterator[str]:
-    """Yield short, long and deep sample names that match a pattern.
+    """Yield a few example paths or ref names that match a glob pattern: short, long and deeply nested ones.
 
-    A list that excludes all samples is assumed to exclude every match.
+    They are used to detect a pattern that has no effect: if later `!` patterns exclude every example, they are assumed
+    to exclude every match.
     """
     rules = {one: expression_of(one, is_whole=True) for one in _CLASS.findall(pattern)}
     members = {

@@ -49,7 +49,10 @@ class Catalogue(Frozen, kw_only=False):
 
 
 def suggest_action(actions: Actions | None, name: str) -> str | None:
-    """Return the action that `name` is probably a misspelling of, or None. Only a `Catalogue` gives suggestions."""
+    """Return the action name that `name` is probably a misspelling of, or None.
+
+    The result is always None unless `actions` is a `Catalogue`, which can list its names.
+    """
     return closest_match(name, actions.names()) if isinstance(actions, Catalogue) else None
 
 

@@ -168,7 +168,10 @@ def _is_left_to_do(node: MapNode, report: DocumentReport, *, has_work: bool) -> 
 
 
 def _with_shell(steps: tuple[StepSource, ...], far: ShellSetting, report: DocumentReport) -> tuple[StepSource, ...]:
-    """Apply the file's shell to the steps that have no closer setting, and check their scripts for that shell."""
+    """Give each `run` step the shell settings `far` from an outer level of the file, unless the step has its own.
+
+    Then check each script for common mistakes.
+    """
     made = tuple(replace(step, shell=step.shell.over(far)) if step.node.get("run") else step for step in steps)
     for step in made:
         if (run := step.node.get("run")) is not None and (lines := strings_field(report, run, "run")) is not None:

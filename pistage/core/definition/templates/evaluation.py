@@ -1,4 +1,7 @@
-"""Interpreter for validated template expressions. Each operation spends fuel, which limits time and memory."""
+"""Interpreter for parsed and validated template expressions.
+
+Each operation is charged to a budget (`Fuel`), which limits time and memory.
+"""
 
 from __future__ import annotations
 

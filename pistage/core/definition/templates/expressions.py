@@ -191,7 +191,10 @@ def _names(tree: nodes.Node) -> frozenset[str]:
 
 
 def _guarded(tree: nodes.Node) -> frozenset[str]:
-    """Return the names that are guarded by `default` or `is defined`, and so may lack a value."""
+    """Return the parameters that an expression uses with the `default` filter or an `is defined` test.
+
+    These are allowed to have no value.
+    """
     names: frozenset[str] = frozenset()
     for node in walk(tree):
         is_default = isinstance(node, nodes.Filter) and node.name in ("default", "d")

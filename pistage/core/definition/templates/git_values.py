@@ -100,7 +100,11 @@ def names_printed_by(expression: Expression, *, but_quoted: bool = False) -> lis
 
 
 def how_scripts_read_text(path: tuple[str, ...]) -> str:
-    """Return a hint on how a script can safely read the free text at `path`."""
+    """Return a hint on how a script can safely read untrusted text, such as the commit message, from an environment
+    variable.
+
+    `path` is the value's name in templates, split at its dots.
+    """
     if path[0] == GIT and path[1:] and path[1:] not in _WITHOUT_VARIABLES:
         return f'write "$PISTAGE_{"_".join(path).upper()}"'
     variable = shortened(path[-1], 40).upper()

@@ -122,9 +122,10 @@ def sample_notice(name: str, project: str, at: str) -> NoticeContent:
 def headers_of(
     receiver: Receiver, told: NoticeContent, body: bytes, *, delivery: str, at_s: int, agent: str
 ) -> dict[str, str]:
-    """Build the HTTP headers of a notification.
+    """Build the HTTP headers for one attempt to send a notification.
 
-    `delivery` is the same for every retry. `at_s` (Unix seconds) differs, and so does the signature, which covers it.
+    `delivery` is the notification's id, which stays the same across retries. `at_s` is the time of this attempt in Unix
+    seconds. The signature covers that time, so it changes with each retry.
     """
     headers = {
         "Content-Type": "application/json" if not receiver.body or _is_json(body) else "text/plain; charset=utf-8",

@@ -76,7 +76,11 @@ from pistage.value import Frozen, Mutable, field, replace
 
 
 class SpecialValues(Flag):
-    """Kinds of value that are errors unless the key being rendered explicitly allows them."""
+    """Flags for the restricted values that a template in a given pipeline key may use: runtime expressions, secrets and
+    free-text inputs.
+
+    Using one without its flag is an error.
+    """
 
     NONE = 0
     LATE = auto()  # a runtime expression: a LateString
@@ -98,7 +102,10 @@ _NOTHING_SPECIAL: Final[Mapping[str, SpecialValues]] = {}
 
 
 class _ParametersOfSteps(Frozen, kw_only=False):
-    """The parameters of a scope in the form that steps store, and the values of the secret ones."""
+    """A cache entry for the steps that have the same parameters in scope.
+
+    `written` is the form that the plan stores, and `secret` holds the secret values separately.
+    """
 
     entries: Mapping[str, ScopedParameter]
     written: tuple[Parameter, ...]
@@ -165,9 +172,9 @@ class Renderer(Mutable, kw_only=False, dict=True):
         report: DocumentReport,
         may_have: Mapping[str, SpecialValues] = _NOTHING_SPECIAL,
     ) -> MapNode:
-        """Render the values of a mapping. `may_have` gives the special values allowed for each key.
+        """Render the templates in the values of a mapping, but not in its keys.
 
-        Keys are never rendered.
+        `may_have` specifies, for each key, which restricted values its templates may use, such as secrets.
         """
         if not node.entries:
             return node
@@ -253,7 +260,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def scalar(
         self, node: ScalarNode, scope: Scope, report: DocumentReport, may_have: SpecialValues = SpecialValues.NONE
     ) -> ScalarNode:
-        """Render a scalar to a string."""
+        """Render the template in a single YAML string, and return the node with the result.
+
+        A node without a template is returned unchanged.
+        """
         if node.kind is not ScalarKind.TEXT or not is_template(node.text):
             return node
         try:
@@ -380,7 +390,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
         return scope
 
     def with_time(self, root: MapNode, with_: MapNode | None, given: Scope) -> Scope:
-        """Add `.schedule` to the scope if the file at `root` reads it and has no parameter of that name."""
+        """Make the run's logical date available to a file's templates as `.schedule`.
+
+        The scope is returned unchanged if the file never reads `.schedule`, or has its own parameter of that name.
+        """
         if id(root) not in self._reads_time:
             self._reads_time[id(root)] = reads_schedule(root)
         self.is_dated |= self._reads_time[id(root)]
@@ -415,9 +428,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
         return made.written
 
     def hide_secrets(self, step: Step, scope: Scope) -> Step:
-        """Replace the secret values in a step's variables and in its scope's parameters with secret references.
+        """Return `step` with its secret variables and parameters replaced by references to named secrets, so that the
+        plan holds no secret values.
 
-        `parameters` must already have been called for the scope.
+        The caller must already have called `parameters` for `scope`.
         """
         return self.secrets.hide(step, self._parameters[id(scope.entries)].secret)
 
@@ -456,9 +470,11 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def _special_text(
         self, node: ScalarNode, template: Template, scope: Scope, report: DocumentReport, may_have: SpecialValues
     ) -> ScalarNode | None:
-        """Render a template that uses runtime or secret values, or report that they are not allowed here.
+        """Render a template that uses secrets or values known only during the run.
 
-        Return None if the template needs no special handling.
+        Report an error if `may_have` does not allow such values in this key.
+
+        Return None for an ordinary template, which the caller then renders normally.
         """
         names = template.names | template.optional
         problems = list(unknown_git_fields(template.segments)) if self.git is not None and GIT in names else []
@@ -489,7 +505,11 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def _late_text(
         self, node: ScalarNode, template: Template, late: frozenset[str], scope: Scope, report: DocumentReport
     ) -> ScalarNode:
-        """Return `node` with its template turned into a runtime expression, or marked as unknown after an error."""
+        """Defer a template that reads values known only during the run, such as another task's outputs.
+
+        Return `node` with the template and the known parameters packed for later evaluation. After an error, the node
+        is marked as unknown instead.
+        """
         unknown = _unknown(node)
         if template.names - late - scope.entries.keys():
             return self._without_parameters(node, unknown, template.names - late, scope, report)
@@ -526,7 +546,11 @@ class Renderer(Mutable, kw_only=False, dict=True):
         return text if text is None or not self.is_strict or any(map(scope.has_secret, secret)) else str(text)
 
     def _unknown_text(self, node: ScalarNode, scope: Scope, report: DocumentReport, error: TemplateError) -> ScalarNode:
-        """Mark a template that failed to render as unknown, and report the reason unless the failure is expected."""
+        """Handle a template that failed to render: report `error`, and return the node marked as having an unknown
+        value.
+
+        Expected failures are not reported, such as that of a well-formed template in a skipped step.
+        """
         unknown = _unknown(node)
         if scope.is_skipped and node.text in self._templates and error.code != "template-too-large":
             return unknown  # the step is skipped and the template's syntax is valid, so the failure does not matter
@@ -547,10 +571,11 @@ class Renderer(Mutable, kw_only=False, dict=True):
         *,
         reason: str = "",
     ) -> ScalarNode:
-        """Report the parameters in `names` that have no value, and return the placeholder node `unknown`.
+        """Report the parameters in `names` that a template needs but that have no value.
 
-        Nothing is reported where missing values are expected: in a skipped step, or in lint if a run could still supply
-        them.
+        Return `unknown`, the placeholder for the unrendered template.
+
+        A missing parameter is not an error in a skipped step, nor in lint if a run could still supply it.
         """
         if scope.is_skipped or any(scope.entries[name].is_unknown for name in names if name in scope.entries):
             return unknown
@@ -595,7 +620,9 @@ def with_each_service(settings: MapNode, change: Callable[[MapNode], MapNode]) -
 
 
 def _unknown(node: ScalarNode) -> ScalarNode:
-    """Return `node` marked as unknown, with a placeholder that shows its template."""
+    """Return a placeholder for a template that cannot be rendered: a copy of `node` that is marked as unknown and shows
+    the template as `<…>`.
+    """
     return replace(node, text=f"<{shortened(node.text, 40)}>", is_unknown=True)
 
 

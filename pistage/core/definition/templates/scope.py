@@ -48,9 +48,10 @@ class TaintedText(Frozen):
 
 
 class ScopedParameter(Frozen, kw_only=False):
-    """A parameter's value, origin and taint information.
+    """A parameter as templates see it: its value, where it was set, and which parts of it are untrusted.
 
-    `is_binding` means that it was set on a `dep` step, so the `with` of a step in the action cannot override it.
+    With `is_binding`, inner levels cannot override it. For example, a value that a caller passes to an action wins over
+    the `with` of the action's own steps.
     """
 
     value: Value
@@ -89,7 +90,7 @@ class Scope(Frozen, kw_only=False):
     has_given_text: bool = False
 
     def late_names_in(self, names: Iterable[str]) -> frozenset[str]:
-        """Return the `names` that get their values only during the run."""
+        """Return those of `names` whose values are known only during the run, such as `matrix` and `needs`."""
         return frozenset(name for name in names if self._is_late(name))
 
     def _is_late(self, name: str) -> bool:
@@ -111,7 +112,11 @@ class Scope(Frozen, kw_only=False):
         return _Values(self.entries)
 
     def with_entries(self, entries: Mapping[str, ScopedParameter]) -> Scope:
-        """Return the scope with `entries` added. They override existing entries, except binding ones."""
+        """Return a copy of the scope with the parameters in `entries` added.
+
+        They replace parameters of the same name, except those that cannot be overridden (`is_binding`), such as values
+        passed by an action's caller.
+        """
         kept = {name: entry for name, entry in entries.items() if not self._is_bound(name)}
         return replace(self, entries={**self.entries, **kept}) if kept else self
 

@@ -17,9 +17,10 @@ from pistage.value import Mutable, field, replace
 
 
 class ScriptChecks(Mutable, kw_only=False):
-    """Checks the scripts and images of one plan for injected values.
+    """Finds untrusted parameter values that would become shell code, or choose an image, in one plan.
 
-    `segments_of` parses a template. `injected` collects the values that were allowed to become code.
+    `segments_of` is the function that parses a template. `injected` collects the values that do become code but are
+    allowed to.
     """
 
     segments_of: Callable[[str], Sequence[Segment]]
@@ -40,7 +41,10 @@ class ScriptChecks(Mutable, kw_only=False):
         return tuple(found if isinstance(node, ScalarNode) else (replace(one, printed=None) for one in found))
 
     def warn(self, node: Node, scope: Scope, report: DocumentReport, words_before: Sequence[str] | None) -> None:
-        """Warn, for lint, about free-text inputs that the code in `node` prints without `q`."""
+        """Warn in lint if a script inserts a free-text input without the shell-quoting filter `q`.
+
+        A run would reject any value of that input that contains shell syntax.
+        """
         for line in (line for _, lines in _scripts_in(node, words_before) for line in lines):
             for name in dict.fromkeys(one.name for one in unquoted_inputs_in(self._segments(line), scope)):
                 message = f"'.{shortened(name)}' is free text in this script, so shell syntax in it is rejected"

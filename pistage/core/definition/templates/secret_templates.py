@@ -12,9 +12,12 @@ from pistage.core.values.structures import leaves_of
 
 
 def text_with_secrets(template: Template, values: Mapping[str, Value], secret: str, fuel: Fuel) -> str | None:
-    """Render a template that uses the parameter `secret`. Return None if it needs a value that is unknown here.
+    """Render a template that uses a secret parameter, whose name is `secret`.
 
-    The result is a SecretText, unless the template only selects a non-secret part of a list or mapping.
+    Return None if the template needs a value that is not known yet.
+
+    The result is marked as secret (SecretText), unless the template only selects a non-secret part of a list or
+    mapping.
     """
     used = {name: unpacked(values[name]) for name in template.names | template.optional if name in values}
     try:

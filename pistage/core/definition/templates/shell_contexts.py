@@ -60,10 +60,12 @@ class QuotingContext(Frozen, kw_only=False):
 
 
 def script_for(words: list[str]) -> str | None:
-    """Determine whether the argument that follows the command `words` is run as code, as after `sh -c`.
+    """Determine whether the command line `words` runs its next argument as code, as `sh -c` does.
 
-    Return None if it is a plain argument. Otherwise return the prefix to put before the argument when analyzing its
-    quoting, which is "" for shell code.
+    Return None if it does not.
+
+    Otherwise return text to prepend to that argument for quoting analysis. It is "" for shell code. For another
+    language, it makes the analysis treat the quoting as unknown.
     """
     before = "".join(f"{word} " for word in words)[-_COMMAND_CHARS_MAX:]
     if not _EVALUATES.search(before):

@@ -86,7 +86,7 @@ def render(template: Template, names: Mapping[str, Value], fuel: Fuel) -> str:
 def rendered_parts(
     segments: Sequence[Segment], names: Mapping[str, Value], fuel: Fuel
 ) -> Iterator[tuple[Expression | None, str]]:
-    """Yield each rendered part of a template with the expression that produced it, or None for a literal."""
+    """Render a template part by part. Yield (expression, text) for each `{{ }}`, and (None, text) for literal text."""
     for segment in segments:
         match segment:
             case str():

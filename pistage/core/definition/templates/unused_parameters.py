@@ -40,9 +40,10 @@ class UsedParameters(Frozen, kw_only=False):
     variables: frozenset[str]
 
     def unused(self, given: Collection[str]) -> Iterator[tuple[str, str | None]]:
-        """Yield each name in `given` that is not used, paired with a spelling suggestion or None.
+        """Yield each supplied parameter name in `given` that nothing uses, with the name that was probably intended, or
+        None.
 
-        Suggestions are names that are used but missing from `given`.
+        A suggested name is one that is used but was not supplied.
         """
         strange = [name for name in given if name not in self.names and variable_of(name) not in self.variables]
         known = self.names | {variable.removeprefix(PARAMETER_PREFIX).lower() for variable in self.variables}
@@ -103,7 +104,10 @@ def check_schedules(node: MapNode, renderer: Renderer, refuse: Note, warn: Note)
 
 
 def report_unused(at: SourcePosition, name: str, near: str | None, note: Note, whose: str = "") -> None:
-    """Report that the parameter `name` is unused. `whose` names the location, such as " in the action 'X'"."""
+    """Report that nothing uses the parameter `name`, and suggest `near` as the intended spelling if it is given.
+
+    `whose` is a phrase for the message, such as " in the action 'X'".
+    """
     hint = f"did you mean '{near}'?" if near else f"steps can read it as {variable_of(name)}"
     note(at, "unused-parameter", f"nothing{whose} uses the parameter '{shortened(name, 40)}'", hint)
 

@@ -88,7 +88,10 @@ class Fuel:
         self.burn(size)
 
     def burn(self, size: int) -> None:
-        """Spend `size` bytes on work other than producing a string. Raise TemplateError if the budget is exceeded."""
+        """Charge `size` bytes to the template rendering budget, for work that does not produce a string.
+
+        Raise TemplateError if the budget is exceeded.
+        """
         self._left -= size
         if self._left < 0:
             raise TemplateError(

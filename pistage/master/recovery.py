@@ -146,9 +146,13 @@ def _read_files(data_dir: Path, log: RaftLog) -> MasterFiles:
 
 
 def join(data_dir: Path, group: GroupDescription, *, is_replaced: bool) -> PreparedMaster:
-    """Prepare a master that joins `group` when it starts. Lock the directory with `hold` first.
+    """Prepare a data directory so that a new master in it joins the existing cluster `group` when it starts.
 
-    Raises PistageError `conflict` if the directory contains an undamaged master, unless `is_replaced` is set.
+    The caller must have locked the directory with `hold`.
+
+    The files of a previous master are moved aside. If that master is undamaged and `is_replaced` is not set, there are
+    two exceptions. If it has the same group id and no members yet, it is already prepared to join, so it is returned
+    unchanged. If it belongs to another cluster, or is still a member of this one, PistageError `conflict` is raised.
     """
     try:
         files = inspect_directory(data_dir)
@@ -168,7 +172,11 @@ def join(data_dir: Path, group: GroupDescription, *, is_replaced: bool) -> Prepa
 
 
 def _refuse_intact_member(data_dir: Path, files: MasterFiles, group: GroupDescription) -> None:
-    """Raise `conflict` if the directory's undamaged master is in another cluster, or still a member of this one."""
+    """Prevent a join from replacing an undamaged master by accident.
+
+    Raises PistageError `conflict` if the master in the data directory belongs to another cluster, or is still a member
+    of `group`, the cluster to join.
+    """
     node_id = files.identity.node_id
     if files.identity.group_id != group.group_id:
         raise PistageError(

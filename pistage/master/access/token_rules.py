@@ -48,7 +48,9 @@ def grant_for(
     projects: Mapping[str, Project],
     now: int,
 ) -> Grant:
-    """Return the scope and expiry of the token that the caller requests, or raise PistageError if it is not allowed.
+    """Decide the owner, project, role and expiry of the API token that the caller requests.
+
+    Raise PistageError if the caller may not create it.
 
     `configured` is the project that the request is addressed to.
     """

@@ -49,7 +49,7 @@ class Cleanup:
         self._wake_up.set()
 
     async def serve(self) -> None:
-        """Run the cleanup once a minute, until cancelled."""
+        """Remove obsolete agents and runs, and refresh agent credentials, once a minute until cancelled."""
         while True:
             self._wake_up.clear()
             try:

@@ -40,7 +40,7 @@ class InvitedAgent(Frozen, kw_only=False):
 
 
 class AgentCredentials:
-    """Authenticates agents by their secrets and determines what they are allowed to claim about themselves.
+    """Authenticates agents by their secrets, and limits the id, name and labels that each agent may claim.
 
     Run `serve` while this master is the leader.
     """

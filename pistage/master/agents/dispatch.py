@@ -162,7 +162,10 @@ class Dispatcher:
     # --- effects ------------------------------------------------------------------------------------------------
 
     async def _carry_out(self, effects: Sequence[Effect]) -> None:
-        """Carry out the effects in order, so that an attempt is assigned before it is cancelled."""
+        """Perform the side effects of applied Raft commands, such as sending assignments and cancellations to agents.
+
+        Their order is preserved, so that an agent receives an attempt before its cancellation.
+        """
         assigned: list[SendAssignment] = []
         released: list[str] = []
         for effect in effects:

@@ -132,7 +132,10 @@ class AgentFileAccess:
         return False
 
     async def note_sent(self, agent: InvitedAgent, digest: bytes) -> None:
-        """Store the receipt for a block that the agent uploaded. Raises the same errors as `BlockStore.put`."""
+        """Record that the agent uploaded this block of artifact or cache data, by storing a receipt for it.
+
+        Raises the same errors as `BlockStore.put`.
+        """
         receipt = self._receipt(agent, digest)
         await self._blocks.put(block_of(receipt).digest, receipt)
 
@@ -145,7 +148,10 @@ class AgentFileAccess:
         return [digest for digest in receipts if digest not in sent]
 
     def _receipt(self, agent: InvitedAgent, digest: bytes) -> bytes:
-        """Return the content of the receipt for a block: an HMAC that cannot be computed without the cluster token."""
+        """Return the receipt that proves that this agent uploaded the data block with this digest.
+
+        The receipt is an HMAC, so it cannot be forged without the cluster token.
+        """
         return hmac.digest(self._key, b"pistage receipt " + agent.credential.encode() + digest, "sha256")
 
     def _receipts(self, agent: InvitedAgent, digests: Sequence[bytes]) -> dict[bytes, bytes]:

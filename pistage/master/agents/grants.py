@@ -29,9 +29,10 @@ class Grants:
         self._naming = asyncio.Lock()  # prevents two agents from taking the same free name
 
     async def described(self, claimed: AgentInfo, credential: str) -> AgentInfo:
-        """Return the agent's description, limited to what its join token grants.
+        """Return the description to register for an agent, with its claimed name and labels limited to what its join
+        token grants.
 
-        Raises PistageError `forbidden` if the credential was revoked.
+        Raises PistageError `forbidden` if the agent's credential was revoked.
         """
         async with self._replica.reader.single() as snapshot:
             grant = await invitation_queries.grant(snapshot, credential)

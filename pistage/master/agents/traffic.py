@@ -63,7 +63,10 @@ class AgentSession(Mutable, kw_only=False):
         return wire.Goodbye(reason="another master is now the leader", leader=self.leader) if self.leader else None
 
     def take_answer(self, ids: wire.ImageIds) -> None:
-        """Deliver an agent's image ids to the request that is waiting for them, if any."""
+        """Pass an agent's reply to a query for container image ids to the caller that sent the query.
+
+        The reply is ignored if that caller no longer waits.
+        """
         if (awaited := self.answers.get(ids.question)) is not None and not awaited.done():
             awaited.set_result(ids)
 

@@ -52,7 +52,11 @@ class RequestAuditEntry:
         self.written: AuditEntry | None = None
 
     def entry_for(self, command: Command) -> AuditEntry | None:
-        """Return the audit log entry updated with this command, or None if the command is not audited."""
+        """Return the audit log entry to store with a Raft command that this request proposes, or None if the command is
+        not audited.
+
+        If the request has already written an entry, the details of both are merged.
+        """
         if isinstance(command, KeepGiven | RecordAudit):  # these commands only prepare or record a change
             return None
         entry = self._describe(command)

@@ -23,7 +23,8 @@ _ROWS_AT_ONCE: Final = 1_000
 class AuditRetention:
     """Deletes old audit log entries. Run `serve` while this master is the leader.
 
-    `earliest_ms` returns a time that has certainly passed.
+    The age of an entry is measured with `earliest_ms`, which returns a lower bound on the current time, so that a wrong
+    clock deletes nothing early.
     """
 
     def __init__(self, replica: Replica, earliest_ms: Callable[[], int], *, kept_s: float) -> None:

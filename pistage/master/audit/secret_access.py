@@ -48,11 +48,11 @@ async def refusal_noted(
     asked: SecretsRequest | RegistryLoginRequest,
     explain: Callable[[Row], Awaitable[Mapping[str, str]]] | None = None,
 ) -> AsyncIterator[None]:
-    """Prepare audit log entries if the `async with` block denies an attempt access to secrets.
+    """Audit the secrets that the body of the `async with` statement denies to an attempt.
 
-    If the block raises PistageError `forbidden`, an entry with the attempt's project and run is attached to the request
-    for each denied secret, and the error is re-raised. `explain` returns the reason for each denied secret. Without
-    `explain`, the secret's name is taken from the error's `secret` detail.
+    If the body raises PistageError `forbidden`, one audit log entry per denied secret is attached to the request, and
+    the error is re-raised. Each entry names the attempt's project and run. The optional callback `explain` returns the
+    denied secrets with their reasons. Without it, the secret's name is taken from the error's `secret` detail.
     """
     try:
         yield

@@ -15,9 +15,10 @@ _NAMED_MAX: Final = 50
 
 
 def describe_reverted_changes(db: sqlite3.Connection) -> Iterator[str]:
-    """Yield a heading and one line for each consequence of a restore.
+    """Yield the lines of a report on what restoring a backup has undone, such as lost runs and revoked tokens that are
+    valid again.
 
-    The state must have been marked by `restores.mark_restored`.
+    `db` is the restored state. `restores.mark_restored` must already have been called on it.
     """
     mark = restores.mark_of(db)
     assert mark is not None, "the state was restored"

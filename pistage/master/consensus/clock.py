@@ -28,7 +28,10 @@ _UPDATE_EVERY_S = 1.0
 
 
 class Machine(Protocol):
-    """The interface to the machine's clocks and to this process's time. The `wire.clock` module implements it."""
+    """The interface for reading the machine's clocks, and for overriding the time that this process uses.
+
+    The `wire.clock` module implements it.
+    """
 
     def own_base_ms(self) -> int:
         """Return the machine's boot time according to its own clock, in UTC milliseconds."""
@@ -113,7 +116,11 @@ class MasterClock:
         return None
 
     def _save(self) -> None:
-        """Save the agreed time base, so that a clock change while the master is down is not trusted at once."""
+        """Save the machine's boot time, measured in the time that the masters have agreed on.
+
+        After a restart, the master uses it to avoid immediately trusting a system clock that was changed while it was
+        down.
+        """
         self._saved_base_ms = self._base_ms
         with contextlib.suppress(OSError):  # without the file, the next master trusts the machine's clock at once
             self._file.write_text(json.dumps({"boot_id": self._machine.boot_id(), "base_ms": self._saved_base_ms}))

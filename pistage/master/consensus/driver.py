@@ -60,7 +60,7 @@ class Observer(Protocol):
         """Handle the Raft core's acceptance or rejection of a request."""
 
     def read_ready(self, ready: raft.ReadReady) -> None:
-        """Handle the Raft core's confirmation that a linearizable read may be served."""
+        """Handle the Raft node's confirmation that a pending linearizable read may be served."""
 
     def applied(self, entries: Sequence[raft.Entry], outcomes: Sequence[Outcome]) -> None:
         """Handle entries that were just applied to the state, with their outcomes."""
@@ -166,7 +166,10 @@ class Driver:
         return StateDatabase(path, membership=self._log.base.config.encode().decode())
 
     def _remove_other_generations(self) -> None:
-        """Remove snapshots that were fetched but not installed, and states that a snapshot has replaced."""
+        """Delete all copies of the state database except the one in use.
+
+        These are Raft snapshots that were fetched but not installed, and old databases that a snapshot has replaced.
+        """
         for directory in MasterPath.STATE.within(self._data_dir).iterdir():
             if directory != self.state.path.parent:
                 shutil.rmtree(directory, ignore_errors=True)
@@ -397,13 +400,14 @@ class Driver:
         asyncio.get_running_loop().call_soon(self._prepare, batch, self._applying_since)
 
     def _prepare(self, batch: Sequence[raft.Entry], queued_at: float) -> None:
-        """Apply the small commands of a batch on the event loop, then pass the batch to the apply thread.
+        """Start applying a batch of committed Raft entries: apply small commands on the event loop, then pass the batch
+        to the apply thread.
 
         Small commands are cheaper on the event loop, because on a thread each SQL statement would release and reacquire
         the GIL.
 
-        The work is split into time slices. Each slice lasts about as long as it waited for the event loop, so that new
-        requests cannot starve the requests whose commands are in the batch.
+        The work on the event loop is split into time slices. Each slice lasts about as long as it had to wait for its
+        turn, so that new requests cannot starve the batch.
         """
         if self.is_closed:
             return

@@ -235,7 +235,10 @@ class Members:
         await wait_at_most(self._is_introduced, _INTRODUCTION_S)
 
     async def until_news(self) -> None:
-        """Sleep for one election timeout, so that a master that has just died is detected as unreachable."""
+        """Wait until this master's view of which other masters are reachable is up to date.
+
+        This takes one election timeout, after which a master that has just died is detected as unreachable.
+        """
         node = self._replica.node
         await asyncio.sleep(self._replica.elapsed_ms(node.now - node.settings.election_ticks) / 1000)
 

@@ -300,7 +300,9 @@ class _Link:
             self._has_queued.set()
 
     async def run(self, http: aiohttp.ClientSession, hello: Callable[[], PeerHello]) -> None:
-        """Keep the link connected until `is_unwanted` is set."""
+        """Maintain the connection to the other master, reconnecting with backoff, until the event `is_unwanted` is
+        set.
+        """
         backoff = BackoffDelay(_BACKOFF_FIRST_S, _BACKOFF_MAX_S)
         while not self.is_unwanted.is_set():
             try:

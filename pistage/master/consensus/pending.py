@@ -53,7 +53,11 @@ class PendingRequests:
         return self._tokens
 
     def register_read(self) -> tuple[int, asyncio.Future[int]]:
-        """Return a new token for a read, and a future for its read index."""
+        """Register a linearizable read that is about to be submitted to the Raft node.
+
+        Returns the request's id, and a future for the Raft log index that the state must reach before the read is
+        served.
+        """
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         token = self.register(lambda reply: _refuse(future, reply))
         self._reads[token] = future

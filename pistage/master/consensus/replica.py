@@ -198,7 +198,10 @@ class Replica:
 
     @property
     def live_followers(self) -> dict[str, int]:
-        """Return the match index of each follower that responded recently. The result is empty on a follower."""
+        """Return, for each follower that responded recently, the highest Raft log index known to be replicated to it.
+
+        The result is empty unless this master is the leader.
+        """
         leadership = self.node.leadership
         followers = leadership.followers if leadership else {}
         return {peer: one.match for peer, one in followers.items() if one.heard_tick > self.node.now - _HEARD_TICKS}
@@ -235,7 +238,10 @@ class Replica:
 
     @property
     def command_version(self) -> int:
-        """Return the newest command version that may be proposed."""
+        """Return the newest version of the Raft command format that the cluster may use.
+
+        Commands from later versions must not be proposed.
+        """
         return self._driver.state.command_version
 
     @property
@@ -339,10 +345,11 @@ class Replica:
 
     @contextmanager
     def witnessed_by(self, witness: AuditEntrySource) -> Iterator[None]:
-        """Attach an audit log entry to each command that the current asyncio task proposes within the block.
+        """Attach an audit log entry from `witness` to each Raft command that the current asyncio task proposes inside
+        the `with` statement.
 
-        Both are stored in the same Raft log entry. A context variable would not work, because tasks that a request
-        starts or wakes would inherit it.
+        A command and its audit log entry are stored in the same Raft log entry. `witness` is tracked per task, because
+        a context variable would be inherited by other tasks that a request starts or wakes.
         """
         task = asyncio.current_task()
         outer, self._witnesses[task] = self._witnesses.get(task), witness
@@ -454,7 +461,10 @@ class Replica:
                 await self.hand_over()
 
     def _request(self, event_with: Callable[[int], raft.Conf | raft.Transfer]) -> raft.Reply:
-        """Pass the core a request to which it replies at once, and return the reply. Raise if it is rejected."""
+        """Submit a membership change or a leadership transfer to the Raft node, and return the node's immediate reply.
+
+        Raise PistageError if the node rejects it.
+        """
         replies: list[raft.Reply] = []
         self._driver.step(event_with(self._pending.register(replies.append)))
         if not replies:  # the driver has failed and ignores all events

@@ -48,7 +48,7 @@ class ArchivedBlocks:
 
 
 async def archived_blocks(replica: Replica, url: str) -> ArchivedBlocks:
-    """Open this cluster's blocks in the archive at `url`."""
+    """Return a client for this cluster's artifact data in the archive, the object store at `url`."""
     async with replica.reader.single() as snapshot:
         cluster_id = await cluster_queries.cluster_id(snapshot)
     return ArchivedBlocks(await asyncio.to_thread(archive_at, url), cluster_id)

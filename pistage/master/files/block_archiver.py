@@ -76,9 +76,10 @@ class BlockArchiver:
             log.info("deleted %d unreferenced blocks from the archive", len(unnamed))
 
     async def _store(self, archive: ArchivedBlocks, bundle: bytes) -> list[bytes]:
-        """Upload the blocks of a bundle that the archive lacks.
+        """Copy one artifact to the archive, uploading only the data blocks that are not there yet.
 
-        Returns the digests of all its blocks, or an empty list if its root block is lost.
+        `bundle` is the digest of the artifact's root block, which lists the others. Returns the digests of all its
+        blocks, or an empty list if the root block is lost.
         """
         digests: list[bytes] = []
         try:

@@ -104,7 +104,10 @@ class BlockFiles:
             return True
 
     def renew(self, digests: Collection[bytes]) -> list[bytes]:
-        """Return the digests of the blocks that are on this disk, and timestamp them as newly uploaded."""
+        """Check which of these blocks are on this disk, and return their digests.
+
+        Each block that is found is timestamped as newly uploaded, which postpones its garbage collection.
+        """
         found = []
         for digest in digests:
             with self._removing:

@@ -43,16 +43,22 @@ class BundleReader:
         self._indexes: OrderedDict[str, dict[str, PlacedEntry]] = OrderedDict()  # most recently used last
 
     async def root(self, bundle: str) -> BundleRoot:
-        """Return the root of a bundle. Raises PistageError `not_found` if no master has it."""
+        """Load the root block of an artifact or cache, which lists the blocks that hold its file entries and contents.
+
+        `bundle` is the root block's hex digest. Raises PistageError `not_found` if no master has it.
+        """
         return unpack_root(await self._blocks.get(bytes.fromhex(bundle)))
 
     async def entries(self, root: BundleRoot, number: int) -> list[BundleEntry]:
-        """Return the file entries stored in the block `root.entries[number]`."""
+        """Load one page of the file list of an artifact or cache. `number` is the page's index in `root.entries`."""
         packed = await self._blocks.get(root.entries[number].digest)
         return await self._blocks.run(unpack_entries, (packed,))
 
     async def find(self, bundle: str, root: BundleRoot, path: str) -> PlacedEntry | None:
-        """Return the entry and offset of `path` in a bundle, or None if there is no such path."""
+        """Find a file by its path in a bundle (the files of one artifact or cache).
+
+        Returns the file's metadata and the offset of its content in the bundle, or None if there is no such path.
+        """
         if bundle in self._indexes:
             self._indexes.move_to_end(bundle)
             return self._indexes[bundle].get(path)
@@ -86,9 +92,10 @@ class BundleReader:
         await self._blocks.refuse_unless_there([block.digest for block in (*root.contents, *root.entries)])
 
     async def contents(self, root: BundleRoot, start: int, end: int) -> AsyncGenerator[memoryview, None]:
-        """Yield bytes `start` to `end` of the concatenated content of all files.
+        """Yield a byte range of the files in a bundle (one artifact or cache).
 
-        The caller must close the generator.
+        `start` and `end` are offsets into the concatenated content of all its files. The caller must close the
+        generator.
         """
         ends = list(accumulate(block.length for block in root.contents))
         number = bisect_right(ends, start)

@@ -45,7 +45,7 @@ class FileStorage:
         )
 
     def close(self) -> None:
-        """Wait for pending writes to finish."""
+        """Shut down artifact and cache storage, after waiting for pending disk writes to finish."""
         self.blocks.close()
 
 

@@ -201,9 +201,10 @@ class BlockStore:
         return [digest for digest in wanted if held[digest] < min(COPIES, len(members))]
 
     async def in_place(self, digests: Sequence[bytes]) -> set[bytes]:
-        """Return the digests of the blocks that are present on every master that should store them.
+        """Check which of these data blocks are present on every master that should store them, and return their
+        digests.
 
-        Pass only blocks that this master is not responsible for.
+        Pass only blocks that this master is not responsible for storing.
         """
         members = self._group.membership.members
         wanted = await self.run(_by_master, members, digests)
@@ -248,7 +249,10 @@ class BlockStore:
         return await self.run(self._files.read, digest)
 
     async def held_here(self, digests: Sequence[bytes]) -> list[bytes]:
-        """Return the digests of the blocks that are on this master, and timestamp them as newly uploaded."""
+        """Check which of these blocks of artifact or cache data are on this master's disk, and return their digests.
+
+        Each block that is found is timestamped as newly uploaded, which postpones its garbage collection.
+        """
         return await self._in_parts(self._files.renew, digests)
 
     async def mark_here(self, digests: Sequence[bytes]) -> list[bytes]:

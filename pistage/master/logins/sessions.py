@@ -131,7 +131,10 @@ class Logins:
             self._used.pop(next(iter(self._used)))
 
     async def serve(self) -> None:
-        """Report usage once a minute, until cancelled. Any number of requests then cost only one state change."""
+        """Report once a minute which logins were used, until cancelled.
+
+        Batching the reports means that any number of requests cause only one change to the replicated state.
+        """
         while True:
             await asyncio.sleep(_REPORT_EVERY_S)
             try:

@@ -83,7 +83,9 @@ class Archiver:
         self._wake_up = asyncio.Event()
 
     async def serve(self) -> None:
-        """Replace old local log files with stubs once they are archived, until cancelled."""
+        """Free disk space by replacing old log files that are already archived with small pointers to the archive,
+        until cancelled.
+        """
         while True:
             wake_up = self._wake_up
             try:

@@ -145,7 +145,7 @@ class LogCompactor:
                 self._enqueue(change.attempt_id, self._delay_s)
 
     async def serve(self) -> None:
-        """Compact the logs of finished attempts, until cancelled."""
+        """Compress the log files of each finished attempt into a single file, until cancelled."""
         await self._in_thread(self._remove_leftovers)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._scan_periodically())

@@ -46,7 +46,11 @@ class FeedPolicy(Mutable, kw_only=False):
             feed.offer(run)
 
     def offer_postponed(self) -> None:
-        """Send the postponed log data of runs that are quiet, slow to be acknowledged, or overdue."""
+        """Send log data to the followers that were skipped when it arrived, if it should wait no longer.
+
+        That is the case if the run's output has paused, the other followers are slow to acknowledge it, or the maximum
+        delay has passed.
+        """
         now = time.monotonic()
         for run, since in list(self._postponed.values()):
             is_slow = (

@@ -54,7 +54,10 @@ class ReplicationTransport(Protocol):
 
 
 class UnstoredFrame(Frozen, kw_only=False):
-    """A log frame that waits in memory until its run is open. It is rejected after `deadline` (monotonic seconds)."""
+    """A chunk of log output from an agent that waits in memory until its run's log is open for writing.
+
+    It is rejected if it is still waiting at `deadline` (monotonic seconds).
+    """
 
     frame: OutputFrame | OutputGap
     answer: asyncio.Future[AppendResult]
@@ -118,9 +121,11 @@ class ReplicatedRun(Mutable, kw_only=False):
         return self.positions.setdefault(node_id, FollowerPosition(self.count))
 
     def acknowledge(self, needed: int, voters: frozenset[str]) -> bool:
-        """Acknowledge the frames that `needed` masters, including this one, have stored.
+        """Acknowledge the log chunks that enough masters have stored.
 
-        Return whether there was progress.
+        Return whether more of the log is replicated than before.
+
+        `needed` is the required number of masters, including this one.
         """
         counts = sorted(
             (position.match for node_id, position in self.positions.items() if node_id in voters), reverse=True

@@ -85,9 +85,10 @@ def each(path: Path) -> Iterator[IndexBlock]:
 
 
 def each_checked(path: Path) -> Iterator[tuple[IndexBlock, int, bytes]]:
-    """Yield `(summary, checksum, encoded summary)` for each index block summary in a file.
+    """Read a file of log index summaries, each of which describes one fixed-size group of index records.
 
-    The checksum is the CRC32 of the log index from its start to the end of that block.
+    Yields `(summary, checksum, encoded summary)` for each. The checksum is the CRC32 of the log index from its start to
+    the end of that group.
     """
     try:
         with path.open("rb") as file:

@@ -40,7 +40,10 @@ class OutputRepair:
 
     @property
     def sources(self) -> Sequence[str]:
-        """Return the masters to try, in order. The list is empty while there is no leader."""
+        """Return the other masters from which to fetch intact copies of damaged logs, leader first.
+
+        The list is empty while there is no leader.
+        """
         group = self._group
         if group.leader is None:
             return ()
@@ -85,7 +88,11 @@ def _range_of(index: Path, attempt_id: str) -> tuple[int, int]:
 
 
 def _write_attempt(answer: Fetched, index: Path, start: int, attempt_id: str, into: Path) -> int:
-    """Append the attempt's data in a fetch response to its files. Return the number of records in the response."""
+    """Append one attempt's log data, as fetched from another master, to its files in the directory `into`.
+
+    Returns the number of index records in the response `answer`. Raises PistageError `unavailable` if they differ from
+    the local index.
+    """
     count = len(answer.records) // RECORD_BYTES
     if not answer.fit.is_taken or not count or run_index.read_raw(index, start, count) != answer.records:
         raise PistageError(Code.UNAVAILABLE, f"its index differs from record {start} on")

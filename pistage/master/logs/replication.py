@@ -78,11 +78,12 @@ class OutputReplication:
         self._began = asyncio.Event()
 
     async def append(self, run_id: str, frame: OutputFrame | OutputGap) -> asyncio.Future[AppendResult]:
-        """Accept a log frame, waiting if the disk is behind.
+        """Accept a chunk of log output from an agent for storage and replication.
 
-        Return a future that completes when it may be acknowledged.
+        This waits if disk writes have a backlog.
 
-        A PistageError from this call or from the future is temporary: the sender retains the frame and retries.
+        Returns a future that completes when the chunk may be acknowledged to the agent. A PistageError from this call
+        or from the future is temporary: the agent retains the chunk and retries.
         """
         if self._leader is None:
             raise not_leader_error()

@@ -327,7 +327,9 @@ class ReplicationLeader:
                         group.create_task(self._catch_up(run, ours[run.run_id], known))
 
     async def _survey(self, run_ids: Sequence[str]) -> tuple[_Found, Mapping[str, _Found]]:
-        """Return how much of these runs' logs this master and each other master have.
+        """Find out how much of each run's log every master has.
+
+        Return this master's results, and those of the other masters by node id.
 
         Raises PistageError if too few other masters respond.
         """

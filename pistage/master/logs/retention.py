@@ -73,9 +73,10 @@ class OutputRetention:
     async def _decide(
         self, pipeline: Pipeline, settings: RetentionSettings, now: int, drops: list[Drop], *, is_untrusted: bool
     ) -> None:
-        """Find the pipeline's runs whose logs exceed the retention limits, and append them to `drops`.
+        """Find the pipeline's runs whose logs exceed the retention limits, and schedule those logs for deletion.
 
-        Whenever `drops` holds a full batch, that batch is proposed as a Raft command and removed from the list.
+        The deletions are appended to `drops`. Whenever that list holds a full batch, the batch is proposed as a Raft
+        command and removed from the list.
         """
         retention, last = settings.of(pipeline), None
         kept = RetainedTotals(runs=0, output_bytes=0)

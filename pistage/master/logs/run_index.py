@@ -284,7 +284,10 @@ def read_bytes(directory: Path, key: StreamKey, place: int, length: int) -> byte
 
 
 def stored_length(directory: Path, key: StreamKey) -> int:
-    """Return the stored length of a stream. Raises PistageError `storage` if the compacted file is damaged."""
+    """Return how many bytes of a log stream, such as a step's stdout, are stored.
+
+    Raises PistageError `storage` if the attempt's compressed log file is damaged.
+    """
     _, step, stream = key
     match _find(directory, key):
         case None:

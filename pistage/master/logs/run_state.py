@@ -38,7 +38,7 @@ class Stream(Mutable, kw_only=False):
         return self.end - self.kept
 
     def add(self, record: FrameRecord) -> None:
-        """Update the lengths with the next record of this stream."""
+        """Update this log stream's end offset and stored byte count with its next index record."""
         self.end = record.offset + record.length
         self.kept += record.kept
         if record.gap is not None:
@@ -54,9 +54,10 @@ class Stream(Mutable, kw_only=False):
 
 
 def without_repeat(frame: OutputFrame | OutputGap, stream: Stream, term: int) -> tuple[bytes, FrameRecord | None]:
-    """Remove from an incoming log frame or gap the bytes that the stream has already received.
+    """Deduplicate an incoming log chunk, or a report of missing output, by removing the bytes that its stream has
+    already received.
 
-    Returns the new bytes and their index record. The record is None if nothing is new.
+    Returns the new bytes and their log index record. The record is None if nothing is new.
     """
     known = stream.end - frame.offset
     match frame:
@@ -75,7 +76,11 @@ def without_repeat(frame: OutputFrame | OutputGap, stream: Stream, term: int) ->
 
 
 class OpenRun(Mutable, kw_only=False):
-    """The state of a run whose logs are open for writing. All counts include the records in `unwritten`."""
+    """The log writer's in-memory state for one run: its open index file, and counts of the bytes and index records
+    received.
+
+    All counts include the records in `unwritten`, which are not on disk yet.
+    """
 
     directory: Path
     index_fd: int = -1
@@ -191,7 +196,10 @@ def recover_run(directory: Path) -> OpenRun:
 
 
 def _add_records(run: OpenRun, records: Sequence[FrameRecord], sizes: _StoredLengths) -> int:
-    """Add records to the run until one is damaged or lacks its data. Return how many were added."""
+    """Rebuild a run's in-memory log state from its index records, and return how many records were accepted.
+
+    This stops at the first record that is damaged, or whose log data is missing on disk.
+    """
     for number, record in enumerate(records):
         stream = run.stream(record.key)
         if not record.is_sound or not (record.is_barrier or stream.is_followed_by(record)):
@@ -268,7 +276,10 @@ def expand_for_writing(directory: Path, attempt_id: str) -> bool:
 
 
 def put_stub(directory: Path, attempt_id: str, stub: bytes) -> None:
-    """Replace an attempt's local log files with an archive stub. Raises PistageError `invalid` for a bad stub."""
+    """Replace an attempt's local log files with `stub`, a small file that points to their copy in the archive.
+
+    Raises PistageError `invalid` if `stub` is malformed.
+    """
     fresh = directory / f"{attempt_id}.stub.new"
     with fresh.open("wb") as file:
         file.write(stub)

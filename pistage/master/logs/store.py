@@ -176,10 +176,11 @@ class OutputStore:
         return await self._run_job(lambda: self._writer.streams(run_id, attempt_ids))
 
     async def seal(self, run_id: str, attempt_id: str, fresh: Path | None, seen: FileStamps) -> bool:
-        """Replace an attempt's uncompressed log files with the compacted file `fresh`.
+        """Replace an attempt's uncompressed log files with the compressed file `fresh`.
 
-        If `fresh` is None, a compacted file is already in place, and only the uncompressed files are removed. Returns
-        False, and changes nothing, if those files have changed since `seen` was recorded.
+        If `fresh` is None, the compressed file is already in place, and only the uncompressed files are removed. `seen`
+        describes the uncompressed files as the caller last observed them. If they have changed since, nothing is done
+        and False is returned.
         """
         aside = self.directory / (attempt_id + _REMOVED)
         await asyncio.to_thread(shutil.rmtree, aside, ignore_errors=True)  # left by an interrupted call

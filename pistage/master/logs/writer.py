@@ -174,9 +174,11 @@ class OutputWriter:
     # --- for other masters --------------------------------------------------------------------------------------
 
     def promise(self, term: int) -> None:
-        """Durably promise to reject leaders of lower terms. Raises `conflict` if a higher term was already promised.
+        """Record on disk that this master rejects log writes from leaders of Raft terms below `term`.
 
-        A new leader collects everything that was acknowledged before its term. The promise prevents an old leader from
+        Raises PistageError `conflict` if a higher term is already recorded.
+
+        A new leader collects all logs that were acknowledged before its term. This record prevents an old leader from
         acknowledging more after that.
         """
         self._refuse_deposed(term)
@@ -189,7 +191,11 @@ class OutputWriter:
         self.term = term
 
     def survey(self, term: int, run_ids: Sequence[str]) -> tuple[Extent, ...]:
-        """Promise to reject earlier terms, then return each run's record count and last term."""
+        """Report to the leader of Raft term `term` how much of each run's log this master has: the number of index
+        records, and the term of the last one.
+
+        This master first promises durably to reject the leaders of earlier terms.
+        """
         self.promise(term)
         known = (run_id for run_id in run_ids if ids.is_id(run_id))
         return tuple(
@@ -279,10 +285,13 @@ class OutputWriter:
         return {key: replace(stream) for key, stream in run.streams.items() if key[0] in attempt_ids}
 
     def seal(self, run_id: str, attempt_id: str, fresh: Path | None, seen: FileStamps, aside: Path) -> bool:
-        """Replace an attempt's plain files with a compacted file. Return False if they have changed since `seen`.
+        """Replace an attempt's uncompressed log files with the compressed file `fresh`.
 
-        The plain files are moved to `aside`, for the caller to delete. A crash may leave the plain files, the compacted
-        file or both, each complete. If both exist, call this with `fresh=None` to remove the plain files.
+        Returns False if the uncompressed files have changed since the caller recorded `seen`. Otherwise they are moved
+        to the path `aside`, for the caller to delete.
+
+        A crash may leave either form or both, each complete. If both exist, call this with `fresh=None` to remove the
+        uncompressed files.
         """
         directory = self._directory / run_id
         plain = directory / attempt_id
@@ -301,9 +310,10 @@ class OutputWriter:
         return True
 
     def archive(self, run_id: str, attempt_id: str, stub: bytes) -> bool:
-        """Replace an attempt's compacted file with a stub. Return False if it has since been expanded or removed.
+        """Replace an attempt's compressed log file with `stub`, a small file that points to its copy in the archive.
 
-        A crash may leave both files, in which case the compacted file is read.
+        Returns False if the log file has since been decompressed or removed. A crash may leave both files, in which
+        case readers use the log file.
         """
         directory = self._directory / run_id
         if (directory / attempt_id).exists() or not run_index.compacted_path(directory, attempt_id).exists():
@@ -405,7 +415,10 @@ class OutputWriter:
         return fd
 
     def _unseal(self, directory: Path, attempt_id: str) -> None:
-        """Make a compacted attempt writable again, for the rare case that a disconnected agent delivers more logs."""
+        """Decompress an attempt's log files so that they can be appended to again.
+
+        This is needed in the rare case that a disconnected agent delivers more logs after they were compressed.
+        """
         if (path := run_index.compacted_path(directory, attempt_id)).exists():
             expand_compacted(path, directory / attempt_id)
         elif run_index.is_compacted(directory, attempt_id):

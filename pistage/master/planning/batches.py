@@ -74,9 +74,9 @@ def parse_batch(body: bytes) -> BatchRequest:
 
 
 def plan_batch(source: str, runs: Sequence[RunInput], plan: Callable[..., PlanningResult]) -> Batch:
-    """Plan the pipeline file once for each distinct input.
+    """Plan many runs of one pipeline file. Runs with identical inputs share a plan.
 
-    `plan` is `make_plan` with everything bound except `parameters` and `start_node`. Raises PistageError `invalid`
+    `plan` is `make_plan` with all arguments bound except `parameters` and `start_node`. Raises PistageError `invalid`
     naming the first invalid run, or `too_large` naming the exceeded limit.
     """
     builder = _BatchBuilder(source)
@@ -136,7 +136,10 @@ class _BatchBuilder:
         self._tasks = 0
 
     def add(self, planned: PlanningResult) -> int:
-        """Add a plan and return its index."""
+        """Add a plan to the batch of runs being built, along with its diagnostics and secrets.
+
+        Return its index in `plans`.
+        """
         plan, findings = planned.plan, planned.findings
         self.secrets |= planned.secrets
         self.findings |= dict.fromkeys(findings[: limits.FINDINGS_MAX - len(self.findings)])

@@ -324,10 +324,11 @@ class Planner:
         return replace(planned, plan=self._for_masters(plan, keeps_date=bool(submission.scheduled))), text
 
     def _for_masters(self, plan: Plan, *, keeps_date: bool = False) -> Plan:
-        """Remove result reuse and the logical date from a plan, if some master is too old to support them.
+        """Downgrade a plan while some master is too old to support result reuse and logical dates, by removing both
+        from it.
 
-        Both features came with the same command version as fingerprints. With `keeps_date`, the logical date is
-        retained.
+        Both features came with the same command version as task fingerprints, so that version is checked. If
+        `keeps_date` is set, the logical date is not removed.
         """
         return plan if self._knows_fingerprints() else without_reuse(plan if keeps_date else without_date(plan))
 
@@ -446,9 +447,10 @@ class Planner:
         return await self._with_actions(project, lambda actions: inputs_schema(_action_named(name, actions).text))
 
     async def form_schema(self, submission: Submission, project: str) -> dict[str, object]:
-        """Return the JSON Schema of the parameters that a submission accepts.
+        """Return the JSON Schema of the parameters that a submitted pipeline file or action accepts, for building an
+        input form.
 
-        Raises PistageError if no schema can be derived from its pipeline file.
+        Raises PistageError if no schema can be derived from the pipeline file.
         """
         return await self._with_actions(
             project, lambda actions: form_schema(_text_of(submission, actions)), size=len(submission.text)

@@ -26,7 +26,11 @@ def hold_needs_editor() -> PistageError:
 def refuse_unless_for_runner(
     action: ActionText, parameters: Iterable[Mapping[str, Any]], start_nodes: Collection[str | None]
 ) -> None:
-    """Raise PistageError `forbidden` unless the `runner` role may start this action with each set of parameters."""
+    """Check that a user with only the `runner` role may start this action, and raise PistageError `forbidden` if not.
+
+    That role cannot start predefined actions, choose a start node, set undeclared inputs, or refer to stored secrets.
+    `parameters` holds one set of inputs for each run.
+    """
     if action.is_predefined:  # their inputs are commands, images and URLs
         raise needs_editor(f"the predefined action {action.name!r}")
     if any(node is not None for node in start_nodes):

@@ -42,9 +42,9 @@ async def load_schedule(replica: Replica, project: str, name: str) -> tuple[Row,
 async def load_scheduled_submission(
     replica: Replica, project: str, name: str, refresh: Refresh | None = None
 ) -> Submission:
-    """Return the submission that a schedule uses for its runs.
+    """Load what a schedule runs: its pipeline file or action, with its parameters.
 
-    Raises PistageError `not_found`, or `conflict` if the schedule may not run.
+    Raises PistageError `not_found` if the schedule does not exist, or `conflict` if it may not run.
     """
     row, schedule = await load_schedule(replica, project, name)
     if refusal := await refusal_of_schedule(replica, row["id"], refresh):
@@ -171,10 +171,10 @@ async def with_user_parameters(
 
 
 def plan_for_manual_run(replica: Replica, submission: Submission, plan: Plan) -> Plan:
-    """Apply the submission's logical date to the plan of a manually started schedule.
+    """Adapt a schedule's plan for a run that a user starts manually, by applying the requested logical date.
 
-    If a user overrode parameters of a repository's pipeline, caches and fingerprints are removed, so that the run
-    cannot affect later runs of the branch.
+    If the user overrode parameters of a repository's pipeline, the run must not affect later runs of the branch. Its
+    caches are then removed, and so are the fingerprints with which later runs could skip tasks.
     """
     if submission.from_payload and submission.commit is not None:
         plan = replace(without_caches(plan), fingerprints=())

@@ -107,7 +107,9 @@ class CommitReader(Frozen):
         return replace(about, is_fork=merge_queue.has_code_of_fork(added, self.seen, pulls))
 
     async def _has_marked_code(self, event: RepositoryEvent, queued: PullRequest) -> bool:
-        """Return whether a merge queue branch has code from a pull request that the repository marks untrusted."""
+        """Return whether a merge queue branch contains code from a pull request that counts as untrusted under the
+        repository's settings.
+        """
         pulls = {n: replace(one, is_fork=self.distrust.covers(one)) for n, one in self._pull_requests().items()}
         if not any(one.is_fork for one in pulls.values()):
             return False

@@ -33,9 +33,10 @@ class Ancestry(Protocol):
 
 
 async def verdict_of(case: DeploymentCase, ancestry: Ancestry | None) -> DeploymentVerdict:
-    """Decide whether a deployment may proceed, given the environment's current state.
+    """Decide whether a task may deploy to its environment now, or is rejected, is superseded by another deployment, or
+    has to wait.
 
-    `ancestry` is None for a run without a repository.
+    `ancestry` is used to compare commits in the Git history. It is None for a run without a repository.
     """
     verdict = DeploymentVerdict(run_id=case.run_id, position=case.position, fence=case.fence)
     if case.is_untrusted or (case.repository_id is not None and ancestry is None):

@@ -284,7 +284,10 @@ class MasterMirror:
 
 
 def remove_mirrors(directory: Path, names: Collection[str], needed: Collection[str]) -> None:
-    """Delete those of the named mirrors that are not `needed`, or have not been used for a month."""
+    """Delete obsolete local clones of repositories from `directory`.
+
+    Each clone in `names` is deleted if it is not in `needed`, or has not been used for a month.
+    """
     for name in names:
         with suppress(OSError):
             if name not in needed or (directory / name).stat().st_mtime < time.time() - _UNUSED_KEPT_S:

@@ -63,9 +63,10 @@ class MirrorSpace:
                     await self._evict(mirror)
 
     async def _evict(self, mirror: Path) -> None:
-        """Evict a mirror unless it is locked.
+        """Delete a local clone of a repository to free disk space, unless it is locked.
 
-        This never waits for the lock, because its holder, or the next waiter, may itself be waiting in `make_room`.
+        This never waits for the lock. That could deadlock, because its holder, or the next waiter, may itself be
+        waiting for space in `make_room`.
         """
         with suppress(OSError, TimeoutError):
             async with asyncio.timeout(0) as at_once, self._locks[mirror.name]:

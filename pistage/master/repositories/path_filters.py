@@ -25,9 +25,10 @@ _COMPARED_MAX: Final = 20  # commits compared per event; usually all tasks share
 
 
 class PathFilter:
-    """Skips tasks whose `paths` are unchanged, in the runs of one commit that is already in the mirror.
+    """Applies `paths` filters to the runs of one commit: a task is skipped if the files that it selects are unchanged.
 
-    Without `may_skip`, it only checks for stale patterns.
+    The commit must already be in `mirror`, this master's clone of the repository. If `may_skip` is False, no task is
+    skipped, and the filter only checks for stale patterns, which used to match files but no longer do.
     """
 
     def __init__(self, replica: Replica, repository_id: str, mirror: MasterMirror, *, may_skip: bool = True) -> None:

@@ -85,11 +85,11 @@ class RepositoryPoller:
         self.is_behind = False
 
     async def look(self, repository: StoredRepository, cause: str, sender: str = "", *, is_read: bool = False) -> bool:
-        """Poll the repository and create the runs that are due. Return whether a ref has moved.
+        """Poll the Git repository and create runs for the refs that have moved. Return whether any has moved.
 
         If something cannot be read, all work that does not depend on it is still done, and then PistageError is raised.
-        `sender` is used only during an upgrade, while the state cannot record who pushed what. With `is_read`, the
-        result is retained for `last_reader`.
+        `sender` is the user whose webhook event caused the poll. It is used only during an upgrade, while the state
+        cannot record who pushed what. If `is_read` is set, the refs that were seen are retained for `last_reader`.
         """
         sight = await self._sight_of(repository)
         self._sight = sight if is_read else None
@@ -133,7 +133,8 @@ class RepositoryPoller:
         return self._parts.mirror_locks[repository.id]
 
     async def _identify(self, repository: StoredRepository, at_forge: ForgeRepository) -> PistageError | None:
-        """Verify the repository's id at its Git provider.
+        """Check that the repository has not been replaced by another at the same address, by comparing its id at the
+        Git provider.
 
         Call this after listing the refs, so that the result applies to the repository whose refs were listed.
         """

@@ -72,8 +72,8 @@ class PushTracker:
     ) -> None:
         """Fetch the latest pushes and merges from the Git provider, and record who made them.
 
-        `beside` holds additional pushes to record. Errors from the provider are ignored, so the affected pushers stay
-        unknown.
+        `beside` lists further pushes that the caller already knows of, which are recorded too. Errors from the provider
+        are ignored, so the users behind the affected pushes remain unknown.
         """
         told = list(beside)
         for is_merges in (False, True):

@@ -24,7 +24,10 @@ ListEarlierFiles = Callable[[str, str | None], Awaitable[bytes]]
 
 
 class StalePatterns:
-    """Checks the patterns of one run's commit against `passes`. Each earlier commit is listed at most once."""
+    """Detects stale path patterns in a run: those that match no file in its commit, but did when the task last passed.
+
+    `passes` records the commits in which tasks last passed. The files of each such commit are listed at most once.
+    """
 
     def __init__(
         self, list_earlier_files: ListEarlierFiles, git: GitFacts, passes: Sequence[LastPass], *, retry_of: str = ""
@@ -34,9 +37,11 @@ class StalePatterns:
         self.selecting: dict[str, tuple[str, ...]] = {}  # by task, the patterns that `failures` found to select files
 
     async def failure(self, key: str, task: str, patterns: Sequence[str], empty: Sequence[str]) -> str:
-        """Return why the task must fail, or "". `empty` lists the `patterns` that match no file in this commit.
+        """Return an error message if one of a task's path patterns is stale, otherwise "".
 
-        If the earlier commit cannot be read, the patterns that were recorded with the pass decide.
+        A pattern is stale if it matches no file now, but did in the commit where the task last passed. `empty` lists
+        the `patterns` that match no file now. If the earlier commit cannot be read, the patterns that were recorded
+        when the task passed are used instead.
         """
         # These runs record no pass, so a task that only they run would borrow that of another task permanently.
         records_none = self._git.event is GitEvent.MANUAL or (self._git.event is GitEvent.SCHEDULE and key == "paths")
@@ -132,6 +137,10 @@ def _unless_failed(files: CommitFiles | PistageError) -> CommitFiles:
 
 
 def _explained(key: str, problem: PistageError) -> str:
-    """Return the problem and its remedy. A retry keeps its run's plan, which includes the check of `paths`."""
+    """Format the error that prevented a check of path patterns, with advice on how to repeat the check.
+
+    For `reuse.paths`, a retry is enough. For `paths`, a new run is needed, because the result of the check is part of
+    the plan, which a retry does not change.
+    """
     again = "retry the run" if key == "reuse.paths" else "push again or start a new run"
     return shortened(str(problem), 300) + ("" if problem.code is Code.TOO_LARGE else f"; if this is temporary, {again}")

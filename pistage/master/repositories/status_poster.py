@@ -46,7 +46,10 @@ class _Due(Frozen, kw_only=False):
 
     @property
     def said(self) -> str:
-        """Return the statuses as one line each, the form in which they are recorded as posted."""
+        """Serialize this commit status and those of its deployments, one per line.
+
+        This text is stored to remember what has been posted to the Git provider.
+        """
         return "\n".join(map(self._line_of, (self.status, *self.deployments)))
 
     @property
@@ -75,9 +78,11 @@ class StatusPoster:
         self._replica, self._remotes, self._url_of = replica, remotes, url_of
 
     async def load(self, repository: StoredRepository) -> list[OpenStatus]:
-        """Return each run's contribution to the repository's commit statuses that may still change.
+        """Load the repository's runs whose commit status at the Git provider may still need an update, with the data
+        for that status.
 
-        After a restore, the list is empty until a poll has compared the repository's refs with the state.
+        After a restore from backup, the list is empty until a poll has compared the repository's refs with the restored
+        state.
         """
         if repository.is_restored:
             return []
@@ -197,10 +202,10 @@ class StatusPoster:
                 await self._replica.propose(RecordStatus(run_id=one.run_id, posted=due.said, is_final=one.has_ended))
 
     async def _record_problem(self, one: OpenStatus, error: PistageError) -> bool:
-        """Record a failure to post a status, and return whether the status is abandoned.
+        """Record a failure to post a commit status, and return whether to stop retrying.
 
-        The status of a ref's latest commit is retried through any outage, because the provider may still show an older
-        success.
+        Retries normally stop some time after the run has finished. For the latest commit of a ref they continue through
+        any outage, because the Git provider may still show an outdated success.
         """
         is_old = one.has_ended and self._replica.now_ms() > (one.finished_at or 0) + limits.NOTICE_AGE_MAX_MS
         is_given_up = is_old and not (one.is_at_head and error.code in TRANSIENT_CODES)
@@ -217,10 +222,10 @@ def _is_outage(error: PistageError) -> bool:
 
 
 def _must_announce_last(due: list[_Due]) -> bool:
-    """Return whether the last of these commit statuses must be posted as pending before any of the others is posted.
+    """Return whether a pending status must be posted first, to prevent a commit from turning green too early.
 
-    That is needed if all of them are successes, and posting the first would turn the commit green before the rest have
-    arrived.
+    This applies if several statuses are due, all are successes, and posting the first would turn the commit green
+    before the rest have arrived. The last one in `due` is then posted as pending before the others.
     """
     if len(due) < 2 or due[0].status.state is not StatusState.SUCCESS:
         return False

@@ -85,7 +85,10 @@ class Watch:
         self._must_look.set()
 
     def ask(self, read: Read[Any] = CommitReader.read_default_branch) -> asyncio.Future[Any]:
-        """Trigger a poll, and return a future for the result of calling `read` afterwards."""
+        """Request an immediate poll of the repository, followed by a call of `read` to get data from its commits.
+
+        Return a future for the result of `read`.
+        """
         if self._is_over:
             raise watch_is_gone()
         answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
@@ -243,7 +246,10 @@ class Watch:
 
 
 async def _answer(asker: asyncio.Future[T], reading: Awaitable[T]) -> None:
-    """Pass a read's result or error to the waiting caller. A failed read is not a problem of the repository."""
+    """Await a read from a Git repository, and pass its result or error to the future `asker`.
+
+    An error goes only to that caller. It is not recorded as a problem of the repository.
+    """
     try:
         found = await reading
     except PistageError as problem:

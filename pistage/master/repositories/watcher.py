@@ -1,4 +1,7 @@
-"""Runs a `Watch` for each repository while this master is the leader, and deletes unneeded mirrors."""
+"""Watches every connected Git repository for changes while this master is the leader, with one `Watch` each.
+
+It also deletes local clones that are no longer needed.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,10 @@ class Watcher:
         self._replica.on_applied(self._note)
 
     def wake(self, repository_id: str, cause: str, sender: str = "") -> None:
-        """Trigger a poll of a repository after a webhook delivery. A watch that has not started yet polls anyway."""
+        """Request an immediate poll of a repository for which a webhook has arrived.
+
+        Nothing is done if the repository is not being watched yet, because watching starts with a poll anyway.
+        """
         if (watch := self._watches.get(repository_id)) is not None:
             watch.wake(cause, sender)
 

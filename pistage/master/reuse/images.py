@@ -129,7 +129,10 @@ class ImageCheck:
         asked: wire.AskImages,
         hand_out: Callable[[], Awaitable[Mapping[str, RegistryLogin]]] | None = None,
     ) -> wire.ImageIds | None:
-        """Query an agent for image ids, at most once per round. Return None if it does not respond."""
+        """Ask an agent for the ids of container images. Return None if it does not respond in time.
+
+        The result is cached in this object, so an agent receives the same query only once.
+        """
         key = (agent_id, asked.names, asked.tags, frozenset(asked.policies.items()))
         if key not in self._answers:
             asked = replace(asked, question=wire.new_id(), logins=await hand_out() if hand_out else {})

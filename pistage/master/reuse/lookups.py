@@ -47,9 +47,9 @@ class TagLookups:
         ]
 
     async def hand_out(self, run: Row, task: Task, names: Iterable[str], agent: AgentInfo) -> dict[str, RegistryLogin]:
-        """Return the run's registry logins by image name, after recording them in the audit log.
+        """Return the registry credentials that an agent needs to resolve the tags of the images `names`, by image name.
 
-        May raise PistageError.
+        Each stored secret that is disclosed this way is first recorded in the audit log. May raise PistageError.
         """
         logins: dict[str, RegistryLogin] = {}
         secrets: set[str] = set()

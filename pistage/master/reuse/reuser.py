@@ -51,7 +51,9 @@ class ReuseDecider:
         self._workers = DueWorkers(replica, self._due, self._decide, is_new=self._is_new, waiting=waiting)
 
     async def serve(self) -> None:
-        """Make reuse decisions for due tasks, until cancelled."""
+        """Decide for each task that is ready whether it can reuse an earlier result instead of running, until
+        cancelled.
+        """
         await self._workers.serve()
 
     async def decide_due(self) -> bool:

@@ -111,10 +111,11 @@ async def secrets_for(
 async def refuse_unless_for_task(
     snapshot: Snapshot, run_id: str, position: int, rules: Mapping[str, SecretRule]
 ) -> None:
-    """Check that a task may receive its secrets, ignoring restrictions to particular agents.
+    """Check that a task that has no agent yet may receive its secrets, and raise the same PistageError as `secrets_for`
+    if not.
 
-    Raises the same PistageError as `secrets_for` would. The task must not use identity tokens. `rules` maps secret
-    names to their rules.
+    Restrictions of a secret to particular agents are ignored. `rules` maps secret names to their access rules. Do not
+    call this for a task that uses identity tokens.
     """
     row = await attempt_queries.unplaced_task(snapshot, run_id, position)
     uses = secret_uses_of(json.loads(row["spec"]), row["late"])

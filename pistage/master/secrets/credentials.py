@@ -111,7 +111,9 @@ class Credentials:
     # --- migration of plaintext credentials ----------------------------------------------------------------------
 
     async def serve(self) -> None:
-        """Periodically encrypt the credentials that were stored in plain text, until cancelled."""
+        """Periodically encrypt any webhook secrets and notification channel credentials that are still stored in plain
+        text, until cancelled.
+        """
         while True:
             try:
                 if self._store.is_shared and self._replica.command_version >= versions.SINCE[ForgetLog]:

@@ -58,7 +58,10 @@ async def refuse_unless_as_approved(snapshot: Snapshot, attempt: Row) -> None:
 
 
 def accept_command(project: str, action: str) -> str:
-    """Return the CLI command that accepts an action, for use in hints."""
+    """Return the `pistage action accept` command line with which an admin accepts a registered action.
+
+    It is shown in error hints.
+    """
     flags = [] if project == DEFAULT_PROJECT else ["--project", project]
     return shlex.join(["pistage", "action", "accept", *flags, *(["--"] if action.startswith("-") else []), action])
 

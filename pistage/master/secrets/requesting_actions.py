@@ -11,11 +11,12 @@ from pistage.master.state.queries import action_queries, run_queries
 
 
 async def actions_requesting(snapshot: Snapshot, row: Row, use: StepSecret) -> dict[str, bool]:
-    """Return the registered actions that count as requesting a secret, each with whether the run uses its newest
-    version.
+    """Return the registered actions on whose behalf a step requests a secret, for checking a secret that is restricted
+    to certain actions.
 
-    Two kinds of action count. One is the action whose source refers to the secret. The other is an action that is the
-    run's entire pipeline file, but only if `use.is_exposed` is false.
+    The result maps each action to whether the run uses its newest version. Two kinds of action count. One is the action
+    whose source refers to the secret. The other is an action that is the run's entire pipeline file, but only if
+    `use.is_exposed` is false.
     """
     pins, source = await run_queries.pinned_actions(snapshot, row["run_id"])
     texts = [pins.get(use.action)]

@@ -87,7 +87,9 @@ class SecretInputStore:
             return await agent_queries.all_have(snapshot, Feature.KEPT_PASSWORDS)
 
     async def serve(self) -> None:
-        """Periodically delete unreferenced values, until cancelled."""
+        """Periodically delete the secret values that were submitted with runs and are no longer referenced, until
+        cancelled.
+        """
         while True:
             await asyncio.sleep(_LOOK_EVERY_S)
             try:

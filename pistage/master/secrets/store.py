@@ -165,8 +165,9 @@ class SecretStore:
             await self._replica.propose(ForgetGiven(names=names, since=since))
 
     def name_given(self, value: str) -> str:
-        """Return an HMAC of `value` under the cluster key, which can name the value without revealing anything about
-        it.
+        """Return the name under which to store a secret value that was submitted with a run.
+
+        The name is an HMAC of the value, keyed from the cluster key, so it reveals nothing about the value.
         """
         if not self._keys:
             raise self.missing_key()
@@ -190,10 +191,10 @@ class SecretStore:
             yield self._next(known, floor, newest, project, name)
 
     def _next(self, known: Row | None, floor: int, newest: Row | None, project: str, name: str) -> Seal:
-        """Return a function that encrypts the next version of a secret.
+        """Return a function that encrypts a value as the next version of a secret.
 
-        The version number is higher than both `floor` and that of the stored row `known`. The function uses the
-        `newest` data key, or creates a key if that one is not usable.
+        The new version number is higher than both `floor` and the version in `known`, the secret's stored row. `newest`
+        is the stored row of the latest data encryption key. If that key is not usable, the function creates a new one.
         """
         version = max(0 if known is None else known["version"], floor) + 1
 

@@ -64,7 +64,10 @@ class PasswordMigration:
             await asyncio.sleep(_LOOK_EVERY_S)
 
     async def _take_all(self) -> int:
-        """Replace the passwords in all stored documents, and return how many documents were changed."""
+        """Move plaintext registry passwords out of all stored pipeline files and tasks, into encrypted storage.
+
+        Return how many files and tasks were changed.
+        """
         count = 0
         for of in TextOf:
             row = 0

@@ -102,9 +102,10 @@ class VaultReader:
         raise PistageError(Code.INVALID, f"the Vault entry at {place} is not a secret with fields")
 
     async def _engine_of(self, place: str) -> str:
-        """Return the mount path of the engine that contains `place`, or "" if the token may not query that.
+        """Return the mount path of the Vault secrets engine that contains the secret at the path `place`.
 
-        A mount path can have any number of segments.
+        Vault has to be asked, because a mount path can have any number of segments. Returns "" if the Vault token does
+        not permit that query.
         """
         status, body = await self._ask(f"sys/internal/ui/mounts/{place}")
         match body:

@@ -55,9 +55,10 @@ class CachedDocument(Generic[Content]):
         self._failure: tuple[float, PistageError] | None = None  # with the time of the failure
 
     async def get(self, oldest_s: float) -> Content:
-        """Return a copy fetched at or after the monotonic time `oldest_s`.
+        """Return the identity provider's document, fetching it unless the cached copy is recent enough.
 
-        Raises the request's PistageError on failure.
+        The cached copy is used if it was fetched at or after `oldest_s` (monotonic seconds). Raises PistageError if the
+        fetch fails.
         """
         asked_s = time.monotonic()
         if (content := self._copy_since(oldest_s)) is not None:

@@ -158,7 +158,8 @@ class RecordedKeyFingerprints:
     def refuse_others(self) -> None:
         """Raise PistageError `usage` if this master was started with the wrong cluster key.
 
-        At least one of the keys recorded at the previous start must still be present, or be declared lost.
+        The keys are compared with those that the master had at its previous start. At least one of those must still be
+        present, or be declared lost.
         """
         last = self._load()
         if last and set(last).isdisjoint([*self._present, *self._lost]):

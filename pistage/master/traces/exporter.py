@@ -74,7 +74,11 @@ class TraceExporter:
             self._status.is_failing = False  # only the leader reports export failures
 
     async def _record(self) -> bool:
-        """Try to replicate the cursor, and return whether that succeeded. Export continues either way."""
+        """Save the progress of the trace export (an event id) in the replicated state, and return whether that
+        succeeded.
+
+        The export continues either way.
+        """
         if self._replica.command_version < versions.SINCE[RecordTraced]:
             return False
         try:

@@ -43,9 +43,11 @@ class _Due(Frozen, kw_only=False):
 
 
 class AfterRunsTrigger:
-    """Starts downstream runs for `after` rules. Run `serve` while this master is the leader.
+    """Starts pipelines that use `after` to run when another pipeline's run finishes.
 
-    After a leader change, the new leader continues with the rules that are still due.
+    Run `serve` while this master is the leader.
+
+    If the leader changes, the new leader starts the runs that are still outstanding.
     """
 
     def __init__(self, replica: Replica, planner: Planner, *, refuse_unless_space: Callable[[], None]) -> None:

@@ -12,9 +12,10 @@ from pistage.master.state.queries import approval_queries
 
 
 class ApprovalTimeouts:
-    """Expires overdue approvals. Run `serve` while this master is the leader.
+    """Expires the approval requests that have passed their deadline. Run `serve` while this master is the leader.
 
-    `earliest_ms` returns a time (ms UTC) that has certainly passed.
+    Deadlines are compared with `earliest_ms`, which returns a lower bound on the current time (ms UTC), so that a wrong
+    clock expires nothing early.
     """
 
     def __init__(self, replica: Replica, earliest_ms: Callable[[], int]) -> None:

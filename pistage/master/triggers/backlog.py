@@ -26,12 +26,14 @@ class Backlog:
         self._room: dict[str, int] = {}  # free capacity by concurrency group, which schedules may share
 
     async def admit(self, about: EnabledSchedule, plan: Plan, *, is_late: bool) -> Plan:
-        """Return the plan to use for a schedule's due occurrences. Call this before `has_room` and `take`.
+        """Prepare to start a schedule's due runs, and return the plan that they should use.
 
-        For a schedule with `catch_up: all`, `overlap: skip` would drop all missed occurrences except the first. Release
-        0.3.0 stored that setting by default, so it is overridden while the schedule catches up: the returned plan then
-        has a concurrency group that queues its runs. Catching up lasts from the first overdue occurrence (`is_late`)
-        until the queue is empty.
+        Call this before `has_room` and `take`.
+
+        The plan changes only for a schedule that has both `catch_up: all` and `overlap: skip`, which release 0.3.0
+        stored by default. Skipping would drop all missed runs except the first. While such a schedule catches up, its
+        plan therefore gets a concurrency group that queues the runs. Catching up starts with the first overdue run
+        (`is_late`) and lasts until the queue is empty.
         """
         overlap = about.schedule.overlap
         if about.schedule.catch_up is not CatchUp.ALL or plan.refusal:

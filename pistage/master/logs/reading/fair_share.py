@@ -45,13 +45,18 @@ class FairShare:
 
     @property
     def share(self) -> float:
-        """Return the fraction of the event loop's time that readers may currently use."""
+        """Return the fraction of the event loop's time that clients reading logs may currently use.
+
+        It shrinks as other work increases.
+        """
         # Readers do not get all remaining time: they would slow down the other work, which would then appear to need
         # less.
         return max(_SHARE_LEAST, _SHARE_MOST - self._busy)
 
     async def take(self) -> None:
-        """Wait for a turn."""
+        """Wait until this log reader may use the event loop. Readers take turns, so that they do not starve other
+        work.
+        """
         if self.readers <= _FREE:
             await asyncio.sleep(0)
             self._granted += 1
@@ -72,7 +77,7 @@ class FairShare:
         self._schedule()
 
     async def wait_for(self, place: asyncio.Future[None]) -> None:
-        """Wait until the queue entry `place` is granted its turn."""
+        """Wait until a queued log reader may use the event loop. `place` is the future that `queue` returned for it."""
         try:
             await place
         except asyncio.CancelledError:

@@ -38,7 +38,9 @@ def missing_of(record: FrameRecord) -> MissingOutput | None:
 
 
 def lost(count: int) -> MissingOutput:
-    """Describe log data that was acknowledged, but then lost with the masters that stored it."""
+    """Return the notice that readers see in place of `count` log bytes that were lost with all the masters that stored
+    them.
+    """
     return MissingOutput(count, GapReason.LOST, f"{count:,} bytes are lost: the masters that had them are gone")
 
 

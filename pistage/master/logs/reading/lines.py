@@ -56,9 +56,11 @@ class LineSplitter:
         self.number = number  # number of the next line to be completed
 
     def unknown_streams(self, pieces: Collection[OutputPiece]) -> dict[int, set[StreamKey]]:
-        """Return the log streams that these chunks start reading in the middle, grouped by source run.
+        """Find the log streams for which the start of the current line is unknown, because reading starts in the middle
+        of the stream.
 
-        The start of the current line is unknown for such streams. Call `set_line_starts` for them before `feed`.
+        Only the streams of the chunks in `pieces` are checked. The result is grouped by the run that holds the log.
+        Call `set_line_starts` for these streams before passing the chunks to `feed`.
         """
         first: dict[Key, OutputPiece] = {}
         for piece in pieces:
@@ -79,9 +81,9 @@ class LineSplitter:
             )
 
     def feed(self, piece: OutputPiece, data: bytes) -> Iterator[LineSpan | OutputPiece]:
-        """Yield the lines that end in this chunk.
+        """Process the next chunk of log output, and yield the lines that it completes.
 
-        For a gap, yield the line that it interrupts, if any, then the gap.
+        If the chunk marks missing output, yield the unfinished line before it, if any, and then the chunk itself.
         """
         key = (piece.source, piece.record.key)
         open_line = self._open_lines.get(key)
@@ -164,7 +166,7 @@ async def parts_of(line: LineSpan, files: OutputFiles, run_id: str) -> AsyncGene
 
 
 def open_lines(found: Mapping[Key, LineSpan], number: int) -> list[LineSpan]:
-    """Sort the log lines that have no newline yet into the order in which they are sent to the client.
+    """Order and number the unterminated last lines of log streams, for sending to a client.
 
     They get consecutive line numbers starting at `number`, as if their newlines had just arrived.
     """

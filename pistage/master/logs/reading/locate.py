@@ -29,10 +29,11 @@ class OutputUnit(StrEnum):
 
 
 class OutputPosition(Frozen, kw_only=False, order=True, not_compared="lines inner"):
-    """A position in the selected logs: byte `skip` of index record `record`, in the run with index `source`.
+    """A position in the logs that a client reads, which can span several runs.
 
-    `lines` is the number of selected newlines before that record. `inner` is the number of newlines within the record,
-    before byte `skip`.
+    `source` is the index of the run, `record` is the number of a record in that run's log index, and `skip` is a byte
+    offset in that record's data. For line numbering, `lines` counts the newlines of the selected streams before that
+    record, and `inner` counts those within the record, before `skip`.
     """
 
     source: int = 0
@@ -48,7 +49,11 @@ class OutputPosition(Frozen, kw_only=False, order=True, not_compared="lines inne
 
 
 class _BlockSum(Frozen, kw_only=False):
-    """The selected bytes and lines in one index block, and the time range of all the block's records."""
+    """Totals for one group of log index records, which let a seek skip the whole group.
+
+    `size` and `lines` count only the streams being read. `at_min` and `at_max` are the time range of all the group's
+    records.
+    """
 
     size: int
     lines: int
@@ -75,7 +80,7 @@ class SelectionLayout:
 
     @property
     def lines(self) -> int:
-        """Return the number of newlines in the selection."""
+        """Return the total number of newlines in the log streams being read."""
         return sum(part.lines for sums in self._sums for part in sums)
 
     @property
@@ -199,7 +204,10 @@ class SelectionLayout:
         )
 
     def _find_unit(self, unit: OutputUnit, number: int, *, is_timed: bool) -> OutputPosition:
-        """Return the position of byte or line `number`. With `is_timed`, count only logs in the selected time range."""
+        """Return the position in the logs of the byte or line (depending on `unit`) with this number.
+
+        If `is_timed` is set, only logs in the query's time range are counted.
+        """
         left = number if unit is OutputUnit.BYTE else number - 1  # bytes or newlines still to pass
         lines = 0
         for source, sums in enumerate(self._sums):

@@ -52,7 +52,11 @@ class LinePattern:
         return self._expression.search(line) is not None
 
     def matches_part(self, part: bytes, *, is_first: bool, is_last: bool) -> bool:
-        """Return whether part of a long line matches, ignoring matches caused only by cutting the line."""
+        """Return whether the pattern matches one segment of a line that is too long to search at once.
+
+        `is_first` and `is_last` indicate whether the segment starts or ends the line, so that `^` and `$` do not match
+        where the line was split.
+        """
         end = len(part) - (not is_last)
         return self._expression.search(part, 0 if is_first else 1, end) is not None
 

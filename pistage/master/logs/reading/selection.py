@@ -51,7 +51,9 @@ class StreamSelection:
         self._included: dict[StreamKey, bool] = {}
 
     def set_attempts(self, attempts: Mapping[str, AttemptOrigin]) -> None:
-        """Replace the known attempts."""
+        """Replace the set of task attempts whose log streams are matched against the query, and clear the cached
+        matches.
+        """
         self.attempts = attempts
         self._included = {}
 

@@ -38,7 +38,7 @@ class OutputPiece(Frozen, kw_only=False):
 
     @property
     def id(self) -> int:
-        """Return the chunk's number within the selection, which is unique across all sources."""
+        """Return a number that identifies this log chunk, even if the logs being read span several runs."""
         return self.source * SOURCE_RECORDS_MAX + self.number
 
     @property
@@ -74,8 +74,9 @@ class LiveRuns(Protocol):
         """Wait for the event, sending keep-alive messages to the client."""
 
     async def dropped(self, selection: StreamSelection, source: int) -> Sequence[tuple[FrameRecord, MissingOutput]]:
-        """Return gaps that describe logs deleted by retention, for an earlier run whose task results the selected run
-        took over.
+        """Return notices to show in place of logs that retention has deleted.
+
+        `source` identifies an earlier run, whose logs are included because the run being read reused its task results.
         """
 
     async def lost(self, selection: StreamSelection, source: int) -> Sequence[tuple[FrameRecord, MissingOutput]]:
@@ -100,7 +101,10 @@ class RecordWalk(Mutable, kw_only=False):
     has_all_times: bool = False  # do not filter by time
 
     async def batches(self, start: OutputPosition) -> AsyncGenerator[PieceBatch, None]:
-        """Yield batches of log chunks from position `start`. With `is_followed`, continue until the run finishes."""
+        """Yield the selected logs in batches of chunks, from position `start`.
+
+        If the reader follows the logs live (`is_followed`), wait for new output until the run finishes.
+        """
         lines = start.lines
         for source in takewhile(lambda one: one < len(self.selection.sources), count(start.source)):
             at, skipped = (start.record, start) if source == start.source else (0, OutputPosition())

@@ -17,13 +17,13 @@ _ASK_AGAIN_S: Final = 60.0
 
 
 class LocalRuns:
-    """Tracks the runs that have attempts, networks or volumes on this machine, and removes their resources afterwards.
+    """Tracks the runs that have attempts, networks or volumes on this machine, and removes their resources when they
+    finish.
 
-    `held` returns the assignments of the attempts that are still on this agent.
+    Only the cluster that the resources belong to can cause their removal. If that cluster was restored from a backup,
+    the restore must be confirmed first, which is checked by asking the masters through `calls`.
 
-    Two kinds of cluster cannot cause a removal: a cluster that the resources do not belong to, and one that was
-    restored from a backup and whose restore is not confirmed yet. `calls` is used to ask the masters about such a
-    restore.
+    The callback `held` returns the assignments of the attempts that are still on this agent.
     """
 
     def __init__(
@@ -116,14 +116,17 @@ class LocalRuns:
             return refusal.code is not Code.NOT_FOUND  # masters of earlier versions have no such route
 
     def end(self, run_id: str) -> None:
-        """Mark a run as finished, and remove its resources once the agent holds none of its attempts."""
+        """Record that a run has finished, and remove its networks and volumes from this machine as soon as none of its
+        attempts remain here.
+        """
         self._ended.add(run_id)
         self.release_if_free(run_id)
 
     def end_others(self, live: Collection[str]) -> None:
-        """Mark all runs except `live` as finished.
+        """Treat every run on this machine as finished unless its id is in `live`, so that its resources are removed.
 
-        Their release messages may have been lost in a master failure or while the agent was disconnected.
+        This is needed because the message that a run has finished can be lost when a master fails or the agent is
+        disconnected.
         """
         for run_id in self._runs - set(live):
             self.end(run_id)

@@ -196,7 +196,11 @@ class AgentService:
 
     @property
     def _leaves_holds(self) -> bool:
-        """Return whether paused steps, like running steps, are left for the next agent process at shutdown."""
+        """Return whether steps that are paused for debugging survive a shutdown of the agent, so that its next process
+        can take them over.
+
+        As for running steps, that requires a runtime whose steps outlive the agent, and an agent that is not ephemeral.
+        """
         return self._runtime.is_lasting and not self._settings.ephemeral
 
     def _has_work_to_wait_for(self) -> bool:
@@ -216,7 +220,10 @@ class AgentService:
         return True
 
     async def _wait_for_removals(self) -> None:
-        """Wait briefly for pending cleanup. If attempts are still running, leave it to the next agent process."""
+        """Wait briefly, at shutdown, for the networks and volumes of runs to be removed.
+
+        Do not wait if attempts are still running. The next agent process then does the cleanup.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(_LAST_TIDY_S if self._session.retirement else _TIDY_S):
                 await self._runs.until_released(
@@ -276,7 +283,10 @@ class AgentService:
         return caches
 
     async def _keep_session(self) -> None:
-        """Maintain the master session until the agent is retired, then remove all its resources and stop."""
+        """Stay connected to the masters until they retire this agent.
+
+        Then remove everything that its attempts and runs created, and shut down.
+        """
         if self._settings.exit_when_idle is not None:
             self._run_in_background(self._stop_when_alone())
         await self._session.run()
@@ -301,7 +311,10 @@ class AgentService:
     # --- session callbacks ------------------------------------------------------------------------------------
 
     def hello(self) -> Hello:
-        """Build the hello message, with the agent's description and all journaled or pending attempts."""
+        """Build the first message that the agent sends after connecting to a master.
+
+        It describes the agent and lists all attempts that the agent has, including those not started yet.
+        """
         info = describe_agent(
             self._settings,
             self._runtime,

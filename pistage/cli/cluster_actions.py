@@ -23,10 +23,10 @@ _PATIENCE_S: Final = 1.0  # short, so that an unreachable cluster does not delay
 
 
 def with_cluster_actions(config: Config[ClientConfig], here: Catalogue) -> Catalogue:
-    """Return an action catalogue that searches the configured or running cluster first, then the local catalogue
-    `here`.
+    """Return a lookup for actions (reusable pipelines) that tries the configured or running cluster first, and then the
+    local lookup `here`.
 
-    If a request to the cluster fails, one warning is printed and only the local catalogue is used from then on.
+    If a request to the cluster fails, one warning is printed and only `here` is used from then on.
     """
     from pistage.core.definition import Catalogue
 

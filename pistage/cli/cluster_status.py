@@ -55,7 +55,11 @@ async def fetch_group_status(client: Client) -> Cluster:
 
 
 def _master(seen: Mapping[str, Any], said: Cluster | PistageError | None, furthest: int) -> dict[str, Any]:
-    """Merge the cluster's view of one master with that master's own report, if it responded."""
+    """Build one master's entry in the cluster status, with its role, version, replication lag and disk state.
+
+    `seen` is the master's entry in the cluster's member list. `said` is its own status response, which takes
+    precedence, or the error if it did not respond. Lag is measured against the Raft log index `furthest`.
+    """
     known: Mapping[str, Any] = said if isinstance(said, dict) and said["node"] == seen["id"] else {}
     applied = known.get("applied_index", seen.get("match_index"))
     return {

@@ -280,7 +280,10 @@ def _only_awaits_approval(run: RunHead) -> bool:
 
 
 async def _wait_for_guests(leaving: ExitStack, home: LocalDataDir) -> None:
-    """Wait until the guest processes have disconnected, and lock out new guests."""
+    """Wait until no other `pistage` process uses the cluster that runs in this process, so that it can shut down.
+
+    New processes are then prevented from connecting until `leaving` is closed.
+    """
     is_told = False
     deadline = time.monotonic() + _QUIET_S
     while (fd := home.try_leave()) is None:

@@ -67,7 +67,10 @@ def inputs_of(
 
 
 def _definition_in(file: str, script_name: str | None) -> tuple[bool, str]:
-    """Read a file, and return whether it is a script and the pipeline text. A script is wrapped in a pipeline."""
+    """Read a pipeline file or a script, and return the pair (is it a script, pipeline text).
+
+    For a script, the text is a generated pipeline that runs the script.
+    """
     text = read_text(file)
     suffix = Path(file).suffix
     if suffix in _SUFFIXES or not (suffix or text.startswith("#!")):

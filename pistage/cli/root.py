@@ -221,7 +221,11 @@ def main(argv: Sequence[str] | None = None) -> None:
 
 
 def _settle_home() -> None:
-    """Repair an empty or inaccessible `HOME`, which makes pathlib raise errors, even while aiodocker is imported."""
+    """Make the `HOME` variable usable: unset it if it is empty, and set it to "/" if the home directory is unknown or
+    inaccessible.
+
+    Otherwise pathlib raises errors when it expands `~`, which happens as early as the import of aiodocker.
+    """
     if os.environ.get("HOME") == "":  # otherwise the data directory would be under the current directory
         del os.environ["HOME"]
     try:

@@ -151,7 +151,11 @@ async def wait_until_finished(
 
 
 async def report_pending_actions(client: Client, run: Run) -> None:
-    """Report approval requests and paused steps until the run finishes."""
+    """Print a message whenever the run needs a user, because a task awaits approval or a failed step is paused for
+    debugging.
+
+    Return when the run finishes.
+    """
     async with aclosing(client.follow_events(run["id"])) as events:
         async for event in events:
             _say_request(run, event)

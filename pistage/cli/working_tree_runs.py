@@ -26,11 +26,13 @@ class TreeFiles:
 
 
 def chosen_files(top: Path, named: str | None, config: Config[ClientConfig], *, has_options: bool) -> TreeFiles:
-    """Select the pipeline files for a local run, and print which commit will run and which files are skipped.
+    """Select which pipeline files of a local working tree to run.
 
-    The selection is the file `named` if given, otherwise the files that a push would start. Raises PistageError `usage`
-    if no file is selected. Also raises it if several are selected and the command has options that apply to a single
-    file (`has_options`).
+    Print the commit that will run and the files that are skipped.
+
+    `named` is the file that the user named, if any. Otherwise the files that a push of this branch or its pull request
+    would start are selected. Raises PistageError `usage` if none is selected, or if several are and `has_options` is
+    set, which means that a single-file option such as `--with` was given.
     """
     here = _of_this_machine(config)
     tree = with_name(read_tree(top, named), LocalDataDir(here.settings.data_dir).agent_dir)

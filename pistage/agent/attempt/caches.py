@@ -150,7 +150,7 @@ class _OtherPathsError(Exception):
 
 
 class _Places(LinkedTree):
-    """The file tree selected by a step's cache paths.
+    """Reads and writes the files that a step caches, as selected by the paths in its `cache` key.
 
     Paths under `~/` are stored with that prefix, so they are restored into the home directory wherever it is.
     """

@@ -55,9 +55,11 @@ class StopConditions(NamedTuple):
 
 
 class StoppedError(Exception):
-    """Raised when code in a `StopController.scope` block is interrupted.
+    """Raised when part of an attempt's work is interrupted, because the attempt must end early or that work has timed
+    out.
 
-    `stop` is the request to stop the attempt, or None if the block reached its own deadline.
+    `stop` is the request to end the attempt, such as a user's cancellation. It is None if only the deadline passed to
+    `StopController.scope` was reached.
     """
 
     def __init__(self, stop: Stop | None) -> None:
@@ -92,7 +94,7 @@ class StopController:
 
     @property
     def cleanup_left_s(self) -> float:
-        """Return the seconds left for cleanup steps after the stop."""
+        """Return how many more seconds cleanup steps may run, now that the attempt has been requested to end early."""
         return self._cleanup_until - asyncio.get_running_loop().time()
 
     def is_over(self, cases: Cases = NO_CASES) -> bool:

@@ -47,7 +47,11 @@ def users_in(entry: JournalEntry) -> StepUsers:
 
 
 def inputs_digest_in(entry: JournalEntry) -> str:
-    """Return the digest of the files that a task with `reuse` received from a working tree, or "" for other tasks."""
+    """Return the digest of the files that were checked out from a local working tree, as recorded in the attempt's
+    journal entry.
+
+    It is recorded only for a task whose result later runs may reuse (`reuse`). For other tasks, return "".
+    """
     return str(entry.read(_INPUTS) or "")
 
 
@@ -69,7 +73,12 @@ class AttemptCheckout:
         self._editing = asyncio.Lock()  # parallel steps are resumed together
 
     async def put(self) -> None:
-        """Create the checkout. Call this unless a step is known to have started. Raises ExecutionError on failure."""
+        """Write the Git checkout into the workspace, if the task has one and it was not already written.
+
+        Raises ExecutionError on failure.
+
+        After an agent restart, call this again only if no step is known to have started.
+        """
         assign = self._entry.assign
         if assign.task.checkout is None:
             return
@@ -102,11 +111,13 @@ class AttemptCheckout:
         await self._entry.flush()
 
     async def bring_edits(self, hold: int, run: Callable[[str], Awaitable[None]]) -> str:
-        """Apply the changes made in the working tree since it was last copied, and return a one-line summary.
+        """Copy the user's latest edits from the local working tree into the workspace when a paused step is resumed.
 
-        All other files, including `.git`, stay as the steps left them. `run` executes a script in the workspace root.
-        After an agent restart it is called with the same script, so that it can reattach to the command. Raises
-        ExecutionError on failure.
+        Return a one-line summary.
+
+        Files that were not edited, including `.git`, stay as the steps left them. `hold` is the number of the pause.
+        The callback `run` executes a script in the workspace root. After an agent restart it is given the same script
+        again, so that it can reattach to the command. Raises ExecutionError on failure.
         """
         async with self._editing:
             if self._entry.read(_DIGESTS) is None:

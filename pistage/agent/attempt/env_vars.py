@@ -1,4 +1,6 @@
-"""A step's environment variables: its own `env`, and the predefined ones for the run, the task and the attempt."""
+"""Builds the environment variables of a step: those in its `env` key, and those that Pistage sets to describe the run,
+the task and the attempt.
+"""
 
 from __future__ import annotations
 
@@ -89,9 +91,10 @@ def _of_run(assign: Assign, agent: str, own: Mapping[str, str], *, has_several_u
 
 
 def _of_date(assign: Assign) -> dict[str, str]:
-    """Return the environment variables for the run's logical date and scheduled time.
+    """Return the environment variables for the date that a run is for and the time at which it was scheduled.
 
-    A task with `reuse` gets only the date variables that its reuse key covers.
+    If later runs may reuse the task's result (`reuse`), it gets only the date variables that are compared to decide on
+    that reuse.
     """
     if assign.task.reuse is not None:
         known = date_variables(assign.task, assign.scheduled, assign.git)

@@ -93,7 +93,10 @@ def of_reuse(task: Task, step: Step, last_words: str) -> str:
 
 
 def _missing_file(step: Step, last_words: str) -> PurePosixPath | None:
-    """Return the last file that the log reports as missing. Return None if there is none, or for a PATH lookup."""
+    """Return the path in the last "file not found" error at the end of a step's log (`last_words`).
+
+    Return None if there is no such error, or if it is about a program that was not found on PATH.
+    """
     found = list(_MISSING.finditer(last_words))
     if not found:
         return None
@@ -109,7 +112,11 @@ def _of_shell(step: Step, path: PurePosixPath) -> str:
 
 
 def _of_file_of_machine(task: Task, step: Step, path: PurePosixPath) -> str:
-    """Return a hint if the missing file appears to be on the user's machine and is not mounted."""
+    """Return advice for a step that failed because `path` was missing, if the user probably expected a file from their
+    own machine.
+
+    The advice is to mount the file's directory, or to fill the empty workspace. Return "" if neither applies.
+    """
     if any(path.is_relative_to(mount.target) for mount in task.context_of(step).mounts):
         return ""
     if any(path.is_relative_to(place) for place in _PLACES_OF_PEOPLE):
@@ -122,7 +129,9 @@ def _of_file_of_machine(task: Task, step: Step, path: PurePosixPath) -> str:
 
 
 def _shares(one: Context, other: Context, path: PurePosixPath) -> bool:
-    """Return whether two containers share `path`, because both mount the same volume or host directory above it."""
+    """Return whether two containers see the same file at `path`, because it is inside a volume or host directory that
+    both mount at the same place.
+    """
     shared = {(mount.kind, mount.source, mount.target) for mount in one.mounts}
     return any(
         (mount.kind, mount.source, mount.target) in shared and path.is_relative_to(mount.target)

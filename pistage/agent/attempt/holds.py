@@ -124,7 +124,11 @@ class AttemptHolds:
         return hold
 
     async def wait(self, hold: StepHold) -> HoldEnded:
-        """Wait until the pause is ended by the masters, a drain, its expiry or a stop of the attempt."""
+        """Wait while a failed step is paused for debugging, and return how the pause ended.
+
+        It ends when the masters request that (for example to resume the step), when it expires, when the agent is
+        drained, or when the attempt is stopped.
+        """
         number = hold.event.number
         if number in self._ends:
             return self._ends[number]

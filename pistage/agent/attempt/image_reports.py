@@ -25,10 +25,11 @@ class ImageReports:
         self._answers: dict[str, asyncio.Future[str]] = {}
 
     async def record(self, name: str, digest: str, is_shared: bool) -> str:
-        """Report an image's digest to the masters, and return the digest to use.
+        """Report to the masters which digest the image `name` resolved to on this agent, and return the digest that the
+        attempt must use.
 
-        `is_shared` means that all jobs of a matrix must use the same digest. In that case, wait for the masters to
-        choose it, and raise ExecutionError if no master responds.
+        With `is_shared`, all jobs of a matrix must use the same image, so wait for the digest that the masters choose.
+        Raises ExecutionError if no master responds.
         """
         assign = self._assign
         if not assign.records_images:

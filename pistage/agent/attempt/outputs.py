@@ -51,9 +51,10 @@ class AttemptOutputs:
             self._entry.write(note, files)
 
     async def with_values(self, result: Result) -> tuple[Result, str]:
-        """Return the attempt's result and its outputs as JSON.
+        """Return the attempt's final result, and the output values that its steps wrote as a JSON string.
 
-        A missing or invalid output turns success into failure.
+        The final result is `result`, except that a success becomes a failure if a declared output is missing or
+        invalid.
         """
         if not self._task.outputs or result.state is State.LOST:
             return result, ""

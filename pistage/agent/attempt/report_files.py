@@ -46,9 +46,10 @@ class ReportFiles:
         self._remarks = remarks
 
     async def summary(self, result: Result, masks: Masks | None = None) -> str:
-        """Return a JSON summary of all reports, or "" if there are none or the attempt was cancelled or lost.
+        """Read the test and coverage reports that the steps wrote, and return a summary as JSON.
 
-        Secrets are masked if `masks` is given. `Runner` omits it because it masks every event that it reports.
+        Return "" if there are no reports, or if the attempt was cancelled or lost. Secrets in the summary are masked
+        only if `masks` is given. `Runner` does not pass it, because it masks everything that it reports anyway.
         """
         has_begun = any(isinstance(event, StepStarted) for event in self._entry.events)
         if self._asked is None or not has_begun or result.state in {State.CANCELLED, State.LOST}:

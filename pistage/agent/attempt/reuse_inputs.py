@@ -34,9 +34,11 @@ class InputObserver:
             self._entry.write(_IS_PINNED, True)
 
     async def end(self) -> ObservedInputs | None:
-        """Return the inputs of a successful attempt, or None if its result must not be reused.
+        """Return the file digest and the exact images that a successful attempt used, so that a later run with the same
+        inputs can reuse its result.
 
-        That is the case if a step was retried, if images were not pinned, or if a local image was replaced meanwhile.
+        Return None if the result must not be reused: a step was retried, the images were not pinned to exact versions,
+        or a local image was replaced during the attempt.
         """
         if self._entry.read(_FAILED_TRY) or not self._entry.read(_IS_PINNED):
             return None

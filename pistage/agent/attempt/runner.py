@@ -169,7 +169,9 @@ class Runner:
                     self._publish(event)
 
     def evict(self, reason: str) -> None:
-        """Stop the attempt as lost, without running cleanup steps, so that it is retried on another agent."""
+        """Stop the attempt without running its cleanup steps, and give it the result `lost`, so that the task is
+        retried on another agent.
+        """
         if self._is_unplaced:
             self._returns.add(FailureClass.LOST)
         self._brake.request(Stop(state=State.LOST, failure=FailureClass.LOST, reason=reason, is_ordered=True))
@@ -266,10 +268,10 @@ class Runner:
         await self._remove()
 
     async def _open_secrets(self) -> None:
-        """Fetch the steps' secrets.
+        """Fetch the secrets that the steps use from the masters.
 
-        If steps have already started, a failure raises ExecutionError, because their logs cannot be masked without the
-        secrets.
+        If the fetch fails, the attempt fails. If an earlier agent process had already started steps, ExecutionError is
+        raised instead, because the logs of those steps cannot be masked without the secrets.
         """
         if not self._secrets.is_needed:
             return

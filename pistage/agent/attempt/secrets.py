@@ -70,7 +70,8 @@ class _SecretCalls:
         return await self._ask(assign) if values is None else values
 
     async def _begin(self, assign: Assign) -> Mapping[str, str] | None:
-        """Start a batch of secret requests, and return the secrets of `assign`.
+        """Fetch the secrets of several attempts in one request, and return those of the attempt `assign`, which starts
+        the batch.
 
         Other attempts can join the batch until the previous request completes or a short timeout passes. Return None if
         the batch did not fetch this attempt's secrets, for example because no other attempt joined.

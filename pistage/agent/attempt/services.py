@@ -63,7 +63,10 @@ class AttemptServices:
 
     @asynccontextmanager
     async def followed(self) -> AsyncIterator[None]:
-        """Run the task group that reads the services' logs for the duration of the block."""
+        """Provide the asyncio task group in which the logs of the attempt's service containers are read.
+
+        When the `async with` statement exits, reading stops and the logs are dropped from the send buffer.
+        """
 
         async def own_readers() -> None:
             async with asyncio.TaskGroup() as self._group:

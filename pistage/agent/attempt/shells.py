@@ -33,10 +33,11 @@ class _Open(Mutable, kw_only=False, eq=False):
 
 
 class AttemptShells:
-    """Runs the debug shells of one attempt.
+    """Runs the debug shells that users open in the running or paused steps of one attempt.
 
-    `command_of` takes a step id and a command key, and returns the step's context and command. It returns None unless
-    the step is running or paused.
+    The callback `command_of` is given a step id and a unique key for the shell's command. It returns the step's
+    container (or its equivalent on the host) and the command to start there, or None unless the step is running or
+    paused.
     """
 
     def __init__(
@@ -98,7 +99,11 @@ class AttemptShells:
                     await self._executor.forget_secrets(context, command)
 
     async def end(self, context_id: str | None = None) -> None:
-        """Close the shells of a finished context, or all shells if `context_id` is None, and reject new ones there."""
+        """Close the debug shells in a container whose last step has finished, and reject new shells for it.
+
+        `context_id` identifies the container, or its equivalent on the host. With None, this applies to the whole
+        attempt.
+        """
         self._ended.add(context_id)
         self._has_secrets.set()  # wake waiters, since the secrets may never arrive
         shells = [one for one in self._open if context_id in {None, one.context_id}]

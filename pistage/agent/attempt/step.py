@@ -95,7 +95,10 @@ class StepRunner:
         self._grace_s = min(self._grace_s, grace_s)
 
     async def wait_idle(self) -> None:
-        """Wait until all started commands have exited. Call this after a stop, when no new command can start."""
+        """Wait until the commands of all started steps have exited.
+
+        Call this only after the attempt was requested to stop, when no new command can start.
+        """
         while set(self._started) - set(self._finished) - self._ended:
             self._has_ended.clear()
             await self._has_ended.wait()
@@ -119,7 +122,9 @@ class StepRunner:
         return True
 
     def has_begun(self, node: Node) -> bool:
-        """Return whether any step of `node` has started."""
+        """Return whether any step has started in `node`, which is a single step or a sequential or parallel group of
+        steps.
+        """
         return any(step.id in self._started for step in _steps_of(node))
 
     def has_ended(self, node: Node) -> bool:
@@ -207,9 +212,10 @@ class StepRunner:
         return result if hint in result.reason else replace(result, reason=f"{result.reason}; {hint}")
 
     async def _with_outputs(self, step: Step, result: Result) -> Result:
-        """Collect the step's outputs and variables.
+        """Collect the output values and environment variables that a finished step wrote, and return the step's final
+        result.
 
-        Return `result`, or a failure if a successful step wrote invalid ones.
+        That is `result`, except that a success becomes a failure if what the step wrote is invalid.
         """
         if result.state is State.LOST:
             return result
@@ -294,9 +300,10 @@ class StepRunner:
         return result
 
     async def _bring_edits(self, step: Step, hold: StepHold, output: StepOutput, cases: Cases) -> Result | None:
-        """Apply the user's edits if this is a run of a working tree.
+        """Copy the files that the user edited locally while the step was paused into the workspace, if the run is of a
+        local working tree.
 
-        Return a failed result on error, otherwise None.
+        Return a failed step result if that goes wrong, otherwise None.
         """
 
         async def run(script: str) -> None:
@@ -331,7 +338,12 @@ class StepRunner:
         return result, number + 1
 
     async def _hold(self, step: Step, result: Result, tries: int, output: StepOutput) -> StepHold | None:
-        """Pause the step if it failed and pausing is allowed, after the master has received its complete log."""
+        """Pause a failed step so that a user can debug it, and return the record of the pause.
+
+        Return None if the step did not fail or may not be paused.
+
+        The pause starts only after the master has received the step's complete log.
+        """
         if result.state is not State.FAILED or output.is_cut_off or not self.holds.may_hold(step):
             return None
         try:
@@ -466,10 +478,12 @@ class StepRunner:
     async def _start(
         self, step: Step, command: StepCommand, scope: AbstractAsyncContextManager[None]
     ) -> RunningCommand:
-        """Start a command. A stop cancels the start, unless the command may already be running.
+        """Start a step's command and return it.
 
-        In that case the start is allowed to complete, so that the command can be stopped properly. The engine may be
-        slow to confirm the start of a container that is already printing output.
+        Raises StoppedError if the start is interrupted, for example because the attempt is cancelled.
+
+        If the command may already be running, the start is given time to complete instead, so that the command can then
+        be terminated properly. This matters because a container engine can be slow to confirm a start.
         """
         context = self._assign.task.context_of(step)
         stopped: StoppedError | None = None

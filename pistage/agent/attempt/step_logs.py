@@ -23,9 +23,10 @@ _TAIL_BYTES = 1_000  # the end of the log that is searched for failure hints
 
 
 class StepLogPosition(Frozen):
-    """A position in a step's log: how much the master has stored after `commands` commands.
+    """How much of a step's log the master had stored after the step had run a number of commands (`commands`), counting
+    retries and hooks.
 
-    Each tuple has one element for stdout and one for stderr.
+    `kept` and `last_bytes` each have one element for stdout and one for stderr.
     """
 
     commands: int
@@ -55,7 +56,9 @@ class StepOutput:
         return [stream.key for stream in self._streams.values()]
 
     def begin_part(self) -> None:
-        """Start the part of the log that belongs to the next command."""
+        """Prepare to capture the output of the step's next command, such as a retry or a hook, by resetting the byte
+        counts and the secret masking.
+        """
         for stream in self._streams.values():
             stream.taken, stream.gap_at = 0, -1
             stream.masker = Masker(self._masks) if self._masks else None
@@ -125,10 +128,11 @@ class StepOutput:
                 self._outbox.note_gap(target.key, target.length, GapReason.ENGINE)
 
     async def complete(self, *, commands: int) -> None:
-        """Wait until the master has stored the step's log.
+        """Wait until the master has stored the step's log, and mark the end of the log as missing if the agent did not
+        read all output.
 
-        `commands` is the number of commands that the step has started. If some of their output was not read, a gap is
-        recorded at the end of the log.
+        `commands` is the number of commands that the step has started, including retries and hooks. It reveals whether
+        a command's output was never read.
         """
         await self.kept()
         is_behind = any(self._outbox.kept_of(stream.key)[0] > stream.length for stream in self._streams.values())
@@ -166,7 +170,9 @@ class StepOutput:
             await self._outbox.kept(key)
 
     def ends(self) -> tuple[StreamEnd, StreamEnd]:
-        """Return the length, checksum and number of missing bytes of stdout and stderr."""
+        """Return the totals of the step's stdout and of its stderr: for each, the length, the checksum and the number
+        of bytes missing from the log.
+        """
         stdout, stderr = (self._end(self._streams[number]) for number in (STDOUT, STDERR))
         return stdout, stderr
 

@@ -27,7 +27,10 @@ class AttemptWalk:
         self._brake = brake
 
     async def through(self, block: Block, cases: Cases = NO_CASES) -> bool:
-        """Run a block, and return whether it succeeded. `cases` are the `when` conditions that the block runs under."""
+        """Run a group of steps, in sequence or in parallel as `block` specifies, and return whether it succeeded.
+
+        `cases` are the `when` conditions, such as `always`, that apply to the whole group.
+        """
         if block.kind == "sequence":
             return await self._in_order(block.children, cases)
         async with asyncio.TaskGroup() as group:

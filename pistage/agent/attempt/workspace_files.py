@@ -69,7 +69,9 @@ class WorkspaceFiles:
         self._sizes: dict[str, dict[str, int]] = {}
 
     def give_up(self) -> None:
-        """Stop storing files, because another attempt of the task may be running."""
+        """Stop uploading this attempt's artifacts and checkpoints, because another attempt of the same task may already
+        be running.
+        """
         self._is_given_up = True
         if self._last_chance is not None and not self._last_chance.expired():
             self._last_chance.reschedule(0)
@@ -255,13 +257,17 @@ class WorkspaceFiles:
 
 
 def in_checkpoint(last: Mapping[str, int], file: BundleEntry, sizes: Sequence[int]) -> BundleEntry | None:
-    """Decide what a checkpoint stores for a file that keeps changing. Return None to omit the file.
+    """Decide how to save a file that keeps changing while a checkpoint (a snapshot of a running task's files) is
+    uploaded.
 
-    `sizes` are the file's earlier sizes during this upload, and `last` has the file sizes in the previous checkpoint.
+    Return the entry to upload, or None to omit the file.
 
-    A file that only grows is stored up to the size that was found, as a power failure would leave it. A file that is
-    being rewritten is omitted, unless the previous checkpoint has a complete version. In that case the upload fails and
+    A file that only grows is saved up to its current size, as a power failure would leave it. A file that is being
+    rewritten is omitted, unless the previous checkpoint has a complete version. In that case the upload fails, so that
     the previous checkpoint remains.
+
+    `sizes` are the file's earlier sizes during this upload. `last` maps each path in the previous checkpoint to its
+    size.
     """
     is_growing = all(one < other for one, other in pairwise([*sizes, file.size]))
     if is_growing and sizes[0] >= last.get(file.path, 0):

@@ -73,11 +73,13 @@ class Checkouts:
 
     @classmethod
     def of_agent(cls, settings: AgentConfig, calls: MasterCalls, incarnation: str) -> Checkouts:
-        """Create the service for an agent process, which fetches Git credentials from the masters."""
+        """Create an agent's checkout service, set up to fetch Git credentials from the masters through `calls`."""
         return cls(settings, partial(_fetch_access, calls, incarnation))
 
     async def serve(self) -> None:
-        """Remove the scratch directories of earlier processes, then maintain the mirrors until cancelled."""
+        """Delete the temporary checkout directories that earlier agent processes left, then keep pruning the cached Git
+        repositories until cancelled.
+        """
         for directory in list(self._scratch.parent.glob("*")):
             if directory != self._scratch:
                 await run_in_thread(remove_tree, directory)
@@ -147,7 +149,11 @@ class Checkouts:
 
 
 def takes_edits(assign: Assign) -> bool:
-    """Return whether resuming a paused step of this attempt may apply edits from a working tree."""
+    """Return whether a user can edit local files while a failed step is paused, and have the edits copied into the
+    workspace on resume.
+
+    That requires a run of a local working tree with pausing on failure turned on.
+    """
     return bool(assign.task.hold_s) and assign.git is not None and assign.git.event is GitEvent.LOCAL
 
 

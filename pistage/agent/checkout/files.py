@@ -177,12 +177,11 @@ class CheckoutFiles:
         self._entries, self.repositories = {path: self._entries[path] for path in kept}, {}
 
     def entries(self, *, at_s: int, is_open: bool, mounted: Collection[str] = ()) -> list[BundleEntry]:
-        """Return the entries to write to the workspace, with the mtime `at_s`.
+        """Return the checkout's files, directories and links to write into the workspace, sorted by path.
 
-        With `is_open`, all users may write to them.
-
-        Entries inside the `mounted` directories are omitted. So is a file whose path is a parent of a mounted
-        directory.
+        All get the modification time `at_s`. With `is_open`, they are writable by every user. `mounted` lists the
+        directories where the task mounts something. Entries inside them are omitted, as is a file at a path where a
+        mount needs a parent directory.
         """
         mode = 0o022 if is_open else 0
         return [

@@ -89,9 +89,10 @@ async def history_of(git: RunGit, commit: str, depth: int, cut: frozenset[str], 
 
 
 async def _generations(git: RunGit, commit: str, depth: int, cut: frozenset[str]) -> History:
-    """Return the last `depth` generations up to `commit`.
+    """Return the history that a shallow clone of `commit` with this `depth` would have.
 
-    Git lists commits by date, so the listing is extended until it contains all of these generations.
+    `git rev-list` orders commits by date, not by distance, so ever longer listings are requested until one covers the
+    whole depth.
     """
     count = depth
     while True:
@@ -112,7 +113,11 @@ async def _generations(git: RunGit, commit: str, depth: int, cut: frozenset[str]
 
 
 async def write_history(git: RunGit, history: History, directory: Path) -> None:
-    """Write the history as a single pack, and an index without stat data, into the empty `directory`."""
+    """Write the Git data for a checkout's `.git` into the empty `directory`: one pack file with the commits of
+    `history`, and an index.
+
+    The index does not have file sizes or timestamps yet.
+    """
     tips = filter(None, (history.commit, history.staged, *history.refs.values()))
     asked = _lines([*(f"--shallow {one}" for one in history.boundary), *tips])
     # Reuse existing deltas. Searching for new ones would take longer than copying the objects.

@@ -1,4 +1,7 @@
-"""Fills in the stat data in a checkout's Git indexes. Without it, `git diff-index` reports every file as modified."""
+"""Records the sizes, timestamps and other stat data of checked-out files in the Git index.
+
+Without that data, `git diff-index` in a step would report every file as modified.
+"""
 
 from __future__ import annotations
 

@@ -42,7 +42,10 @@ class LastCheckout:
         self._variables = {"GIT_WORK_TREE": str(self._files), "GIT_INDEX_FILE": str(self._tree / "index")}
 
     async def move_to(self, history: History, entries: Sequence[TreeEntry]) -> None:
-        """Update the cached checkout to `history`. `entries` is the tree listing of its commit."""
+        """Update the agent's cached copy of a repository's files and Git data to the commit and history in `history`.
+
+        `entries` lists the files of that commit.
+        """
         await run_concurrently(self._write_history(history), self._write_tree(history.commit, entries))
 
     async def _write_history(self, history: History) -> None:

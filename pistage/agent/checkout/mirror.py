@@ -70,9 +70,10 @@ class MirrorLimits(Frozen):
 
 
 class Mirror:
-    """A bare Git mirror in `directory`, usable while the file descriptor `lock` is locked.
+    """A bare Git repository on the agent that caches the commits fetched from a Git server for checkouts.
 
-    Its methods raise PistageError or OSError.
+    Use it only while the file descriptor `lock` holds the lock on it. Its methods raise PistageError or OSError on
+    failure.
     """
 
     def __init__(self, directory: Path, lock: int, bounds: MirrorLimits) -> None:
@@ -144,9 +145,10 @@ class Mirror:
     # --- fetching -------------------------------------------------------------------------------------------
 
     async def history(self, remote: GitRemote, commit: str, depth: int, pull_request: int | None = None) -> History:
-        """Fetch any missing commits and return the history for a checkout.
+        """Return a description of the Git history that a checkout of `commit` needs, after fetching any commits that
+        this cached repository lacks.
 
-        A `depth` of 0 includes all branches and tags.
+        `depth` limits the history as in a shallow clone. With 0, the full history of all branches and tags is included.
         """
         if not self.repository.exists():
             await self.empty()

@@ -104,7 +104,10 @@ class Mirrors:
                 total -= sizes[name]
 
     def disk_cache(self) -> DiskCache:
-        """Return the mirrors as an evictable cache. Each item is a mirror with its last checkout."""
+        """Expose the agent's cached Git repositories to disk cleanup, which may delete unused ones to free space.
+
+        Each repository is deleted together with the cached files of its last checkout.
+        """
         return DiskCache(directory=self._directory, list_unused=self._list_unused)
 
     async def _list_unused(self) -> list[CachedItem]:

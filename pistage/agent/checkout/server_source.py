@@ -187,7 +187,10 @@ async def _fetch_refs(work: _Collection, part: _Part, mirror: Mirror, remote: Gi
 async def _follow_submodules(
     work: _Collection, part: _Part, mirror: Mirror, access: CheckoutAccess, entries: Sequence[TreeEntry]
 ) -> dict[str, str]:
-    """Queue the submodules of `part` for checkout, and return their URLs by name."""
+    """Add the submodules of one repository (`part`) to the list of repositories that the checkout still has to fetch.
+
+    Return their URLs by submodule name.
+    """
     commits = {entry.path: entry.name for entry in entries if entry.mode == listing.SUBMODULE}
     commits = {path: name for path, name in commits.items() if reached_submodules(work.patterns, [part.prefix + path])}
     if not commits:

@@ -47,7 +47,10 @@ class LocalBlockCache:
         return size <= _LEFT * self._bytes_max
 
     def find(self, name: str) -> Path | None:
-        """Return the file of the block with the hex digest `name`, or None if it is missing or corrupt."""
+        """Return the path of a cached block of artifact or cache data, or None if it is missing or corrupt.
+
+        `name` is the block's SHA-256 digest in hex.
+        """
         path = self._directory / name
         try:
             if name not in self._sound:  # a power failure may have corrupted it

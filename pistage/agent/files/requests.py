@@ -47,7 +47,10 @@ class FileRequests:
         self._calls, self._wait_s = calls, wait_s
 
     async def announce(self, upload: UploadRequest) -> None:
-        """Request permission for an upload. Raises RefusedFilesError with the reason if it is denied."""
+        """Ask the masters for permission to upload an artifact or a cache.
+
+        Raises RefusedFilesError with the reason if it is denied.
+        """
         await self._ask("POST", "uploads", pack_fields(upload))
 
     async def missing(self, blocks: Sequence[FileBlock]) -> set[bytes]:
@@ -60,7 +63,9 @@ class FileRequests:
         await self._ask("PUT", f"blocks/{block.name}", data)
 
     async def get(self, name: str) -> bytes:
-        """Download the block with the hex digest `name`, and verify its content against the digest."""
+        """Download one block of artifact or cache data from the masters, and verify it against `name`, its digest in
+        hex.
+        """
         for _ in range(3):
             data = await self._find("GET", f"blocks/{name}")
             if data is None:

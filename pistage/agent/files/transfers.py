@@ -218,9 +218,10 @@ class FileTransfers:
             await tree.write(entries, _arriving(pieces))
 
     async def _has_fetched(self, blocks: Sequence[FileBlock]) -> bool:
-        """Download the missing blocks into the local cache, and return whether it then contains all of `blocks`.
+        """Download those of the file data `blocks` that the agent's disk cache lacks, and return whether the cache then
+        has them all.
 
-        Some may still be missing if space is low.
+        It may not if disk space is low.
         """
         names = [block.name for block in blocks]
         here = await run_in_thread(self._kept.find_all, names)

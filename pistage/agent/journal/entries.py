@@ -99,7 +99,10 @@ class JournalEntry:
         return self._notes.get(key)
 
     def write(self, key: str, note: Any) -> None:
-        """Store a msgpack-compatible value under `key`. Raises JournalError on failure."""
+        """Save a value of this attempt under `key` in the write-ahead log, so that it survives an agent restart.
+
+        The value must be serializable with msgpack. Raises JournalError on failure.
+        """
         self._append("note", key, note)
         self._notes[key] = note
 
@@ -135,7 +138,11 @@ class JournalEntry:
 
     @classmethod
     def of_record(cls, journal: Journal, record: list[Any]) -> JournalEntry | None:
-        """Deserialize an entry from a "whole" record. Return None for any other record."""
+        """Rebuild an attempt's entry from a write-ahead log record that contains its complete state (record type
+        "whole").
+
+        Return None for any other type of record.
+        """
         match record:
             case [attempt_id, "whole", bytes(packed), boot, events, notes]:
                 assign = unpack_message(packed)
@@ -151,7 +158,9 @@ class JournalEntry:
                 return None
 
     def replay(self, record: list[Any]) -> None:
-        """Apply an event or note record to this entry during recovery."""
+        """Restore one event or one stored key-value pair of this attempt from a write-ahead log record, after an agent
+        restart.
+        """
         match record:
             case [_, "event", plain]:
                 self._note_event(codec.from_plain(AttemptEvent, plain))
@@ -160,9 +169,10 @@ class JournalEntry:
 
 
 class Journal:
-    """The agent's journal: a directory with one segment file, or two while a new segment replaces the old one.
+    """The write-ahead log from which a restarted agent resumes its attempts.
 
-    A write that fails raises JournalError to its caller, and the next call tries again.
+    It is a directory with one file, or two while a new file replaces the old one. A write that fails raises
+    JournalError, and the next write tries again.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -222,7 +232,10 @@ class Journal:
                 earlier.supersede()
 
     def append(self, record: list[Any]) -> None:
-        """Append a record to the current segment."""
+        """Append a record to the agent's write-ahead log, without waiting for it to reach the disk.
+
+        Raises JournalError on failure.
+        """
         with _translated():
             self._healthy_segment().append(record)
 
@@ -253,7 +266,10 @@ class Journal:
         return self._segment
 
     def _move(self) -> None:
-        """Copy the live records to a new segment. The old segment is removed once the copy is durable."""
+        """Start a new write-ahead log file that contains only the attempts that are still tracked.
+
+        The old file is removed once the new one is safely on disk.
+        """
         file = self._file(self._number + 1)
         draft = file.with_suffix(_DRAFT_SUFFIX)
         draft.unlink(missing_ok=True)

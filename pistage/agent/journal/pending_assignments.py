@@ -39,7 +39,10 @@ class PendingAssignments:
         return iter(list(self._pending.values()))
 
     def knows(self, attempt_id: str) -> bool:
-        """Return whether the attempt is pending or recently finished, which makes a new assignment a duplicate."""
+        """Return whether this attempt is waiting to start or has recently finished on this agent.
+
+        Another assignment of it is then a duplicate.
+        """
         return attempt_id in self._pending or attempt_id in self._settled
 
     def add(self, assign: Assign) -> PendingAssignment:
@@ -48,7 +51,12 @@ class PendingAssignments:
         return pending
 
     async def begin(self, pending: PendingAssignment, journal: Journal) -> JournalEntry:
-        """Write the assignment to the journal and remove it from the pending set. Raises JournalError on failure."""
+        """Write a newly assigned attempt to the agent's write-ahead log, and return its entry there.
+
+        Raises JournalError on failure.
+
+        In either case, the assignment is no longer pending.
+        """
         try:
             return await journal.begin(pending.assign)
         finally:
@@ -58,7 +66,11 @@ class PendingAssignments:
         del self._pending[pending.assign.attempt_id]
 
     def stop(self, message: Cancel | Evict) -> None:
-        """Store a stop request for a pending attempt. Does nothing if the attempt is not pending."""
+        """Remember a request to cancel or evict an attempt that is assigned but not started yet, so that it can be
+        applied at the start.
+
+        Does nothing for any other attempt.
+        """
         if (pending := self._pending.get(message.attempt_id)) is not None and pending.stop is None:
             pending.stop = message
 

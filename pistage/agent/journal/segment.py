@@ -23,7 +23,10 @@ _HEADER = struct.Struct(">II")
 
 
 class Segment:
-    """An open journal segment file. `records` contains the records that were read when it was opened."""
+    """One open, append-only file of the agent's write-ahead log.
+
+    `records` contains the records that the file had when it was opened.
+    """
 
     def __init__(self, file: Path) -> None:
         self.file = file
@@ -107,7 +110,7 @@ class Segment:
             self._is_named = self._is_durable = True
 
     def rename(self, file: Path) -> None:
-        """Rename the file. This is only allowed before its first flush."""
+        """Rename this write-ahead log file to `file`. This is only allowed before the file is first flushed to disk."""
         self.file.rename(file)
         self.file = file
 

@@ -50,9 +50,11 @@ def _encodings(value: str) -> Iterator[str]:
 
 
 def _in_base64(raw: bytes) -> Iterator[str]:
-    """Yield the base64 fragments that depend only on the secret, for each alignment within surrounding data.
+    """Yield the strings that can represent the secret `raw` inside base64-encoded data, so that they can be masked.
 
-    Also yields the variants with the final characters and padding, for data that ends with the secret.
+    Base64 encodes three bytes at a time, so there is one form for each of the three alignments. Characters that also
+    depend on neighboring data are left out. Further forms include the final characters and padding, for data that ends
+    with the secret.
     """
     for before, foreign in enumerate(_FOREIGN_CHARS):
         padded = base64.b64encode(bytes(before) + raw).decode()[foreign:]
@@ -66,7 +68,11 @@ def _in_base64(raw: bytes) -> Iterator[str]:
 
 
 def _in_lines(text: str, foreign: int) -> Iterator[str]:
-    """Yield base64 `text` wrapped at the usual line widths, for every column at which it can start."""
+    """Yield the ways in which a base64-encoded secret can be split across lines when it is part of longer, wrapped
+    base64 data.
+
+    Every usual line width and every possible starting column is covered, so that the secret is masked in all of them.
+    """
     for width in _BASE64_WIDTHS:
         for column in range(foreign, width, 4):
             first, rest = text[: width - column], text[width - column :]

@@ -90,7 +90,12 @@ class Masks:
         return _replaced(text[:end], spans), text[end:]
 
     def scan_coloured(self, text: bytes, *, is_last: bool) -> tuple[bytes, bytes]:
-        """Mask like `scan`, but match secrets that contain color sequences. The sequences are placed after the mask."""
+        """Mask secrets in `text`, even if terminal color codes appear in the middle of a secret.
+
+        Such codes are moved to after the mask.
+
+        Like `scan`, return the masked text and an unmasked remainder that may be the start of a secret.
+        """
         begun = None if is_last else _BEGUN_COLOUR.search(text, max(0, text.rfind(b"\x1b")))
         whole = text[: begun.start()] if begun else text
         pieces = _COLOURS.split(whole)  # alternating text and color sequences
@@ -174,7 +179,12 @@ class Masker:
         return self._masked(data, is_last=False)
 
     def finish(self) -> bytes:
-        """End the stream and return the withheld output, masked. The masker can then be used for another stream."""
+        """Return the last bytes of the stream with secrets masked.
+
+        They were withheld until now because they might have been the start of a secret.
+
+        Afterwards, this object can mask another stream.
+        """
         return self._masked(b"", is_last=True)
 
     def _masked(self, data: bytes, *, is_last: bool) -> bytes:

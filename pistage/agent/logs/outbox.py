@@ -82,10 +82,10 @@ class Outbox:
     # --- called by attempts ------------------------------------------------------------------------------------
 
     def open(self, key: StreamKey, *, is_new: bool, kept: tuple[int, int] = (0, 0)) -> None:
-        """Open a log stream.
+        """Start tracking a log stream (a step's stdout or stderr) that is to be sent to the master.
 
-        Unless `is_new` is set, the master may already have part of the stream, so it is asked for its length. `kept` is
-        the position to continue from after an agent restart. Pass the value that `kept_of` returned before the restart.
+        Unless `is_new` is set, the master may already have part of the stream, so it is first asked how much. To
+        continue after an agent restart, pass as `kept` the position that `kept_of` returned before the restart.
         """
         self._streams[key] = OutputStream(key, is_new=is_new, kept=kept)
 
@@ -106,7 +106,10 @@ class Outbox:
         self._admit_waiting()
 
     async def put(self, key: StreamKey, offset: int, data: bytes) -> None:
-        """Buffer `data`, which starts at byte `offset` of the stream. Waits while the outbox is full."""
+        """Buffer a step's output for sending to the master, waiting first if the buffer is full.
+
+        `key` identifies the log stream, and `offset` is the position of `data` in that stream.
+        """
         stream = self._checked(key)
         reserved = 0
         if not stream.takes_all and (self._waiting_puts or not self._has_room(len(data))):
@@ -225,7 +228,10 @@ class Outbox:
     # --- called by the session ---------------------------------------------------------------------------------
 
     def begin_session(self) -> None:
-        """Reset all streams for a new session, so that the master is queried for their lengths again."""
+        """Prepare to resume sending logs after the agent has connected to a master.
+
+        Each log stream first asks how many of its bytes the master already has.
+        """
         for stream in self._streams.values():
             stream.begin_session()
             self._schedule(stream, time.monotonic())
@@ -256,7 +262,9 @@ class Outbox:
         return None
 
     def _schedule(self, stream: OutputStream, now: float) -> None:
-        """Queue a stream for sending, either immediately or when its next message is due."""
+        """Schedule a log stream's next message to the master: queue it if it is due, or set a timer for when it will
+        be.
+        """
         if stream.key in self._ready or (due := stream.due()) is None:
             return
         if due <= now:
@@ -288,7 +296,10 @@ class Outbox:
         self._wake(stream.key)
 
     def on_refused(self, refused: OutputRefused) -> None:
-        """Handle the master's rejection of a stream. Unless it is final, sending is retried for up to `wait_s`."""
+        """Handle the master's refusal to store a step's log.
+
+        Unless the refusal is permanent, sending is retried for as long as the outbox's timeout (`wait_s`) allows.
+        """
         stream = self._streams.get(StreamKey(refused.attempt_id, refused.step, refused.stream))
         if stream is None:
             return

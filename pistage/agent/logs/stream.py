@@ -44,7 +44,12 @@ class StreamKey(NamedTuple):
 
 
 class QueuedChunk(Mutable, kw_only=False):
-    """Queued log bytes that start at `offset`. The individual writes are joined only once, when they are sent."""
+    """A contiguous range of log output that is waiting to be sent to the master.
+
+    `offset` is its position in the log stream.
+
+    It is stored as a list of separate writes, which are joined only once, for sending.
+    """
 
     offset: int
     at: int  # milliseconds UTC
@@ -93,7 +98,7 @@ class QueuedGap(Mutable, kw_only=False):
         return self.offset + self.length
 
     def cut(self, count: int) -> None:
-        """Drop the first `count` bytes."""
+        """Shorten this range of missing log output by removing its first `count` bytes."""
         self.offset += count
         self.length -= count
 
@@ -141,15 +146,18 @@ class OutputStream:
 
     @property
     def is_full(self) -> bool:
-        """Return whether the master's size limit is reached, so that further output goes to the tail."""
+        """Return whether this log has reached the master's size limit.
+
+        From then on, only the last bytes of the output are retained for sending.
+        """
         return self.tail is not None
 
     @property
     def takes_all(self) -> bool:
-        """Return whether new output can be added without waiting for buffer space.
+        """Return whether a step can write to this log stream without ever waiting for buffer space.
 
-        That is the case once the master's size limit is reached or the stream is closed. From then on, at most the last
-        bytes of the output are buffered.
+        That is true once the log has reached the master's size limit or the stream is closed, because the agent then
+        discards all but, at most, the last bytes of the output.
         """
         return self.is_full or self.is_over
 
@@ -167,7 +175,12 @@ class OutputStream:
     # --- input --------------------------------------------------------------------------------------------------
 
     def add(self, offset: int, data: bytes, *, at: int, now: float) -> bool:
-        """Queue output, skipping bytes that the master already has. Return whether `due` may have become earlier."""
+        """Queue log output for sending, skipping any bytes that the master already has.
+
+        `offset` is the position of `data` in the stream.
+
+        Return whether the next message may now be due earlier, in which case the caller must reschedule it.
+        """
         self.end = offset + len(data)
         if (known := self.acked - offset) > 0:
             data, offset = data[known:], offset + known
@@ -301,7 +314,10 @@ class OutputStream:
     # --- responses from the master ------------------------------------------------------------------------------
 
     def begin_session(self) -> None:
-        """Reset the stream for a new session, in which the master is first queried for its length."""
+        """Prepare to resume sending this log after the agent has connected to a master.
+
+        The first message asks how many bytes the master already has.
+        """
         self._rewind()
         self._sent = self._answered = self._stale = 0
         if self._standing not in {StreamSendState.REFUSED, StreamSendState.CLOSED}:  # these states apply to all masters
@@ -347,7 +363,11 @@ class OutputStream:
         self._forget(ack)
 
     def on_refused(self, reason: str, *, is_final: bool, now: float, retry_s: float) -> None:
-        """Handle a rejected message: retry after `retry_s`, unless the rejection is final."""
+        """Handle the master's rejection of a message of this log stream: prepare to send the unacknowledged data again
+        after `retry_s` seconds.
+
+        With `is_final`, the rejection is permanent and nothing is sent again.
+        """
         self._answered += 1
         self._rewind()
         if not self.refusal:
@@ -388,9 +408,9 @@ class OutputStream:
         self.acked, self.missing = ack.length, ack.missing
 
     def _give_up(self, ack: OutputAck) -> None:
-        """Close the stream, because the master has rejected even a marker for missing output (a gap).
+        """Stop sending this log stream, because the master accepts nothing more, not even a marker for missing output.
 
-        All further output counts as missing.
+        Buffered data is discarded, and all further output counts as missing.
         """
         self.acked, self.missing = ack.length, ack.missing
         self._waiting.clear()

@@ -19,9 +19,11 @@ class AgentClock:
         self._is_warned = False
 
     def observe(self, sent_s: float, received_ms: int | None, answered_ms: int | None) -> None:
-        """Update the estimate from one round trip. `sent_s` is local uptime, and the other two are the master's times.
+        """Update the estimate of how far this machine's clock differs from the masters' clock, using one request and
+        its response.
 
-        Older masters do not report their times. The call is then ignored.
+        `sent_s` is this machine's uptime when it sent the request. `received_ms` and `answered_ms` are the master's
+        times of receipt and response. Older masters omit them, and the call then does nothing.
         """
         if received_ms is None or answered_ms is None:
             return

@@ -76,7 +76,11 @@ class SessionOwner(Protocol):
         """Handle a message from the master. This must not block, since a heartbeat response may be next."""
 
     def pumps(self, send: Send) -> Sequence[Awaitable[None]]:
-        """Return the coroutines that send messages during a session. The session ends when any of them returns."""
+        """Return the loops that send the agent's messages to the leader through `send`, as coroutines that run while it
+        is connected.
+
+        The connection ends when any of them returns.
+        """
 
 
 class _RedirectedError(Exception):
@@ -268,7 +272,10 @@ class _Heartbeats:
             await asyncio.sleep(self._interval_s)
 
     def sent_at(self, number: int) -> float | None:
-        """Return the send time of heartbeat `number`, and discard the records up to and including it."""
+        """Return when heartbeat `number` was sent, or None if that is unknown.
+
+        Its send time and those of earlier heartbeats are then discarded.
+        """
         at = self._sent.get(number)
         self._sent = {later: then for later, then in self._sent.items() if later > number}
         return at

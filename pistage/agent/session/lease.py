@@ -78,9 +78,10 @@ class Lease:
         return self._from_s + self._length_s * (1 + _GRACE_SHARE) - self._now()
 
     def resume(self) -> None:
-        """Restore the lease of the previous agent process.
+        """Load from disk how long tasks may keep running without contact with the masters, as saved by the previous
+        agent process.
 
-        After a reboot it is ignored, since none of its tasks run.
+        The saved value is ignored after a reboot, because none of that process's tasks can still be running.
         """
         try:
             known = json.loads(self._file.read_text(encoding="utf-8"))
@@ -106,13 +107,17 @@ class Lease:
         self._keep()
 
     def check(self) -> None:
-        """Call `on_end` if the lease has expired."""
+        """Call the `on_end` callback if the lease has expired, which means that no master has responded for too long
+        and running tasks must stop.
+        """
         if self._from_s is None or (late_s := self._now() - self._from_s - self._length_s) < 0:
             return
         self._on_end(Expiry(unanswered_s=late_s + self._length_s, grace_s=self._length_s * _GRACE_SHARE - late_s))
 
     async def watch(self) -> None:
-        """Check the lease periodically, until cancelled."""
+        """Check periodically, until cancelled, whether the agent has been out of contact with the masters for too long
+        to keep running tasks.
+        """
         while True:
             self.check()
             left_s = _LOOK_EVERY_S

@@ -56,10 +56,10 @@ class Reports:
         self._changed.set()
 
     def forget(self, attempt_id: str) -> None:
-        """Drop an attempt's unsent events.
+        """Discard the events of one attempt that are still waiting to be sent to the master.
 
         Events that were already sent stay in the queue until they are acknowledged, because an acknowledgement removes
-        a fixed number of events.
+        a fixed number of events from the front of the queue.
         """
         kept = [e for i, e in enumerate(self._events) if i < self._under_way or e.attempt_id != attempt_id]
         self._events = deque(kept)
@@ -97,7 +97,10 @@ class Reports:
             await wait_at_most(self._answered, _GATHER_MAX_S)
 
     def on_reported(self, number: int) -> list[AttemptEvent]:
-        """Mark report `number` and all earlier ones as committed, and return their events."""
+        """Handle the master's confirmation that it has committed all batches of attempt events up to batch `number`.
+
+        Remove those events from the queue, and return them.
+        """
         self._answered.set()
         done: list[AttemptEvent] = []
         while self._sent and self._sent[0][0] <= number:

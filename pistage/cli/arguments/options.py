@@ -178,7 +178,11 @@ def _refuse_empty(_context: click.Context, _option: click.Parameter, value: str 
 
 
 def submission_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add `--with`, `--with-file` and `--from`. The command receives `pairs`, `with_files` and `start_node`."""
+    """Add the options that set a new run's parameters (`--with`, `--with-file`) and its first task (`--from`) to a
+    command.
+
+    The command receives them as `pairs`, `with_files` and `start_node`.
+    """
     given = (
         click.option("--with", "pairs", multiple=True, metavar="NAME=VALUE", help="Set a parameter; repeatable."),
         with_file_option("Parameters from a YAML or JSON file; repeatable."),

@@ -179,9 +179,11 @@ def _rule_of_repositories(
     any_ref: bool = False,
     no_repo: bool = False,
 ) -> dict[str, list[str]]:
-    """Build the request fields that bind a secret to repositories, branches and tags.
+    """Convert command-line options into the API fields that restrict a secret to certain repositories, branches and
+    tags.
 
-    Branches and tags form one list, so either option replaces both.
+    Giving either `branches` or `tags` replaces the secret's existing restrictions of both kinds. `any_ref` clears both,
+    and `no_repo` clears the repositories as well.
     """
     if no_repo and (repositories or branches or tags):
         raise click.UsageError("--no-repo cannot be used with --repo, --branch or --tag")

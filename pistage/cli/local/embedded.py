@@ -59,7 +59,10 @@ class Cluster(Frozen):
 
 
 def load_services(*, needs_agent: bool) -> None:
-    """Import the master and, if needed, the agent before first use. Raise PistageError `usage` unless on Linux."""
+    """Import the modules needed to run a master in this process and, with `needs_agent`, an agent.
+
+    Raises PistageError `usage` on any system other than Linux.
+    """
     refuse_unless_linux()
     import pistage.master.service
 

@@ -60,9 +60,10 @@ class LocalDataDir:
         return self._locked("lock", fcntl.LOCK_EX)
 
     def guest_lock(self) -> AbstractContextManager[bool]:
-        """Take a shared lock that keeps the local cluster running while this process is connected to it.
+        """Take a shared file lock that stops another process from shutting down its local cluster while this process
+        uses it.
 
-        Yield False if the process that runs the cluster is about to exit.
+        The context manager yields False if that process is already about to exit.
         """
         return self._locked("guests", fcntl.LOCK_SH)
 

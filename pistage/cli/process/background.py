@@ -39,7 +39,9 @@ def run_service_in_thread(
 
 
 class _BlockFailedError(Exception):
-    """Raised inside the service to stop it when the caller's `with` block has failed."""
+    """Raised in a background thread to shut down its service, because the code that used the service in a `with`
+    statement raised an exception.
+    """
 
 
 class _ServiceThread(Generic[T]):

@@ -42,9 +42,10 @@ def approval_lines(approval: Mapping[str, Any] | None) -> Iterator[str]:
 
 
 def change_lines(changes: Mapping[str, Any]) -> Iterator[str]:
-    """Yield lines about the current deployment and the commits that a new one adds or reverts.
+    """Yield lines that show what a pending deployment would change: the run that is deployed now, and the commits that
+    would be added or reverted.
 
-    The lines contain untrusted text, so print them through `terminal.one_line`.
+    The lines contain untrusted text, so sanitize them with `terminal.one_line` before printing.
     """
     commits, count = changes["commits"], f"{len(changes['commits'])}{'+' if changes['has_more'] else ''}"
     if now := changes["current"]:

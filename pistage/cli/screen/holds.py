@@ -42,7 +42,10 @@ def held_text(hold: Mapping[str, Any]) -> str:
 
 
 def absent_agent(task: Mapping[str, Any]) -> str:
-    """Return a message if the agent of a running task is disconnected, otherwise "". `task` is from the `why` API."""
+    """Return "the agent NAME is not connected" if a running task's agent is disconnected, otherwise "".
+
+    `task` is the task's entry in the API response that `pistage why` displays.
+    """
     running = task.get("running") or {}
     if running.get("is_connected", True):  # older masters omit this field
         return ""

@@ -74,7 +74,10 @@ class LiveScreen:
                 handler.setStream(new)
 
     def on_event(self, event: Event) -> None:
-        """Apply an event; the next refresh shows it."""
+        """Update the live terminal view with an event of the run, such as the start of a step.
+
+        The change appears at the next redraw.
+        """
         self._progress.apply(event)
         if event.kind == "step_started" and (note := event.fields.get("note")):
             self._progress.tail.append(terminal.one_line(f"{event.fields['task']} | [{note}]"))

@@ -39,7 +39,10 @@ def gap_warnings(run: Run, progress: RunProgress, selection: Selection, count: i
 
 
 def notes_of_steps(run: Run, progress: RunProgress, selection: Selection) -> Iterator[str]:
-    """Yield the notes of the selected steps, which report cache hits and misses."""
+    """Yield one line for each selected step that has a note from its agent, such as a cache hit or miss.
+
+    The line starts with the task and step.
+    """
     for place, step in _steps(run, selection):
         if note := step.get("note"):
             yield f"{progress.label(place)}: {terminal.one_line(note)}"

@@ -143,7 +143,9 @@ class PlainScreen:
                 return ""
 
     def _untold(self, reason: str) -> str:
-        """Return a task's reason, or "" if it only repeats a step's reason that was already printed."""
+        """Return the text that explains a task's result, or "" if it only repeats the explanation already printed for
+        one of its steps.
+        """
         return "" if self._told and reason.endswith(self._told) else reason
 
 

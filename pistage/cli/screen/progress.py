@@ -41,7 +41,10 @@ class ProgressItem:
         self.idle_since: datetime | None = None
 
     def elapsed(self, now: datetime) -> str:
-        """Format the duration until the finish, or until `now` if unfinished. Return "" before the start."""
+        """Format the time from the start to the finish, or to `now` if unfinished. Return "" before the start.
+
+        Time that a run spent only waiting for approval is excluded.
+        """
         if self.started_at is None:
             return ""
         return stdio.duration(
@@ -277,7 +280,10 @@ def format_state(state: str, elapsed: str, reason: str) -> str:
 
 
 def is_retried_by_default(retry_limits: Mapping[str, int] | None, failure: Any) -> bool:
-    """Return whether a retry after this kind of failure is due only to the default retry limit."""
+    """Return whether the task's retry limit for this kind of `failure` has the default value.
+
+    Only ordinary failures and out-of-memory kills are considered. For any other kind the result is False.
+    """
     return failure in {"failure", "oom"} and (retry_limits or {}).get(failure) == limits.RETRY_FAILURE_DEFAULT
 
 

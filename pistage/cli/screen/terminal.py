@@ -144,7 +144,9 @@ class TerminalLines:
         return self.feed_text(self._decode(data))
 
     def feed_text(self, text: str) -> Iterator[str]:
-        """Yield the lines that `text` completes."""
+        """Append `text` to the buffered partial line, and yield every line that is now complete, sanitized for
+        display.
+        """
         text = self._rest + text
         held = "\r" if text.endswith("\r") else ""  # it may be the first half of a CRLF
         text = text[: len(text) - len(held)].replace("\r\n", "\n").replace("\r", "\n")

@@ -100,10 +100,12 @@ def _servers_in(config: Config[ClientConfig]) -> list[str]:
 
 
 def _invited_by(link: str, config: Config[ClientConfig]) -> tuple[list[str], str]:
-    """Parse an invitation link, and return the URLs of the masters and the invitation code.
+    """Parse an invitation link, with which a user sets a password.
 
-    The configured masters are used if the link names one of them, or if they come from `--server`. Otherwise the link's
-    server is used.
+    Return the URLs of the masters to contact, and the link's code.
+
+    The link's own server is used by default. The configured masters are used instead if the link points to one of them,
+    or if they were given with `--server`.
     """
     if (found := _LINK.fullmatch(link.strip())) is None:
         raise PistageError(

@@ -22,7 +22,11 @@ ROLE_CHOICE: Final = click.Choice([role.value for role in Role])
 def call_with_accounts(
     config: Config[ClientConfig], question: Callable[[Client], Awaitable[T]], *, lasting: str = ""
 ) -> T:
-    """Call `connection.call_cluster`, and turn a 404 for an unknown endpoint into an error that explains the cause."""
+    """Connect to the cluster, make a request about user accounts by calling `question`, and return its result.
+
+    A bare HTTP 404 is replaced with an error that names the cause: either a name in the URL is empty, or the masters
+    are too old to support accounts.
+    """
     try:
         return connection.call_cluster(config, question, lasting=lasting)
     except PistageError as error:

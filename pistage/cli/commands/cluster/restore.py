@@ -29,10 +29,11 @@ from pistage.value import replace
 def restore_backup(
     path: Path, settings: MasterConfig, choices: recovery.RestoreChoices, *, authorities: str, is_key_lost: bool
 ) -> None:
-    """Restore the backup at `path`, and print the outcome and the next steps.
+    """Restore a master's data directory from the backup at `path`, and print the outcome and the next steps.
 
-    If the backup's cluster is still running, this becomes a test restore. Raises PistageError `storage` if an
-    explicitly requested test restore could not read everything.
+    If the cluster that made the backup is still running, the result is only a test restore (a copy for inspection), or
+    an error if the user asked to replace that cluster. Raises PistageError `storage` if a test restore that the user
+    requested could not read all data.
     """
     own, source = advertised_url(settings), find_backup(path)
     if not recovery.has_checksum(source.snapshot):

@@ -142,7 +142,11 @@ def check_exposure(listen: str, token: str | None) -> None:
 
 @asynccontextmanager
 async def until_stopped() -> AsyncIterator[None]:
-    """Run the block until the first SIGTERM or SIGINT cancels it, even if the block is still starting up."""
+    """Cancel the body of the `async with` statement on the first SIGTERM or SIGINT, and then continue normally after
+    it.
+
+    This also interrupts a service that is still starting up.
+    """
     stopped = stop_event()
     block = asyncio.current_task()
     assert block is not None, "inside a task"

@@ -204,10 +204,12 @@ async def _start_instead(client: Client, body: dict[str, Any], refusal: PistageE
 
 
 async def _submit(client: Client, body: dict[str, Any], again: str) -> Run | Triggers | None:
-    """Submit the pipeline, and return the new run or the registered triggers.
+    """Submit a pipeline to the cluster.
 
-    Submitting may replace the pipeline's existing triggers. On a terminal, ask for confirmation first if the request
-    has parameters or the triggers belong to another user. Return None if the user declines.
+    Return the new run or, if the pipeline has triggers such as schedules, the triggers that were registered.
+
+    New triggers replace the pipeline's existing ones. On a terminal, the user must confirm that if the request sets
+    parameters or the triggers belong to another user. Return None if the user declines.
     """
     if not terminal.is_interactive():
         return await client.submit(body)

@@ -145,8 +145,8 @@ def print_registered(schedules: Sequence[Schedule], target: str = "-", *, again:
     """Print newly registered schedules with their next run times, and suggest a command that runs the pipeline
     immediately.
 
-    The suggestion is the command line `again` if given. Otherwise it is built from `target` or the first schedule's
-    name.
+    `again` is the command line to suggest. Without it, one is built from `target`, the pipeline as the user named it,
+    or from the first schedule's name if `target` is "-".
     """
     for one in schedules:
         upcoming = one["next"]

@@ -26,7 +26,8 @@ STARTING_MS: Final = 120_000
 class ClockReading(Frozen, kw_only=False):
     """A measurement of another machine's clock, taken at the local time `at_ms`.
 
-    `base_ms` is the time that the other clock showed when this machine booted. It is accurate to within `error_ms`.
+    The clock is expressed as `base_ms`: the time that it showed when this machine booted. The measurement is accurate
+    to within `error_ms`.
     """
 
     base_ms: int
@@ -94,11 +95,11 @@ class ClockAgreement:
 
 
 class ConservativeBase:
-    """A cautious estimate of this machine's boot time, used to compute the time for irreversible decisions such as
-    deletions.
+    """A cautious estimate of this machine's boot time, which protects irreversible actions such as deletions from clock
+    jumps.
 
-    If the clock jumps forward, the estimate follows only after an hour. A time that is computed from it has therefore
-    certainly passed.
+    Callers add the time since boot to get the current time. If the clock jumps forward, the estimate follows only after
+    an hour, so a time that is computed from it has certainly passed.
     """
 
     def __init__(self, base_ms: int) -> None:

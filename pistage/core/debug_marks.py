@@ -10,10 +10,10 @@ from pistage.value import Frozen
 
 
 class DebugMark(Frozen):
-    """Records which users opened a debug shell, and the time, run and task of the first shell.
+    """A marker on a run in which users opened a debug shell, and which they may therefore have modified.
 
-    `run` is a run title, such as CI#12. `is_of_cause` means that the mark was inherited from an upstream run, so
-    retrying does not remove it.
+    `by` lists the users. `at`, `run` and `task` describe the first shell; `run` is a run title, such as CI#12.
+    `is_of_cause` means that the marker was inherited from an upstream run, so retrying does not remove it.
     """
 
     by: tuple[str, ...]

@@ -83,7 +83,7 @@ class Demand(Frozen):
 
 
 def demands_of(plan: Plan) -> list[str]:
-    """Return the JSON-encoded `Demand` of each task in the plan, in task order."""
+    """Return each task's requirements on an agent (a `Demand`) as JSON, in the order of the plan's tasks."""
     gangs: dict[str, list[Task]] = {}
     for task in plan.tasks:
         if task.gang is not None:

@@ -98,7 +98,7 @@ class Feature(StrEnum):
 
 
 class Trait(StrEnum):
-    """A capability that a task may need and that some container runtimes cannot provide."""
+    """A capability, such as bind mounts or CPU limits, that a task may need and that some runtimes cannot provide."""
 
     BINDS = "binds"  # bind mounts of directories on the agent's machine
     NETWORKS = "networks"  # networks between tasks

@@ -35,7 +35,10 @@ NoticeFormat = Literal["json", "slack", "teams", "discord", "mattermost"]
 
 
 class NoticeEvent(StrEnum):
-    """Events other than run results that `on` can list. `always` does not include them."""
+    """An event, other than a run result, that a notification can subscribe to with its key `on`.
+
+    The value `on: always` does not include these events.
+    """
 
     FIXED = "fixed"  # a run succeeded after the previous run had failed
     MISSED = "missed"  # an occurrence of a schedule did not start a run
@@ -89,7 +92,10 @@ class Receiver(Frozen):
 
 
 def occasions_of(target: Notify | Receiver) -> tuple[str, ...]:
-    """Return the values of `on` as users write them: run results, `ON_APPROVAL` and other events."""
+    """Return everything that a notification channel or `notify` entry subscribes to, as users write it under `on`.
+
+    The values are run results such as `failed`, then `approval`, then other events such as `fixed`.
+    """
     return (*target.on, *[ON_APPROVAL] * target.on_approval, *target.on_events)
 
 

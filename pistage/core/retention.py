@@ -50,10 +50,11 @@ class Retention(Frozen):
 
 
 class EndedRun(Frozen):
-    """A finished run that still has its logs. Times are in milliseconds UTC.
+    """A finished run that still has its logs, as input for retention decisions. Times are in milliseconds UTC.
 
-    `is_read` means that a retry still shows these logs: it carried over tasks of this run, and is pinned or unfinished.
-    Such logs are not deleted. Once they are due for deletion, however, they stop counting towards the retention limits.
+    `is_read` is true if a pinned or unfinished retry carried over tasks of this run, and therefore still shows its
+    logs. Such logs are not deleted. Once they are due for deletion, however, they stop counting towards the retention
+    limits.
     """
 
     run_id: str

@@ -30,9 +30,9 @@ class FairShareSlots:
 
     @contextmanager
     def taken(self, project: str, most: int) -> Iterator[None]:
-        """Occupy a slot during the `with` block.
+        """Occupy one of `most` slots for `project` during the `with` block.
 
-        Raise an `unavailable` error if the project has used its share of `most`.
+        All projects share the slots. Raise an `unavailable` error if this project already uses its fair share of them.
         """
         own = self._held[project]
         if own >= share_of(most, of_others=self._held.total() - own):

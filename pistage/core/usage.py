@@ -34,7 +34,10 @@ class StepUsage(Frozen):
 
 
 class StepLoad(Frozen):
-    """The load of a step: its peak memory and its average number of busy CPUs. `cpus` is 0 for a short step."""
+    """A step's peak memory and its average number of busy CPUs.
+
+    `cpus` is 0 if the step was too short for a meaningful average.
+    """
 
     memory_bytes: int = 0
     cpus: float = 0.0

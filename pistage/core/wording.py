@@ -272,7 +272,10 @@ def displayed(stored: str | None) -> str | None:
 
 
 def displayed_fields(fields: Mapping[str, Any], *keys: str) -> dict[str, Any]:
-    """Return a copy of a JSON object in which the strings, or lists of strings, under `keys` are reworded."""
+    """Return a copy of a JSON object with stored messages rewritten into the wording that users should see.
+
+    `keys` names the fields to rewrite. Each holds a string or a list of strings.
+    """
     shown = dict(fields)
     for key in keys:
         if isinstance(value := shown.get(key), str):

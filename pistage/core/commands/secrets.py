@@ -17,8 +17,10 @@ class PutSecret(Tagged, tag="put_secret", since=2):
     """Create or update a secret.
 
     The command is rejected unless `secret` has the next version number, and is encrypted with either `new_key` or a
-    stored data key. With `is_renewal`, the secret's suspended bindings to repositories and branches become active
-    again.
+    stored data key.
+
+    A secret that is restricted to a repository or branch is suspended there if that name may have been reused.
+    `is_renewal` lifts these suspensions.
     """
 
     at: int = 0

@@ -118,9 +118,10 @@ def note_rollback(tx: Transaction, run_id: str) -> None:
 
 
 def note_cancelled(tx: Transaction, run_id: str) -> None:
-    """Set `is_undeployed` on a run that was cancelled only because of deployments that its commit status ignores.
+    """Flag a cancelled run as `is_undeployed` if it passed except for deployments that did not run.
 
-    The flag is stored so that run lists can show this without reading the run's tasks.
+    The run's commit status ignores such deployments. The flag is stored so that run lists can show this without reading
+    the run's tasks.
     """
     if (found := _checked_tasks(tx, run_id)) and approval_gates.check_without_gates(*found) == (State.SUCCEEDED, ""):
         tx.db.execute("UPDATE run SET is_undeployed = 1 WHERE id = ?", (run_id,))
@@ -170,9 +171,10 @@ def _inherit_failures(tx: Transaction, run_id: str) -> None:
 
 
 def _checked_tasks(tx: Transaction, run_id: str) -> tuple[list[approval_gates.CheckedTask], set[str]] | None:
-    """Return a run's tasks, and the names of the tasks that failed earlier for the same commit.
+    """Load what is needed to compute the commit status of a run that has deployments.
 
-    Return None if the run has no deployments.
+    Return the run's tasks, and the names of the tasks that failed in earlier runs of the same commit. Return None if
+    the run has no deployments.
     """
     if (row := tx.db.execute(_WITH_DEPLOYMENTS, (run_id,)).fetchone()) is None:
         return None

@@ -187,8 +187,9 @@ def note_approval(tx: Transaction, key: TaskKey) -> bool:
 
     Return False if the task is not a deployment.
 
-    The approval may be only an admin's confirmation of a deployment whose order was uncertain. Such an approval is
-    deleted, so that it gives the task no access to secrets and the task's own approval can be requested next.
+    If it was unclear whether the deployment is newer than the environment's others, the approval is only an admin's
+    confirmation to go ahead. Such an approval is deleted, so that it gives the task no access to secrets and the task's
+    own approval can be requested next.
     """
     if (row := tx.db.execute(_STATE, key.id).fetchone()) is None:
         return False

@@ -28,7 +28,10 @@ _AUTHORS: Final = "SELECT account FROM push WHERE repository_id = ? AND ref = ? 
 
 
 def of_commit(db: sqlite3.Connection, repository_id: str, ref: str, commit: str, at: int) -> Causes:
-    """Return the pushes responsible for a commit that a branch or tag points to, or is about to move to."""
+    """Return the pushes that brought `commit` to the branch or tag `ref`, with the accounts that made them.
+
+    The ref either points to the commit already, or is about to move to it.
+    """
     former, text = db.execute(_HEAD, (repository_id, ref)).fetchone() or ("", None)
     before: Causes | None = text and codec.from_json(Causes, text)
     if former == commit:

@@ -84,9 +84,10 @@ def put(tx: Transaction, secret: SealedSecret, rule: SecretRule, owner: str, new
 
 
 def _set(tx: Transaction, command: c.PutSecret) -> None:
-    """Store a secret that steps can reference, and record the log index at which its value was set.
+    """Store a secret that steps can reference, and record the Raft log index at which its value was set.
 
-    An approval covers only that value.
+    The index reveals whether the value changed after a task's approval was requested. An approval does not cover such a
+    newer value.
     """
     key = (command.secret.project, command.secret.name)
     kept = tx.db.execute(_VALUE_INDEX, key).fetchone() if command.keeps_value else None

@@ -1,4 +1,8 @@
-"""Redacts plaintext secrets from stored pipeline sources, and records the index from which the Raft log has none."""
+"""Redacts plaintext secrets from stored pipeline sources.
+
+Older Raft log entries may still contain those secrets. This module therefore also records the index before which all
+entries must be deleted.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,9 @@ def carry_out(tx: Transaction, command: c.ReplaceTexts | c.ForgetLog) -> dict[st
 
 
 def log_forgotten_to(db: sqlite3.Connection) -> int:
-    """Return the index before which all Raft log entries must be deleted."""
+    """Return the Raft log index before which all entries must be deleted, because they may contain plaintext
+    secrets.
+    """
     return int(meta.get(db, _FORGOTTEN) or 0)
 
 

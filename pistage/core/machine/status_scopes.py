@@ -23,10 +23,11 @@ WHERE number > 1 ORDER BY created_at, id
 
 
 def assign(db: sqlite3.Connection, repository_id: str) -> None:
-    """Give a repository that has a new URL a status scope that no other repository with that URL uses.
+    """Keep a repository's commit status names distinct from those of other repositories with the same URL.
 
-    The scope is a part of the names of the repository's commit statuses. The current scope is retained if possible,
-    because required checks at the Git provider refer to statuses by name.
+    Call this when a repository gets a new URL. It chooses the repository's scope, a string that becomes part of its
+    status names. The current scope is retained if possible, because required checks at the Git provider refer to
+    statuses by name.
     """
     project, name, own = db.execute(
         "SELECT project, name, status_scope FROM repository WHERE id = ?", (repository_id,)

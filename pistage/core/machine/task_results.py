@@ -112,10 +112,10 @@ DELETE FROM task_result WHERE key != '' AND ? = (
 
 
 def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None = None) -> None:
-    """Record a new run as the latest run of each task that it does not skip, so that `paths` filters can compare with
-    it.
+    """Record a new run as the baseline for the `paths` filters of later runs, which skip tasks whose files have not
+    changed.
 
-    Nothing is recorded for a deleted ref.
+    The run is recorded for each task that it does not skip. Nothing is recorded for a deleted ref.
 
     Two kinds of run never let a later run skip a task. One is the retry of an older run, which must not hide a later
     failure and may have undone a later deployment. The other is a manual run, whose inputs differ from those of a push.

@@ -88,7 +88,10 @@ def _outermost(paths: Iterable[str]) -> tuple[str, ...]:
 
 
 def _expression(texts: Iterable[str], *, is_whole: bool = False) -> re.Pattern[str]:
-    """Compile the union of regular expressions. Unless `is_whole` is set, also match the paths below a match."""
+    """Compile a regular expression that matches a path if any of the expressions in `texts` does.
+
+    Unless `is_whole` is set, everything inside a matching directory matches too.
+    """
     known = dict.fromkeys(texts)
     return re.compile(f"(?:{'|'.join(known)})" + ("" if is_whole else "(?:/.*)?") if known else r"(?!)", re.DOTALL)
 

@@ -137,9 +137,10 @@ def compat_names(compat: Compat) -> Set[str]:
 
 
 def output_variable_of(step_id: str, name: str) -> str:
-    """Return the variable through which later steps read an output that the step `step_id` wrote to $GITHUB_OUTPUT.
+    """Return the name of the environment variable that passes a step's GitHub Actions output to later steps.
 
-    The writing step gets its ID from the variable GITHUB_ACTION.
+    For example, if the step `build` writes `tag` to $GITHUB_OUTPUT, the variable is STEPS_BUILD_TAG. The writing step
+    gets its `step_id` from the variable GITHUB_ACTION.
     """
     return re.sub("[^A-Z0-9]", "_", f"STEPS_{step_id}_{name}".upper())
 

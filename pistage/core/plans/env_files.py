@@ -19,9 +19,10 @@ _RESERVED: Final = re.compile(r"PISTAGE_|APPROVAL_|APPROVED_BY\Z", re.IGNORECASE
 
 
 def text_of(content: bytes, label: str) -> str:
-    """Decode the content of a value file and strip its final newline.
+    """Decode a file in which a step wrote an output or a variable, and strip its final newline.
 
-    Raise `ValueError` if it is too long or not UTF-8. The message starts with `label`.
+    Raise `ValueError` if the content is too long or not UTF-8. `label` names the value at the start of the error
+    message.
     """
     if len(content) > limits.INPUT_VALUE_BYTES_MAX + 1:
         raise ValueError(f"{label} has more than {limits.INPUT_VALUE_BYTES_MAX} bytes: keep data in a file")
@@ -42,7 +43,11 @@ def names_schedule(plan: Plan) -> bool:
 
 
 def variables_in(files: Mapping[str, bytes]) -> dict[str, str]:
-    """Return the variables that the files in $PISTAGE_ENV define. Raise `ValueError` for an invalid one."""
+    """Return the environment variables that steps passed on by writing files to the directory $PISTAGE_ENV.
+
+    `files` maps each file name, which is the variable's name, to its content. Raise `ValueError` for an invalid
+    variable.
+    """
     return {name: _variable(name, files[name]) for name in sorted(files)}
 
 

@@ -39,9 +39,10 @@ def external_name(project: str, name: str) -> str:
 
 
 def with_external_names(plan: Plan, task: Task, project: str) -> tuple[Plan, Task]:
-    """Return the plan and one of its tasks with external volumes and networks renamed for `project`.
+    """Prefix the names of external volumes and networks with the project, so that projects cannot use each other's.
 
-    Raise `ReservedNameError` if a name already has the reserved prefix.
+    Return the renamed plan and `task`, which is one of its tasks. Raise `ReservedNameError` if a name already has the
+    reserved prefix.
     """
     volumes = {one.name: external_name(project, one.name) for one in plan.volumes if one.is_external}
     networks = {one.name: external_name(project, one.name) for one in plan.networks if one.is_external}

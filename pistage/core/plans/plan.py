@@ -336,7 +336,7 @@ class SequenceBlock(Block, tag="sequence"):
 
 
 class ParallelBlock(Block, tag="parallel"):
-    """A block whose branches run concurrently."""
+    """A group of steps, or of nested groups of steps, that run at the same time."""
 
 
 if TYPE_CHECKING:

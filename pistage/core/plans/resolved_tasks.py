@@ -18,10 +18,11 @@ _Values = Mapping[tuple[LateKind, str, str], str]
 
 
 def with_runtime_values(task: Task, values: Sequence[str]) -> Task:
-    """Return the task with its runtime expressions replaced by `values`, which are in the order of `task.late`.
+    """Return the task with its runtime expressions replaced by their evaluated `values`.
 
-    The value of a step's condition is the reason to skip the step, or "". The task's own condition and its agent
-    constraints are applied before placement, and are ignored here.
+    `values` has one entry for each expression in `task.late`, in the same order. For a step's `when` condition, the
+    entry is the reason to skip the step, or "" if the step runs. The entries for the task's own condition and its agent
+    constraints are ignored here, because they are applied before the task is assigned to an agent.
     """
     if not values:
         return task

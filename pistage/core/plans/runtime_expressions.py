@@ -35,9 +35,10 @@ class LateText(Frozen):
 
     @property
     def is_structure(self) -> bool:
-        """Return whether this is a list or mapping with nested expressions.
+        """Return whether this value is a list or mapping that contains runtime expressions, rather than a single
+        template.
 
-        `template` is then its JSON, and `late` holds the nested expressions by path.
+        The field `template` then holds its JSON, and the field `late` holds the nested expressions by path.
         """
         return _names_places(self.late)
 
@@ -88,7 +89,10 @@ class Matrix(Frozen):
 
 
 def has_newer_type(declared: str) -> bool:
-    """Return whether the JSON declaration of an output has a type that version 0.3.0 cannot check."""
+    """Return whether a task output uses the type `date` or `version`, which Pistage 0.3.0 cannot check.
+
+    `declared` is the output's declaration as JSON.
+    """
     return re.search(r'"(?:type|items)": ?"(?:date|version)"', declared) is not None
 
 

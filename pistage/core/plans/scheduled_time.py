@@ -35,7 +35,9 @@ class ScheduledTime(Frozen):
 
     @property
     def since(self) -> int:
-        """Return `previous` in milliseconds UTC, or -1 if it is empty."""
+        """Return the start of the interval that the scheduled run covers, in milliseconds UTC, or -1 if it has no
+        start.
+        """
         return round(datetime.fromisoformat(self.previous).timestamp() * 1000) if self.previous else -1
 
     @property

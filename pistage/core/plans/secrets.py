@@ -78,7 +78,11 @@ def stored_password_names(task: Task) -> tuple[str, ...]:
 
 
 def secret_uses_of(task: Mapping[str, Any], late_values: str | None) -> list[StepSecret]:
-    """Return the secret uses in a task's JSON, except those of steps that a runtime condition skips."""
+    """Return the secrets that a task's steps and services request, read from the task's JSON.
+
+    `late_values` is the JSON list of the task's evaluated runtime expressions. Steps that one of these skips are left
+    out.
+    """
     late = zip(task.get("late") or (), json.loads(late_values or "[]"), strict=False)
     skipped = {one["at"] for one, reason in late if one["kind"] == "when" and reason}
     return [use for node in (task["body"], *(task.get("services") or ())) for use in secret_uses_in(node, skipped)]

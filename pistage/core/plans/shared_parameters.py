@@ -32,10 +32,10 @@ class SharedParameters(Mutable, kw_only=False):
     _known: dict[str, Parameter] = field(default_factory=dict)
 
     def kept(self, step: Step, around: tuple[Parameter, ...]) -> Step:
-        """Return the step as the plan stores it, without the parameters that are stored once for the whole task.
+        """Remove from a step the parameters that are stored once for the whole task, to make the plan smaller.
 
-        `around` holds the parameters that the step inherits. If these are not the task's shared parameters, the step is
-        returned unchanged.
+        `around` holds the parameters that the step inherits. If these are not the ones that the task stores, the step
+        is returned unchanged.
         """
         if not self._known and (size := size_of(around)) > limits.PARAMETERS_APART_BYTES_MAX:
             self.parameters, self.size, self._known = around, size, {each.name: each for each in around}
@@ -48,7 +48,10 @@ class SharedParameters(Mutable, kw_only=False):
 
 
 def with_shared_parameters(task: Task, *, has_origins: bool = False) -> Task:
-    """Return the task with its shared parameters copied into its steps, as agents expect."""
+    """Return the task with its shared parameters copied into its steps.
+
+    A plan may store these parameters only once per task to save space, but agents expect them in every step.
+    """
     if not task.parameters:
         return task
     shared = {p.name: p if has_origins else replace(p, origin="") for p in task.parameters}

@@ -136,7 +136,7 @@ def _with_secrets(task: Task, change: Callable[[StepSecret], StepSecret]) -> Tas
 
 
 def with_steps(block: Block, change: Callable[[Step], Step]) -> Block:
-    """Return the block with `change` applied to every step in it, recursively."""
+    """Return a copy of a group of steps with `change` applied to every step, including those in nested groups."""
     children = tuple(change(one) if isinstance(one, Step) else with_steps(one, change) for one in block.children)
     return replace(block, children=children)
 

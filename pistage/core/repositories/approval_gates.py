@@ -48,10 +48,10 @@ class CheckedTask(NamedTuple):
 
     @property
     def is_called_off(self) -> bool:
-        """Return whether the task was cancelled before it ran, and either is a deployment or had its approval rejected
-        or expired.
+        """Return whether the task was called off: cancelled before it ran, as a deployment or for lack of approval.
 
-        A deployment that a newer one superseded counts as cancelled.
+        Lack of approval means that the approval was rejected or expired. A deployment that a newer one superseded
+        counts as cancelled.
         """
         is_declined = self.approval in {ApprovalState.REJECTED, ApprovalState.EXPIRED}
         return self.is_cancelled_unrun and (is_declined or self.environment is not None)

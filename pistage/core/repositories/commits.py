@@ -55,7 +55,9 @@ class StoredCommit(Frozen):
         return self.files[file].encode(_BYTES)
 
     def for_file(self, file: str) -> Commit:
-        """Return the `Commit` from which a run of the pipeline file `file` is planned."""
+        """Return the commit's Git context and files in the form that the planner needs to plan a run of the pipeline
+        file `file`.
+        """
         return Commit(git=replace(self.git, file=file), files={path: self.content_of(path) for path in self.files})
 
 

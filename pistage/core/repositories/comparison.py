@@ -23,8 +23,8 @@ class ObservedHead(Frozen):
 class RepositoryEvent(Frozen):
     """A change in a repository: a new commit on one or more refs, or the deletion of a ref.
 
-    In `moves`, a branch comes before its pull requests. `pull_requests` lists all that are open for the ref, including
-    those that have not moved.
+    `moves` holds the update of each ref, with a branch before its pull requests. `pull_requests` lists all open pull
+    requests of the ref, including those whose commit has not changed.
     """
 
     moves: tuple[HeadMove, ...]
@@ -89,7 +89,9 @@ def events_between(
 
 
 def move_to(ref: str, head: ObservedHead, before: str = "") -> HeadMove:
-    """Return the update of `ref` from the commit `before` to its observed commit."""
+    """Build the record that `ref` moved from the commit `before` to the commit that the Git server now reports in
+    `head`.
+    """
     return HeadMove(ref=ref, before=before, after=head.commit, pull_request=head.pull_request)
 
 

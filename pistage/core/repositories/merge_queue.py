@@ -31,11 +31,11 @@ def queued_in(ref: str, pull_requests: Mapping[int, PullRequest]) -> PullRequest
 def has_code_of_fork(
     added: Set[str], seen: Mapping[str, ObservedHead], pull_requests: Mapping[int, PullRequest]
 ) -> bool:
-    """Return whether a merge queue branch may contain code from a fork.
+    """Return whether a branch of GitHub's merge queue may contain code from a fork.
 
-    `added` holds the commits that the branch adds to its base. The result is true if one of them is a queue entry from
-    a fork. It is also true if one was merged onto an entry that has left the queue, because the origin of that entry is
-    unknown.
+    `added` holds the commits that the branch adds to its base. The result is true if one of these commits belongs to a
+    queued pull request from a fork. It is also true if one was merged on top of a pull request that has since left the
+    queue, because the origin of that pull request is unknown.
     """
     entries = {ref: about for ref in seen if seen[ref].commit in added and (about := queued_in(ref, pull_requests))}
     known = {seen[ref].commit for ref in entries}

@@ -36,7 +36,10 @@ class Push(Frozen):
 
 
 class RefSpan(Frozen):
-    """The sequence of pushes that moved a ref from `before` to `after`. If `before` is `UNTOLD`, only the last push."""
+    """The sequence of pushes that moved a Git ref from the commit `before` to the commit `after`.
+
+    If the earlier commit is unknown, `before` is `UNTOLD`, and only the last push is meant.
+    """
 
     ref: str
     before: str

@@ -79,7 +79,11 @@ class RunStatusInputs(Frozen):
     warnings: int = 0  # number of warnings about the pipeline file
 
     def without_gates(self, tasks: Sequence[CheckedTask], failed_before: Collection[str]) -> RunStatusInputs:
-        """Return this summary adjusted for the run's check, which ignores gated deployments that have not run."""
+        """Return these run details with the result that the commit status should show.
+
+        That result ignores deployments that have not run because they need an approval, so that they do not keep a
+        tested commit from passing. `failed_before` names the tasks that failed in earlier runs of the commit.
+        """
         if (found := check_without_gates(tasks, failed_before)) is None:
             return self
         # The run may still be unfinished.
@@ -122,7 +126,11 @@ class RefStatusInputs(Frozen):
 
     @property
     def is_abandoned(self) -> bool:
-        """Return whether the ref has moved on and its run was cancelled or failed before it tested the commit."""
+        """Return whether this ref will never produce a result for the commit.
+
+        That is the case if the ref now points elsewhere, and its run for the commit was cancelled or failed without
+        running.
+        """
         if self.is_at_head or self.run is None:
             return False
         return self.run.state is State.CANCELLED or (self.run.state is State.FAILED and self.run.seconds is None)

@@ -17,10 +17,13 @@ _CHARS_MAX: Final = 2_000
 
 
 def submodule_url(written: str, parent: str, forge: str = "") -> str | None:
-    """Resolve a submodule URL of the repository at `parent` to an HTTP(S) URL without credentials, or return None.
+    """Convert a submodule URL from `.gitmodules` to an HTTP(S) URL without credentials.
 
-    Relative URLs, and SSH URLs on the host of `parent`, resolve to the server of `parent`. SSH paths are appended to
-    `forge` if that is the home page of the same server.
+    Return None if that is impossible.
+
+    `parent` is the URL of the repository that contains the submodule. Relative URLs, and SSH URLs on the same host,
+    resolve to the server of `parent`. `forge` is the Git provider's home page. If it is on that server, the path of an
+    SSH URL is appended to it.
     """
     if len(written) > _CHARS_MAX or (base := _HTTP.fullmatch(parent)) is None:
         return None

@@ -75,7 +75,7 @@ class CommitFiles:
         return self._empty[term] and not reached_submodules(term, self._submodules)
 
     def _count_matches(self, count: int) -> None:
-        """Deduct `count` pattern matches from the remaining budget.
+        """Limit the time spent on a run's file patterns by counting `count` more match operations against a budget.
 
         Raise a `too_large` error if the budget is exceeded.
         """
@@ -115,8 +115,10 @@ class CommitFiles:
 
     @cached_property
     def _special(self) -> dict[str, str]:
-        """Return the listing lines, by path, of submodules and of files that Git itself reads, such as
+        """Return the commit's submodules and the files that Git itself may read in a checkout, such as
         `.gitattributes`.
+
+        The result maps each path to its line in the commit's file listing.
         """
         pairs = zip(*self._sorted, strict=True)
         return {path: line for path, line in pairs if line.startswith(_SUBMODULE) or ".git" in path}
@@ -187,9 +189,9 @@ def printable(path: str) -> str:
 
 
 def _terms_of(patterns: Sequence[str]) -> Iterator[tuple[str, ...]]:
-    """Yield each including pattern together with all exclusions that follow it.
+    """Split a list of file patterns into independent parts: each include pattern with all exclusions that follow it.
 
-    Different tasks often have such a combination in common.
+    For example, `[a, !b, c]` gives `(a, !b)` and `(c,)`. Different tasks often have such a part in common.
     """
     for at, one in enumerate(patterns):
         if not one.startswith(NOT):

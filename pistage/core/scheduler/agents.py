@@ -102,7 +102,7 @@ class AgentLoad(Mutable, kw_only=False):
 
     @property
     def finishes_gangs(self) -> bool:
-        """Return whether the agent accepts the remaining co-located tasks whose volumes it holds.
+        """Return whether the agent still accepts tasks that must run on it because it holds their volumes.
 
         Low disk space does not prevent this, since finishing these tasks frees the space.
         """

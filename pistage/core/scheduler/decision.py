@@ -195,10 +195,11 @@ class _Turns:
         return found
 
     def _join_new_lines(self) -> None:
-        """Add the task queues (`WaitingLine`) that were created during this scheduling pass.
+        """Include the internal task queues (`WaitingLine`) that were created during this scheduling pass in the rest of
+        the pass.
 
-        Such a queue appears when a run starts, for the run's remaining tasks. It also appears when co-located tasks are
-        bound to an agent.
+        A pass creates such a queue when it starts a run, for the run's remaining tasks. It also creates one when it
+        chooses the agent for tasks that must share an agent.
         """
         for line in self._view.joined:
             lines = self._lines.get(id(line.band))
@@ -293,7 +294,9 @@ def _keep_quota_for_starving_tasks(view: View, now: int) -> None:
 
 
 def _could_run(view: View, shape: Shape) -> bool:
-    """Return whether a task with the requirements of `shape` could be placed if nothing else were running."""
+    """Return whether the tasks in the group `shape` would have enough project quota and a suitable agent if nothing
+    else were running.
+    """
     is_within = shape.project.quota.has_room((0, 0, 0), amounts_of(shape.demand.resources))
     return is_within and _has_agent(view, shape)
 

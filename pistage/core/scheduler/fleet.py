@@ -66,7 +66,9 @@ class Fleet:
         return 0.0 if used is None else used.share_of(self._whole)
 
     def change(self, change: AgentChanged) -> None:
-        """Add or update an agent from a scheduler event."""
+        """Add an agent to the scheduler's pool, or update its record, after the agent's state or properties have
+        changed.
+        """
         agent = self.agents.get(change.info.id)
         is_other = agent is None or agent.info != change.info
         if agent is None:
@@ -140,7 +142,9 @@ class Fleet:
 
     @property
     def has_grown(self) -> bool:
-        """Return whether any agent may have gained free capacity since the last call of `grown`."""
+        """Return whether any agent may have gained free capacity since the scheduler last fetched such agents with
+        `grown`.
+        """
         return bool(self._grown)
 
     def grown(self) -> list[AgentLoad]:

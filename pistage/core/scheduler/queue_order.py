@@ -49,7 +49,7 @@ class SortedTaskQueue:
             del self._places[at]
 
     def count_before(self, place: Place) -> int:
-        """Return the number of queued tasks that sort before `place`."""
+        """Return the number of queued tasks that are ahead of the task with the sort key `place`."""
         return bisect_left(self._places, place, lo=self._gap) - self._gap
 
 

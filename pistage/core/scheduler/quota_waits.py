@@ -32,9 +32,10 @@ class QuotaBlockedShapes:
         return project.quota.has_room(taken, amounts_of(shape.demand.resources))
 
     def admits(self, shape: Shape) -> bool:
-        """Return whether the project's quota allows a task with the requirements of `shape`.
+        """Return whether the project's quota allows one more task from `shape`, a group of tasks with the same
+        requirements.
 
-        If not, remember `shape` as blocked until `released` yields it.
+        If not, record the group as blocked, so that `released` yields it once the project has free quota again.
         """
         if self.fits(shape):
             return True

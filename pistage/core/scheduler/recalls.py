@@ -19,9 +19,9 @@ _TRIED_FACTOR: Final = 30
 
 
 class UnplacedAttempt(Frozen):
-    """An assigned attempt that has been waiting for capacity in its agent's runtime since the time `since`.
+    """An attempt that was assigned to an agent but cannot start there yet, such as a pod that is waiting for a node.
 
-    `number` counts the attempts of the task, from 1.
+    `since` is the time at which the wait started. `number` counts the attempts of the task, from 1.
     """
 
     attempt_id: str

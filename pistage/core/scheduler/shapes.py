@@ -55,7 +55,9 @@ class Shape(Mutable, kw_only=False, eq=False):
     bands: dict[BandKey, None] = field(default_factory=dict)  # the bands of its waiting lines
 
     def suits(self, agent: AgentLoad) -> bool:
-        """Return whether tasks of this shape could run on `agent` if it were idle."""
+        """Return whether `agent` meets the requirements of this group of tasks, ignoring what it is currently
+        running.
+        """
         return (
             (self.pin == agent.info.id if self.pin else not agent.is_spent and agent.info.id not in self.refused_by)
             and agent.info.id in self.kind.agents
@@ -123,9 +125,11 @@ class Shape(Mutable, kw_only=False, eq=False):
 
 
 class Shapes:
-    """A cache of all `Shape` objects, each of which groups the tasks that have the same requirements.
+    """A cache of the scheduler's groups of queued tasks.
 
-    A shape without queued tasks is retained, since new tasks often resemble earlier ones.
+    Each group (a `Shape`) holds tasks with the same requirements on an agent.
+
+    A group is retained after its last task has left the queue, since new tasks often resemble earlier ones.
     """
 
     def __init__(self) -> None:
@@ -147,8 +151,10 @@ class Shapes:
         project: str = DEFAULT_PROJECT,
         refused_by: frozenset[str] = frozenset(),
     ) -> Shape:
-        """Return the `Shape` for tasks with these JSON-encoded requirements and other properties, creating it if
-        necessary.
+        """Return the group of tasks (`Shape`) that have the given requirements, creating it if necessary.
+
+        `demand` is the JSON of the tasks' requirements on an agent. `pin` is the only agent on which they may run, or
+        None.
         """
         shape = self._shapes.get((demand, pin, is_untrusted, project, refused_by))
         if shape is None:
@@ -161,9 +167,9 @@ class Shapes:
         return shape
 
     def which_may_fit(self, fleet: Fleet) -> Iterator[Shape]:
-        """Yield the groups of tasks for which no agent had capacity, and for which one may have capacity again.
+        """Yield the groups of waiting tasks that are worth trying again because an agent has gained free capacity.
 
-        Each call does a limited amount of work. `is_swept` reports whether all the work is done.
+        Each call does a limited amount of work, so call it again until `is_swept` is true.
         """
         if self._is_swept and fleet.has_grown:
             self._sweep, self._is_swept = self._sweeping(fleet.grown()), False
@@ -178,9 +184,10 @@ class Shapes:
         return self._is_swept and not fleet.has_grown
 
     def _sweeping(self, grown: Sequence[AgentLoad]) -> Iterator[Shape | None]:
-        """Check the agents that gained capacity, in batches, against each group of tasks that is waiting for capacity.
+        """Find the groups of tasks that lacked capacity and that one of the agents in `grown` can now run.
 
-        Each check yields the group's `Shape` if it can be unblocked, and otherwise None.
+        These agents have gained free capacity, and are checked in batches. Each check of a batch against a group yields
+        the group's `Shape` if it can be unblocked, and otherwise None, so that the caller can limit its work.
         """
         for begin in range(0, len(grown), _CHECKS_IN_A_ROW):
             some = grown[begin : begin + _CHECKS_IN_A_ROW]

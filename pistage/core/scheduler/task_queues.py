@@ -35,9 +35,9 @@ class WaitingLine(SortedTaskQueue):
 
 
 class ConcurrencyGate(Frozen, kw_only=False):
-    """The concurrency group and limit that can block all tasks in a `WaitingLine`.
+    """The concurrency group that queued tasks belong to, with its limit on concurrent runs.
 
-    `group` is None if there is no group.
+    While the group is full, the tasks cannot start. `group` is None for tasks without a concurrency group.
     """
 
     group: str | None = None
@@ -61,7 +61,11 @@ class Band(Mutable, kw_only=False):
     project: ProjectLoad = field(default_factory=ProjectLoad)
 
     def level(self, now: int) -> int:
-        """Return the effective priority: the base priority plus one point per `AGEING_MS` without a placement."""
+        """Return the effective priority of this group of queued tasks.
+
+        It is the priority of the queue and the run, plus one point for each `AGEING_MS` in which none of the tasks was
+        placed on an agent. Untrusted runs do not get the queue's priority.
+        """
         of_queue = 0 if self.is_untrusted else self.queue.priority
         return of_queue + self.priority + max(0, now - self.served_at) // AGEING_MS
 
@@ -114,7 +118,11 @@ class RunLimits(Mutable, kw_only=False):
         return held
 
     def count_in_queue(self, band: Band) -> int:
-        """Return the number of active runs that count towards the limit of the band's queue."""
+        """Return the number of active runs that count towards a queue's limit on concurrent runs.
+
+        `band` is a group of queued tasks, and identifies the queue and the project. If projects are isolated, only that
+        project's runs count.
+        """
         by_project = self.queues.get(band.queue.name, {})
         if self.are_queues_by_project:
             return self._count(by_project.get(band.project.name, set()), band)

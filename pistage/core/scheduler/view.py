@@ -28,7 +28,11 @@ _BEGUN = ConcurrencyGate(is_begun=True)
 
 
 class QueuedTask(Mutable, kw_only=False, eq=False):
-    """A queued task and its waiting line. `line` is None until the task's `ready_at`."""
+    """The scheduler's record of a queued task.
+
+    `line` is the internal queue of similar tasks in which the task waits. It is None until the time from which the task
+    may start (`ready_at`).
+    """
 
     task: WaitingTask
     line: WaitingLine | None = None
@@ -96,7 +100,10 @@ class View:
         return self._gangs_to_be.get((task.run_id, task.gang))
 
     def waiting_beside_volumes(self, agent_ids: set[str]) -> list[tuple[QueuedTask, str]]:
-        """Return the queued tasks of the runs that have volumes on one of `agent_ids`, each paired with that agent."""
+        """Find the queued tasks whose runs have volumes on one of the agents in `agent_ids`.
+
+        Return (task, agent id) pairs.
+        """
         return [
             (entry, agent_id)
             for run_id in sorted(self._volumes.keys() & self._waiting.keys())
@@ -181,7 +188,10 @@ class View:
         return expired
 
     def begin_ageing(self, now: int) -> None:
-        """Start priority aging at `now`, since a new leader does not know when each band was last served."""
+        """Count the waiting time that raises the priority of queued tasks from `now`.
+
+        A new leader needs this because it does not know when each group of tasks last had a task placed on an agent.
+        """
         for band in self.bands.values():
             band.served_at = max(band.served_at, now)
 
@@ -207,7 +217,9 @@ class View:
             self._move_gang(gang)
 
     def give_back(self, task: TaskId) -> None:
-        """Undo a tentative placement that was rejected, and queue the task again."""
+        """Undo the scheduler's choice of an agent for a task after the assignment was rejected, and queue the task
+        again.
+        """
         tentative = self._tentative.pop(task, None)
         if tentative is None:
             return
@@ -229,7 +241,9 @@ class View:
             self._queue(replace(entry.task, expires_at=self._now + 1000))
 
     def unblock(self, shape: Shape) -> None:
-        """Make the next scheduling pass try to place the tasks in `shape` again."""
+        """Make the next scheduling pass try again to find agents for `shape`, a group of tasks with the same
+        requirements.
+        """
         shape.is_blocked = False
         self.due[shape] = None
 
@@ -252,7 +266,10 @@ class View:
             self._enqueue(entry)
 
     def _compact_expirations(self) -> None:
-        """Remove the expiry entries of tasks that have left the queue, as most do long before they would time out."""
+        """Free memory by rebuilding the heap of queue timeouts once it holds too many stale entries.
+
+        An entry is stale if its task has left the queue, which most tasks do long before they would time out.
+        """
         if len(self._expiring) > 2 * self._count + _STALE_MAX:
             waiting = ((task, entry) for of_run in self._waiting.values() for task, entry in of_run.items())
             self._expiring = [
@@ -430,7 +447,11 @@ class View:
         self.held.note_growth(self.fleet.project_of(held.project))
 
     def _move_gang(self, gang: tuple[str, str]) -> None:
-        """Move the queued tasks of a co-location group to other waiting lines if the group's agent has changed."""
+        """Requeue the tasks that must share an agent, if the agent chosen for them has changed.
+
+        `gang` is the run id and the name of this group of tasks. The scheduler queues tasks by the agent they require,
+        so they have to move to other internal queues.
+        """
         members = (entry for entry in self._waiting.get(gang[0], {}).values() if entry.task.gang == gang[1])
         self._requeue(
             one for one in members if one.line is not None and one.line.shape.pin != self.gang_agent(one.task)

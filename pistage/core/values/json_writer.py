@@ -46,7 +46,11 @@ def has_exact_json(value: Any) -> bool:
 
 
 def to_request(parameters: Mapping[str, Any]) -> Mapping[str, Any] | str:
-    """Return parameters for an API request: an object if JSON preserves their spelling, and otherwise a string."""
+    """Encode run parameters for an API request without changing how their numbers and booleans are spelled.
+
+    Return the mapping itself if every spelling is valid JSON. Otherwise, as with `0x1F`, return the parameters as a
+    string.
+    """
     return parameters if has_exact_json(parameters) else dumps(parameters)
 
 

@@ -176,7 +176,10 @@ class DocumentBounds(Mutable, kw_only=False):
     faults: list[UnreadableError] | None = None  # if set, recoverable errors are collected here and parsing continues
 
     def refuse(self, fault: UnreadableError) -> None:
-        """Raise a recoverable error, or add it to `faults` if errors are being collected."""
+        """Report an error after which parsing could continue.
+
+        If the caller collects errors in `faults`, add it there. Otherwise raise it.
+        """
         if self.faults is None:
             raise fault
         self.faults.append(fault)
@@ -215,7 +218,10 @@ class DocumentBounds(Mutable, kw_only=False):
         return UnreadableError("bad-key", message, hint, place)
 
     def characters(self, text: str, at: SourcePosition) -> None:
-        """Reject NUL and surrogate characters, which escapes can produce but no command or file can contain."""
+        """Raise `UnreadableError` if a string contains a NUL or surrogate character.
+
+        YAML and JSON escapes can produce these characters, but no command or file can contain them.
+        """
         found = _FORBIDDEN.search(text)
         if found:
             message = (

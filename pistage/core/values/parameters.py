@@ -78,7 +78,10 @@ def to_stored(parameters: Mapping[str, Any], *, is_exact: bool) -> dict[str, Any
 
 
 def from_stored(parameters: Mapping[str, Any], written: str) -> dict[str, Any]:
-    """Restore the parameters that `to_stored` converted."""
+    """Decode the stored parameters of a later run, such as a scheduled one. This reverses `to_stored`.
+
+    `written` preserves the exact spelling of numbers, and is used instead of `parameters` unless it is empty.
+    """
     return read_parameters(written) if written else dict(parameters)
 
 

@@ -37,7 +37,10 @@ class PlainText:
         self._has_returned = False  # the last chunk ended with "\r", which has been held back
 
     def feed(self, text: str, *, is_last: bool = False) -> str:
-        """Return the plain text of a chunk, holding back anything that depends on the next chunk."""
+        """Strip terminal control sequences from the next chunk of a log, and return the remaining text.
+
+        An incomplete sequence or line ending at the end of the chunk is buffered until the next call.
+        """
         if not self._begun and not self._has_returned and (text.isprintable() or not _has_controls(text)):
             return text
         text = _SEQUENCE.sub("", self._begun + text)

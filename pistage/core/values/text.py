@@ -43,7 +43,8 @@ _MARKS: Final = (  # UTF-32 first, since its marks start like those of UTF-16
 class NoTextError(ValueError):
     """Raised if bytes cannot be decoded as text.
 
-    `message` is a predicate that follows the name of the input. `line` and `column` count from 1.
+    `message` completes a sentence that starts with the name of the input, such as a file name. `line` and `column`
+    count from 1.
     """
 
     def __init__(self, message: str, hint: str, line: int = 1, column: int = 1) -> None:

@@ -109,7 +109,9 @@ class Dependent(Frozen, kw_only=False):
 
     @staticmethod
     def of(row: Sequence[Any]) -> Dependent:
-        """Create a `Dependent` from a row of the `DEPENDENTS` query."""
+        """Decode a row of the `DEPENDENTS` query, which lists objects, such as schedules, that stop if their creator
+        loses a role.
+        """
         return Dependent(DependentKind(row[0]), row[1], row[2], row[3], row[4], bool(row[5]))
 
     def is_allowed_to(self, account: Account) -> bool:

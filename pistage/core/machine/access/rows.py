@@ -62,7 +62,10 @@ def former_names(db: sqlite3.Connection, name: str) -> tuple[str, ...]:
 
 
 def credential_holders(owner: str, known_by: str | None) -> list[str]:
-    """Return the users whose roles a credential depends on, given its `owner` and `known_by` columns."""
+    """Return the users whose roles a credential depends on: its owner, and the other users who have seen it.
+
+    `known_by` is the database column that lists those other users as JSON.
+    """
     return [owner, *json.loads(known_by or "[]")]
 
 

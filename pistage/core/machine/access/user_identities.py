@@ -57,6 +57,9 @@ def _add(tx: Transaction, command: c.SyncSsoUser) -> str:
 
 
 def _numbered(tx: Transaction, name: str) -> str:
-    """Return an unused user name by adding a numeric suffix if needed, as masters of command version 4 do."""
+    """Return `name` if it is available as a user name, or else the first available one of `name-2`, `name-3` and so on.
+
+    This reproduces the behavior of older masters (command version 4).
+    """
     names = (name if number == 1 else f"{name}-{number}" for number in count(1))
     return next(one for one in names if one not in RESERVED_NAMES and not rows.is_name_of_user(tx.db, one))

@@ -69,9 +69,10 @@ def delete_all(tx: Transaction, repository_id: str) -> None:
 
 
 def _definition_of(repository: StoredRepository, one: c.FileSchedule) -> str:
-    """Return the `definition` key of a repository's schedule.
+    """Return the value of the `definition` column for a schedule that a repository's pipeline file declares.
 
-    It starts with a space, so it cannot collide with the name of a submitted pipeline.
+    For other schedules, this column holds the name of the submitted pipeline. The value here starts with a space, so it
+    cannot collide with such a name.
     """
     return f" {codec.canonical_json([repository.id, one.file, one.key])}"
 

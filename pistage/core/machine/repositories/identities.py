@@ -68,9 +68,9 @@ def note_deletion(tx: Transaction, repository: StoredRepository, ref: str, at: i
 
 
 def note_default_branch(tx: Transaction, repository: StoredRepository, name: str) -> None:
-    """Detect whether the repository's default branch was renamed to `name`.
+    """Treat the repository's old default branch as deleted if it appears to have been renamed to `name`.
 
-    If no branch `name` is known yet, the old default branch is treated as deleted, because its name is free to be
+    A rename is assumed if the default branch changes to a branch that is not known yet. The old name is then free to be
     reused.
     """
     former = repository.default_branch

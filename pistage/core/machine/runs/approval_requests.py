@@ -82,9 +82,10 @@ class ApprovalReview(NamedTuple):
 
 
 def hold_back(tx: Transaction, key: TaskKey, first: TaskKey) -> bool:
-    """Return whether a ready task must wait for approval. The first call requests the approval.
+    """Return whether the task `key`, which is otherwise ready to run, must wait for approval.
 
-    `first` is the task that would be queued first: the task itself, or one of its matrix jobs.
+    The first call requests the approval. If the approval message is a runtime expression, its value is read from the
+    task `first`. That is the task that would be queued first: `key` itself, or one of its matrix jobs.
     """
     if (known := tx.db.execute(_STATE, key.id).fetchone()) is not None:
         return bool(known[0] != ApprovalState.APPROVED)
@@ -111,9 +112,9 @@ def ask_again(tx: Transaction, key: TaskKey, change: str) -> None:
 
 
 def ask_admin(tx: Transaction, key: TaskKey, message: str) -> None:
-    """Request a confirmation from any admin, in place of the approval in the task's plan.
+    """Make a task wait for a confirmation from any project admin, in place of the approval in the task's plan.
 
-    It grants no access to secrets.
+    Unlike that approval, the confirmation gives the task no access to secrets.
     """
     tx.db.execute(_FORGET, key.id).fetchall()
     _ask(tx, key, None, Approval(by=("role:admin",), allows_self=True), message)
@@ -131,9 +132,10 @@ def may_fail_unapproved(db: sqlite3.Connection, key: TaskKey) -> bool:
 
 
 def _planned(db: sqlite3.Connection, task_id: tuple[str, int]) -> Task | None:
-    """Return a task's plan if it may contain an approval, otherwise None.
+    """Load a task's definition from the run's plan, to look up its approval settings.
 
-    A corrupt plan also gives None, which is safe because such a task is never assigned.
+    Return None if the task cannot have an approval. A corrupt definition also gives None, which is safe because such a
+    task is never assigned to an agent.
     """
     row = db.execute(_SPEC, task_id).fetchone()
     task: Task | None = row and codec.from_json_or_none(Task, row[0])
@@ -225,14 +227,17 @@ def has_people(db: sqlite3.Connection) -> bool:
 
 
 def load_demands(db: sqlite3.Connection, project: str, terms: ApprovalTerms) -> dict[str, tuple[str, ...]]:
-    """Return the approvers that each of a task's secrets currently requires."""
+    """Return who must approve a task before it gets each of its secrets, as a mapping from secret name to approvers.
+
+    The secrets' current rules are used. Secrets that need no approval are omitted.
+    """
     return demands_in(db.execute(RULES, (project, json.dumps(terms.secrets))).fetchall())
 
 
 def demands_in(rows: Iterable[Iterable[str]]) -> dict[str, tuple[str, ...]]:
-    """Return the `approved_by` list of each secret that has one, from rows of the `RULES` query.
+    """Map the name of each secret that requires an approval to its allowed approvers (`approved_by`).
 
-    A secret with a corrupt rule is skipped, because no task receives it.
+    `rows` come from the `RULES` query. A secret with a corrupt rule is skipped, because no task receives it.
     """
     rules: dict[str, SecretRule | None] = {name: codec.from_json_or_none(SecretRule, text) for name, text in rows}
     return {name: rule.approved_by for name, rule in rules.items() if rule is not None and rule.approved_by}

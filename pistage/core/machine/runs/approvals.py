@@ -57,12 +57,12 @@ def carry_out(tx: Transaction, command: c.ApprovalCommand) -> dict[str, object]:
 
 
 def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
-    """Approve or reject a task.
+    """Apply a user's decision to approve or reject a task.
 
-    The first decision is final, and for a fork's commit it applies to all runs of that commit.
+    The first decision is final. A decision on whether a fork's commit may run applies to all runs of that commit.
 
     If one of the task's secrets has changed since approval was requested, the task is not approved. Approval is
-    requested again, and the result describes the `change`.
+    requested again, and the field `change` of the result describes what changed.
     """
     row = tx.db.execute(_ASKED, (command.run_id, command.task)).fetchone()
     if row is None:

@@ -235,10 +235,10 @@ def end(
 
 
 def _is_one_of_many(tx: Transaction, key: TaskKey, result: Result) -> bool:
-    """Return whether the finished task is a matrix job whose matrix continues to run.
+    """Advance the matrix that a finished task belongs to, and return whether the matrix continues to run.
 
-    If so, queue the next jobs; the run needs no other update. If the job failed and the matrix has `fail_fast`, cancel
-    the other jobs and return False.
+    If it does, its next jobs are queued, and the run needs no other update. Return False if the task is not a matrix
+    job. If the job failed and the matrix has `fail_fast`, cancel the other jobs and return False.
     """
     found = legs.matrix_of(tx, key)
     if found is None or not found[-1]:

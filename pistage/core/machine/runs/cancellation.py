@@ -126,7 +126,10 @@ def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
 
 
 def cancel_matrix_jobs(tx: Transaction, matrix: TaskKey, reason: str, *, is_final: bool = False) -> None:
-    """Cancel the unfinished jobs of a matrix. The caller must call `settle` afterwards."""
+    """Cancel the unfinished jobs of a matrix.
+
+    The caller must then call `settle`, which updates the run and its pending tasks.
+    """
     until = _cleanup_until(tx, matrix.run_id, matrix.name, is_final=is_final)
     for position, name, state, attempt_id, agent_id, leg_of, _ in tx.db.execute(
         _OPEN_TASKS, (matrix.run_id,)

@@ -51,7 +51,10 @@ def load_mark(db: sqlite3.Connection, run_id: str) -> DebugMark | None:
 
 
 def copy_to_retry(tx: Transaction, command: c.RetryRun) -> None:
-    """Copy a run's debug mark to its retry, unless the retry inherits nothing: no task results and no checkpoints."""
+    """Mark a retry as debugged if a user had a debug shell in the original run and may have affected the retry.
+
+    That is the case if the retry inherits task results or checkpoints, or if the shell was in an upstream run.
+    """
     known = load_mark(tx.db, command.retry_of)
     if known is not None and (known.is_of_cause or command.kept or _has_checkpoints(tx.db, command.retry_of)):
         _write(tx, command.run_id, known)
@@ -74,9 +77,9 @@ def _write(tx: Transaction, run_id: str, known: DebugMark) -> None:
 
 
 def _count_as_starter(tx: Transaction, run_id: str, owner: str) -> None:
-    """Add a user to the initiators of a run's pending approvals.
+    """Count the user `owner`, who opened a debug shell, among those who started the run, for all its pending approvals.
 
-    A user who may have modified a run cannot be its independent approver.
+    The user may have modified the run, and so cannot be its independent approver.
     """
     for position, text in tx.db.execute(_WAITING, (run_id,)).fetchall():
         terms: ApprovalTerms = codec.from_json(ApprovalTerms, text)

@@ -85,7 +85,7 @@ def _failed(states: Mapping[str, State], needs: Mapping[str, Sequence[str]]) -> 
 
 
 def _held(states: Mapping[str, State], needs: Mapping[str, Sequence[str]]) -> Set[str]:
-    """Return the cancelled tasks that still have an unfinished direct or indirect dependency."""
+    """Return the cancelled tasks that depend, directly or indirectly, on a task that has not finished yet."""
     if State.CANCELLED not in states.values():
         return frozenset()
     unended = [name for name, state in states.items() if not state.is_terminal]

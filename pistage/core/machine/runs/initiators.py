@@ -47,9 +47,10 @@ class Starters(Frozen, kw_only=False):
 
 
 def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: bool = False) -> Starters:
-    """Return the initiators of a run. For the approval of a fork's commit, only the pull request's author counts.
+    """Return the users who caused a run (its initiators), and who therefore cannot be its independent approver.
 
-    The user who added a repository owns its runs, but is not their initiator.
+    Set `is_of_fork` if the approval is for running a fork's commit. Only the pull request's author then counts. The
+    user who added a repository owns its runs, but is not their initiator.
     """
     owner, earlier_owners, kind, facts = db.execute(_STARTED, (run_id,)).fetchone()
     names, logins = {owner, *json.loads(earlier_owners or "[]")}, set()
@@ -78,7 +79,11 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: boo
 
 
 def causes_of(db: sqlite3.Connection, run_id: str) -> Causes | None:
-    """Return the pushes or webhook that caused a run, as far as currently known, or None if only users caused it."""
+    """Return what is known so far about the pushes that caused a run, including the accounts that made them.
+
+    A webhook run without such a record counts as caused by an unknown account. Return None if only Pistage users caused
+    the run, or if the cluster does not record pushes yet.
+    """
     if command_version(db) < versions.PUSHES_SINCE:
         return None
     text, kind, repository_id, ref, commit, at = db.execute(_CAUSES, (run_id,)).fetchone()

@@ -91,9 +91,10 @@ def delete_retention(tx: Transaction, command: c.DeleteRetention) -> dict[str, o
 
 
 def drop(tx: Transaction, command: c.DropOutput) -> dict[str, object]:
-    """Mark the logs of runs as deleted.
+    """Mark the logs of the command's runs as deleted.
 
-    The result lists these runs as `dropped`; the others are skipped because they changed after the leader chose them.
+    A run is skipped if it has changed since the leader chose it for deletion. The result lists the runs that were
+    marked under `dropped`.
     """
     for one in command.drops:
         for (output_bytes,) in tx.db.execute(_DROP, (tx.at, one.reason, one.run_id)).fetchall():
@@ -121,6 +122,6 @@ def archive(tx: Transaction, command: c.ArchiveOutput) -> dict[str, object]:
 
 
 def forget_archive(tx: Transaction, command: c.ForgetArchive) -> dict[str, object]:
-    """Delete the archive records of these runs."""
+    """Record that the archive no longer holds the logs of the runs that the command lists."""
     tx.db.executemany("DELETE FROM archived WHERE run_id = ?", [(run_id,) for run_id in command.run_ids])
     return {}

@@ -27,14 +27,19 @@ _RUNNING: Final = (
 
 
 def project_in(row: Sequence[Any]) -> ProjectChanged:
-    """Convert a row of the `PROJECTS` query to a `ProjectChanged`."""
+    """Build the scheduler event that describes a project's quota and use of shared agents, from a row of the `PROJECTS`
+    query.
+    """
     name, uses_shared_agents, runs, cpus_milli, memory_bytes, gpus, stored_bytes = row
     quota = Quota(runs=runs, cpus_milli=cpus_milli, memory_bytes=memory_bytes, gpus=gpus, stored_bytes=stored_bytes)
     return ProjectChanged(name=name, quota=quota, uses_shared_agents=bool(uses_shared_agents))
 
 
 class RemainingQuota:
-    """A project's remaining quota, read once for all assignments of a command."""
+    """Checks that the tasks which one command assigns to agents stay within their project's quota.
+
+    The quota and the reserved resources are read from the database only once per command.
+    """
 
     def __init__(self, db: sqlite3.Connection, name: str) -> None:
         self._db = db

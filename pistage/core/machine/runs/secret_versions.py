@@ -45,6 +45,9 @@ def change_of(db: sqlite3.Connection, key: TaskKey) -> str:
 
 
 def change_in(rows: Iterable[Iterable[str]]) -> str:
-    """Format the rows of the `CHANGED` query as a message, or return "" if there are none."""
+    """Build a message that lists who changed which secrets after a task's approval was requested.
+
+    `rows` are the (secret, user) pairs of the `CHANGED` query. Return "" if there are none.
+    """
     changes = ", ".join(f"{setter} set the secret {secret!r}" for secret, setter in rows)
     return changes and f"{changes} after the approval was asked"

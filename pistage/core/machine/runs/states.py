@@ -91,7 +91,9 @@ class _TaskRow(NamedTuple):
 
     @property
     def is_split(self) -> bool:
-        """Return whether this is a matrix that has been expanded and is waiting for its jobs."""
+        """Return whether this is a matrix task whose jobs have been created, and which is waiting for them to
+        finish.
+        """
         return self.legs_max is not None and self.late_state == "known" and self.state == State.PENDING
 
 
@@ -171,7 +173,10 @@ def _needs_in(rows: Sequence[_TaskRow]) -> dict[str, list[str]]:
 
 
 def start(tx: Transaction, run_id: str) -> None:
-    """Start a run when its first task is assigned. This affects no other task, so there is no need for `settle`."""
+    """Move a queued run to the state `running`, when its first task is assigned to an agent.
+
+    This affects no other task, so the caller need not update the run's tasks with `settle`.
+    """
     row = tx.db.execute("SELECT state FROM run WHERE id = ?", (run_id,)).fetchone()
     if row[0] == State.QUEUED:
         move_run(tx, run_id, State.QUEUED, State.RUNNING)

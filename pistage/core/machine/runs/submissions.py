@@ -280,7 +280,11 @@ class Draft(Frozen, kw_only=False):
         return self.plan.name
 
     def for_time(self, time: ScheduledTime | None) -> Draft:
-        """Return a copy of the draft with a logical date. The tasks must not depend on that date."""
+        """Return a copy of this prepared run data for the logical date `time`, the scheduled time that the run
+        represents.
+
+        The tasks are not planned again, so they must not depend on the date. If `time` is None, nothing changes.
+        """
         if time is None:
             return self
         plan = replace(self.plan, scheduled=time)

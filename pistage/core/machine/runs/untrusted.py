@@ -50,7 +50,10 @@ def contributor_key(tx: Transaction, *, is_untrusted: bool, known: str | None, r
 
 
 def of_pull_request(webhook: str, pull_request: int | None) -> str | None:
-    """Return the external contributor key for the runs that a webhook creates for a pull request."""
+    """Return the string that identifies a pull request as the external contributor behind a webhook's untrusted runs.
+
+    An example is "pull request 7 of NAME", where NAME identifies the webhook. Return None if there is no pull request.
+    """
     return None if pull_request is None else f"pull request {pull_request} of {webhook}"
 
 

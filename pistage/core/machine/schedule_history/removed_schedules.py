@@ -72,7 +72,10 @@ class ScheduleIdentity(Frozen):
 
 
 def identity_of(name: str, definition: str, spec: str, repository_id: str | None, source: str) -> ScheduleIdentity:
-    """Return the identity of a schedule from its columns."""
+    """Build the data by which a schedule is recognized when it is removed and added again, possibly under another name.
+
+    The arguments are the columns of the schedule's database row.
+    """
     schedule: Schedule | None = codec.from_json_or_none(Schedule, spec)
     parameters = _digest(spec if schedule is None else codec.canonical_json(schedule.parameters))
     if repository_id is None:
@@ -99,9 +102,9 @@ def keep(tx: Transaction, schedule_id: str) -> None:
 
 
 def find(tx: Transaction, project: str, identity: ScheduleIdentity) -> str | None:
-    """Return the id of the removed schedule that a new schedule continues, or None.
+    """Return the id of the removed schedule that best matches a new one, so that the new one can inherit its history.
 
-    On a tie, the most recently removed one wins.
+    Return None if no removed schedule matches. On a tie, the most recently removed one wins.
     """
     related = [
         (likeness, schedule_id)
@@ -113,10 +116,10 @@ def find(tx: Transaction, project: str, identity: ScheduleIdentity) -> str | Non
 
 
 def revive(tx: Transaction, schedule_id: str) -> str:
-    """Copy a removed schedule's counters to the new schedule that took over its id.
+    """Copy a removed schedule's counters to the new schedule that inherits its id and history.
 
-    If the same command removed the old schedule, which makes this a rename, return the reason why it was paused.
-    Otherwise return "".
+    If the same command removed the old schedule, the schedule was only renamed. In that case, return the reason why it
+    was paused, if it was. Otherwise return "".
     """
     tx.db.execute(_REVIVE, (schedule_id, tx.at))
     ((removed_at, paused_reason),) = tx.db.execute(_DELETE, (schedule_id,)).fetchall()

@@ -36,7 +36,10 @@ _REOPEN: Final = f"UPDATE time_result SET state = '{TimeState.RUNNING}' WHERE sc
 
 
 def due_key(after_id: str, run_id: str) -> str:
-    """Return the placeholder id for a downstream run that an `after` trigger has yet to create."""
+    """Return a placeholder id for a downstream run that does not exist yet.
+
+    The `after` trigger `after_id` will create that run because the run `run_id` has finished.
+    """
     return f"{after_id}/{run_id}"
 
 
@@ -61,9 +64,11 @@ def note_end(
 ) -> tuple[TimeKey, str] | None:
     """Record that a scheduled run, or a run downstream of it, has finished.
 
-    `afters` lists the `after` triggers that the run activated, each with True if it is due or False if it failed.
-    Return the run's schedule occurrence and that occurrence's result so far. Return None if the run belongs to no
-    occurrence.
+    `afters` lists the `after` triggers that the run activated, each with True if it will start a run or False if it
+    failed.
+
+    Return the schedule occurrence that the run belongs to, and the combined result of that occurrence's runs so far.
+    Return None if the run belongs to no occurrence.
     """
     if (place := tx.db.execute(_PLACE, (run_id,)).fetchone()) is None:
         return None

@@ -160,7 +160,10 @@ def _set_interval(tx: Transaction, key: schedule_followers.TimeKey, time: Schedu
 
 
 def run_ended(tx: Transaction, run_id: str, state: State, afters: Sequence[tuple[str, bool]] = ()) -> None:
-    """Record that a run or a placeholder has finished. `afters` is as for `schedule_followers.note_end`.
+    """Update the result of a schedule occurrence after its run, or a run downstream of it, has finished.
+
+    `run_id` may also be the placeholder id of a downstream run that was not created. `afters` lists the `after`
+    triggers that the run activated, each with True if it is due or False if it failed.
 
     Once a scheduled run and all its downstream runs have finished, its backfill counts it and can start the next run.
     """
@@ -190,9 +193,10 @@ def _count_in_backfill(tx: Transaction, schedule_id: str, run_id: str, result: s
 
 
 def adopt_intervals(tx: Transaction) -> None:
-    """Fill in the intervals of existing results from their runs' plans, when the cluster starts to store intervals.
+    """Upgrade the stored results of schedule occurrences by adding the time interval that each one covered.
 
-    If the run was deleted, the result gets only the current cron expression, from which readers infer the interval.
+    This runs when the cluster starts to store intervals. Each interval is copied from the plan of the occurrence's run.
+    If that run was deleted, the result gets only the current cron expression, from which readers infer the interval.
     """
     tx.db.execute(_PIN_EXPRESSION)
     for schedule_id, nominal, text in tx.db.execute(_PLANNED).fetchall():

@@ -48,7 +48,10 @@ _LIMIT = SharedLimit(rows="after_rule", things="definitions that come after othe
 
 
 def carry_out(tx: Transaction, command: c.AfterCommand) -> dict[str, object]:
-    """Set or delete an `after` trigger, or create its due runs."""
+    """Apply a command for `after` triggers, which run one pipeline after another has finished.
+
+    The command sets a trigger, deletes it, or creates the runs that it has yet to start.
+    """
     match command:
         case c.PutAfter():
             return put(tx, command)

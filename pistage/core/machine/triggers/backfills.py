@@ -1,4 +1,7 @@
-"""Starts and cancels backfills, and advances a backfill's cursor in the transaction that creates its next run."""
+"""Starts and cancels backfills, which run a schedule for past dates.
+
+A backfill's progress (its cursor) is saved in the same transaction that creates its next run.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +81,10 @@ def fire(tx: Transaction, one: c.Fire, draft: Draft | None, source: str) -> str:
 
 
 def _run(tx: Transaction, record: Backfill, one: c.Fire, draft: Draft, origin: Origin) -> None:
-    """Create a backfill's next run. The backfill is saved first, because a run without work finishes immediately."""
+    """Create a backfill's next run, and record the backfill's progress.
+
+    The progress is saved before the run is created, because a run with nothing to do finishes immediately.
+    """
     time = draft.plan.scheduled or ScheduledTime(at="")
     moved = replace(record, cursor=one.nominal, last_at=time.at, running=(*record.running, one.run_id))
     backfill_rows.save(tx, replace(moved, started=record.started + 1, total=max(record.total, record.started + 1)))

@@ -15,9 +15,9 @@ from pistage.core.machine.runs.submissions import Draft, draft_of
 
 
 def is_takeover(tx: Transaction, maker: str, setter: str) -> bool:
-    """Return whether setting up an existing trigger again changes its owner.
+    """Return whether a trigger that `maker` created gets a new owner when `setter` sets it up again.
 
-    All owners that are not user accounts count as the same owner.
+    The two names must differ, and at least one must be a user account: all other callers count as one owner.
     """
     return maker != setter and any(rows.is_name_of_user(tx.db, name) for name in (maker, setter))
 

@@ -215,9 +215,9 @@ def enable(tx: Transaction, command: c.EnableSchedule) -> dict[str, object]:
 
 
 def fire(tx: Transaction, command: c.FireSchedules) -> dict[str, object]:
-    """Process the next occurrences of schedules.
+    """Apply the leader's decisions on due occurrences of schedules, and create their runs.
 
-    The result has a verdict for each: "" if it was processed, or else the reason why not.
+    The result has one string for each occurrence under `verdicts`: "" if it was processed, or else the reason why not.
     """
     drafts = [draft_of(tx, one.plan) for one in command.plans]
     sources = [one.source for one in command.plans]

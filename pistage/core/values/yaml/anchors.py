@@ -43,7 +43,7 @@ class Anchors:
         self._nodes[name] = node
 
     def node(self, name: str, place: SourcePosition, depth: int) -> Node:
-        """Resolve the alias `name` at nesting level `depth`.
+        """Return the node that the YAML alias `*name` refers to. `depth` is the nesting level of the alias.
 
         Raise `UnreadableError` if the anchor is undefined, or if expanding it exceeds the document's limits.
         """

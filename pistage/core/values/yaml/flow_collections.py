@@ -25,7 +25,10 @@ _NOT_ON: Final = frozenset(("", ",", "[", "]", "{", "}", "#"))
 
 
 class FlowReader(ScalarReader):
-    """The YAML parser layer for flow collections. Each method starts at `at`, and leaves it after the value."""
+    """The part of the YAML parser that reads flow collections: `[a, b]` and `{a: b}`.
+
+    Each method parses from the current position, and moves that position past the value.
+    """
 
     def flow(self, path: Path, depth: int) -> ListNode | MapNode:
         """Parse the flow list or mapping at the current position, at nesting level `depth`."""
@@ -117,9 +120,12 @@ class FlowReader(ScalarReader):
             entries[key.text] = self._node(below, depth)[0]
 
     def _node(self, path: Path, depth: int) -> tuple[Node, bool]:
-        """Parse a value, and return it with a flag that is false only for a plain scalar.
+        """Parse one value inside `[...]` or `{...}`.
 
-        After other values, such as a quoted string, a `:` makes the value a key even if no space follows.
+        Return its node, and a flag that is false only for an unquoted scalar.
+
+        The caller needs the flag to recognize keys. After an unquoted scalar, a `:` must be followed by a space. After
+        other values it need not be, as in `{"a":1}`.
         """
         row, at = self.row, self.at
         char = row[at : at + 1]

@@ -49,7 +49,10 @@ _NAME: Final = re.compile(r"[\w-]+")
 
 
 class ScalarReader(RowReader):
-    """The YAML parser layer for scalars. Each method starts at `at`, and leaves it after the scalar."""
+    """The part of the YAML parser that reads scalars: unquoted values, quoted strings, and `|` and `>` blocks.
+
+    Each method parses from the current position, and moves that position past the scalar.
+    """
 
     def plain(self, parent: int, path: Path) -> ScalarNode:
         """Parse an unquoted scalar. Lines that are indented deeper than `parent` continue it, unless they are keys."""
@@ -154,7 +157,10 @@ class ScalarReader(RowReader):
         return text
 
     def block(self, parent: int, path: Path) -> str:
-        """Parse the block scalar below a `|` or `>`, whose lines are indented deeper than `parent`."""
+        """Parse a multi-line YAML string that starts with `|` or `>`.
+
+        Its lines are those indented deeper than `parent`, the indentation of the enclosing mapping or list.
+        """
         row, at = self.row, self.at
         header = _HEADER.match(row, at)
         rest = skip_blanks(row, header.end() if header else at + 1)

@@ -33,7 +33,11 @@ def allowed_bind(source: str, roots: Iterable[str]) -> tuple[str, str]:
 
 
 def open_bind(root: str, path: str, source: str) -> int:
-    """Open the directory or regular file at `path` under `root`. Raises ExecutionError `refused` for anything else."""
+    """Open the host path for a bind mount without following symbolic links, and return its file descriptor.
+
+    `path` must be under the allowed directory `root`, and `source` is its name in error messages. Raises ExecutionError
+    `refused` unless it is a directory or a regular file.
+    """
     descriptor = _open_beneath(root, posixpath.relpath(path, root), source)
     if stat.S_IFMT(os.fstat(descriptor).st_mode) not in {stat.S_IFDIR, stat.S_IFREG}:
         os.close(descriptor)
@@ -42,7 +46,11 @@ def open_bind(root: str, path: str, source: str) -> int:
 
 
 def refuse_engine_socket(descriptor: int, source: str, socket_path: str) -> None:
-    """Raise ExecutionError `refused` if the open directory contains the container engine's socket."""
+    """Reject a bind mount of a directory that contains the container engine's socket, which gives access to the whole
+    machine.
+
+    `descriptor` is the opened directory, and `source` is its name in the message. Raises ExecutionError `refused`.
+    """
     if contains(descriptor, Path(socket_path)):
         raise refused(f"{source} contains the engine's own socket, which gives access to the whole machine")
 

@@ -93,7 +93,10 @@ def workspace_target(task: Task, container: Context | Service) -> str:
 
 
 def links_of(service: Service) -> dict[str, str]:
-    """Return the symbolic links to create in a service's container, as a map from path to target."""
+    """Return the symbolic links that make workspace files appear at the paths where a service container expects them.
+
+    The result maps each link's path to its target in the workspace.
+    """
     return {link.target: f"{SERVICE_WORKSPACE}/{link.source}" for link in service.links}
 
 

@@ -72,7 +72,7 @@ def refused(reason: str) -> ExecutionError:
 
 
 def refuse_too_many(count: int) -> None:
-    """Raise ExecutionError if `count` exceeds the number of files allowed in one bundle."""
+    """Raise ExecutionError if `count` files are more than one transfer, such as an artifact, may contain."""
     if count > limits.BUNDLE_FILES_MAX:
         reason = f"there are more than {limits.BUNDLE_FILES_MAX:,} files: pack them into an archive"
         raise ExecutionError(FailureClass.FAILURE, reason)
@@ -193,7 +193,10 @@ class RunningCommand(Protocol):
         """Return the engine's id of the command's container, or "" if there is none."""
 
     async def ended(self, sink: Sink) -> Exit:
-        """Copy all output to `sink` and return the exit status. It may be called again only after `sink` raised."""
+        """Wait until the command ends, copying all its output to `sink`, and return its exit status.
+
+        Call this only once, unless the previous call failed because `sink` raised an exception.
+        """
 
     async def signal(self, name: str) -> None:
         """Send "TERM" or "KILL" to all processes of the command. Does nothing if it has exited."""
@@ -232,7 +235,7 @@ class AttemptNotes(Protocol):
 
     @property
     def is_inherited(self) -> bool:
-        """Return whether an earlier agent process started the attempt."""
+        """Return whether the attempt was started before the agent last restarted."""
 
     @property
     def is_of_this_boot(self) -> bool:
@@ -290,17 +293,20 @@ class Executor(Protocol):
         """Start `command`, or reattach if an earlier agent process started it. Raises ExecutionError on failure."""
 
     async def shell(self, context: Context, command: StepCommand) -> ShellLauncher:
-        """Prepare everything as `start` would for `command`, but start the supervisor's `shell` command instead.
+        """Prepare an interactive debug shell with the container, user and environment that `start` would give to
+        `command`.
 
-        This is called only while a step of `context` has started and not finished. `command` has a unique key and its
-        own `secret_files`, to be removed with `forget_secrets`. Raises ExecutionError on failure.
+        Pistage's step supervisor is started in its `shell` mode instead of the command. This is called only while a
+        step of that container (`context`) has started and not finished. `command` has a unique key and its own
+        `secret_files`, which the caller removes with `forget_secrets`. Raises ExecutionError on failure.
         """
 
     async def outputs(self, context: Context) -> Mapping[str, bytes]:
-        """Return the files that the steps of `context` have written to PISTAGE_OUTPUTS so far, keyed by name.
+        """Return the files that steps in one container (`context`) have written to $PISTAGE_OUTPUTS so far, keyed by
+        name.
 
-        This is called only if the task declares outputs, and before `context` is retired. An oversized file is read
-        only to just beyond the limit. Raises ExecutionError on failure.
+        This is called only if the task declares outputs, and before `retire` removes the container. Reading of an
+        oversized file stops just beyond the size limit. Raises ExecutionError on failure.
         """
 
     async def variables(self, step: Step) -> Mapping[str, bytes]:
@@ -385,10 +391,10 @@ class Runtime(Protocol):
     def executor(
         self, assign: Assign, notebook: AttemptNotes, gpus: GpuPool, fetch_login: FetchLogin = no_login
     ) -> Executor:
-        """Return the executor for an attempt, without creating any resources yet.
+        """Return the object that executes an attempt's steps. No containers or other resources are created yet.
 
-        Its contexts allocate GPUs from `gpus`. `fetch_login` is called when an image is pulled from one of the
-        assignment's `registries`.
+        `gpus` is the agent's pool, from which the attempt's containers get their GPUs. `fetch_login` fetches registry
+        credentials from the masters. It is called for pulls from the registries in `assign.registries`.
         """
 
     async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:

@@ -50,7 +50,10 @@ class AttemptGpus:
         return gpus.environment_of(taken, self._pool.vendor)
 
     def container_environment(self, env: Mapping[str, str], taken: Sequence[Gpu]) -> Mapping[str, str]:
-        """Return `env` for a container with the GPUs `taken`, overriding the step's or image's device selection."""
+        """Return the environment `env`, changed so that the container sees only its assigned GPUs, `taken`.
+
+        This overrides any device selection by the step or the image, such as NVIDIA_VISIBLE_DEVICES.
+        """
         own = {name: value for name, value in env.items() if name not in _CHOOSES_DEVICES}
         if self._pool.vendor != "nvidia":
             return own
@@ -58,7 +61,7 @@ class AttemptGpus:
         return own | {"NVIDIA_VISIBLE_DEVICES": names or "void"}
 
     def release(self, context: Context) -> None:
-        """Release the GPUs of a finished context."""
+        """Return the GPUs of a finished container (`context`) to the agent's pool, so that other steps can use them."""
         self._pool.release(self._holder(context.id))
 
     def release_all(self) -> None:
@@ -77,7 +80,11 @@ def release(pool: GpuPool, attempt_id: str) -> None:
 
 
 def claim(pool: GpuPool, attempt_id: str, notebook: AttemptNotes, contexts: set[str]) -> None:
-    """Restore the GPUs that an earlier agent process assigned to these contexts."""
+    """After an agent restart, mark the GPUs that an attempt's containers were given as taken again in `pool`.
+
+    The assignments are read from `notebook`, the attempt's journal entries. Only the containers whose ids are in
+    `contexts` count.
+    """
     for key, ids in notebook.notes(_NOTE):
         if (context_id := key.removeprefix(_NOTE)) in contexts:
             pool.claim(f"{attempt_id}/{context_id}", ids)

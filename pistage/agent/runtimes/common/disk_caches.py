@@ -1,4 +1,7 @@
-"""The interface for evictable disk caches of an agent: images, Git mirrors, packages and cache blocks."""
+"""The interface through which an agent frees disk space in its caches.
+
+These contain images, copies of Git repositories, installed packages and the data of step caches.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +16,9 @@ NeededImages = Callable[[], Collection[str]]
 
 
 class CachedItem(Frozen):
-    """A cache item that was unused when it was listed.
+    """An entry of a disk cache, such as an image, that was unused when listed and is a candidate for eviction.
 
-    `evict` returns False and does nothing if it is in use by then.
+    Calling `evict` removes it. If the entry is in use again by then, `evict` does nothing and returns False.
     """
 
     name: str
@@ -38,4 +41,8 @@ class CachingRuntime(Protocol):
     """A runtime that caches images or packages on the agent's machine. On Kubernetes, the kubelet does that instead."""
 
     def disk_caches(self, needed: NeededImages) -> Sequence[DiskCache]:
-        """Return the runtime's caches. The runtime must be open."""
+        """Return the runtime's disk caches, such as pulled images, from which the agent can evict entries to free
+        space.
+
+        Call this only after `open`.
+        """

@@ -45,9 +45,11 @@ class FileTree(Protocol):
         """Return the entries at exactly these paths, without descending into directories."""
 
     def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
-        """Yield the concatenated contents of `files` in chunks of the given `lengths`.
+        """Read `files` one after another, and yield their bytes as one stream, cut into chunks of the sizes in
+        `lengths`.
 
-        Raises FileChangedError if a file changed after it was listed, unless it `is_growing` and has not shrunk.
+        Raises FileChangedError if a file has changed since it was listed. The exception is a file whose entry is marked
+        `is_growing`: it may change as long as it does not shrink.
         """
 
     async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:

@@ -1,6 +1,7 @@
-"""Follows the symbolic links that a path pattern names or passes through, as a step would expect.
+"""Resolves symbolic links in the path patterns with which a task selects files.
 
-Links that are found further down, inside a matched directory, remain links.
+If a pattern names a link, or has one among its parent directories, the link's target is used, as it would be in a
+step's shell. Links that are merely inside a matched directory remain links.
 """
 
 from __future__ import annotations
@@ -45,7 +46,10 @@ class LinkedTree:
         return await self._tree.look_at(paths)
 
     async def follow(self, paths: Iterable[str]) -> None:
-        """Resolve the symbolic links in `paths`, so that later reads and writes under them use the targets."""
+        """Resolve the symbolic links along each of `paths`, and remember where each path leads.
+
+        Subsequent reads and writes under those paths then go to the links' targets.
+        """
         waiting = {path: path for path in paths if path}
         self._targets = {}
         for _ in range(_LINKS_IN_A_ROW_MAX):
@@ -100,7 +104,9 @@ class LinkedTree:
         return path if root is None else _moved(path, root, self._targets[root])
 
     def _followed(self, path: str) -> str | None:
-        """Return the longest prefix of `path` that was resolved to another location, or None."""
+        """Return the longest prefix of `path` that `follow` found to lead elsewhere through a symbolic link, or
+        None.
+        """
         return max((part for part in _way_to(path) if part in self._targets), default=None)
 
 

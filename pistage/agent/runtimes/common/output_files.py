@@ -43,7 +43,11 @@ def with_directories(task: Task, command: StepCommand) -> StepCommand:
 
 
 def directories_of(task: Task, context: Context) -> list[str]:
-    """Return the PISTAGE_OUTPUTS and PISTAGE_ENV directories that the container of `context` needs."""
+    """Return the directories to create in a container, so that its steps can write task outputs and export variables.
+
+    The steps find these directories through $PISTAGE_OUTPUTS and $PISTAGE_ENV. Those that the task does not use are
+    omitted.
+    """
     steps = task.steps_in(context) if task.hands_on_variables else ()
     return [*([DIRECTORY] if task.outputs else []), *(variables_directory(step.id) for step in steps)]
 
@@ -84,7 +88,11 @@ def _read(file: int) -> bytes:
 
 
 def files_of_tar(archive: bytes, variable: str = VARIABLE) -> Mapping[str, bytes]:
-    """Read the regular files from a tar archive of the directory, with the same limits as `files_in`."""
+    """Return the files that steps wrote to $PISTAGE_OUTPUTS or $PISTAGE_ENV, given a tar archive of that directory.
+
+    Only regular files directly in the directory count. Each is read up to FILE_BYTES_MAX, and ExecutionError is raised
+    if there are too many. `variable` names the directory in error messages.
+    """
     found: dict[str, bytes] = {}
     try:
         with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
@@ -99,7 +107,10 @@ def files_of_tar(archive: bytes, variable: str = VARIABLE) -> Mapping[str, bytes
 
 
 def refuse_if_too_many(count: int, variable: str = VARIABLE) -> None:
-    """Raise ExecutionError if `count` exceeds FILES_MAX."""
+    """Raise ExecutionError if steps wrote more than FILES_MAX files to $PISTAGE_OUTPUTS or $PISTAGE_ENV.
+
+    `count` is the number of files, and `variable` names the directory in the message.
+    """
     if count > FILES_MAX:
         raise ExecutionError(FailureClass.FAILURE, f"there are more than {FILES_MAX} files in {variable}")
 

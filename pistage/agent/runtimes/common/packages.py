@@ -44,7 +44,7 @@ class Packages:
         await self._forget_old()
 
     def let_go(self, holder: str) -> None:
-        """Release all sets that `holder` uses."""
+        """Record that the attempt `holder` no longer uses any cached packages, so that they can be evicted."""
         for key, holders in list(self._holders.items()):
             holders.discard(holder)
             if not holders:

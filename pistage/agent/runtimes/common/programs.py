@@ -75,7 +75,10 @@ def directory_of(command: StepCommand, program: Program) -> str:
 
 
 def in_container(command: StepCommand, program: Program, packages: str) -> StepCommand:
-    """Return `command` with its script replaced by an argv. The caller must put the files into `directory_of`."""
+    """Convert a script step's `command` into an ordinary command that runs the script's interpreter in a container.
+
+    The caller must copy the script's files into the container, at the path that `directory_of` returns.
+    """
     directory = directory_of(command, program)
     words = script_command(program, program.command, directory)
     return replace(

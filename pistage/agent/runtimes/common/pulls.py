@@ -64,7 +64,7 @@ class AttemptPulls:
         return f"pulling {what} ({'; '.join(map(str, pulls.values()))}): {', '.join(pulls)}" if pulls else ""
 
     def add_note(self, note: str) -> None:
-        """Add a note for the next step that starts."""
+        """Queue a message about an image, to be displayed with the next step that starts."""
         self._notes[note] = note
 
     def take_notes(self) -> list[str]:

@@ -33,16 +33,20 @@ def volume_names(assign: Assign) -> dict[str, str]:
 
 
 def own_volumes(assign: Assign, context: Context | Service) -> tuple[str, ...]:
-    """Return the mount points at which a container has writable, non-external volumes of its run."""
+    """Return the paths at which a container mounts writable volumes that were created for its run.
+
+    Volumes that the pipeline declares as external are omitted.
+    """
     own = {volume.name for volume in assign.volumes if not volume.is_external}
     mounts = (mount for mount in context.mounts if mount.kind == "volume" and not mount.is_read_only)
     return tuple(mount.target for mount in mounts if mount.source in own)
 
 
 def declared_name(names: Mapping[str, str], name: str, kind: str) -> str:
-    """Return the name that a volume or network of the plan has on this machine.
+    """Translate the name of a volume or network in the pipeline into its actual name on this machine, using `names`.
 
-    Raises ExecutionError if the plan does not declare it, because it may belong to someone else.
+    Raises ExecutionError if the pipeline does not declare the name, because an object with that name may belong to
+    someone else.
     """
     if name not in names:
         raise ExecutionError(FailureClass.REFUSED, f"the plan declares no {kind} {name!r}")

@@ -37,7 +37,11 @@ class _BindRequest(Frozen):
 
 
 class BindPolicy:
-    """Checks bind mounts against the allowed directories, and manages the intermediate mounts that pin their paths."""
+    """Decides which host paths tasks may bind-mount, and protects the allowed mounts against symlink races.
+
+    A checked directory is first mounted at a path that the agent owns, so that no task can swap it before the container
+    engine uses it.
+    """
 
     def __init__(
         self,
@@ -53,9 +57,10 @@ class BindPolicy:
         self.engine_closes_below = False  # whether the engine applies read-only to submounts too
 
     def pin(self, attempt_id: str, source: str, *, is_read_only: bool = False) -> str:
-        """Return a path that the engine can safely mount for `source`.
+        """Check that a task may bind-mount the host path `source`, and return the path to give to the container engine.
 
-        Raise `ExecutionError` (`refused`) if the policy forbids the mount.
+        A task cannot swap the returned path for a symbolic link after the check. Raise `ExecutionError` (`refused`) if
+        the mount is not allowed.
         """
         root, path = allowed_bind(source, [*self._allowed, *self._opened()])
         if self._engine_socket is None:
@@ -82,9 +87,12 @@ class BindPolicy:
         return known.st_dev, known.st_ino
 
     def _pinned(self, wish: _BindRequest, home: tuple[int, int] | None) -> str:
-        """Open and check the requested host path, and bind-mount it at a path that the agent owns.
+        """Check the host path of a requested bind mount, and return a path to it that no task can swap for a symbolic
+        link.
 
-        This must run in the engine's mount namespace. `home` is the result of `_home` in the agent's namespace.
+        If necessary, the path is mounted again under a directory that the agent owns. This must run in the container
+        engine's mount namespace. `home` is that directory's device and inode as the agent sees them, and is used to
+        verify that the engine sees the same directory.
         """
         descriptor = open_bind(wish.root, wish.path, wish.source)
         try:

@@ -94,11 +94,14 @@ class ContainerLog(Mutable, kw_only=False):
 
     @property
     def has_absences(self) -> bool:
-        """Return whether the engine had an outage since the command started."""
+        """Return whether the container engine has been unreachable at any time since the command started."""
         return bool(self._absences)
 
     def note_absence(self, at_ns: int, heard: Mapping[int, ReceivedOutput]) -> None:
-        """Record an engine outage. `heard` is the output that the attached client had received before it."""
+        """Record that the container engine became unreachable at `at_ns`, which leaves a gap in the container's log.
+
+        `heard` describes, for each stream, the output that the agent had received until then.
+        """
         if self.outlives_engine:
             return
         self._absences.append(

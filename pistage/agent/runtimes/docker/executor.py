@@ -220,9 +220,10 @@ class DockerExecutor:
         return ShellLauncher(pipes=pipes, env=command.env, workdir=command.workdir)
 
     def _has_keeper(self, context: Context) -> bool:
-        """Return whether the container of `context` always needs Pistage's supervisor as its main process.
+        """Return whether a container must run Pistage's step supervisor as its main process, instead of a step's
+        command.
 
-        That is the case if the container runs several commands or uses service ports, caches or secrets.
+        That is always necessary if the container runs several commands or uses service ports, caches or secrets.
         """
         steps = self._assign.task.steps_in(context)
         return (

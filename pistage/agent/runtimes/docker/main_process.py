@@ -162,9 +162,10 @@ class MainProcess:
         self._is_oom = True
 
     def _outlive(self, now: float) -> None:
-        """Discard the recorded engine outages that are older than `_OUTLIVED_S`. Call this when output arrives.
+        """Dismiss suspected outages of the container engine that started at least `_OUTLIVED_S` seconds ago.
 
-        Output that still arrives shows that the engine did not stop, and that only a connection to it was interrupted.
+        Call this when the container's output arrives. Output that long afterward proves that the engine did not stop,
+        and that only one connection to it broke.
         """
         while absences := self._engine.absences_after(self._seen):
             if now - absences[0][1] < _OUTLIVED_S:

@@ -16,10 +16,10 @@ _NOT_FOUND = 404
 
 
 class NetworksAndVolumes:
-    """Manages networks and volumes in the engine. It only removes objects that have the given labels.
+    """Creates and removes Docker networks and volumes. Removal is always restricted by labels that the caller passes.
 
-    `whole` runs an engine call to completion even if its caller is cancelled, so that the created object can still be
-    removed.
+    Each creation is wrapped in the callback `whole`, which lets the engine call finish even if the caller is cancelled.
+    The created object can then still be cleaned up.
     """
 
     def __init__(self, engine: Engine, whole: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]) -> None:
@@ -60,7 +60,10 @@ class NetworksAndVolumes:
         await self._remove("volumes", labels, lambda _: True)
 
     async def sweep(self, labels: Mapping[str, str], attempts: Collection[str], runs: Collection[str]) -> None:
-        """Remove the containers, networks and volumes with these labels, except those of `attempts` and `runs`."""
+        """Remove leftover containers, networks and volumes that carry `labels`.
+
+        Those that belong to the active attempts and runs, whose ids are in `attempts` and `runs`, are not removed.
+        """
         labels = {f"pistage.{key}": value for key, value in labels.items()}
         for container in await self._engine.listed("containers", _filters(labels)):
             if container["Labels"].get("pistage.attempt") not in attempts:
@@ -69,7 +72,9 @@ class NetworksAndVolumes:
             await self._remove(kind, labels, lambda has: not _is_live(has, attempts, runs))
 
     async def fetch_owners(self, cluster_id: str) -> set[WorkOwner]:
-        """Return the owners of all containers, networks and volumes that belong to a cluster."""
+        """Return which agents, runs and attempts own the cluster's containers, networks and volumes, according to their
+        labels.
+        """
         return {
             owner
             for kind in ("containers", "networks", "volumes")

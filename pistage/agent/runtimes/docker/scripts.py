@@ -55,7 +55,10 @@ class DockerPackages:
         return f"pistage-install-{self._agent_id()}-{key}"
 
     async def make(self, key: str) -> None:
-        """Create an empty package volume. Raise `ExecutionError` (`lost`) if an incomplete one is in use."""
+        """Create an empty volume in which to install a script's packages, replacing any partly installed one.
+
+        Raise `ExecutionError` (`lost`) if a container still uses the old volume.
+        """
         await self._engine.remove(self.installer_of(key))
         if not await self.removed(key):
             raise ExecutionError(FailureClass.LOST, "a partly installed package volume is still in use")
@@ -94,9 +97,10 @@ class DockerPrograms:
         self._create = create
 
     async def prepared(self, context: Context, command: StepCommand, program: Program) -> StepCommand:
-        """Return `command` with the script's command line and an archive of its files.
+        """Convert a script step's `command` into one that a container can run, with the script's files attached as an
+        archive.
 
-        The script's required packages are provided separately by `mounts`.
+        The packages that the script requires are not in the archive. The method `mounts` provides them.
         """
         seen = programs.directory_of(command, program)
         packages = f"{programs.PACKAGES}/{await self._key(context, program)}" if program.requirements else ""

@@ -30,9 +30,10 @@ _LAST_LINES: Final = 20
 
 
 class Services:
-    """The service containers of one attempt.
+    """Starts and monitors the service containers of one attempt, such as a test database.
 
-    Each service is the main process of its container, except those in `kept`, which run under the supervisor.
+    A service is normally the main process of its container. Those listed in `kept` are instead run by Pistage's step
+    supervisor, like steps.
     """
 
     def __init__(

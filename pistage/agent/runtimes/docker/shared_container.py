@@ -53,7 +53,10 @@ class _ContainerStoppedError(ExecutionError):
 
 
 class SharedContainer:
-    """A long-running container in which a context's commands run as execs. It is created for the first command."""
+    """A long-running container that runs several commands of a task, each through `docker exec`.
+
+    The container is created when its first command starts.
+    """
 
     def __init__(
         self,
@@ -270,9 +273,9 @@ class ExecProcess:
         return True
 
     async def _read_stopped(self, sink: Sink) -> Exit:
-        """Read the spool files of a stopped container, and return the command's exit status.
+        """Copy a command's saved output from its stopped container to `sink`, and return the command's exit status.
 
-        Raise `ExecutionError` (`lost`) unless the command exited before its container stopped.
+        Raise `ExecutionError` (`lost`) if the command was still running when the container stopped.
         """
         ended = exit_of(await spool.read_stopped(self._engine, self.container, self._key, self._nonce, sink))
         if ended is not None and (ended.code not in _KILLED or ended.is_oom):
@@ -294,7 +297,10 @@ class ExecProcess:
         return reader.exit
 
     async def _read_spool(self, sink: Sink) -> Exit:
-        """Poll the spool files until they contain the trailers, and return the exit status."""
+        """Copy the command's output from its files in the container to `sink`, and return its exit status.
+
+        The files are polled until both end with the marker that carries that status.
+        """
         while True:
             if not self._is_drained:
                 await self._drain()
@@ -346,7 +352,10 @@ class ExecProcess:
         return (await self._engine.exec_state(exec_id) or {}).get("ExitCode")
 
     async def _untold(self, state: int | None, reader: TrailerReader, sink: Sink) -> Exit:
-        """Determine the exit status when the wrapper wrote no trailer, because it was killed or could not start."""
+        """Determine the exit status of a command whose output lacks the final marker that normally carries it.
+
+        This happens if the wrapper process that writes the marker was killed or could not start.
+        """
         has_read_all = state in {_HAS_ENDED, _NOTHING_RUNS}  # otherwise the helper was killed too
         if has_read_all:
             await reader.flush()

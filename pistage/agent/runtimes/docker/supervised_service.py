@@ -1,4 +1,7 @@
-"""Runs a service as an exec under the supervisor, like a step, so that the engine never stores its secrets."""
+"""Runs a service's command through `docker exec`, like a step, instead of as its container's main process.
+
+Pistage's step supervisor launches the command, so the container engine never stores the service's secrets.
+"""
 
 from __future__ import annotations
 

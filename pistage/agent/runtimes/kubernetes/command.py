@@ -1,6 +1,7 @@
 """Runs a command in a pod exactly once, even if connections break.
 
-Its output is read from the supervisor's spool files by offset, until the trailers with the exit status arrive.
+The command's output is saved to files in the pod. The agent reads them by offset, so it can resume after a break, until
+it finds the final markers that carry the exit status.
 """
 
 from __future__ import annotations

@@ -268,7 +268,10 @@ class KubernetesExecutor:
         return ()
 
     def retire(self, context: Context) -> None:
-        """Kill the processes that a context's steps left running. Its container cannot be removed from the pod."""
+        """Kill any processes left in a container (`context`) after its last step has finished.
+
+        The container itself stays, because Kubernetes cannot remove one container from a pod.
+        """
         task = self._assign.task
         # With a single container and no artifacts this is unnecessary, because the pod is about to be deleted.
         if context.id in self._furnished and (len(task.contexts) > 1 or task.artifacts):
@@ -332,7 +335,10 @@ class ShellLink:
             await self._link.write_in(data)
 
     async def read(self) -> bytes:
-        """Return the next output, or empty bytes at the end. Data on stderr is a final error message."""
+        """Return the next chunk of output from a debug shell's connection, or empty bytes once it has ended.
+
+        Anything that arrives on stderr is an error message. It is returned as the last chunk.
+        """
         if not self._has_ended:
             with suppress(KubernetesGoneError):
                 stream, data = await self._link.read_out()

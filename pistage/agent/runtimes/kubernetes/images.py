@@ -66,9 +66,10 @@ class PodImages:
         self._known: dict[str, ImageConfiguration] = {}
 
     async def of(self, container: PodContainer, image_id: str) -> ImageConfiguration:
-        """Return the configuration of a container's image, or raise `ExecutionError` (`pull`).
+        """Return the configuration of a container's image, such as its entrypoint and user, as read from the registry.
 
-        `image_id` is the image's id as reported by the node.
+        `image_id` is the id that the node reported for the image. Raise `ExecutionError` (`pull`) if the configuration
+        cannot be read.
         """
         if container.name not in self._known:
             auth = await self._logins.login_for(container.image, container.auth)

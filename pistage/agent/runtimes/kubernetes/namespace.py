@@ -23,9 +23,10 @@ _EXECS_BEGUN_MAX: Final = 16  # concurrent exec starts per node, so that a hung 
 
 
 class AgentNamespace:
-    """The shared Kubernetes resources of one agent id in its namespace.
+    """The Kubernetes state that all attempts of one agent share, such as the API client, the pod watch and the volume
+    claims.
 
-    `lease_left_s` returns the time remaining on the agent's own lease.
+    `lease_left_s` returns for how many more seconds the agent may run tasks without contact with the masters.
     """
 
     def __init__(

@@ -52,9 +52,11 @@ class OwnerJob:
             self.owner = await self._ensure_program(job["metadata"])
 
     async def _ensure_program(self, job: Manifest) -> specs.ObjectOwner:
-        """Create the ConfigMap with the supervisor binaries if necessary, and return the resulting `ObjectOwner`.
+        """Ensure that a ConfigMap exists that supplies pods with the binaries of Pistage's step supervisor.
 
-        The agent may not read ConfigMaps, so the ConfigMap's name and uid are stored in an annotation on the Job.
+        Return an `ObjectOwner` that identifies this ConfigMap and `job`, the Job that owns all of the agent's
+        Kubernetes objects. The agent may not read ConfigMaps, so it stores the ConfigMap's name and uid in an
+        annotation on that Job.
         """
         version = supervisor.version()[:8]
         note = f"{LABEL}supervisor-{version}"
@@ -78,7 +80,10 @@ class OwnerJob:
 
 
 def job_of(name: str, agent_id: str, keep_s: float) -> Manifest:
-    """Return the manifest of an owner Job. It never runs a pod, but its pod template must still pass admission."""
+    """Return the manifest of the Job that owns an agent's Kubernetes objects, so that they are deleted with it.
+
+    The Job expires after `keep_s` seconds. It never runs a pod, but its pod template must still pass admission control.
+    """
     container = {"name": "none", "image": "none", "securityContext": specs.RESTRICTED}
     return {
         "metadata": {"name": name, "labels": specs.labels_of_agent(agent_id)},

@@ -100,9 +100,10 @@ class AttemptPod:
     # --- links ----------------------------------------------------------------------------------------------
 
     async def open(self, container: str) -> ContainerLink:
-        """Open an exec connection to a container and renew the lease through it.
+        """Open an exec connection to one of the pod's containers.
 
-        There is no retry: raise `KubernetesGoneError` on failure.
+        This also renews the pod's lease, the time for which its commands may run without contact with the agent. Raise
+        `KubernetesGoneError` on failure, without retrying.
         """
         state = self._watched.state
         try:
@@ -164,9 +165,10 @@ class AttemptPod:
         await self.persist(lambda: self.try_once(container, *orders))
 
     async def try_once(self, container: str, *orders: bytes) -> None:
-        """Have the supervisor execute encoded requests, without retries.
+        """Send the encoded requests `orders` to the step supervisor in a container, and wait until it has executed
+        them.
 
-        Raise `KubernetesGoneError` on a connection error.
+        If the connection fails, raise `KubernetesGoneError` instead of retrying.
         """
         async with self.linked(container) as link:
             await link.carry_out(*orders)
@@ -304,9 +306,10 @@ class AttemptPod:
         return state is None or bool(state.end) or any(one.restarts and not one.is_oom for one in own)
 
     async def was_oom(self, container: str) -> bool:
-        """Return whether a restarted container was OOM-killed.
+        """Return whether a container that has restarted was killed for running out of memory.
 
-        This waits for the pod watch, which may lag behind the exec connection.
+        The agent may notice the restart before Kubernetes reports its reason, so this waits a limited time for the
+        pod's status.
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(SILENCE_S):

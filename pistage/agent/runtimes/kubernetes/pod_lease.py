@@ -69,12 +69,17 @@ class PodLease:
 
     @property
     def is_given_up(self) -> bool:
-        """Return whether `give_up` was called."""
+        """Return whether the agent has abandoned the pod with `give_up`, so that waits for its responses fail at
+        once.
+        """
         return self._is_given_up
 
     @asynccontextmanager
     async def patience(self, most_s: float) -> AsyncIterator[None]:
-        """Limit a wait for the pod. Raise `KubernetesGoneError` after `most_s`, or when `give_up` is called."""
+        """Limit the `async with` block, which waits for a response from the pod, to `most_s` seconds.
+
+        Raise `KubernetesGoneError` when the time is up, or as soon as the agent abandons the pod with `give_up`.
+        """
         try:
             async with asyncio.timeout(0 if self._is_given_up else most_s) as wait:
                 self._waits.add(wait)

@@ -95,10 +95,10 @@ class KubernetesRuntime:
         self._services += filter(None, (site.begin(site.watch.serve()), site.begin(self._keep_tending(site))))
 
     def _current_site(self) -> AgentNamespace:
-        """Return the `AgentNamespace` for the agent's current id.
+        """Return the object that manages this agent's Kubernetes resources, replacing it if the agent's id has changed.
 
-        The id changes if another agent uses a copy of the same data directory. From then on, this agent has its own
-        pods and its own owner Job.
+        The id changes if another agent uses a copy of the same data directory. The two agents then have separate pods,
+        and separate Jobs that own those pods.
         """
         assert self._site is not None and self._background is not None, "it was opened"
         if self._site.agent_id != self._agent_id():
@@ -157,7 +157,11 @@ class KubernetesRuntime:
             await self._api.close()
 
     def notes(self, assign: Assign) -> tuple[str, ...]:
-        """Return a note on how running in a pod may differ from what the task's images expect."""
+        """Return a note for the attempt's users on how steps behave differently in a pod.
+
+        The workspace hides any files that the image has at its path. In `restricted` mode, steps also do not run as the
+        image's user.
+        """
         note = f"on Kubernetes, {WORKSPACE} hides the image's own files at that path"
         if self._settings.kubernetes_security == "restricted":
             user = str(self._settings.kubernetes_user)
@@ -171,7 +175,9 @@ class KubernetesRuntime:
         return ()
 
     def installs(self) -> tuple[str, ...]:
-        """Return no package installers, because they come from the images."""
+        """Return the script languages for which the agent's own tools can install packages: none, since pods use the
+        tools in their images.
+        """
         return ()
 
     def tag_resolver(self) -> TagResolver:

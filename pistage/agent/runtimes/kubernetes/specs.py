@@ -86,10 +86,10 @@ class ObjectOwner(Frozen):
 
 
 class PodContainer(Frozen):
-    """A container in an attempt's pod. It runs either steps (a "context" of the task) or a service.
+    """Describes one container in an attempt's pod. It runs either steps (`context` is set) or a `service`.
 
-    If `switches` is true, the container runs as root and the supervisor switches to each step's user. Otherwise all
-    commands run as `user`, or as the image's user.
+    If `switches` is true, the container runs as root, and each step's command is switched to that step's user.
+    Otherwise all commands run as `user`, or as the image's user.
     """
 
     name: str
@@ -102,7 +102,7 @@ class PodContainer(Frozen):
 
     @property
     def asked(self) -> Context | Service:
-        """Return the task's context or service that this container implements."""
+        """Return the plan's definition of this container: a `Context` if it runs steps, or a `Service`."""
         return self.context or self.service or Context(id=self.name, image=self.image)
 
 
@@ -310,7 +310,10 @@ def _for_own_claims(assign: Assign, settings: AgentConfig, ids: Mapping[str, int
 
 
 def _model(container: PodContainer, settings: AgentConfig, model: Manifest) -> Manifest:
-    """Return the base manifest for a container: Pistage's defaults, overridden by the template's container `model`."""
+    """Return the base manifest for a container: Pistage's defaults, overridden by the administrator's settings.
+
+    `model` contains those settings. It is a container entry from the pod template.
+    """
     # Only root could change the workspace's owner, and Git rejects a repository that another user owns.
     env = {"GIT_CONFIG_PARAMETERS": f"'safe.directory={WORKSPACE}'"} if container.context else {}
     if settings.kubernetes_security == "restricted" and container.user is None:

@@ -51,7 +51,11 @@ class PodTemplate(Frozen):
         return dict(self.parts.keys())
 
     def of(self, task: Task) -> Manifest:
-        """Return the merged template for a task. A task that uses GPUs implicitly requires the label `gpu`."""
+        """Return the pod settings for a task: those for all pods, merged with those for each agent label that the task
+        requires.
+
+        A task that uses GPUs counts as requiring the label `gpu`.
+        """
         found = self.pod
         for (key, value), part in self.parts.items():
             asked = (one for one in task.constraints if one.key == key)

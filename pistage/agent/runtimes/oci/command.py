@@ -50,7 +50,7 @@ class OciCommand:
 
     @property
     def has_spool(self) -> bool:
-        """Return whether the supervisor has started the command, which creates its spool directory."""
+        """Return whether the command has been started, judged by whether the directory for its output files exists."""
         return os.path.lexists(self._container.home / self._key)
 
     async def start(
@@ -77,7 +77,10 @@ class OciCommand:
         return link
 
     def let_go(self) -> None:
-        """Close the connection that started the command. Call this if its output will not be followed."""
+        """Close the connection through which the command was started. The command continues to run.
+
+        Call this if the command's output will not be streamed.
+        """
         if self._link is not None:
             self._link.close()
             self._link = None
@@ -177,7 +180,7 @@ class _Spool:
         return self._file is not None
 
     async def has_fed(self, reader: TrailerReader, sink: Sink) -> bool:
-        """Feed the next chunk to `reader`, and return False if there is none yet."""
+        """Pass the next chunk of the command's output file to `reader`, and return whether there was any new output."""
         if reader.scanners[self._stream].exit is not None or (file := self._opened()) is None:
             return False
         if sink.is_discarding:  # only the trailer matters

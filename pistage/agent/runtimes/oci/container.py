@@ -35,7 +35,11 @@ _AGAIN_S: Final = 0.05
 
 
 class OciContainer:
-    """A handle for the container `name` of an attempt. It may not exist yet, or may predate an agent restart."""
+    """Starts, stops and connects to one container of an attempt.
+
+    Creating this object does not create the container. The container may not exist yet, or may have been started before
+    the agent restarted.
+    """
 
     def __init__(self, machine: OciMachine, attempt_id: str, name: str) -> None:
         self._machine = machine

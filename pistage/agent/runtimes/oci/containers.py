@@ -28,10 +28,10 @@ _USED: Final = "oci:used:"  # journal key prefix that marks a container in which
 
 
 class AttemptContainers:
-    """The containers of one attempt, by name.
+    """Creates and tracks the OCI containers of one attempt, by name.
 
-    Step containers are named after their context id, and services `sN`. The container `files` gives access to the
-    workspace. Each package installation also gets its own container.
+    Containers for steps are named `c1`, `c2` and so on, as in the plan, and those for services `sN`. The container
+    `files` is used to access the workspace. Each package installation also gets its own container.
     """
 
     def __init__(self, machine: OciMachine, attempt_id: str, notebook: AttemptNotes) -> None:

@@ -41,7 +41,9 @@ class OciMachine(Frozen):
 
     @property
     def attempts(self) -> Path:
-        """Return the parent of the attempt directories, each of which holds a workspace and container bundles."""
+        """Return the directory that has one subdirectory per attempt, with its workspace and the files of its
+        containers.
+        """
         return self.root / "attempts"
 
     @property

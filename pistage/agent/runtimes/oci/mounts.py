@@ -46,9 +46,9 @@ def mounts_of(machine: OciMachine, assign: Assign, context: Context | Service) -
 
 
 def empty_volumes(machine: OciMachine, assign: Assign, context: Context | Service) -> list[str]:
-    """Return the mount points of a container's writable volumes that are still empty.
+    """Return the mount points of a container's writable volumes that are still empty, and so need an owner.
 
-    The first user that runs with such a volume becomes its owner, even if the volume is external.
+    An empty volume is given to the user of the first command that runs with it. This also applies to external volumes.
     """
     names = volume_names(assign)
     mounts = (mount for mount in context.mounts if mount.kind == "volume" and not mount.is_read_only)

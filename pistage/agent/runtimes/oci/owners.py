@@ -42,9 +42,9 @@ def find_owners() -> dict[int, WorkOwner]:
 
 
 async def end_containers(owner: WorkOwner) -> None:
-    """Stop all containers of `owner`, or raise `ExecutionError`.
+    """Stop all containers of the attempt that `owner` identifies. Raise `ExecutionError` if one does not exit in time.
 
-    runc forwards the signal to each container and removes its cgroups.
+    This sends SIGTERM to each container's runc process, which forwards it and then removes the container's cgroups.
     """
     for _ in range(_SIGNALS_MAX):
         if not (pids := [pid for pid, one in (await run_in_thread(find_owners)).items() if one == owner]):

@@ -31,10 +31,10 @@ _SUBORDINATE_HINT: Final = (
 
 
 class Privileges(Frozen):
-    """Runs programs as real root, or as root of a user namespace.
+    """Runs programs as root: the machine's real root if the agent is root, and otherwise root of a user namespace.
 
-    User ids from 0 to `uids` - 1 are available, and group ids likewise. `lacks` describes missing features, for
-    `pistage doctor` and for the notes of attempts.
+    `uids` and `gids` are the numbers of user and group ids that containers can use, counting from 0. `lacks` lists the
+    resulting limitations as messages, which `pistage doctor` and attempts display.
     """
 
     holder: NamespaceHolder | None = None
@@ -90,17 +90,18 @@ class Privileges(Frozen):
 
     @property
     def is_lost(self) -> bool:
-        """Return whether the namespace's holder process was killed.
+        """Return whether the process that keeps the agent's user namespace alive has been killed.
 
-        If so, commands with `prefix` fail until `open` creates a new namespace.
+        If so, no program can be run in that namespace until `open` creates a new one.
         """
         return self.holder is not None and not self.holder.is_alive
 
     def seen(self, path: Path) -> Path:
-        """Return a path through which the agent can access the absolute `path` of the containers' mount namespace.
+        """Translate an absolute `path` in the mount namespace that containers are started from into one that the agent
+        can open.
 
-        The agent has only its own permissions there, so it cannot read the private files of other container users. An
-        absolute symlink resolves against the agent's own root.
+        The translation grants no permissions, so the agent still cannot read private files of other container users. An
+        absolute symlink under that path resolves against the agent's own root directory.
         """
         return path if self.holder is None else Path(f"/proc/{self.holder.pid}/root{path}")
 

@@ -48,7 +48,11 @@ class Runc(Frozen):
         return [self.path, "--root", str(self.state)]
 
     def run(self, name: str, bundle: Path, image: StoredImage, mounts: Sequence[DirectoryMount], listener: int) -> int:
-        """Start a bundle's container and return the child's pid. The supervisor inherits the socket `listener`."""
+        """Start a container from its OCI bundle directory, and return the pid of the runc process.
+
+        `listener` is the descriptor of a listening socket. The step supervisor in the container inherits it, to accept
+        the agent's connections.
+        """
         options = f"lowerdir={':'.join(image.layers)}{',userxattr' if self.privileges.is_rootless else ''}"
         argv = [*self.privileges.prefix, str(supervisor.of_this_machine()), "launch", str(bundle)]
         argv += [str(image.directory), options, *(word for mount in mounts for word in _words_of(mount)), "--"]

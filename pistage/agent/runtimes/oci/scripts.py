@@ -35,9 +35,10 @@ class OciPackages:
     async def mount_of(
         self, program: Program, image: StoredImage, holder: str, container: Callable[[str], OciContainer]
     ) -> DirectoryMount:
-        """Return the mount for a script's packages, installing them if necessary.
+        """Return a read-only mount of the packages that a script requires, installing them first if they are not
+        cached.
 
-        `container` returns the handle for a named container, and is used to create the installer.
+        The installation runs in a temporary container, which is obtained by calling `container` with a name.
         """
         key = self._key(program, image)
         directory = self._machine.packages / key
@@ -86,9 +87,12 @@ class OciPackages:
         await programs.install(program, run)
 
     async def _removed(self, key: str) -> bool:
-        """Remove a package set, and return False if a container still mounts it.
+        """Delete the cached script packages with this `key`, unless a container still mounts them.
 
-        Bundles are checked, because the cache does not track containers from before an agent restart.
+        Return whether they were deleted.
+
+        Mounts are found in the containers' config.json files, because the cache does not track containers from before
+        an agent restart.
         """
         for bundle in self._machine.attempts.glob("*/*"):
             with suppress(FileNotFoundError):

@@ -1,4 +1,7 @@
-"""Connects to the supervisor of an OCI container through the Unix socket in its bundle (keep.c)."""
+"""Connects the agent to the step supervisor, the helper process that runs commands inside an OCI container.
+
+The supervisor (keep.c) listens on a Unix socket in the container's bundle directory.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +64,11 @@ def is_listening(bundle: Path) -> bool:
 
 
 class SocketLink:
-    """A `SupervisorLink` over the bundle's Unix socket. Methods raise `LinkBrokenError` if the connection breaks."""
+    """A connection to the step supervisor of an OCI container, over a Unix socket in the container's directory
+    (`bundle`).
+
+    It implements `SupervisorLink`. Methods raise `LinkBrokenError` if the connection breaks.
+    """
 
     def __init__(self, bundle: Path) -> None:
         self._frames = FrameReader(LinkBrokenError)
@@ -102,9 +109,10 @@ class SocketLink:
         return SupervisorCommandOutput(STDERR if kind is SupervisorAnswer.STDERR else STDOUT, data)
 
     async def has_rung(self) -> bool:
-        """Wait until the command may have new output, and return False once its wrapper has exited.
+        """Wait for a notification that the running command may have new output, and return True when one arrives.
 
-        Call this only after the `BEGUN` response.
+        Return False once the wrapper process around the command has exited. Call this only after the `BEGUN` response
+        has confirmed the command's start.
         """
         try:
             return bool(await asyncio.get_running_loop().sock_recv(self.socket, _RECEIVED_BYTES))
@@ -135,7 +143,10 @@ async def _patience() -> AsyncIterator[None]:
 
 @contextmanager
 def _address(bundle: Path) -> Iterator[str]:
-    """Yield a path to the bundle's socket that stays within the length limit for socket addresses."""
+    """Yield a short path to the Unix socket in a container's directory, `bundle`.
+
+    The real path may exceed the length limit for socket addresses, so this one goes through /proc/self/fd.
+    """
     directory = os.open(bundle, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         yield f"/proc/self/fd/{directory}/socket"

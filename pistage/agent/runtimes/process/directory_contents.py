@@ -24,7 +24,10 @@ _Write = Callable[[int, int], int]
 
 
 class _OpenFile:
-    """Base class that holds one open file at a time, under directories that stay open."""
+    """Base class for reading or writing the files of a directory tree in turn.
+
+    Only one file is open at a time. The descriptors of its parent directories stay open from one file to the next.
+    """
 
     def __init__(self, directories: OpenDirectories) -> None:
         self._directories = directories
@@ -36,7 +39,7 @@ class _OpenFile:
             self._opened = -1
 
     def close(self) -> None:
-        """Close the current file and the directories."""
+        """Close the file that is being read or written, and the descriptors of its parent directories."""
         self._close_file()
         self._directories.close()
 
@@ -134,7 +137,9 @@ class ContentWriter(_OpenFile):
                 self._end_file(self._file)
 
     def finish(self) -> None:
-        """Create the remaining entries without content, and set the modes and times of directories."""
+        """Finish writing the tree: create any remaining directories, links and empty files, then set the directories'
+        modes and times.
+        """
         self._open_next()
         assert self._file is None, "a file has no contents"
         for entry in reversed(self._made):

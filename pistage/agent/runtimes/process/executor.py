@@ -44,7 +44,11 @@ WORKSPACE = "/workspace"
 
 
 class ProcessResources(Frozen):
-    """The state that all attempts of a process runtime share: root directory, settings, open executors and scripts."""
+    """The state that all attempts on a `sandbox` or `host` agent share.
+
+    It includes the root directory, the settings, the executors of active attempts, and the files of scripts and
+    secrets.
+    """
 
     root: Path
     ignores_images: bool
@@ -127,7 +131,9 @@ class ProcessExecutor(ABC):
 
     @abstractmethod
     async def launch_shell(self, directory: Path, context: Context, command: StepCommand) -> ShellLauncher:
-        """Start the supervisor for a debug shell, in the environment where `launch` would start `command`."""
+        """Start the helper process that serves a debug shell, with the same files and variables as the step
+        `command`.
+        """
 
     @abstractmethod
     async def start_installer(
@@ -137,11 +143,15 @@ class ProcessExecutor(ABC):
 
     @abstractmethod
     def with_outputs(self, command: StepCommand, directory: Path) -> StepCommand:
-        """Return `command` with PISTAGE_OUTPUTS referring to the local `directory`."""
+        """Return `command` with $PISTAGE_OUTPUTS set, so that the step writes its task outputs to `directory` on this
+        machine.
+        """
 
     @abstractmethod
     def with_variables(self, command: StepCommand, directory: Path) -> StepCommand:
-        """Return `command` with PISTAGE_ENV referring to the local `directory`."""
+        """Return `command` with $PISTAGE_ENV set to `directory` on this machine, where the step can export variables to
+        subsequent steps.
+        """
 
     @abstractmethod
     def places(self, directory: Path, step: Step) -> Sequence[MappedDirectory]:
@@ -156,7 +166,10 @@ class ProcessExecutor(ABC):
 
     @abstractmethod
     def with_secrets(self, command: StepCommand, directory: Path) -> StepCommand:
-        """Return `command` with variables for the paths of its `secret_files`, which are in the local `directory`."""
+        """Return `command` with environment variables that give the path of each of its secret files.
+
+        The files are in `directory` on this machine.
+        """
 
     @abstractmethod
     def refusals(self) -> Iterator[tuple[bool, str]]:
@@ -166,7 +179,10 @@ class ProcessExecutor(ABC):
         """Do nothing, since process runtimes have no images."""
 
     async def wait_for_place(self, tell: ReportWaiting) -> bool:
-        """Return False immediately, since the masters have already reserved capacity on this machine."""
+        """Skip the wait for free capacity, since the masters have already reserved it on this machine.
+
+        Always return False, which means that the start of the task's timeout is not postponed.
+        """
         return False
 
     async def prepare(self) -> None:
@@ -263,7 +279,10 @@ class ProcessExecutor(ABC):
         return DirectoryTree([workspace, *self.places(directory, step)], names=("/",), home=self.home_of(step))
 
     async def outputs(self, context: Context) -> Mapping[str, bytes]:
-        """Return the task's output files. All contexts share one output directory."""
+        """Return the files that the task's steps have written to $PISTAGE_OUTPUTS, keyed by name.
+
+        All steps share one such directory in this runtime, so `context` is ignored.
+        """
         return await asyncio.to_thread(output_files.files_in, self._root / "outputs")
 
     async def variables(self, step: Step) -> Mapping[str, bytes]:

@@ -65,7 +65,10 @@ class GuardedProcess:
         return self._started.result()
 
     async def wait(self) -> int:
-        """Wait until the command exits, and return its exit code, or 128 + n for signal n. Can be called repeatedly."""
+        """Wait until the command exits, and return its exit code, or 128 + n if signal n killed it.
+
+        Further calls return the same code.
+        """
         await asyncio.wait([self._ended])
         return self._ended.result()
 
@@ -98,9 +101,11 @@ class GuardedProcess:
                 self._let_go()
 
     def _let_go(self) -> None:
-        """Clean up after the guard has exited, which means that its descendants are gone too.
+        """Close the socket and wake all waiters once the guard, the parent process that monitors the command, has
+        exited.
 
-        If the guard itself was killed, the command's exit code is unknown and is reported as 137.
+        At that point the command and its descendants are gone too. If the guard was killed before it reported the
+        command's exit code, 137 is used.
         """
         self._loop.remove_reader(self._socket)
         self._socket.close()

@@ -76,7 +76,10 @@ class HostExecutor(ProcessExecutor):
         await super().prepare()
 
     async def kill(self) -> None:
-        """Kill the attempt's processes, including inherited ones. This works even if `prepare` was never called."""
+        """Kill the attempt's processes, including those started before the agent restarted.
+
+        This works even if `prepare` was never called.
+        """
         self._kill_inherited()
         await super().kill()
 

@@ -22,10 +22,10 @@ _DEPTH_MAX: Final = 500  # each level uses a file descriptor
 
 
 class MappedDirectory(Frozen):
-    """A local directory, and the path at which a step sees it in its file tree ("" for the root).
+    """Maps a directory on the agent's machine to the `path` at which a step sees it ("" for the root).
 
-    If the directory `is_shared` with other users of the machine, existing files are never changed. Only missing ones
-    are written, and symbolic links are followed.
+    `is_shared` means that other users of the machine use the directory too. In that case only missing files are
+    written, existing files are never changed, and symbolic links are followed.
     """
 
     path: str = ""
@@ -33,7 +33,7 @@ class MappedDirectory(Frozen):
     is_shared: bool = False
 
     def has(self, path: str) -> bool:
-        """Return whether a path in the tree is this directory or is under it."""
+        """Return whether `path`, as a step sees it, is this directory or is inside it."""
         return not self.path or f"{path}/".startswith(f"{self.path}/")
 
 

@@ -85,7 +85,10 @@ class SandboxRuntime(ProcessRuntime):
 
 
 class SandboxExecutor(ProcessExecutor):
-    """Executes an attempt in sandboxes, with a workspace and a /tmp per context and a directory per volume."""
+    """Executes an attempt's steps in sandboxes instead of containers.
+
+    Steps that would share a container share a workspace and a /tmp. Each volume is a local directory.
+    """
 
     def __init__(
         self, resources: ProcessResources, assign: Assign, notebook: AttemptNotes, gpus: GpuPool, *, wrapper: Wrapper
@@ -192,7 +195,10 @@ def _in_directory(workdir: str, words: Sequence[str]) -> list[str]:
 
 
 async def find_wrapper(root: Path) -> Wrapper:
-    """Return the first sandbox wrapper that works on this machine. Raises PistageError `usage` if none does."""
+    """Choose the sandbox tool for this machine: bubblewrap if it works, and otherwise `unshare`.
+
+    Return the function that wraps a command line in that tool. Raises PistageError `usage` if neither works.
+    """
     complaints = []
     for wrapper in (bubblewrapped, unshared):
         complaint = await wrapper_problem(wrapper, root)
@@ -207,7 +213,10 @@ async def find_wrapper(root: Path) -> Wrapper:
 
 
 async def wrapper_problem(wrapper: Wrapper, root: Path) -> str | None:
-    """Test `wrapper` on this machine. Return why it does not work, or None if it does."""
+    """Check that a sandbox tool, such as bubblewrap, works on this machine, by running a test command in it.
+
+    Return a description of the problem, or None if it works.
+    """
     probe = root / "probe"
     await asyncio.to_thread(_make_room, probe)
     closed = " && ".join(f"! test -w {path}" for path in ("/", "/usr", "/proc/sys/kernel/core_pattern"))

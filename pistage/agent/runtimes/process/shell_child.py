@@ -37,7 +37,7 @@ class ShellChild(SocketPipes):
         super().__init__(ours)
 
     async def close(self) -> None:
-        """Close the pipes, and wait until the supervisor and its processes are gone."""
+        """End the debug shell by closing its pipes, and wait until all of its processes are gone."""
         await super().close()
         await run_in_thread(self._wait)
 

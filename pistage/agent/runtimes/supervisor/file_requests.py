@@ -33,13 +33,20 @@ class SupervisorLink(Protocol):
         """Send requests and wait until all have been executed. Raises ExecutionError if one fails."""
 
     async def turn_into(self, *words: str, before: bytes = b"") -> None:
-        """Switch the connection to the raw streams of a supervisor file command. `before` is sent first."""
+        """Start a file operation in the container, such as `list`, and dedicate this connection to its input and
+        output.
+
+        `words` is the operation's command line. `before` contains encoded requests to execute first, such as a switch
+        of user.
+        """
 
     async def read_out(self) -> SupervisorCommandOutput:
-        """Return the file command's next output."""
+        """Return the next chunk of output from the file operation that `turn_into` started, such as a directory
+        listing.
+        """
 
     async def write_in(self, data: bytes) -> None:
-        """Write to the file command's stdin."""
+        """Send bytes to the stdin of the file operation that `turn_into` started in the container."""
 
 
 class SupervisorFileTree(ListedTree):
@@ -121,9 +128,10 @@ class SupervisorFileTree(ListedTree):
         return order(SupervisorOrder.MODE, f"{self._top}/{entry.path}", entry.mode, *time)
 
     async def small_files(self, variable: str) -> dict[str, bytes]:
-        """Read the regular files in the tree's root, with the limits of `output_files`.
+        """Return the files that steps wrote to this directory, such as task outputs, keyed by name.
 
-        `variable` is the environment variable under which steps know the directory, for use in errors.
+        Only regular files directly in the directory are read, within the size and count limits of `output_files`.
+        `variable` names the directory in error messages, for example PISTAGE_OUTPUTS.
         """
         for _ in range(_READS_AGAIN):
             with suppress(FileChangedError):  # a parallel step is writing there
@@ -158,6 +166,6 @@ class _ContentCutter:
         return part
 
     async def finish(self) -> None:
-        """Exhaust the source, so that it can verify the data that it provided."""
+        """Read the stream of file contents to its end, so that its producer can run its final checks on the data."""
         async for piece in self._contents:
             assert not piece, "there are more contents than files"

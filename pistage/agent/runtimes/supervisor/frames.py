@@ -78,7 +78,11 @@ def frame(kind: SupervisorOrder | SupervisorAnswer, data: bytes | bytearray | me
 
 
 class FrameReader:
-    """Splits the supervisor's output into frames. `broken` builds the error for output that is not a valid frame."""
+    """Splits the byte stream from the step supervisor into its response messages ("frames").
+
+    Each has a type letter, a length and a payload. For invalid data, the callback `broken` builds the exception to
+    raise.
+    """
 
     def __init__(self, broken: Callable[[str], Exception]) -> None:
         self._broken = broken
@@ -109,6 +113,6 @@ class FrameReader:
         return SupervisorFrame(kind, data)
 
     def rest(self) -> bytes:
-        """Remove and return the buffered bytes that were not consumed as frames."""
+        """Empty the buffer, and return the received bytes that have not been parsed as messages."""
         rest, self._buffer = bytes(self._buffer), bytearray()
         return rest

@@ -58,9 +58,10 @@ class ListedTree(ABC):
 
     @abstractmethod
     def reading(self, rows: bytes) -> AbstractAsyncContextManager[SupervisorCommandStreams]:
-        """Run the supervisor's `contents` command for the files described by `rows`.
+        """Start reading files in the container, and return a context manager for the stream of their contents.
 
-        It is stopped when the block exits.
+        `rows` is the encoded list of files, for the step supervisor's `contents` command. That command is stopped when
+        the `with` block exits.
         """
 
     @abstractmethod

@@ -33,7 +33,11 @@ _CHECK_HANGS_S: Final = 30.0
 
 
 class SupervisedService(ABC):
-    """Base class for one service that the supervisor runs in the container named `container`."""
+    """Base class for a service container, such as a database, whose command is run like a step, by Pistage's step
+    supervisor.
+
+    Each runtime's subclass implements how to launch the command, run its health check and read its status.
+    """
 
     def __init__(self, service: Service, container: str, notebook: AttemptNotes) -> None:
         self._service = service
@@ -51,7 +55,9 @@ class SupervisedService(ABC):
         """Start the service's command under `KEY`, unless it has already been started."""
 
     async def found(self) -> RunningCommand:
-        """Return the service's command, which this or an earlier agent process launched."""
+        """Return a handle to the service's already started command, even if it was started before the agent
+        restarted.
+        """
         raise NotImplementedError
 
     @abstractmethod

@@ -1,7 +1,7 @@
-"""The agent's client for the supervisor's `shell` command (shell.c), which provides debug shells in every runtime.
+"""The agent's side of a debug shell, in every runtime. It talks to the step supervisor's `shell` command (shell.c).
 
-On the pipes, each frame of `wire.shells` has its length after the type letter. A step can replace the supervisor, so
-its responses are untrusted and are validated like any other step output.
+They exchange the messages of `wire.shells` over pipes, with a length inserted after each message's type letter. A step
+could replace the supervisor's program, so the responses are untrusted and are validated like any other step output.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _SAID_CHARS: Final = 300
 
 
 class ShellGoneError(PistageError):
-    """The shell's supervisor exited without sending a final frame."""
+    """A debug shell ended without reporting its exit, because it was killed or its container is gone."""
 
     def __init__(self) -> None:
         super().__init__(Code.CONFLICT, "the shell has ended: it was killed, or its container is gone")

@@ -35,10 +35,12 @@ def exit_of(scanners: Mapping[int, TrailerScanner]) -> Exit | None:
 
 
 class TrailerReader:
-    """Forwards a command's stdout and stderr to a sink, up to the trailer that marks the end of each stream.
+    """Copies a command's stdout and stderr to its log (`sink`), up to the trailer: the final marker with the exit
+    status.
 
-    Feed each stream starting at its entry in `offsets`. That is the sink's current length, or 0 with `is_from_start`.
-    If the connection breaks, create a new reader. It re-reads the bytes that this one withheld as a possible trailer.
+    The caller must feed each stream from the byte position in `offsets`. That is the length that the sink already has,
+    or 0 with `is_from_start`. If the connection breaks, create a new reader. No output is lost, because the new one
+    re-reads the bytes that this one withheld as a possible trailer.
     """
 
     def __init__(self, nonce: str, sink: Sink, *, is_from_start: bool = False) -> None:
@@ -66,9 +68,11 @@ class TrailerReader:
 
 
 class TrailerScanner:
-    r"""Finds the trailer `\\x01<nonce>:<code>\\n` in one stream, and withholds bytes that may be its start.
+    r"""Separates a command's output on one stream from the trailer, the final marker that carries its exit code.
 
-    The code may be followed by `:oom`, if the kernel OOM-killed a process meanwhile, and by the resource usage.
+    The trailer is `\\x01<nonce>:<code>\\n`. The code may be followed by `:oom`, if the kernel OOM-killed a process
+    during the command, and by the resource usage. A trailer can span two chunks, so bytes that may be its start are
+    withheld.
     """
 
     def __init__(self, nonce: str) -> None:
@@ -110,7 +114,10 @@ class TrailerScanner:
         return held
 
     def _may_begin(self, text: bytes) -> int:
-        """Return the offset at which an incomplete trailer may start, or the length of `text` if there is none."""
+        """Return the offset from which the end of `text` could be the start of the marker that ends a command's output.
+
+        Return the length of `text` if no partial marker is there.
+        """
         at = text.find(self._mark[:1], max(0, len(text) - len(self._mark) + 1))
         while at >= 0:
             if self._mark.startswith(text[at:]):

@@ -43,10 +43,11 @@ class PulledImages(Protocol[Image_co]):
 
 
 class AttemptImages(Generic[Image_co]):
-    """Provides the images for one attempt's containers. Credentials are fetched per registry request and not stored.
+    """Provides the images for one attempt's containers, pulling them into the agent's store `images` when needed.
 
-    `tags` pins each image name to one image for the whole attempt. `takes_ids` means that the store `images` can look
-    up a local image by its id. Otherwise the store must retain the image under its name.
+    Registry credentials are fetched for each request and never stored. `tags` ensures that an image name means the same
+    image for the whole attempt, even if its tag moves. Set `takes_ids` if the store can look up a local image by its
+    id. Otherwise the store must retain the image under its name.
     """
 
     def __init__(
@@ -79,7 +80,12 @@ class AttemptImages(Generic[Image_co]):
             )
 
     async def ensure(self, name: str, auth: RegistryAuth | None) -> Image_co:
-        """Pin and return an image, pulling it if needed. If `auth` has no credentials, the masters' are used."""
+        """Return the image `name`, pulling it if needed.
+
+        Every call in this attempt gets the same image, even if the tag moves.
+
+        If `auth` contains no credentials, those that the masters store for the registry are used.
+        """
         require_image(name)
         if self._tags is not None and not self._tags.pin_of(name):
             self._images.forget(name)

@@ -121,7 +121,10 @@ class RegistryClient:
     async def _find(
         self, reference: ImageReference, platform: ImagePlatform, auth: RegistryAuth | None
     ) -> ImageConfiguration | str:
-        """Fetch an image's configuration, or return the error message with the password masked."""
+        """Fetch and return an image's configuration from its registry.
+
+        On a registry error, return the error message instead of raising. Any password in it is masked.
+        """
 
         async def fetch(repository: ImageRepository) -> ImageConfiguration:
             digest, _, configuration = await _fetch_documents(repository, reference, platform)

@@ -68,9 +68,9 @@ def auth_of(registry: str, login: RegistryLogin) -> RegistryAuth:
 
 
 def mask_password(message: str, auth: RegistryAuth | None) -> str:
-    """Mask the password in a message, in case a registry echoes it or the Basic header derived from it.
+    """Hide a registry password in an error message, in case the registry echoed it or its Basic auth header.
 
-    The attempt's masks do not cover this, because credentials are fetched only for a pull and the password may be
+    The masking of the attempt's secrets would miss it, because the password is fetched only for a pull and may be
     short.
     """
     if auth is None or not auth.password:

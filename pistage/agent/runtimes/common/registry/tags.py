@@ -69,7 +69,8 @@ class ResolvedTag(Frozen):
 class TagResolver:
     """Resolves image names to immutable references (digests or image ids) for one agent.
 
-    `default` is the agent's pull policy. Set the `background` task group before use.
+    `default` is the agent's pull policy. Before the first use, the caller must set the attribute `background` to a task
+    group for background work.
     """
 
     background: asyncio.TaskGroup

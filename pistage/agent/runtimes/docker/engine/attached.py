@@ -40,7 +40,10 @@ _ENOUGH_BYTES: Final = 1536 * limits.KIB
 
 
 class UrgentReads:
-    """Gives priority to reading the output of exited containers, which is about to be lost. All other readers wait."""
+    """Pauses the reading of other containers' output while the output of an exited container is being read.
+
+    That output takes priority because the container engine discards it shortly after the exit.
+    """
 
     def __init__(self) -> None:
         self._count = 0
@@ -60,7 +63,10 @@ class UrgentReads:
                 self._none.set()
 
     async def give_way(self) -> None:
-        """Wait until no urgent read is in progress. Each takes only a moment."""
+        """Wait while the output of an exited container is being read, since that output would otherwise be lost.
+
+        Such reads are brief.
+        """
         await self._none.wait()
 
 
@@ -107,9 +113,10 @@ class AttachedOutput:
             await asyncio.sleep(_LOOK_EVERY_S)
 
     async def watch(self, process_end: Callable[[], Awaitable[bool]]) -> None:
-        """Wait for `process_end`, then read and buffer the remaining output.
+        """Wait until the container's process exits, then buffer its remaining output before the engine can discard it.
 
-        `process_end` returns False if the exit cannot be detected, in which case nothing is buffered.
+        The callback `process_end` waits for the exit. If it returns False, it could not detect the exit, and nothing is
+        buffered.
         """
         self.has_process_ended = self._is_end_told = await process_end()
         if self.has_process_ended:

@@ -130,9 +130,9 @@ class Engine:
             self._absences.append((self.absence_count, time.time_ns(), time.monotonic()))
 
     def absences_after(self, count: int) -> list[tuple[int, float]]:
-        """Return the start times of the outages after the first `count`.
+        """Return the times at which the container engine became unreachable, skipping the first `count` outages.
 
-        Each is a pair of UTC nanoseconds and monotonic seconds on the agent's clocks.
+        Each time is given by two of the agent's clocks, as a pair of UTC nanoseconds and monotonic seconds.
         """
         return [(at_ns, at_s) for number, at_ns, at_s in self._absences if number > count]
 

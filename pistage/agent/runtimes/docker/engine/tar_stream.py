@@ -77,7 +77,10 @@ class _Tar:
             self._ready.clear()
 
     def _begin_next(self) -> None:
-        """Append headers up to and including that of the next non-empty file."""
+        """Advance to the next file that has content, and append its tar header to the archive.
+
+        Entries before it that have no content, such as directories, get their headers too.
+        """
         for entry in self._entries:
             self._ready += self._header(entry)
             if entry.size:

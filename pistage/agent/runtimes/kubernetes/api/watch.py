@@ -46,7 +46,10 @@ class WatchedPod:
 
 
 class PodWatch:
-    """Watches the pods that match a label selector. Call `relist` once, and then run `serve`."""
+    """Tracks the state of the pods that match a label selector, using a Kubernetes watch.
+
+    Call `relist` once to load the current pods, and then run `serve` to receive changes.
+    """
 
     def __init__(self, api: KubernetesApi, selector: str) -> None:
         self._api = api

@@ -198,9 +198,11 @@ class ImageDirectory:
         return {file.stem: file.stat().st_mtime_ns for file in self.layers.glob("*.json") if file.stem not in held}
 
     def evict_layer(self, key: str) -> list[Path]:
-        """Move a layer to the garbage, and return all directories that are waiting to be deleted.
+        """Evict an image layer by moving its directory to the trash, and return all trash directories for the caller to
+        delete.
 
-        If an attempt is using the layer, do nothing and return an empty list. The store must be `locked`.
+        If an attempt is using the layer, do nothing and return an empty list. The caller must hold the lock from
+        `locked`.
         """
         if key in self._held_keys():
             return []

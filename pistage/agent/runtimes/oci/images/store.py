@@ -134,7 +134,10 @@ class ImageStore:
         return self._pulls.setdefault(reference, PullProgress())
 
     def release(self, holder: str) -> None:
-        """Allow the images of `holder` to be evicted. Call this only once none of its containers mount them."""
+        """Allow eviction of the images that the attempt `holder` was using.
+
+        Call this only once none of the attempt's containers has them mounted.
+        """
         try:
             self._directory.release(holder)
         except OSError as error:
@@ -199,7 +202,10 @@ class ImageStore:
         return with_digest(name, digest)
 
     def _record_of(self, reference: ImageReference) -> NameRecord | None:
-        """Return the stored record for a reference. A digest also matches an image that was pulled by its tag."""
+        """Return the stored metadata of a pulled image, or None if the store does not have the image.
+
+        A reference with a digest also finds an image that was pulled by tag, if that image has the same digest.
+        """
         if (record := self._directory.image(reference)) is not None or not reference.digest:
             return record
         record = self._directory.image(_tag_of(reference))
@@ -221,9 +227,10 @@ class ImageStore:
                 self._directory.put_image(tag, new)
 
     async def reserve(self, holder: str, names: Collection[str]) -> None:
-        """Protect these images' layers from eviction by any agent that shares the directory.
+        """Protect the layers of the images `names` from eviction, on behalf of the attempt `holder`.
 
-        This does not grant `holder` access to the images.
+        The protection applies to every agent that shares the image directory. It does not authorize the attempt to use
+        the images.
         """
         for name in names:
             with suppress(ExecutionError, OSError):  # errors are reported later by `ensure`
@@ -241,7 +248,10 @@ class ImageStore:
         return await self._without_registry(holder, parse_reference(name)) is not None
 
     async def has(self, name: str) -> bool:
-        """Return whether an image is available without a registry, without unpacking or holding it."""
+        """Return whether an image is available locally, either in an image archive or from an earlier anonymous pull.
+
+        This only checks: it does not unpack the image or protect it from eviction.
+        """
         record = self._directory.image(reference := parse_reference(name))
         is_stored = record is not None and record.is_public and self._assembled(record.contents) is not None
         return await self._archives.find(reference) is not None or is_stored
@@ -263,9 +273,10 @@ class ImageStore:
         await self._registries.contents(parse_reference(name), self._platform, None)
 
     async def tidy(self, *, bytes_max: int | None = None, now: float | None = None) -> None:
-        """Remove layers that are too old, exceed `bytes_max` or were left by a crash, and sync the rest.
+        """Clean up the image cache: remove layers that are long unused or were left by a crash, and shrink it to
+        `bytes_max`.
 
-        Failures are logged, not raised.
+        The remaining layers are flushed to disk. Failures are logged, not raised.
         """
         directory, now = self._directory, now or time.time()
         bytes_max = self._settings.images_max if bytes_max is None else bytes_max
@@ -403,7 +414,11 @@ class ImageStore:
     async def _fetch_layer(
         self, source: LayerSource, layer: ImageLayer, disk_bytes_max: int, progress: PullProgress
     ) -> int:
-        """Download and unpack a layer unless the cached copy may be used, and return its size on disk."""
+        """Download and unpack an image layer, and return its size on disk.
+
+        A cached copy is reused only if `source` offers the layer and, if `source` is a remote one, has supplied that
+        layer before.
+        """
         known, sender = self._directory.layer(layer), f"{source.origin} {layer.digest}"
         if known is not None and (not source.origin or sender in known.sources) and await source.offers(layer):
             progress.sizes.pop(layer.diff_id, None)
@@ -452,9 +467,9 @@ def _tag_of(reference: ImageReference) -> ImageReference:
 
 
 def _grant_of(reference: ImageReference, contents: ImageContents, auth: RegistryAuth | None) -> bytes:
-    """Return a hash that records that these credentials have pulled this image.
+    """Return a hash of an image and the credentials `auth`, used to remember that those credentials may pull the image.
 
-    It must stay in memory, because on disk it would allow offline password guessing.
+    Never write the hash to disk, where it would allow offline guessing of the password.
     """
     repository = (reference.registry, reference.repository)
     return hashlib.sha256(repr((repository, contents.id, auth and (auth.username, auth.password))).encode()).digest()

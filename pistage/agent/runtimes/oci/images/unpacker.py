@@ -53,10 +53,11 @@ class UnpackOrder(NamedTuple):
 
 
 class UnpackOutcome(NamedTuple):
-    """The result of unpacking a layer.
+    """The result of unpacking an image layer.
 
-    `refusal` is "" on success. Otherwise it completes a sentence that starts with the layer's name, such as "is
-    damaged". `hides_all` means that the layer's root directory is opaque.
+    `refusal` is "" on success. Otherwise it is the reason for the failure, worded to follow the layer's name, such as
+    "is damaged". `hides_all` means that the layer hides all files of the layers below it, because its root directory is
+    marked opaque.
     """
 
     disk_bytes: int = 0
@@ -257,9 +258,10 @@ class _Opened(NamedTuple):
 
 
 class _Tree:
-    """Writes the entries of a layer into its directory.
+    """Extracts the tar entries of one image layer into that layer's directory.
 
-    A later entry replaces an earlier one. A whiteout affects only lower layers.
+    If two entries have the same path, the last one wins. A whiteout entry, which marks a file as deleted, hides only
+    the files of lower layers.
     """
 
     def __init__(self, order: UnpackOrder) -> None:

@@ -39,7 +39,10 @@ class NetworkMember(Frozen):
 
 
 class NetworkMembers:
-    """All containers that are connected to the router. Updates each one's /etc/hosts as others join and leave."""
+    """The agent's list of OCI containers that have networking ("members").
+
+    It updates each container's /etc/hosts as other containers join and leave its networks.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -52,7 +55,7 @@ class NetworkMembers:
         return len(self._members)
 
     def get(self, container: str) -> NetworkMember | None:
-        """Return the member record for a container, or None."""
+        """Return the network settings of a container, or None if it is not connected."""
         return self._members.get(container)
 
     def files_of(self, member: NetworkMember) -> dict[str, Path]:
@@ -73,7 +76,11 @@ class NetworkMembers:
         return table
 
     def load(self, addresses: Mapping[int, str]) -> None:
-        """Load the recorded members whose addresses the router still has, and remove all others."""
+        """Load the saved network settings of containers, for example after an agent restart, and delete the stale ones.
+
+        `addresses` maps the number of each container that is still connected to its IP address. Settings that do not
+        match it are stale.
+        """
         self._members.clear()
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         for home in self._directory.iterdir():
@@ -102,11 +109,17 @@ class NetworkMembers:
             name_resolution.add_host(self._home(other) / "hosts", member.line_for(other))
 
     def record(self, member: NetworkMember) -> None:
-        """Record that a member is fully set up. No sync is needed, since its namespace cannot survive a reboot."""
+        """Save a container's network settings to disk once they are complete, so that a restarted agent can recover
+        them.
+
+        The file is not synced, because the container's network namespace cannot survive a reboot anyway.
+        """
         (self._home(member) / _RECORD).write_text(json.dumps(asdict(member)), encoding="ascii")
 
     def remove(self, member: NetworkMember) -> None:
-        """Remove a member, and delete its names from its neighbors' hosts files."""
+        """Remove a container's network record and files, and delete its names from /etc/hosts of the containers that
+        share a network with it.
+        """
         del self._members[member.container]
         shutil.rmtree(self._home(member), ignore_errors=True)
         for other in self._neighbours_of(member):

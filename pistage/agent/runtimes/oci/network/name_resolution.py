@@ -28,7 +28,10 @@ def add_host(hosts: Path, line: str) -> None:
 
 
 def remove_host(hosts: Path, address: str) -> None:
-    """Overwrite an address's lines with comments in place, so that concurrent readers never miss another name."""
+    """Remove an IP address from a hosts file, by overwriting its lines with comments of the same length.
+
+    No other line moves, so a process that reads the file at the same time still finds every other name.
+    """
     with contextlib.suppress(OSError), hosts.open("r+b", buffering=0) as file:
         for line in re.finditer(rb"(?m)^%b\t.*" % re.escape(address.encode()), file.read(_HOSTS_BYTES_MAX)):
             file.seek(line.start())

@@ -47,9 +47,10 @@ class ContainerEndpoint(Frozen):
 
 
 class Networks:
-    """Manages the container networks of one agent. A network is only a name, and exists while it has members.
+    """Connects the OCI containers of one agent to their networks.
 
-    `lacks` describes the network features that this machine cannot provide.
+    Networks are not created explicitly: a network is only a name, and exists as long as containers are attached to it.
+    `lacks` lists messages about the network features that this machine cannot provide.
     """
 
     def __init__(self, settings: AgentConfig, directory: Path, privileges: Privileges) -> None:
@@ -141,7 +142,10 @@ class Networks:
                 self.detach(member.container)
 
     async def close(self) -> None:
-        """Stop the router, unless containers are attached. In that case it remains for the restarted agent."""
+        """Shut down container networking, by stopping the network namespace that routes the containers' traffic.
+
+        If containers are still attached, that namespace is left in place for the restarted agent to take over.
+        """
         if self._tending is not None:
             self._tending.cancel()
             await asyncio.wait([self._tending])
@@ -163,7 +167,11 @@ class Networks:
         await self._set_way_out(router)
 
     async def _ready(self) -> Router:
-        """Return the router once a spare namespace exists. The caller must take it before its next `await`."""
+        """Wait until a pre-created network namespace is available for a new container, and return the router that it is
+        connected to.
+
+        The caller must take the namespace from `_spares` before its next `await`, or another container may get it.
+        """
         while self._router is None or not self._spares or not self._is_whole(self._router):
             if self._tending is None or self._tending.done():
                 raise ToolError("the agent is stopping")
@@ -237,7 +245,11 @@ class Networks:
         return router.is_alive and (router.has_way_out or bool(self.lacks) or not self._settings.oci_outbound)
 
     async def _mended(self) -> Router:
-        """Return the router, after restarting it or slirp4netns if either was killed."""
+        """Repair container networking if needed, and return the router, the network namespace that routes containers'
+        traffic.
+
+        The router and slirp4netns, which provides outbound access, are each restarted if they were killed.
+        """
         if self._router is None or not self._router.is_alive:
             if self._router is not None:
                 log.warning("the router for containers has stopped: running containers have lost their network")

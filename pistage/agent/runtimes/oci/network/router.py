@@ -194,7 +194,9 @@ class Router:
         await self._ip([*lines, *(f"netns delete {number}" for number in joined)], "-force")
 
     async def containers(self) -> dict[int, int]:
-        """Return the number of each container that the router has, mapped to its network count."""
+        """Return how many networks each connected container has joined, keyed by the container's offset in the
+        subnet.
+        """
         rules = json.loads(await call_tool([*self._inside, "ip", "-json", "rule", "show"]))
         counts = Counter(rule.get("iif") for rule in rules)
         names = await call_tool([*self._inside, "ls", "/run/netns"])

@@ -66,7 +66,10 @@ async def _save_once(transport: Transport, path: str, placed: ArtifactExtractor)
 async def _content(
     transport: Transport, path: str, start: int, end: int, headers: Mapping[str, str]
 ) -> AsyncIterator[bytes]:
-    """Yield bytes `start` to `end` of the artifact's concatenated files, resuming after connection errors."""
+    """Download a byte range of an artifact, resuming after connection errors.
+
+    `start` and `end` (exclusive) are offsets into the concatenated contents of all its files.
+    """
     patience = transport.patience()
     while start < end:
         part = {**headers, "Range": f"bytes={start}-{end - 1}"}

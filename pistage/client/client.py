@@ -317,7 +317,10 @@ class Client(
         return cast(dict[str, Any], await self._post("/lint", body))
 
     async def plan(self, body: Mapping[str, Any]) -> dict[str, Any]:
-        """Return {plan, findings} for the run that `body` would start, without starting it."""
+        """Preview the run that the submission `body` would start, without starting it.
+
+        The result has the run's `plan` and its lint errors and warnings (`findings`).
+        """
         return cast(dict[str, Any], await self._post("/plan", body))
 
     async def fetch_actions(self) -> Page:
@@ -403,7 +406,10 @@ class Client(
         return await self._page("/registries", {"limit": limit, "cursor": cursor})
 
     async def put_registry(self, name: str, body: Mapping[str, Any]) -> dict[str, Any]:
-        """Store the credentials for a container registry. `body` is {username, password, untrusted}."""
+        """Store the login for a container registry.
+
+        `body` has the keys `username`, `password` and `untrusted` (whether untrusted runs may use the login).
+        """
         return cast(dict[str, Any], await self._send("PUT", f"/registries/{quoted(name)}", body))
 
     async def delete_registry(self, name: str) -> None:

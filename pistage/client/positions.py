@@ -31,10 +31,17 @@ class PiecePosition:
         return {"offset": str(self._next)}
 
     def begin(self) -> None:
-        """Prepare for a new connection. This does nothing, because no state depends on the connection."""
+        """Do nothing when the log reader reconnects.
+
+        Unlike other kinds of reading position, this one has no per-connection state to reset.
+        """
 
     def fresh(self, piece: Mapping[str, Any]) -> dict[str, Any] | None:
-        """Return the part of a chunk or gap that has not been received before, or None."""
+        """Remove what the client has already received from a log chunk or a marker for missing output, since a
+        reconnect can repeat data.
+
+        Return the rest, or None if nothing is new.
+        """
         number, start = int(piece["number"]), int(piece["offset"])
         is_gap = piece.get("kind") == "gap"
         end = start if is_gap else start + len(bytes_of(piece))
@@ -92,7 +99,11 @@ class LinePosition:
         self._opened.clear()
 
     def fresh(self, line: Mapping[str, Any]) -> dict[str, Any] | None:
-        """Return the part of a line or gap that has not been received before, or None."""
+        """Remove what the client has already received from a log line or a marker for missing output, since a reconnect
+        can repeat data.
+
+        Return the rest, or None if nothing is new.
+        """
         origin = _origin(line)
         if line.get("kind") == "gap":
             return self._fresh_gap(origin, line)
@@ -153,7 +164,11 @@ class LinePosition:
 
 
 class _Received:
-    """The number of characters received on a stream since its last complete line, and since its last gap."""
+    """Counts the characters of a log stream that the client already has, so that repeated text can be dropped after a
+    reconnect.
+
+    `all` counts from the end of the last complete line, and `behind_gap` from the last marker for missing output.
+    """
 
     def __init__(self) -> None:
         self.all = 0
@@ -161,11 +176,13 @@ class _Received:
 
 
 class BytePosition:
-    """A reader's position in raw log bytes, for at most `lines_max` lines.
+    """Tracks how much of a raw log stream the client has received, so that it can resume after a disconnect.
 
-    `offset` counts bytes, lines or chunks, depending on `by`. After a disconnect, only the remaining bytes are
-    requested. Set `must_repeat` if no offset can express where they start. Everything is then requested again, and the
-    bytes that were already received are dropped.
+    `offset` is where to start, counted in bytes, lines or chunks as `by` specifies. `lines_max` limits the number of
+    lines.
+
+    Normally, only the remaining bytes are requested after a disconnect. Set `must_repeat` if no offset can express
+    where they start. The whole request is then repeated, and the bytes that were already received are dropped.
     """
 
     def __init__(
@@ -193,7 +210,10 @@ class BytePosition:
         self._drop = self._had
 
     def fresh(self, data: bytes) -> bytes:
-        """Return the part of `data` that has not been received before, and advance the position."""
+        """Drop the leading bytes of `data` that a reconnect has repeated, and return the rest.
+
+        The reading position advances past the returned bytes.
+        """
         if self._drop:
             dropped = min(self._drop, len(data))
             self._drop -= dropped

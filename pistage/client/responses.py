@@ -90,9 +90,11 @@ class _BorrowedStream:
         return line
 
     def read(self, count: int) -> bytes:
-        """Read the CRLF after an HTTP chunk, and verify it, because `http.client` discards it unchecked.
+        """Read the CRLF that ends a chunk of a chunked HTTP response, and raise BrokenError if other bytes are there.
 
-        This method is used for nothing else, since bodies are read with `read1`.
+        `http.client` would discard them unchecked.
+
+        `http.client` calls this method for nothing else, because bodies are read with `read1`.
         """
         end = self._stream.read(count)
         if not b"\r\n".startswith(end):

@@ -57,7 +57,10 @@ class ArtifactExtractor:
         self._begin_next()
 
     def take(self, piece: bytes) -> None:
-        """Write the next bytes of the entries' concatenated content."""
+        """Write the next downloaded bytes to the files being extracted.
+
+        The download is the contents of all files joined together, so the bytes may span several files.
+        """
         rest = memoryview(piece)
         while rest:
             assert self._file is not None, "the download is longer than the listed files"
@@ -94,7 +97,10 @@ class ArtifactExtractor:
         os.close(self._root_fd)
 
     def _begin_next(self) -> None:
-        """Process entries up to and including the next nonempty file, which is left open for its content."""
+        """Advance the extraction to the next file that needs content, and open that file.
+
+        On the way, create directories and empty files, and note symbolic links for later.
+        """
         for entry in self._entries:
             path, kind = entry["path"], entry["kind"]
             if not is_clean(path):

@@ -78,7 +78,10 @@ class SocketNetwork:
         return work(*arguments)
 
     def another(self) -> SocketNetwork:
-        """Return a new network with the same CA certificates. Calling `cut` on this network also cuts the new one."""
+        """Return a second, independent HTTP implementation that trusts the same CA certificates.
+
+        Aborting this one's requests with `cut` also aborts those of the new one.
+        """
         other = SocketNetwork(self._authorities)
         self._others.append(other)
         return other
@@ -109,9 +112,9 @@ class SocketNetwork:
 
     @contextmanager
     def explained(self) -> Iterator[None]:
-        """Convert socket errors in the block to one of `network.CONNECTION_ERRORS`.
+        """Convert socket errors in the `with` block to one of `network.CONNECTION_ERRORS`.
 
-        After `cut`, raise that error instead.
+        If the connections were aborted with `cut`, raise the error that was passed to `cut` instead.
         """
         try:
             yield

@@ -112,7 +112,10 @@ class Transport:
 
     @property
     def network(self) -> HttpNetwork:
-        """Return the HTTP implementation. The default one exists only inside the `async with` block."""
+        """Return the object that sends this client's HTTP requests.
+
+        Unless one was supplied, it exists only inside the client's `async with` block.
+        """
         assert self._network is not None, "the client is used outside its `async with`"
         return self._network
 

@@ -33,7 +33,11 @@ def close_paths(data_dir: Path) -> None:
 
 
 def opened_trees(data_dir: Path) -> tuple[str, ...]:
-    """Return the roots of the working trees that the agent in `data_dir` may copy."""
+    """Return the root directories of the local Git working trees that the user has allowed an agent to copy for its
+    tasks.
+
+    `data_dir` is the agent's data directory.
+    """
     return _read(data_dir / _TREES)
 
 

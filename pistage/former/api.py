@@ -46,7 +46,10 @@ _RENAMED_SUBJECTS = {"Admission": "JoinToken", "Hook": "WebhookDelivery", "Outpu
 
 
 def __getattr__(name: str) -> Callable[..., SimpleNamespace]:
-    """Provide the former route classes: `RunRoutes(context)` returns the handlers of `RunHandlers`, and so on."""
+    """Keep the route class names of earlier releases working.
+
+    For example, `RunRoutes(context)` returns an object with the request handlers of today's `RunHandlers`.
+    """
     subject = name.removesuffix("Routes")
     route_class = vars(routes).get(_RENAMED_SUBJECTS.get(subject, subject) + "Handlers")
     if route_class is None or not name.endswith("Routes"):

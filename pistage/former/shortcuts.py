@@ -27,9 +27,9 @@ def unchanged() -> AbstractContextManager[None]:
 
 
 def first_init(cls: type, *, is_keyword_only: bool, real: Callable[[], Callable[..., None]]) -> Callable[..., None]:
-    """Return the `__init__` method that `real` builds.
+    """Build a class's `__init__` method by calling the factory `real`.
 
-    The other arguments are ignored, and exist only for compatibility.
+    This function exists for code written for earlier releases, and ignores its other arguments.
     """
     return real()
 

@@ -63,7 +63,10 @@ class ReadReady(Frozen):
 
 
 class Refusal(StrEnum):
-    """The reason why a request was rejected. The request had no effect, and a retry may succeed unless noted."""
+    """The reason why a Raft node rejected a request.
+
+    The request had no effect. Retrying may succeed, except after `UNKNOWN`.
+    """
 
     NOT_LEADER = "not_leader"
     OVERLOADED = "overloaded"  # too many uncommitted entries or pending reads
@@ -77,10 +80,11 @@ class Refusal(StrEnum):
 
 
 class Reply(Frozen):
-    """The core's response to a request.
+    """A Raft node's immediate response to the request that `token` identifies.
 
-    If the request was accepted, its first entry is at (`index`, `term`), and it completes when that entry is applied.
-    If an entry from another term is applied at `index`, the request was lost and had no effect.
+    If the request was accepted, `index` and `term` locate its first log entry, and the request completes when that
+    entry is applied. If an entry from another term is applied at `index` instead, the request was lost and had no
+    effect.
     """
 
     token: int

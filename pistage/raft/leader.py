@@ -67,7 +67,8 @@ def receive(
 def _must_resign(node: NodeState) -> bool:
     """Return whether the leader must step down because its disk is full or stalled.
 
-    The only voter has no successor, so it waits for a slow disk. Stepping down would only reject requests meanwhile.
+    If the leader is the only voter, a stalled disk is tolerated. No other node could take over, so stepping down would
+    only cause requests to be rejected.
     """
     is_only_voter = node.log.config.voters == (node.id,)
     return not node.is_disk_well and (node.writes.is_disk_full or not is_only_voter)
@@ -90,9 +91,10 @@ def _on_heartbeat_resp(
 
 
 def _on_difference(node: NodeState, leadership: Leadership) -> None:
-    """Handle a follower whose state digest differs from the leader's.
+    """Stop the leader if its state may be corrupt, after a follower has reported a different state digest.
 
-    The leader halts unless a majority may still share its state, in which case the follower halts.
+    The leader continues only if a majority of the nodes may still have the same state as it does. In that case, the
+    follower is the one that halts.
     """
     others = {peer for peer, other in leadership.followers.items() if other.differs}
     rest = {node.id, *leadership.followers} - others

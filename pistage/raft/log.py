@@ -70,7 +70,10 @@ class Log:
         return term
 
     def has(self, index: int, term: int) -> bool:
-        """Return whether the log, including its base, has an entry with this index and term."""
+        """Return whether the log has an entry with this index and term.
+
+        The last entry that compaction discarded also counts.
+        """
         return self.term_of(index) == term
 
     def is_not_newer_than(self, last_index: int, last_term: int) -> bool:
@@ -112,7 +115,10 @@ class Log:
             self._configs.pop()
 
     def compact(self, index: int) -> Base:
-        """Discard the entries through `index`, which must be in the log, and return the new base."""
+        """Discard the entries up to and including `index`, which must be in the log.
+
+        Return the log's new base: the index and term of the last discarded entry, and the membership at that point.
+        """
         term = self.term_at(index)
         del self._entries[: index - self.base.index]
         while len(self._configs) > 1 and self._configs[1][0] <= index:

@@ -91,9 +91,9 @@ class Append(_Message):
 
 
 class AppendResp(_Message):
-    """A follower's acknowledgment that it durably stores the leader's log through `match_index`.
+    """A follower's acknowledgment that it has the leader's log on disk up to `match_index`.
 
-    Like a vote, it is binding.
+    The leader relies on it to commit entries, so, like a vote, it must remain true after a crash.
     """
 
     match_index: int
@@ -156,9 +156,10 @@ class ReadIndexResp(_Message):
 
 
 class SnapOffer(_Message):
-    """The leader's request to a lagging follower to fetch a snapshot at `index` or later (§7).
+    """The leader's request to a lagging follower to fetch a snapshot (§7).
 
-    It is sent when the follower needs entries that were compacted, up to `index`.
+    It is sent when the follower needs entries that the leader has discarded by compaction. The snapshot must cover the
+    log at least up to `index`.
     """
 
     index: int

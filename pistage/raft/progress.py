@@ -53,7 +53,11 @@ class FollowerProgress:
         self.round = 0  # the latest ReadIndex round that it has acknowledged
 
     def has_room(self, appends_max: int, bytes_max: int) -> bool:
-        """Return whether another append may be sent. The limits avoid overloading a slow follower."""
+        """Return whether the leader may send this follower more log entries now.
+
+        To avoid overloading a slow follower, `appends_max` and `bytes_max` limit the unacknowledged messages and their
+        total size.
+        """
         match self.feed:
             case FeedMode.PROBE:
                 return not self.is_paused
@@ -63,7 +67,10 @@ class FollowerProgress:
                 return False
 
     def sent(self, last_index: int, size: int) -> None:
-        """Record that an append of `size` bytes with entries through `last_index` was sent."""
+        """Record that the leader sent this follower log entries up to `last_index`, of `size` bytes in total.
+
+        This limits how much more is sent before an acknowledgment.
+        """
         if self.feed is FeedMode.STREAM:
             self.next = last_index + 1
             self._in_flight.append((last_index, size))

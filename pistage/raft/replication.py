@@ -187,7 +187,7 @@ def on_append(node: NodeState, message: m.Append) -> None:
 
 
 def _without_known(node: NodeState, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-    """Return `entries`, starting at the first one that is not already in the log."""
+    """Drop the leading `entries` that this node's log already has with the same index and term, and return the rest."""
     for n, entry in enumerate(entries):
         if not node.log.has(entry.index, entry.term):
             return entries[n:]

@@ -26,7 +26,10 @@ def offer(node: NodeState, progress: FollowerProgress, peer: str) -> None:
 
 
 def offer_again(node: NodeState, progress: FollowerProgress, peer: str) -> None:
-    """Repeat a snapshot offer after an election timeout, because messages can be lost and fetches can fail."""
+    """Ask a lagging follower again to fetch a snapshot, if an election timeout has passed since the last request.
+
+    The request may have been lost, or the fetch may have failed.
+    """
     if node.now - progress.offered_tick >= node.settings.election_ticks:
         offer(node, progress, peer)
 

@@ -156,7 +156,10 @@ class NodeState:
         restart_timer(self)
 
     def halt(self, reason: str, *, is_state_damaged: bool = False) -> None:
-        """Stop the node permanently. All other actions of this step are discarded."""
+        """Stop the Raft node permanently with a `Fatal` action.
+
+        Any other actions produced by the current event are discarded.
+        """
         self._fatal = self._fatal or a.Fatal(reason=reason, is_state_damaged=is_state_damaged)
 
     def _finish(self) -> list[a.Action]:
@@ -221,7 +224,11 @@ class WaitingRead(Frozen, kw_only=False):
 
 
 class ReadRounds:
-    """The leader's ReadIndex rounds. At most one is in progress, and reads that arrive meanwhile join the next."""
+    """The linearizable reads that wait for the leader to confirm its leadership with a round of heartbeats (Raft's
+    ReadIndex).
+
+    At most one round is in progress. Reads that arrive meanwhile wait for the next one.
+    """
 
     __slots__ = ("confirming", "index", "newest", "waiting")
 
@@ -256,7 +263,10 @@ class ForwardedReads:
         return found
 
     def clear(self) -> list[int]:
-        """Remove all reads and return their tokens."""
+        """Drop all reads that were forwarded to the leader and are still unanswered.
+
+        Return their request ids (`token`).
+        """
         found = list(self.tokens.values())
         self.tokens.clear()
         self._due.clear()

@@ -31,9 +31,9 @@ class Writes:
 
     @property
     def newest_in_flight(self) -> int | None:
-        """Return the `seq` of the latest in-flight write, or None if everything is durable.
+        """Return the sequence number of the latest disk write that has not completed yet, or None if all have.
 
-        A message that depends on durable state, such as a vote, must wait for this write.
+        A message that depends on durable state, such as a vote, must not be sent until this write completes.
         """
         return self._in_flight[-1].seq if self._in_flight else None
 
@@ -44,10 +44,10 @@ class Writes:
         return self.last_seq
 
     def truncate_from(self, index: int) -> None:
-        """Mark the log entries from `index` on as not durable.
+        """Stop counting the log entries from `index` on as durable, because they were removed from the log.
 
-        Writes that are already in flight stop counting for these indexes. Otherwise they would make new entries at the
-        same indexes appear durable (the ABA problem, as described in etcd).
+        Pending disk writes of those entries are disregarded too. Otherwise their completion would make new entries at
+        the same indexes appear durable (the ABA problem, as described in etcd).
         """
         self.stable_index = min(self.stable_index, index - 1)
         for write in self._in_flight:

@@ -27,7 +27,7 @@ _TIME_MAX_NS: Final = 1 << 63  # the year 2262; some file systems allow later ti
 
 
 class FileKind(IntEnum):
-    """The file type of a bundle entry."""
+    """Whether an entry of an artifact or cache is a regular file, a directory or a symbolic link."""
 
     FILE = 0
     DIRECTORY = 1
@@ -65,15 +65,17 @@ class FileBlock(Frozen, kw_only=False):
 
     @property
     def name(self) -> str:
-        """Return the digest in hex, as used in requests and file names."""
+        """Return the block's SHA-256 digest in hex, which identifies it in requests and is its file name on disk."""
         return self.digest.hex()
 
 
 class BundleRoot(Frozen):
-    """The root of a bundle, which lists the blocks of its file contents and of its entries.
+    """The top-level index of a stored artifact or cache (a bundle).
 
-    `size` is the total size of all files. `top` is the workspace subdirectory that contained all of them, to which
-    their paths are relative.
+    It lists the blocks that hold the file contents, and the blocks that hold the file list.
+
+    `size` is the total size of all files. `top` is the workspace subdirectory that contained all of them, and their
+    paths are relative to it.
     """
 
     contents: tuple[FileBlock, ...]

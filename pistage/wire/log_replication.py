@@ -16,7 +16,9 @@ from pistage.wire.packing import pack_value, unpack_value
 
 
 class Extent(Frozen, kw_only=False):
-    """How much of a run's logs a master has: the number of index records, and the term of the last one."""
+    """How complete one master's copy of a run's step logs is: the number of records in its index, and the Raft term of
+    the last record.
+    """
 
     run_id: str
     count: int

@@ -58,7 +58,9 @@ class Histogram:
         self._sums[key] = self._sums.get(key, 0) + value
 
     def lines(self, name: str) -> Iterator[str]:
-        """Yield the histogram's sample lines for all label sets."""
+        """Yield the histogram in the Prometheus text format: the `_bucket`, `_sum` and `_count` lines for each
+        combination of labels.
+        """
         bounds = [*(repr(float(bound)) for bound in self._metric.buckets), "+Inf"]
         for key, counts in self._counts.items():
             pairs = _pairs(self._metric, key)

@@ -29,7 +29,10 @@ def new_id() -> str:
 
 
 def continue_ids_after(last: str) -> None:
-    """Ensure that new ids are greater than `last`, which another process generated with its own clock."""
+    """Make all ids that this process generates from now on sort after `last`.
+
+    Ids are ordered by time, and `last` comes from another process, whose clock may be ahead.
+    """
     global _last_id  # noqa: PLW0603
     with _id_lock:
         _last_id = max(_last_id, last)

@@ -39,9 +39,11 @@ class ManySecretsRequest(Frozen):
 
 
 class ManyGivenSecrets(Frozen):
-    """The response to `ManySecretsRequest`, with secret values by attempt id and name.
+    """The secrets of several attempts, which a master returns for an agent's `ManySecretsRequest`.
 
-    For a missing attempt, the agent sends a single request to learn the reason.
+    Values are keyed by attempt id, then by secret name.
+
+    If an attempt is missing from the response, the agent requests its secrets separately to learn the reason.
     """
 
     values: Hidden[Mapping[str, Mapping[str, str]]]

@@ -37,7 +37,7 @@ STOPPING: Final = "the agent is stopping"
 
 
 class HeldAttempt(Frozen):
-    """An attempt in the agent's journal whose completion the masters have not acknowledged yet."""
+    """An attempt that an agent still has on record, because the masters have not yet acknowledged that it finished."""
 
     attempt_id: str
     run_id: str

@@ -23,7 +23,7 @@ WINDOW_BYTES: Final = 4 * DATA_BYTES_MAX
 
 
 class ShellOrder(StrEnum):
-    """The types of frame that a debug shell's client sends."""
+    """The types of message that a client sends to a debug shell: input, end of input, terminal resize and ping."""
 
     INPUT = "I"
     END_OF_INPUT = "Z"

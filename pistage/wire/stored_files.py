@@ -38,7 +38,11 @@ class CacheRequest(Frozen):
 
 
 class FoundCache(Frozen):
-    """The best match for a `CacheRequest`. Unless `is_exact`, it was saved with a different hash of the key files."""
+    """The stored cache that best matches an agent's `CacheRequest`.
+
+    If `is_exact` is false, it is a fallback that was saved when the files that determine the cache key had different
+    contents.
+    """
 
     bundle: str  # the digest of its root, in hex
     is_exact: bool

@@ -60,7 +60,11 @@ async def _find(
 
 
 def refuse_if_used(request: web.Request, what: str, dependents: list[Dependent]) -> None:
-    """Raise PistageError `conflict` if there are dependents and the request has ?unused=1."""
+    """Reject the deletion of an object that other resources (`dependents`) still use, if the client asked for this
+    check with ?unused=1.
+
+    The error is PistageError `conflict`.
+    """
     if dependents and http.is_set(request, "unused"):
         named = ", ".join(f"{one['kind']} {one['name']}" for one in dependents[:_NAMED_MAX])
         more = f" and {len(dependents) - _NAMED_MAX} more" if len(dependents) > _NAMED_MAX else ""
@@ -73,5 +77,8 @@ def refuse_if_used(request: web.Request, what: str, dependents: list[Dependent])
 
 
 def removal_response(dependents: list[Dependent]) -> web.Response:
-    """Build the response to a removal: 204, or 200 with `used_by` if there are dependents."""
+    """Build the response to a successful deletion.
+
+    It is 204, or 200 with a `used_by` list if other resources, such as schedules, still refer to the deleted object.
+    """
     return http.answer(Removed(used_by=dependents)) if dependents else web.Response(status=204)

@@ -1,4 +1,4 @@
-"""Validates the project names in the request body of a cluster administrator."""
+"""Checks that the projects named in a cluster administrator's request exist."""
 
 from __future__ import annotations
 

@@ -106,10 +106,12 @@ def redirect_to_leader(context: Masters, handler: Handler) -> Handler:
 
 
 async def leader_url(context: Masters) -> str | None:
-    """Return the leader's URL, or None if this master is the leader.
+    """Return the URL to which a request for the leader must be forwarded, or None if this master is the leader.
 
-    During an election, this waits for a leader. If this master has just become the leader, it also waits until it knows
-    which Raft commands all masters support. Until then, it would have to assume that they run the oldest release.
+    During an election, wait for its result.
+
+    A newly elected leader first waits to learn which Raft commands all masters support. Otherwise it would have to
+    assume that they run the oldest release.
 
     Raises PistageError `unavailable` if there is no leader, or `storage` if a full disk is the cause.
     """

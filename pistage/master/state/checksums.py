@@ -240,8 +240,10 @@ class PageChecksums:
 
 
 def _pages_sqlite_reads(wal_path: Path) -> set[int]:
-    """Return the pages that SQLite will read from the WAL: those of complete transactions before the first corrupt
-    frame.
+    """Return the numbers of the database pages that SQLite will read from the write-ahead log (WAL) instead of the main
+    file.
+
+    Only complete transactions before the first corrupt WAL frame count.
     """
     try:
         raw = wal_path.read_bytes()

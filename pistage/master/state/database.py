@@ -115,10 +115,12 @@ class StateDatabase:
         return cls(path)
 
     def prepare(self, entries: Sequence[raft.Entry], slice_s: float) -> bool:
-        """Apply entries without committing them, for about `slice_s` seconds, so that `apply` only has to commit.
+        """Do the work of applying Raft entries in short time slices, so that it can safely run on the event loop.
 
-        This is safe to call on the event loop. Return True if this method should be called again. Once it returns
-        False, call `apply` with the same entries.
+        Nothing is committed.
+
+        Each call works for about `slice_s` seconds, and returns True if another call is needed. Once it returns False,
+        call `apply` with the same entries, which then only has to commit.
 
         If an entry is large, is slow or hits a full disk, the work is rolled back, and `apply` handles the whole batch.
         Other errors are raised as in `apply`.
@@ -178,10 +180,11 @@ class StateDatabase:
         return AppliedBatch(batch.outcomes, tuple(batch.digests))
 
     def _begin(self, *, undo_in: str) -> _OpenBatch:
-        """Start the transaction for a batch of Raft entries.
+        """Start the SQLite transaction in which a batch of Raft entries is applied.
 
-        `undo_in` is the value for SQLite's `temp_store` pragma. It selects where SQLite stores the journal with which a
-        rejected command is rolled back. By default, that journal moves from memory to a file above 64 KiB.
+        SQLite keeps a journal so that a single rejected command can be rolled back. `undo_in` selects where that
+        journal is stored, as a value of the `temp_store` pragma. By default, it moves from memory to a file once it
+        exceeds 64 KiB.
         """
         self._db.execute(f"PRAGMA temp_store = {undo_in}")
         self._db.execute("BEGIN IMMEDIATE")
@@ -285,7 +288,10 @@ def _digest(before: bytes, entry: raft.Entry, outcome: Outcome) -> bytes:
 
 
 def connect_reader(path: Path) -> sqlite3.Connection:
-    """Open a blocking read-only connection for use in a thread. Like those of `Reader`, it never checkpoints."""
+    """Open a blocking read-only connection to the state database, for use in a thread.
+
+    Automatic WAL checkpoints are turned off, as for the connections of `Reader`.
+    """
     db = open_read_only(path)
     db.execute("PRAGMA wal_autocheckpoint = 0")
     return db
@@ -333,9 +339,9 @@ class Snapshot:
 
 
 class Reader:
-    """A pool of read-only connections to the state.
+    """A pool of read-only SQLite connections to the state database.
 
-    They never checkpoint, because that could lose data with SQLite before 3.51.3.
+    These connections never run a WAL checkpoint, because that could lose data with SQLite versions before 3.51.3.
     """
 
     def __init__(self, path: Path) -> None:
@@ -365,7 +371,10 @@ class Reader:
 
     @asynccontextmanager
     async def single(self) -> AsyncIterator[Snapshot]:
-        """Provide a view for a single query, which is consistent without a transaction."""
+        """Lend a database connection for exactly one query.
+
+        No transaction is started, because a single query already sees a consistent state.
+        """
         db = await self._take()
         try:
             yield Snapshot(db)

@@ -21,6 +21,9 @@ class Signals:
         return self._events.setdefault(key, asyncio.Event())
 
     def wake(self, key: str) -> None:
-        """Set the current event of `key`; later callers of `changed` get a new one."""
+        """Wake all asyncio tasks that are waiting for a change of `key`.
+
+        Later calls of `changed` wait for the next change.
+        """
         if event := self._events.pop(key, None):
             event.set()

@@ -33,7 +33,10 @@ class Manifest(Frozen):
 
 
 class Snapshots:
-    """Manages the snapshot that this master serves to other masters, and replaces it when a newer one is requested."""
+    """Creates and serves snapshots of the state database, which other masters fetch to catch up.
+
+    The current snapshot is replaced when a master needs a newer one.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory

@@ -173,7 +173,10 @@ def link_to(request: web.Request, path: str) -> dict[str, str | bool]:
 
 
 def has_public_url(request: web.Request) -> bool:
-    """Return whether `url_of` returns the configured `public_url`, as opposed to a guess from the request."""
+    """Return whether the `public_url` setting is available for building links.
+
+    Without it, `url_of` guesses the master's URL from the request.
+    """
     return _PUBLIC_URL in request
 
 

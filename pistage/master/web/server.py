@@ -141,7 +141,9 @@ class _Connection(web.RequestHandler):
         super().connection_lost(exc)
 
     def begin(self, request: web.Request) -> None:
-        """Record that a request's headers are complete, and cancel the timeout."""
+        """Record that all headers of a request have arrived, and cancel the timer that limits how long a client may
+        take to send them.
+        """
         self._cancel_limit()
         self._is_answering, self._body = True, request.content
         self._is_from_proxy = any(name in request.headers for name in _PROXY_HEADERS)
@@ -149,7 +151,10 @@ class _Connection(web.RequestHandler):
             self._has_next_header = False
 
     def end(self) -> None:
-        """Record that the request was handled, and restart the timeout unless this is an idle proxy connection."""
+        """Record that a request was handled, and start the timeout for the headers of the next request.
+
+        Idle connections from a reverse proxy get no timeout.
+        """
         self._is_answering = False
         if self._has_next_header or not self._is_from_proxy:
             self._expect_header()

@@ -208,9 +208,10 @@ class ClusterHandlers(Mutable, kw_only=False):
         return http.answer(RemovedMaster(removed=removed, masters=list(map(self._master, replica.membership.members))))
 
     def _successor(self, *, is_leader_removed: bool = False) -> str:
-        """Return the voting follower whose log is most up to date.
+        """Choose the master that should take over leadership: the reachable voter whose Raft log is most up to date.
 
-        Raises PistageError `conflict` if there is none, or if removing the leader would leave no quorum.
+        Raises PistageError `conflict` if there is none. With `is_leader_removed`, it is also raised if the remaining
+        masters could not form a quorum.
         """
         replica = self.replica
         others = [voter for voter in replica.membership.voters if voter != replica.node_id]

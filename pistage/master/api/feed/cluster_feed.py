@@ -87,7 +87,10 @@ class ClusterFeed:
 
     @contextmanager
     def listening(self, *, is_visitor: bool = False, project: str = DEFAULT_PROJECT) -> Iterator[None]:
-        """Register a listener while the block runs. Raises PistageError `unavailable` if there are too many."""
+        """Count a client as connected to the change feed for the duration of the `with` block.
+
+        Raises PistageError `unavailable` if too many clients are connected.
+        """
         most = limits.LISTENERS_MAX // 2 if is_visitor else limits.LISTENERS_MAX  # reserve capacity for members
         if self._listeners >= most:
             raise PistageError(
@@ -106,7 +109,11 @@ class ClusterFeed:
         return self._ring.newest
 
     def position_of(self, index: int) -> FeedPosition | None:
-        """Return the position of a listener that has all changes up to a log index, or None if it is too far behind."""
+        """Return where to resume the change feed for a client that has seen all changes up to the Raft log index
+        `index`.
+
+        Return None if some later changes are no longer buffered.
+        """
         return self._ring.position_of(index)
 
     async def next_batch(self, position: FeedPosition, audience: Audience) -> FeedBatch | None:
@@ -146,7 +153,10 @@ class ClusterFeed:
     # --- background task --------------------------------------------------------------------------------------------
 
     async def serve(self) -> None:
-        """Publish changes to the listeners, at most a few times per second."""
+        """Run the loop that notifies connected clients of cluster changes, until it is cancelled.
+
+        Changes are batched, so that clients are woken at most a few times per second.
+        """
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._watch_status())

@@ -52,7 +52,10 @@ class RecentChanges:
         self.newest = self._oldest = FeedPosition(0, index)
 
     def add(self, index: int, thing: ChangedObject, *, project: str = "", is_gone: bool = False) -> None:
-        """Record that Raft log entry `index` changed an object. The project may be set later, with `set_event`."""
+        """Record for the change feed that the Raft log entry `index` changed or deleted `thing`, such as a run.
+
+        If the object's project is not known yet, `set_event` can supply it later.
+        """
         if (known := self._changes.pop(thing, None)) is not None:
             self._bytes -= len(known.event or b"")
         self.newest = FeedPosition(self.newest.number + 1, index)
@@ -70,14 +73,20 @@ class RecentChanges:
         self.newest = self._oldest = FeedPosition(self.newest.number + 1, index)
 
     def set_event(self, change: RecentChange, event: bytes, project: str) -> None:
-        """Cache the encoded event of a change for other listeners."""
+        """Store the server-sent event for a change, and the change's project, so that the event is encoded only once
+        for all clients of the change feed.
+        """
         change.event, change.project = event, project
         if self._changes.get(change.thing) is change:
             self._bytes += len(event)
             self._forget_oldest()
 
     def position_of(self, index: int) -> FeedPosition | None:
-        """Return the position of a listener that has all changes up to a log index, or None if it is too far behind."""
+        """Find where a client resumes in the buffer of changes if it has seen all changes up to the Raft log index
+        `index`.
+
+        Return None if some later changes were already evicted.
+        """
         if index < self._oldest.entry:
             return None
         for change in reversed(self._changes.values()):

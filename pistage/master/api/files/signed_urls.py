@@ -52,7 +52,10 @@ def holder_of(caller: Caller, project: str) -> TicketHolder | None:
 
 
 class FileTickets:
-    """Creates and verifies the tickets in signed URLs. A ticket is valid on all masters in the cluster."""
+    """Creates and verifies tickets: the signed, expiring part of a URL that lets a browser read an artifact's files.
+
+    A ticket is valid on all masters in the cluster.
+    """
 
     def __init__(self, token: str | None, group_id: str, now_ms: Callable[[], int]) -> None:
         self._key = hmac.digest((token or group_id).encode(), b"pistage shown files", "sha256")

@@ -70,7 +70,10 @@ class EventCache:
         return events
 
     def page(self, source: str, start: int) -> EventPage | None:
-        """Return the cached page that starts at record `start`, or None."""
+        """Return the cached page of log records that starts at record number `start`, or None if it is not cached.
+
+        `source` is the cache key of a run's logs.
+        """
         page = self._pages.get((source, start))
         if page is not None:
             self._pages.move_to_end((source, start))
@@ -201,9 +204,10 @@ class RunEvents:
         return self._has_ended
 
     async def gaps(self, what: str, source: int, live: LiveRuns) -> Gaps:
-        """Return the gaps in a source's logs that are not stored as log records.
+        """Return the missing parts of a run's logs that have no log record of their own. The result is cached.
 
-        `what` selects the kind of gap: "dropped" for logs that were deleted, or "lost" for logs that were lost.
+        `source` is the index of the run among those whose logs are shown. `what` is "dropped" for logs that were
+        deleted, or "lost" for logs that were lost.
         """
         found = self._gaps.get((what, source))
         if found is None:

@@ -73,7 +73,7 @@ class JsonFormat:
 
 
 class TextFormat:
-    """Converts log chunks to text, in arrival order."""
+    """Converts the raw output of steps to plain text for a log response, chunk by chunk in the order of arrival."""
 
     def __init__(self, *, has_controls: bool) -> None:
         self._has_controls = has_controls

@@ -31,9 +31,11 @@ class OutputContext(Frozen, kw_only=False):
 
 
 class LiveRunStatus(Frozen):
-    """Implements the `LiveRuns` protocol of `pistage.master.logs.reading.walk` for the response that `sender` sends.
+    """Supplies the log reader with current information about a run, such as whether it has finished or has new output,
+    while `sender` streams one response.
 
-    Methods without a docstring are documented in the protocol.
+    It implements the `LiveRuns` protocol of `pistage.master.logs.reading.walk`, which documents the methods that have
+    no docstring here.
     """
 
     context: OutputContext

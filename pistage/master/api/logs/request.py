@@ -37,10 +37,10 @@ class LogResponseFormat(Enum):
 
 
 class LogRequestOptions(Frozen):
-    """The options of a log request: which logs to return, and in which format.
+    """The parsed options of a request for a run's logs: which logs to return, and in which format.
 
-    `by` is the unit of `offset` and `limit`. `part` is the number of bytes of the chunk at `offset` that the client
-    already has.
+    `by` selects whether `offset` and `limit` count bytes, lines or chunks. A client that resumes in the middle of the
+    chunk at `offset` gives the number of bytes that it already has in `part`.
     """
 
     form: LogResponseFormat
@@ -132,9 +132,11 @@ def pattern_in(request: web.Request) -> LinePattern | None:
 
 
 def last_event(request: web.Request) -> tuple[int, int] | None:
-    """Return the number of the client's last event, and how many of its bytes the client has (0 means all).
+    """Return where a reconnecting client left off in a stream of server-sent events, or None if the request has no
+    valid event id.
 
-    Returns None if the request has no valid event id.
+    The result is the number of the last log chunk that the client received, and how many bytes of that chunk it has (0
+    means all).
     """
     match = _event_id_in(request)
     return None if match is None else (min(int(match[1]), OFFSET_MAX), int(match[2] or 0))

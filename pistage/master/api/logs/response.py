@@ -211,7 +211,10 @@ class LogResponse:
                 return
 
     def _cut_to_lines(self, data: bytes) -> bytes:
-        """Remove the lines before the first requested line and after the last one."""
+        """Trim a block of log bytes to the range of lines that the client requested.
+
+        Successive calls continue counting lines where the previous block ended.
+        """
         start, end = 0, len(data)
         while self._to_skip and start < len(data):
             newline = data.find(b"\n", start)
@@ -325,10 +328,10 @@ class LogResponse:
         return await self._files.do(lambda: line_starts_of(directory, keys, self._start.record))
 
     async def _open_lines(self, read: LineSplitter | LineSearch) -> list[LineSpan]:
-        """Return the last line of each log stream if it has no newline yet.
+        """Return the unfinished last line of each log stream, that is, any text after its last newline.
 
-        For a stream that `read` has seen, the line is returned as it was read. For other streams, it is returned as it
-        is currently stored.
+        `read` is the line splitter or search that has processed this response's logs. If it has seen a stream, its
+        version of the line is used. For other streams, the line is taken from the stored logs.
         """
         options, until = self._options, self._selection.query.until
         is_counted = options.limit < WITHOUT_LIMIT and not options.counts_lines
@@ -345,7 +348,10 @@ class LogResponse:
         return open_lines({key: found[key] for key in found.keys() - read.streams} | read.unfinished(), read.number)
 
     def _select(self, found: Sequence[LineSpan | OutputPiece]) -> list[LineSpan | OutputPiece]:
-        """Filter lines and gaps by line number and time, up to the limit."""
+        """Return the log lines that match the requested line range and time range, up to the requested limit.
+
+        Markers for missing output are filtered by time only.
+        """
         wanted: list[LineSpan | OutputPiece] = []
         times = self._selection.query
         for one in found:

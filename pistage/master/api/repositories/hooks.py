@@ -38,7 +38,10 @@ class ForgeHook(Frozen):
     def of(
         repository: ForgeRepository, masters: Masters, public_url: str, project: str, name: str, *, former_id: str
     ) -> ForgeHook:
-        """Describe a repository's webhook. Its URL is based on `public_url` if set, otherwise on this master's URL."""
+        """Describe the webhook through which a Git provider notifies this cluster of a repository's events.
+
+        The webhook points at `public_url` if that is set, and otherwise at this master.
+        """
         path, own = http.in_project(HOOK_PATH + name, project), masters.peers.hello().url
         bases = {public_url, own, *map(masters.url_of, masters.replica.membership.voters)}
         return ForgeHook(

@@ -83,10 +83,10 @@ class _Addition(Frozen):
         return self.known.forge_id not in {"", self.forge_id}
 
     def is_move_to(self, settings: Repository) -> bool:
-        """Return whether `settings` change the URL of the stored repository.
+        """Return whether `settings` give an already stored repository a new URL.
 
-        Raises PistageError `conflict` for a new URL, unless a move was requested or the repository is gone from its old
-        URL.
+        A new URL is allowed only if the user requested a move, or if the repository has disappeared from its old URL.
+        Otherwise this raises PistageError `conflict`.
         """
         if self.known is not None and not (self.sent.move or self.known.is_lost):
             refuse_other_address(self.name, self.known.settings, settings)
@@ -97,7 +97,10 @@ class _Addition(Frozen):
         return ForkRule(self.sent.forks or (self.known.settings.forks if self.known else ForkRule.APPROVE))
 
     def with_marks(self, settings: Repository) -> Repository:
-        """Return `settings` with the untrusted branches and authors from the request, or the stored ones if omitted."""
+        """Return a copy of a repository's `settings` with the lists of untrusted branches and authors filled in.
+
+        Each list comes from the request, or keeps its stored value if the request omits it.
+        """
         branches, authors = self.sent.untrusted_branches, self.sent.untrusted_authors
         known = self.known.settings if self.known else settings
         return replace(

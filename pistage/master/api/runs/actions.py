@@ -155,7 +155,10 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         return http.answer({"items": ordered, "next": None, "applied_index": applied_index})
 
     async def _describe(self, snapshot: Snapshot, project: str, rows: Sequence[Row]) -> None:
-        """Load and cache the descriptions of the actions in `rows`. Each immutable version is read only once."""
+        """Cache the description text of each registered action in `rows`.
+
+        An action version never changes, so its source is parsed only once.
+        """
         for row in rows:
             if row["sha256"] not in self._about:
                 action = await action_queries.action(snapshot, project, row["name"], row["version"])

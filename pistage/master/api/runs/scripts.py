@@ -25,12 +25,19 @@ def parse_script(body: bytes) -> Submission:
 
 
 def script_finding_view(finding: Finding) -> FindingAnswer:
-    """Convert a diagnostic to JSON without line and column, because clients never see the generated pipeline."""
+    """Convert a lint error or warning about a submitted script to JSON.
+
+    Line and column are null, because they refer to a pipeline file that was generated from the script and that the
+    client never sees.
+    """
     return finding_view(finding) | {"line": None, "column": None}
 
 
 def without_lines(error: PistageError) -> PistageError:
-    """Return a copy of `error` whose diagnostics have no line and column. Its message names the first invalid key."""
+    """Adapt a validation error for a client that submitted a script and never sees the pipeline file generated from it.
+
+    In the returned copy, the diagnostics have no line and column, and the message names the first invalid key.
+    """
     found = error.details.get("findings")
     if not isinstance(found, list) or not found:
         return error

@@ -159,7 +159,11 @@ class ShellHandlers(Mutable, kw_only=False):
         return socket
 
     async def _carry(self, request: web.Request, person: ShellConnection) -> ShellFrame:
-        """Relay frames between the client and the agent, through the leader if necessary. Returns the final frame."""
+        """Relay a debug shell's input and output between the client and the agent, through the leader if this master is
+        not the leader.
+
+        Return the message that ended the shell.
+        """
         if (url := await leader_proxy.leader_url(self.masters)) is None:
             async with self.replica.reader.snapshot() as snapshot:
                 run_id = await self.callers.run_of(request, snapshot)

@@ -173,7 +173,11 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
     async def _make_run(
         self, project: str, accepted: AcceptedDelivery, original: OriginalDelivery | None, patience_s: float
     ) -> DeliveryResponse:
-        """Have the leader create the run, and return its response. On timeout, store the delivery in the inbox."""
+        """Ask the leader to create the run for a webhook delivery, and return the response for the sender.
+
+        If that does not succeed within `patience_s` seconds, store the delivery in this master's inbox for later, and
+        return status 202.
+        """
         inbox = self.inbox
         try:
             async with asyncio.timeout(patience_s):

@@ -40,7 +40,7 @@ _PERMANENT_CODES: Final = frozenset({Code.INVALID, Code.NOT_FOUND, Code.TOO_LARG
 
 
 class DeliveryResponse(Frozen, kw_only=False):
-    """The response to a webhook's sender: an HTTP status and a JSON body (`said`)."""
+    """The HTTP response for the sender of a webhook request. `said` is its JSON body."""
 
     status: int
     said: dict[str, Any]

@@ -90,7 +90,10 @@ def task_trends(tasks: Sequence[Row]) -> PipelineDetails:
     timings = {name: [_timing(row) for row in rows if row["reuse_state"] != "hit"] for name, rows in by_name.items()}
 
     def usual_s(name: str) -> float:
-        """Return a task's typical duration. If it always reused a result, use the time that it would have taken."""
+        """Return a task's typical duration in seconds.
+
+        If the task never ran because it always reused an earlier result, return the median time that this saved.
+        """
         return (
             statistics.typical_duration_s(timings[name])
             or statistics.median_s([row["saved_ms"] or 0 for row in by_name[name]])

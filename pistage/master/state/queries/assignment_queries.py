@@ -41,7 +41,10 @@ UrlOfRun = Callable[[str, str], str]
 async def assignments(
     snapshot: Snapshot, attempt_ids: Sequence[str], url_of_run: UrlOfRun | None = None, *, is_traced: bool = False
 ) -> tuple[list[wire.Assign], list[Finished]]:
-    """Return the assignment messages for these attempts, and a `Finished` event for each attempt that cannot start."""
+    """Build the messages that order agents to start these attempts.
+
+    Return them together with a second list, which has a `Finished` event for each attempt that cannot start.
+    """
     if not attempt_ids:
         return [], []
     messages, ends = [], []

@@ -104,7 +104,9 @@ async def attempts_to_evict(snapshot: Snapshot, now: int, accept_ms: int) -> lis
 
 
 async def overdue_cleanups(snapshot: Snapshot, now: int) -> list[str]:
-    """Return the cancelled runs that still have a running or waiting cleanup task after their grace period."""
+    """Return the ids of cancelled runs whose time for cleanup has expired while a cleanup task is still running or
+    waiting.
+    """
     return [run_id for (run_id,) in await snapshot.rows(_OVERDUE_CLEANUPS, (now,))]
 
 

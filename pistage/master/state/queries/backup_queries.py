@@ -33,9 +33,9 @@ ORDER BY artifact.run_id, artifact.position, artifact.name
 
 
 class RunWithOutput(Frozen):
-    """A run whose logs are retained.
+    """A run that still has its logs, as listed for a backup.
 
-    `streams` holds the stored size and SHA-256 of each log stream of its finished steps.
+    `streams` holds the recorded size and SHA-256 of each log stream of the run's finished steps.
     """
 
     id: str

@@ -214,9 +214,10 @@ async def caches(
     repository: str | None = None,
     ref: str | None = None,
 ) -> list[Row]:
-    """Return a page of a project's caches and reusable results, ordered by cache key.
+    """Return a page of a project's caches and reusable task results, ordered by cache key.
 
-    Each row starts with its key columns, and `after` is such a key or empty.
+    The leading columns of each row are its sort key. Pass those of the last row as `after` to get the next page, or an
+    empty sequence for the first page.
     """
     return await snapshot.rows(
         _CACHES, (*(after or (project, *_BEFORE_ALL)), project, pipeline, key, limit, repository, ref)
@@ -373,7 +374,10 @@ def cache_key(row: Row) -> CacheKey:
 
 
 async def cache_hashes(snapshot: Snapshot, project: str, key: str) -> list[str]:
-    """Return the file hashes under which caches with this key are stored, newest first."""
+    """List the stored variants of the cache named `key`, newest first.
+
+    Each is identified by the hash of the key files that it was saved with.
+    """
     sql = "SELECT DISTINCT files_hash FROM cache WHERE project = ? AND key = ? ORDER BY at DESC"
     return [files_hash for (files_hash,) in await snapshot.rows(sql, (project, key))]
 

@@ -26,8 +26,9 @@ def held_now(holds: list[Hold]) -> list[Hold]:
 
 
 async def orders_for(snapshot: Snapshot, agent_id: str) -> list[wire.EndHold]:
-    """Return the `EndHold` messages to send to an agent, one for each paused step whose outcome is decided but not yet
-    applied by the agent.
+    """Return the messages that order an agent to end the debugging pauses of failed steps.
+
+    There is one for each pause whose outcome has been decided and that the agent has not ended yet.
     """
     return [
         wire.EndHold(attempt_id=attempt_id, number=number, outcome=HoldOutcome(outcome), by=by or "")

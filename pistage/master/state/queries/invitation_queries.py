@@ -29,7 +29,10 @@ async def joined_agents(snapshot: Snapshot) -> list[Row]:
 
 
 async def invitation_with_id(snapshot: Snapshot, invitation_id: str) -> str | None:
-    """Return the digest of the join token with this id, if it still exists or agents have joined with it."""
+    """Look up a join token by id, and return its digest or None.
+
+    A token that is no longer stored is still found if agents have joined with it.
+    """
     digest: str | None = await snapshot.value(_WITH_ID, (invitation_id,))
     return digest
 
@@ -118,20 +121,21 @@ async def credentials_of(snapshot: Snapshot, agent_id: str) -> dict[str, bool]:
 
 
 async def credentials_to_refresh(snapshot: Snapshot, now: int, *, seen_before: int) -> list[Row]:
-    """Return a batch of agent credentials whose timestamp should be refreshed, or that should be deleted.
+    """Return a batch of agent credentials that need maintenance.
 
-    A row with `is_known` is to be refreshed: it belongs to a registered agent, and was last refreshed at or before
-    `seen_before`. The other rows are obsolete credentials.
+    If a row's `is_known` is true, the credential belongs to a registered agent and its timestamp should be refreshed,
+    because that was last done at or before `seen_before`. Otherwise the credential is obsolete and should be deleted.
     """
     bounds = (seen_before, now - limits.CREDENTIAL_KEPT_MS, now)
     return await snapshot.rows(_TO_REFRESH, (*bounds, limits.CREDENTIALS_REFRESHED_AT_ONCE))
 
 
 async def is_adoption_due(snapshot: Snapshot, token_digest: str) -> bool:
-    """Return whether any join tokens or agent credentials need to be updated by the Raft command `AdoptAdmissions`.
+    """Return whether the leader needs to propose `AdoptAdmissions`, the Raft command that brings join tokens and agent
+    credentials up to date.
 
-    This applies to join tokens that are not linked to the current cluster token, and to credentials that an older
-    master created.
+    It is needed if a join token is not linked to the current cluster token (`token_digest`), or if a master of an older
+    release created a credential.
     """
     return bool(await snapshot.value(_IS_ADOPTION_DUE, (token_digest,)))
 
@@ -142,7 +146,9 @@ async def grant(snapshot: Snapshot, credential: str) -> Row | None:
 
 
 async def is_name_reserved(snapshot: Snapshot, name: str, now: int) -> bool:
-    """Return whether an agent name is reserved by a valid join token or credential."""
+    """Return whether an agent name is taken, because a valid join token or agent credential was issued for that
+    name.
+    """
     return bool(await snapshot.value(_IS_PROMISED, (now, name)))
 
 

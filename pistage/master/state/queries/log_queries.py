@@ -14,11 +14,13 @@ from pistage.master.state.database import Snapshot
 
 
 async def output_sources(snapshot: Snapshot, run_id: str, task: str | None = None) -> list[str]:
-    """Return the ids of all runs whose logs are shown as the logs of this run.
+    """Return the ids of the runs whose logs together make up the displayed logs of a run.
 
-    The order is: earlier runs from which this retry carried over tasks, the run itself, and the runs whose results it
-    reuses. The last group is included only once the run has finished, or the given `task` has. Until then, the run's
-    own logs still grow, which would shift the offsets at which readers resume.
+    First come the earlier runs from which a retry carried over tasks, then the run itself, and last the runs whose task
+    results it reuses.
+
+    The last group is included only once the run has finished, or the given `task` has. Until then, the run's own logs
+    still grow, which would shift the offsets at which readers resume.
     """
     rows = await snapshot.rows(_SOURCES, (run_id,))
     reused = [source for source, decided in rows if decided is not None]
@@ -90,7 +92,10 @@ async def ended_steps(snapshot: Snapshot, run_id: str) -> list[Row]:
 
 
 async def kept_tasks(snapshot: Snapshot, run_id: str, kept_from: str) -> list[Row]:
-    """Return the tasks that a run carried over from the run `kept_from`, each with its last attempt there."""
+    """Return the tasks that a retry did not run again because it took their results from the earlier run `kept_from`.
+
+    Each row includes the task's last attempt in that earlier run.
+    """
     return await snapshot.rows(_KEPT_TASKS, (run_id, kept_from))
 
 
@@ -155,10 +160,10 @@ async def attempts_with_logs(snapshot: Snapshot, run_id: str) -> set[str]:
 
 
 async def archivable(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
-    """Return the id, finish time, archive URL and archive location of the given runs that have finished and still have
-    their logs.
+    """Select from `run_ids` the runs whose logs can be archived: those that have finished and still have their logs.
 
-    URL and location are "" if a run is not archived.
+    Each row has the run's id, finish time, archive URL and archive location. The last two are "" if the run is not
+    archived yet.
     """
     return await snapshot.rows(_ARCHIVABLE, (json.dumps(run_ids),))
 

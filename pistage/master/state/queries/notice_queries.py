@@ -188,9 +188,12 @@ def _told_of_missed(row: Row) -> NoticeContent:
 
 
 def _with_approval(told: NoticeContent, row: Row | None) -> NoticeContent:
-    """Turn a run notification into an approval request.
+    """Turn the content of a notification about a run into a request to approve one of its tasks.
 
-    The run's `reason` describes the request, so that body templates written for finished runs still work.
+    `row` is the pending approval.
+
+    The request is also described in the run's `reason` field, so that message templates written for finished runs still
+    work.
     """
     if row is None:
         raise PistageError(Code.INTERNAL, "its approval request does not exist")

@@ -78,9 +78,9 @@ async def unplaced_work(snapshot: Snapshot) -> list[Shortage]:
 
 
 async def agents_to_retire(snapshot: Snapshot, idle: Collection[str]) -> list[tuple[str, int, bool]]:
-    """Return the agents that can be retired, as tuples of id, epoch and whether the agent is up.
+    """Return the agents that are no longer needed and can be retired, each as (id, epoch, whether it is up).
 
-    The candidates are the agents in `idle`, and agents that run only a single task.
+    Two kinds of agent are considered: those whose id is in `idle`, and single-use agents, which run only one task.
     """
     rows = await snapshot.rows(_UNUSED, (json.dumps(sorted(idle)),))
     return [(agent_id, epoch, bool(is_up)) for agent_id, epoch, is_up in rows]

@@ -24,8 +24,8 @@ async def unconfirmed_restore(reader: Reader) -> RestoreMark | None:
 
 
 async def counted_from(snapshot: Snapshot) -> int:
-    """Return the number from which new run numbers and version numbers are counted.
+    """Return the base from which new runs and versions are numbered after a restore from backup.
 
-    It is 0 unless the state was restored from a backup.
+    It is 0 if the cluster was never restored.
     """
     return int(await snapshot.value("SELECT value FROM meta WHERE key = ?", (COUNTED_FROM,)) or 0)

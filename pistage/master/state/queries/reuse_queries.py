@@ -150,7 +150,10 @@ async def last_with_key(snapshot: Snapshot, key: str) -> Row | None:
 
 
 async def last_result(snapshot: Snapshot, run_id: str, task: str, refs: Iterable[str]) -> Row | None:
-    """Return a task's newest result, regardless of its key, from the first of these refs that has one."""
+    """Return a task's most recent stored result, whether or not its reuse key matches the current one.
+
+    The Git refs in `refs` are tried in order until one has a result. Return None if none does.
+    """
     for ref in refs:
         if (row := await snapshot.row(_LAST_RESULT, (run_id, task, ref))) is not None:
             return row

@@ -184,7 +184,10 @@ def _conditions_of(wanted: RunFilter, cursor: str | None) -> _Conditions:
 
 
 def _id_at(ms: int) -> str:
-    """Return the smallest id that has this timestamp."""
+    """Return the smallest id that a run created at the time `ms` can have.
+
+    Ids start with a timestamp, so this turns a time range into an id range.
+    """
     return ids.make_id(min(max(ms, 0), (1 << 48) - 1), bytes(10))
 
 

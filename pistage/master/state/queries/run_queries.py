@@ -364,7 +364,10 @@ async def last_notify(snapshot: Snapshot, project: str, name: str) -> tuple[Noti
 
 
 async def pinned_actions(snapshot: Snapshot, run_id: str) -> tuple[dict[str, str], str]:
-    """Return the SHA-256 of each registered action in a run's plan, and the run's pipeline file. The run must exist."""
+    """Return the exact action versions that a run uses, and the text of its pipeline file. The run must exist.
+
+    The versions are a mapping from the name of each registered action to its SHA-256.
+    """
     [(plan, source)] = await snapshot.rows("SELECT plan, source FROM run WHERE id = ?", (run_id,))
     return {pin["name"]: pin["sha256"] for pin in json.loads(plan)["pins"] if not pin["is_predefined"]}, source
 

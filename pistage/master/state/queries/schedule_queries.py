@@ -183,9 +183,10 @@ async def load_timeline(
     *,
     count: int = -1,
 ) -> Timeline:
-    """Load a schedule's history of periods and their results for the time range (`after`, `until`].
+    """Load a schedule's history for the time range (`after`, `until`].
 
-    The timeline also includes one stored period on each side of the range. At most `count` periods are loaded.
+    The history is stored as periods, each a stretch of time with the result of the schedule's occurrences in it. The
+    nearest stored period on each side of the range is included too. At most `count` periods are loaded.
     """
     rows = await snapshot.rows(_AROUND, (schedule_id, after, until, count))
     if len(rows) > _ROWS_INLINE_MAX:  # inferring thousands of intervals would block the event loop for a second

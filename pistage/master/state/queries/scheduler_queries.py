@@ -136,10 +136,10 @@ def _agent(row: Row) -> AgentChanged | None:
 async def queues(
     snapshot: Snapshot, projects: Collection[str] | None = None
 ) -> list[tuple[QueueSettings, bool, int, int]]:
-    """Return (settings, is configured, running runs, waiting runs) for each queue that is configured or has unfinished
-    runs.
+    """Return each queue that is configured or has unfinished runs, ordered by name.
 
-    If `projects` is given, only their runs are counted.
+    Each tuple holds the queue's settings, whether they were configured explicitly, and the numbers of running and
+    waiting runs. If `projects` is given, only the runs of those projects are counted.
     """
     settings = {
         row["name"]: QueueSettings(

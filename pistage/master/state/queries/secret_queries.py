@@ -24,9 +24,10 @@ async def listed_secrets(snapshot: Snapshot, project: str, after: str, count: in
 
 
 async def rule_and_owner(snapshot: Snapshot, project: str, name: str) -> Row | None:
-    """Return a secret's restrictions (`rule`), the user who set or supplied it, and when, or None.
+    """Return a secret's metadata, or None if the secret does not exist: its restrictions (`rule`), the user who set or
+    supplied it (`owner`), and when (`at`).
 
-    This also finds internal secrets.
+    Pistage's internal secrets are found too.
     """
     return await snapshot.row("SELECT rule, owner, at FROM secret WHERE project = ? AND name = ?", (project, name))
 
@@ -117,10 +118,10 @@ async def given_until(snapshot: Snapshot, at: int) -> list[tuple[str, str]]:
 
 
 def sources_with_given_secrets(state: Path) -> Iterator[str]:
-    """Yield every stored pipeline source that may refer to a secret whose value was supplied with a run (prefix
-    `SECRET_GIVEN`).
+    """Yield each stored pipeline file that may refer to a secret supplied at submission, that is, each one that
+    contains the name prefix `SECRET_GIVEN`.
 
-    This call blocks.
+    This call blocks while it reads the database file `state`.
     """
     with closing(connect_reader(state)) as db:
         db.execute("BEGIN")  # read all tables consistently, because a reference may move between them

@@ -37,10 +37,12 @@ async def default_branch(snapshot: Snapshot, project: str, name: str) -> str | N
 
 
 async def last_runs(snapshot: Snapshot, project: str, name: str, branch: str | None, count: int) -> list[Row]:
-    """Return a pipeline's latest runs, optionally only those on a branch, newest first.
+    """Return up to `count` of a pipeline's latest runs for its statistics, newest first.
 
-    Backfill runs are used only if there are no other trusted runs, and untrusted runs only if there are no others at
-    all.
+    `branch`, if given, restricts them to that branch.
+
+    Ordinary trusted runs are preferred. If there are none, backfill runs are returned, and if there are none of those
+    either, untrusted runs.
     """
     sql, ref = (_LAST_RUNS, ()) if branch is None else (_LAST_RUNS_OF_REF, (BRANCHES + branch,))
     for is_untrusted, is_backfill in ((None, 0), (None, 1), (1, 0)):

@@ -19,7 +19,11 @@ SELECT EXISTS (SELECT 1 FROM former_user WHERE name = ?1) AS was_user,
 
 
 async def of_user(snapshot: Snapshot, name: str, now: int) -> list[Row]:
-    """Return the objects that depend on a user's role, as rows for `owners.stopped_dependents`."""
+    """Return the resources that work only as long as the user `name` keeps their role, such as the user's webhooks and
+    API tokens.
+
+    The rows are the input of `owners.stopped_dependents`.
+    """
     return await snapshot.rows(owners.DEPENDENTS, (name, now))
 
 

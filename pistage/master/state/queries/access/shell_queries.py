@@ -1,4 +1,7 @@
-"""Queries for debug shells: the steps in which one can be opened, and the tasks that it could access."""
+"""Queries for debug shells.
+
+They find the steps in which a user can open a shell, and the tasks that such a shell could access.
+"""
 
 from __future__ import annotations
 
@@ -52,8 +55,9 @@ async def open_steps(snapshot: Snapshot, attempt_id: str) -> list[Row]:
 
 
 async def reachable_tasks(snapshot: Snapshot, run_id: str, position: int) -> list[Row]:
-    """Return a task and its co-located tasks that have had an attempt.
+    """Return the tasks that a debug shell in the task at `position` could access: that task, and the tasks placed with
+    it that share volumes or networks.
 
-    A shell can reach them through shared volumes or networks.
+    Tasks that never had an attempt are omitted.
     """
     return await snapshot.rows(_WITHIN_REACH, (run_id, position))

@@ -52,7 +52,11 @@ async def repositories_by_secret(snapshot: Snapshot, project: str) -> dict[str, 
 
 
 async def recent_warnings(snapshot: Snapshot, project: str) -> list[Row]:
-    """Load the repository, file and warnings of each pipeline's latest run, excluding pull requests."""
+    """Return the warnings recorded for the latest run of each pipeline in a project, with that run's repository and
+    pipeline file.
+
+    Pull request runs are ignored.
+    """
     return await snapshot.rows(_RECENT_WARNINGS, (project,))
 
 

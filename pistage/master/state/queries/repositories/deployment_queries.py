@@ -68,9 +68,10 @@ class OrderedDeployment(Frozen):
 
 
 class DeploymentCase(Frozen):
-    """A deployment for which the leader must decide whether it may proceed, with the data for that decision.
+    """All data that the leader needs to decide whether one waiting deployment may proceed, such as the environment's
+    rule and its earlier deployments.
 
-    `fence` identifies the version of the environment's state that this data was read from.
+    `fence` is the version number that the environment's state had when this data was read.
     """
 
     run_id: str
@@ -92,12 +93,18 @@ class DeploymentCase(Frozen):
 
 
 async def due_environments(snapshot: Snapshot) -> list[tuple[str, str]]:
-    """Return the project and name of each environment in which a deployment awaits a verdict."""
+    """Return the project and name of each environment that has a deployment waiting for the leader to allow or reject
+    it.
+    """
     return [(project, name) for project, name in await snapshot.rows(_DUE)]
 
 
 async def due_cases(snapshot: Snapshot, project: str, name: str) -> list[DeploymentCase]:
-    """Return an environment's next deployments that await a verdict, in the order in which they would get the lock."""
+    """Load the next deployments to an environment that the leader must allow or reject, each with the data for that
+    decision.
+
+    They are in the order in which they would get the environment's lock.
+    """
     fence, rule, home = await snapshot.row(_ENVIRONMENT, (project, name)) or (0, "{}", None)
     begun = tuple(map(_ordered, await snapshot.rows(_BEGUN, (project, name, limits.DEPLOYMENTS_KEPT))))
     (restored_at,) = await snapshot.row("SELECT value FROM meta WHERE key = ?", (meta.RESTORED_AT,)) or (0,)

@@ -148,9 +148,10 @@ async def pull_request_runs(snapshot: Snapshot, repository: Row, commit: str) ->
 
 
 def due_files(head: Row) -> dict[str, bool]:
-    """Map each pipeline file to whether it had to run for the latest commit of the ref `head`.
+    """Return which pipeline files needed a run for the latest commit of a branch, tag or pull request, whose row is
+    `head`.
 
-    Return an empty mapping if that is unknown.
+    The result maps each file to True or False. It is empty if this information was not recorded.
     """
     if head["skips"] is None:
         return {}

@@ -83,9 +83,10 @@ class RestoreChoices(Frozen):
 
 @contextmanager
 def hold(data_dir: Path) -> Iterator[None]:
-    """Lock a master's data directory for the duration of the block.
+    """Lock a master's data directory for offline changes, until the `with` statement exits.
 
-    Raises PistageError `usage` if the directory contains unrelated files, or `conflict` if a master has it open.
+    Raises PistageError `usage` if the directory contains unrelated files, or `conflict` if a running master has it
+    open.
     """
     if undeclared := find_undeclared(data_dir):
         name = undeclared[0].name
@@ -335,13 +336,15 @@ def _found_new_group(path: Path, url: str, *, term: int, choices: RestoreChoices
 
 
 def _beyond(last: int, then_ms: int, now_ms: int) -> int:
-    """Return a Raft index or term that is higher than any that the cluster can have reached before it was restored.
+    """Choose the Raft index or term from which a restored cluster continues.
 
-    `last` is the index or term at the time `then_ms`. It is assumed to have grown by at most one per millisecond.
+    It is higher than any that the original cluster can have reached.
+
+    `last` is the index or term at the time `then_ms`, and is assumed to have grown by at most one per millisecond
+    since. Using the clock ensures this even if the same backup, or an older one, is restored again.
 
     Skipping ahead ensures that an index remembered by a client never refers to a different entry. It also lets masters
-    that still have their step logs accept logs from the new term. The value is derived from the clock because the same
-    backup, or an older one, may be restored again.
+    that still have their step logs accept logs from the new term.
     """
     return max(now_ms, last + now_ms - then_ms) + 1
 

@@ -302,8 +302,8 @@ class Master:
     def _key_proofs(self) -> tuple[str, ...]:
         """Return, for each cluster key, a value that proves to other masters that this master has the key.
 
-        The proofs are also derived from the cluster token. If the token and the proofs were sent over the network
-        unencrypted, changing the token therefore replaces both.
+        The values also depend on the cluster token. If they and the token were ever exposed on an unencrypted network,
+        changing the token is thus enough to replace them all.
         """
         return tuple(key.derive(f"masters {credential_of(self._token)}").hex() for key in self._cluster_keys)
 

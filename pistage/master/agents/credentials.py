@@ -110,10 +110,11 @@ class AgentCredentials:
         return agent_id
 
     async def former(self, agent_id: str, invitation: str, proof: str) -> str | None:
-        """Identify the earlier credential of an agent that joins again under the same id.
+        """Check whether an agent that joins again under the same id can prove that it held an earlier credential for
+        that id.
 
-        Returns the digest of the valid credential that `proof` matches, or "" if it matches none. Returns None if
-        `proof` matches the cluster token, which may claim any agent id.
+        Returns the digest of the valid credential that `proof` was made with, or "" if there is none. Returns None if
+        `proof` was made with the cluster token, which may claim any agent id.
         """
         async with self._replica.reader.single() as snapshot:
             credentials = await invitation_queries.credentials_of(snapshot, agent_id)

@@ -88,11 +88,12 @@ class Dispatcher:
         self._wake_up.set()
 
     async def serve(self) -> None:
-        """Carry out effects and schedule tasks until cancelled: after each change, and every second while tasks are
-        waiting.
+        """Assign tasks to agents and send the agents their instructions, until cancelled.
+
+        Scheduling runs after each state change, and every second while tasks are waiting.
 
         Assignments that a previous leader made but did not send are in the state, and each agent receives them when it
-        connects. Agents may connect before this method is called; the effects of changes since then have been buffered.
+        connects. Agents may connect before this method is called. Instructions that arise in the meantime are buffered.
         """
         self._is_assigning = False
         try:
@@ -142,7 +143,10 @@ class Dispatcher:
             self._wake_up.set()
 
     def _update_view(self, view: View) -> None:
-        """Apply the changes since the last call to the scheduler's view, and queue their effects."""
+        """Update the scheduler's in-memory model of tasks and agents with the changes since the last call.
+
+        The side effects of those changes, such as messages to agents, are queued.
+        """
         if not self._outcomes and not self._have_sessions_changed:
             return
         now = self._replica.now_ms()

@@ -35,7 +35,11 @@ class Heartbeats:
         self._heard = asyncio.Event()
 
     def heard(self, agent_id: str, number: int, answer: SendAnswer) -> None:
-        """Queue a heartbeat: `answer(number)` is called once leadership is confirmed, which may never happen."""
+        """Queue an agent's heartbeat for acknowledgement.
+
+        `answer` is called with the heartbeat's `number` once a quorum confirms that this master is still the leader,
+        which may never happen.
+        """
         self._waiting[agent_id] = (number, answer)
         self._heard.set()
 

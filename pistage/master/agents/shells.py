@@ -81,7 +81,10 @@ class ShellRelay:
         shell.is_over.set()
 
     def find(self, shell_id: str, *, run_id: str, user: str, credential: str) -> RequestedShell:
-        """Return the shell that this caller requested and has not opened yet, or raise PistageError `not_found`."""
+        """Look up a debug shell that was requested but has not been opened yet.
+
+        Raises PistageError `not_found` unless there is such a shell for the same run, user and credential.
+        """
         shell = self._shells.get(shell_id)
         if shell and shell.is_waiting and (shell.run_id, shell.user, shell.credential) == (run_id, user, credential):
             return shell

@@ -96,7 +96,10 @@ def entry_of(request: web.Request, action: str) -> AuditEntry:
 
 
 def row_of_agent(request: web.Request, info: AgentInfo) -> RequestAuditEntry:
-    """Return the audit log entry for a connecting agent, to be written only if it is new or its description changed."""
+    """Prepare the audit log entry for an agent's connection.
+
+    The entry is written only if the agent is new or its description has changed.
+    """
     is_invited = AGENT in request  # an agent with a join token was already audited when it joined
     entry = entry_of_agent(request, "agents.register" if is_invited else AGENT_JOIN_ACTION, info.name)
     return RequestAuditEntry(lambda _: replace(entry, target=printable(info.id)))

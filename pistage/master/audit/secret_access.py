@@ -20,9 +20,10 @@ from pistage.wire.secrets import RegistryLoginRequest, SecretsRequest
 
 
 def handout_entries(request: web.Request, attempt: Row, names: Iterable[str]) -> list[AuditEntry]:
-    """Return an audit log entry for each secret that the requesting agent receives.
+    """Return one audit log entry for each secret in `names`, recording that it was sent to the agent that made the
+    request.
 
-    `attempt` comes from `requesting_attempt`.
+    `attempt` is the database row of the attempt that uses the secrets, as returned by `requesting_attempt`.
     """
     entry = _entry_of_attempt(request, attempt)
     return [replace(entry, target=target_of_secret(name)) for name in names]

@@ -174,7 +174,10 @@ class _Backup:
         return copies.verify_logs(target, run)
 
     async def _save_bundle(self, bundle: str) -> str:
-        """Save all available blocks of a bundle. Return the reason if it is incomplete, otherwise ""."""
+        """Copy all available data blocks of one artifact into the backup.
+
+        Return "" if it is complete, otherwise a description of what is missing.
+        """
         try:
             root = await self._save_block(bytes.fromhex(bundle))
             digests = [] if root is None else copies.blocks_of(root)

@@ -103,7 +103,10 @@ def peer_urls(settings: MasterConfig) -> frozenset[str]:
 def founder_of(
     settings: MasterConfig, token: str | None, port_tls: PortTls | None = None, tls: ssl.SSLContext | None = None
 ) -> Founder:
-    """Build a `Founder` from the settings. Raise `PistageError` (`usage`) if they are inconsistent."""
+    """Return the parameters with which this master bootstraps a cluster, such as its own URL and those of its peers.
+
+    Raises PistageError `usage` if the master's settings are inconsistent.
+    """
     url = advertised_url(settings)
     peers = tuple(sorted({*peer_urls(settings), url}))
     is_founded = MasterPath.RAFT_LOG.within(

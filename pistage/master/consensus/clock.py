@@ -132,7 +132,7 @@ class MasterClock:
     # --- readings --------------------------------------------------------------------------------------
 
     def now_ms(self) -> int:
-        """Return the agreed time in UTC milliseconds."""
+        """Return the current time that the masters have agreed on, in UTC milliseconds."""
         return self._base_ms + self._machine.boottime_ms()
 
     @property
@@ -159,7 +159,10 @@ class MasterClock:
     # --- on the leader -------------------------------------------------------------------------------------------
 
     async def correct_log(self) -> None:
-        """Correct the Raft log's time if its newest timestamp is in the future, by proposing a `TurnBack` command."""
+        """Reset the time recorded in the Raft log if a wrong clock has put its newest timestamp in the future.
+
+        This proposes a `TurnBack` command.
+        """
         self._log_is_wrong.clear()
         if self._is_log_wrong():
             now, was = self.now_ms(), self._replica.newest_ms

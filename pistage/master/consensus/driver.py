@@ -207,12 +207,14 @@ class Driver:
 
     @property
     def _needs_ticks(self) -> bool:
-        """Return whether ticks are needed. A leader without followers needs them only while a write is pending."""
+        """Return whether the Raft timer has to run. A leader without followers needs it only while a write is
+        pending.
+        """
         return bool(self._writes) or self.node.leadership is None or bool(self.node.leadership.followers)
 
     @property
     def lag_s(self) -> float:
-        """Return the longest tick delay of the last ten seconds."""
+        """Return the longest delay, in seconds, with which the Raft timer fired during the last ten seconds."""
         return self._lag_s if time.monotonic() < self._lag_until else 0.0
 
     async def _tick(self) -> None:

@@ -1,4 +1,7 @@
-"""Tracks requests that are waiting for Raft: proposals by their log index, and reads by the index that they need."""
+"""Tracks the requests that are waiting for Raft.
+
+A proposal waits for its log entry to be applied. A linearizable read waits for the state to reach a given log index.
+"""
 
 from __future__ import annotations
 

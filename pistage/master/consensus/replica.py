@@ -169,7 +169,7 @@ class Replica:
 
     @property
     def digest(self) -> bytes:
-        """Return the digest of the state at `applied_index`."""
+        """Return the digest of the replicated state, as of the last applied Raft log entry (`applied_index`)."""
         return self._driver.state.position.digest
 
     @property

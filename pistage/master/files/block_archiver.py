@@ -52,7 +52,11 @@ class BlockArchiver:
             await asyncio.sleep(_EVERY_S)
 
     async def store_new(self) -> None:
-        """Archive the artifacts whose root block is not in the archive yet. The root is always uploaded last."""
+        """Upload the artifacts that are not in the archive yet.
+
+        An artifact counts as archived once its root block, which lists its other blocks, is there. That block is
+        therefore always uploaded last.
+        """
         archive = await archived_blocks(self._replica, self._url)
         async for bundle, artifact in file_queries.bundles(self._replica.reader):
             if artifact is not None and bytes.fromhex(bundle) not in self._there:

@@ -133,10 +133,11 @@ class BlockFiles:
         return [digest for digest in digests if self._path(digest).exists()]
 
     def remove_before(self, wall_s: float, marked_s: float | None = None) -> int:
-        """Delete blocks that have not been used recently, and return how many were deleted.
+        """Garbage collect the blocks of artifact and cache data that have not been used recently, and return how many
+        were deleted.
 
-        A block is deleted if it was last uploaded before `wall_s`, and last marked as referenced before `marked_s`.
-        Both are Unix times, and `marked_s` defaults to `wall_s`.
+        A block is deleted if its last upload was before `wall_s`, and it was last marked as referenced before
+        `marked_s`. Both are Unix times, and `marked_s` defaults to `wall_s`.
         """
         removed = 0
         for path in self._directory.glob("[0-9a-f][0-9a-f]/*"):

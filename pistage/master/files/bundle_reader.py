@@ -25,7 +25,9 @@ _INDEXED_MAX: Final = 50_000
 
 
 class PlacedEntry(Frozen, kw_only=False):
-    """A bundle entry, and the offset of its content within the concatenated content of all files."""
+    """The metadata of one file in an artifact or cache, with the offset of its data in the concatenated content of all
+    the files.
+    """
 
     entry: BundleEntry
     offset: int
@@ -82,7 +84,12 @@ class BundleReader:
             self._indexes.popitem(last=False)
 
     async def refuse_if_lost(self, root: BundleRoot, start: int, end: int) -> None:
-        """Raise PistageError `not_found` if any block with content between bytes `start` and `end` is lost."""
+        """Check that a byte range of an artifact or cache can still be read.
+
+        Raises PistageError `not_found` if any of its data is lost.
+
+        `start` and `end` are offsets into the concatenated content of all its files.
+        """
         ends = list(accumulate(block.length for block in root.contents))
         blocks = root.contents[bisect_right(ends, start) : bisect_left(ends, end) + 1] if start < end else ()
         await self._blocks.refuse_unless_there([block.digest for block in blocks])

@@ -20,5 +20,7 @@ def placement_of(digest: bytes, members: Iterable[str]) -> list[str]:
 
 
 def belongs_to(node_id: str, digest: bytes, members: Iterable[str]) -> bool:
-    """Return whether this member should store the block."""
+    """Return whether the master `node_id` is one of those responsible for storing the block of file data with this
+    digest.
+    """
     return node_id in placement_of(digest, members)[:COPIES]

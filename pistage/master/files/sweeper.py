@@ -175,7 +175,11 @@ class BlockSweeper:
             return PistageError(Code.INVALID, f"{bundle[:100]!r} is not a digest")
 
     async def _keep(self, root: BundleRoot, *, is_mending: bool) -> PistageError | None:
-        """Mark the blocks of a bundle as referenced, and fetch missing ones. Return the first fetch error, if any."""
+        """Protect the data blocks of one artifact or cache from garbage collection, by marking them as referenced.
+
+        If `is_mending` is set, also fetch the blocks that this master should store but lacks. Returns the first fetch
+        error, if any.
+        """
         digests = [block.digest for block in (*root.contents, *root.entries)]
         ours, others = await self._blocks.run(_split, self._replica.node_id, self._members, digests)
         held = set(await self._blocks.mark_here(ours))

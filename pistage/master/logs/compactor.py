@@ -242,7 +242,9 @@ class LogCompactor:
     # --- compaction ---
 
     async def seal_ended(self, attempt_ids: Sequence[str]) -> dict[str, CompactionOutcome]:
-        """Compact those of the given attempts that have finished and whose logs are complete.
+        """Compress the logs of these attempts, and return the outcome for each.
+
+        An attempt is skipped unless it has finished and its logs are complete.
 
         Raises PistageError if the master is stopping.
         """

@@ -29,7 +29,11 @@ class FeedPolicy(Mutable, kw_only=False):
     _postponed: dict[str, tuple[ReplicatedRun, float]] = field(default_factory=dict)
 
     def offer(self, run: ReplicatedRun, others_needed: int, voters: frozenset[str]) -> None:
-        """Send the run's new log data to `others_needed` of the voters, and postpone the other followers."""
+        """Send a run's new log data at once to only as many followers as are needed to acknowledge it.
+
+        That number is `others_needed`, and they are chosen from `voters`. The remaining followers receive the data
+        later.
+        """
         first = self._first_followers(run, others_needed, voters)
         for node_id, feed in self.feeds.items():
             if run.position_of(node_id).next >= run.count:

@@ -72,7 +72,10 @@ def pack(block: IndexBlock, check: int) -> bytes:
 
 
 def read(path: Path) -> list[IndexBlock]:
-    """Return the summaries in the file, up to the first damaged or truncated one. A missing file counts as empty."""
+    """Read a file of log index summaries, each of which describes one group of index records.
+
+    Reading stops at the first damaged or truncated summary. A missing file counts as empty.
+    """
     return list(each(path))
 
 

@@ -153,7 +153,10 @@ class ReplicationLeader:
                 del self._runs[run_id]
 
     def close(self) -> None:
-        """Finish the term: reject all waiting frames and wake the readers."""
+        """Stop replicating logs at the end of this leader's Raft term.
+
+        All unacknowledged log chunks are rejected, and waiting log readers are woken.
+        """
         self.is_closed = True
         for run in self._runs.values():
             for unstored in run.unstored:

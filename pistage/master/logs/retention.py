@@ -30,9 +30,10 @@ _DUE_MAX = 10_000  # maximum queue length; above it, a full sweep finds the runs
 
 
 class OutputRetention:
-    """Drops logs that exceed the retention limits on age, count or size. Run `serve` while this master is the leader.
+    """Deletes logs that exceed the retention limits on age, count or size. Run `serve` while this master is the leader.
 
-    `earliest_ms` returns a time (ms UTC) that has certainly passed, however wrong the clocks are.
+    Age is measured with `earliest_ms`, which returns a lower bound on the current time (ms UTC), however wrong the
+    clocks are.
     """
 
     def __init__(self, replica: Replica, earliest_ms: Callable[[], int]) -> None:

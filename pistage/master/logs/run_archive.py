@@ -33,9 +33,10 @@ def pack_run(directory: Path, count: int) -> Generator[bytes, None, None]:
 
 
 def _attempt(directory: Path, attempt_id: str) -> Iterator[bytes]:
-    """Yield tar members for an attempt's log files.
+    """Yield an attempt's log files as entries of a tar archive.
 
-    If the files are compacted or archived in the meantime, their replacement follows in the tar and takes precedence.
+    The files may be compressed or moved to the object store while they are being read. In that case, the file that
+    replaces them is added too, and takes precedence when unpacking.
     """
     plain = [f"{attempt_id}/{name}" for name in _names_in(directory / attempt_id)]
     for names in (plain, [f"{attempt_id}.sealed"], [f"{attempt_id}.stub"]):

@@ -89,7 +89,10 @@ class FrameRecord(Frozen, kw_only=False):
 
     @property
     def kept(self) -> int:
-        """Return the number of stored bytes, which is 0 for a gap or barrier."""
+        """Return how many bytes of log data are stored for this index record.
+
+        It is 0 for records that only mark missing output or the start of a Raft term.
+        """
         return self.length if self.kind is RecordKind.OUTPUT else 0
 
     @property
@@ -110,7 +113,7 @@ def barrier(run_id: str, term: int) -> FrameRecord:
 
 
 def kind_of(reason: GapReason) -> RecordKind:
-    """Return the record kind for a gap with this reason."""
+    """Return the type of log index record that marks output as missing for this reason."""
     return _KIND_OF_GAP[reason]
 
 
@@ -136,7 +139,7 @@ def unpack(raw: bytes) -> list[FrameRecord]:
 
 
 def unpacked(raw: bytes) -> Iterator[FrameRecord]:
-    """Yield the records in `raw` one at a time; see `unpack`."""
+    """Decode the log index records in `raw` lazily, one at a time. As with `unpack`, they are not validated."""
     whole = len(raw) - len(raw) % RECORD_BYTES
     for attempt, step, stream, kind, lines, length, offset, place, at, term in _RECORD.iter_unpack(raw[:whole]):
         yield FrameRecord(_id_of(attempt), str(step), stream, length, offset, at, term, lines, place, _kind(kind))
@@ -194,15 +197,19 @@ def extent(index: Path) -> tuple[int, int]:
 
 
 def term_of(raw: bytes, number: int = 0) -> int:
-    """Return the term of the record at position `number` in the encoded records `raw`."""
+    """Return the Raft term of one log index record.
+
+    `raw` holds encoded records, and `number` is the record's position among them.
+    """
     term: int = _TERM.unpack_from(raw, number * RECORD_BYTES + _TERM_AT)[0]
     return term
 
 
 def first_of_term(index: Path, number: int) -> int:
-    """Return the number of the first record with the same term as record `number`.
+    """Return the number of the first log index record that has the same Raft term as record `number`.
 
-    If a record differs between replicas, all records of its term may differ.
+    If two masters disagree on a record, they may disagree on every record of its term, so comparison has to restart
+    there.
     """
     term = term_of(read_raw(index, number, 1))
     while number > 0:
@@ -248,7 +255,9 @@ _sealed_files: Final = OpenFiles()
 
 
 def stub_path(directory: Path, attempt_id: str) -> Path:
-    """Return the path of the stub that replaces an attempt's compacted file once only the archive has it."""
+    """Return the path of the small file that points to an attempt's logs in the archive, and replaces the local
+    copy.
+    """
     return directory / f"{attempt_id}.stub"
 
 
@@ -268,9 +277,10 @@ def close_compacted(directory: Path) -> None:
 
 
 def read_bytes(directory: Path, key: StreamKey, place: int, length: int) -> bytes:
-    """Read up to `length` stored bytes of a stream, starting at file offset `place`.
+    """Read up to `length` bytes of a log stream, such as a step's stdout, starting at offset `place` in its stored
+    data.
 
-    Raises PistageError `storage` if the compacted file is damaged.
+    Raises PistageError `storage` if the attempt's compressed log file is damaged.
     """
     _, step, stream = key
     match _find(directory, key):

@@ -98,7 +98,9 @@ class OpenRun(Mutable, kw_only=False):
 
     @property
     def extent(self) -> Extent:
-        """Return the run's record count and last term, in the form that masters exchange."""
+        """Return how long the run's log is, for comparison with other masters: its number of index records, and the
+        Raft term of the last one.
+        """
         return Extent(self.directory.name, self.count, self.term)
 
     @property
@@ -141,7 +143,11 @@ class OpenRun(Mutable, kw_only=False):
         self.term = term
 
     def take_new_blocks(self) -> bytes:
-        """Encode and clear the pending block summaries. Their records must already be in the index."""
+        """Return the encoded summaries of newly completed groups of log index records, for writing to disk, and clear
+        them from memory.
+
+        The records that they summarize must already be in the index file.
+        """
         packed, number = b"", self.count // BLOCK_RECORDS - len(self.new_blocks)
         for block in self.new_blocks:
             raw = run_index.read_raw(self.directory / "index", number * BLOCK_RECORDS, BLOCK_RECORDS)

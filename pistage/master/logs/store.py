@@ -147,10 +147,10 @@ class OutputStore:
         return RecordBatch(run_id, start, *parts)
 
     async def fetch(self, run_id: str, start: int, before: bytes, bytes_max: int) -> Fetched:
-        """Read a run's log records for another master, starting at record number `start`.
+        """Read a run's log records for another master that is catching up, starting at record number `start`.
 
-        `before` is the other master's copy of the preceding record. If it differs from the local one, the logs have
-        diverged, and the result only gives the record number to try next.
+        `before` is the other master's copy of the record before `start`. If it differs from the local one, the two logs
+        have diverged, and the result contains only the record number to try next.
         """
         return await asyncio.to_thread(self._fetch, run_id, start, before, bytes_max)
 

@@ -67,7 +67,10 @@ class AppendResult(Frozen, kw_only=False, not_compared="count"):
 
 
 class IncomingFrame(Frozen, kw_only=False):
-    """A log frame or gap to append to a run, with the Raft `term` of the leader that accepted it."""
+    """A chunk of log output, or a report of missing output, to append to a run's log.
+
+    `term` is the Raft term of the leader that accepted it.
+    """
 
     run_id: str
     frame: OutputFrame | OutputGap

@@ -89,7 +89,7 @@ class SecretKeeper(Protocol):
         """Return the suffix, derived from the value, of the name under which a secret value is stored."""
 
     async def keep(self, project: str, values: Mapping[str, str], owner: str) -> None:
-        """Store these secret values under their names."""
+        """Store secret values that are submitted with a run in `project`. `values` maps storage names to values."""
 
     async def take_passwords(self, text: str, project: str, owner: str) -> str:
         """Store the registry passwords found in a pipeline file, and return its text without them."""
@@ -120,9 +120,10 @@ class Submission(Frozen, kw_only=False):
     is_fresh: bool = False  # disables result reuse for its tasks
 
     def of_runner(self) -> Submission:
-        """Return a copy that is restricted to what the `runner` role may submit.
+        """Return a copy of this request to start a run, with the restrictions of the `runner` role applied.
 
-        If the submission needs the `editor` role, PistageError `forbidden` is raised here or during planning.
+        If the request needs the `editor` role, PistageError `forbidden` is raised, either here or later during
+        planning.
         """
         if self.action is None or self.mounts:
             raise needs_editor("a mount" if self.mounts else "a pipeline file")
@@ -355,10 +356,10 @@ class Planner:
     async def plan_unattended(
         self, submission: Submission, project: str, owner: str = _UNATTENDED
     ) -> tuple[PlanningResult, str] | PistageError:
-        """Plan a stored submission for a trigger. If planning fails, even from an internal bug, return the error.
+        """Plan a run that a trigger, such as a schedule, starts from a stored pipeline.
 
-        An exception would stop the leader, and then each of its successors. Only PistageError `unavailable` is raised,
-        when a later retry may succeed.
+        Errors, even internal bugs, are returned instead of raised, because an exception would crash the leader and then
+        each new leader in turn. The only one raised is PistageError `unavailable`, when a later retry may succeed.
         """
         try:
             return await self.plan_run(replace(submission, is_stored=True), project, owner)
@@ -540,7 +541,11 @@ def _catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> Action
 
 
 def _open_catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> Actions:
-    """Return the actions available to an untrusted pipeline file. Other actions appear not to exist."""
+    """Return the actions that an untrusted pipeline file may use: predefined ones, and those registered with
+    `--untrusted`.
+
+    Other actions appear not to exist.
+    """
     whole, names = _catalogue(opened, project), cache(lambda: action_queries.open_names(opened(), project))
     return Catalogue(
         lambda name: whole(name) if name in names() else predefined_action(name),

@@ -99,10 +99,10 @@ def _allowing_command(case: DeploymentCase) -> str:
 
 
 async def _as_named_now(case: DeploymentCase, ancestry: Ancestry | None) -> list[OrderedDeployment]:
-    """Return the environment's started deployments, updated for a repository that has been renamed.
-
-    Deployments from a repository that shares its Git history with this run's repository get that repository's current
+    """Return the environment's started deployments, with former names of this run's repository replaced by its current
     name.
+
+    A name counts as a former name if its last deployed commit is in the history of this repository's default branch.
     """
     own, same = case.own.repository, set()
     if ancestry is not None and case.default_head is not None:

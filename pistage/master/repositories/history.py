@@ -30,7 +30,7 @@ class CommitHistory:
         self._failures: dict[str, PistageError] = {}
 
     async def is_ancestor(self, commit: str, of: str) -> bool:
-        """Return whether `of` is `commit` or descends from it."""
+        """Return whether `commit` is an ancestor of the commit `of`, or equal to it."""
         return await self._read(lambda mirror: mirror.is_ancestor(commit, of), of)
 
     async def committed_at(self, commit: str) -> int:
@@ -58,10 +58,10 @@ class CommitHistory:
             return await mirror.changed_paths(since, commit, from_merge_base=False) if await mirror.has(since) else None
 
     async def _read(self, read: Callable[[MasterMirror], Awaitable[T]], *needed: str) -> T:
-        """Call `read` on the repository's mirror, fetching the commits in `needed` only if necessary.
+        """Call `read` on the local clone of the repository, fetching the commits in `needed` only if necessary.
 
-        The first try neither takes the mirror's lock nor contacts the Git server. If it fails, the commits are fetched
-        and `read` is called again.
+        The first try neither locks the clone nor contacts the Git server. If it fails, the commits are fetched and
+        `read` is called again.
         """
         parts, repository = self._parts, self._repository
         try:

@@ -37,7 +37,7 @@ class HeadLister:
         )
 
     async def aclose(self) -> None:
-        """Close the connections."""
+        """Close the HTTP connections to Git servers."""
         await self._session.close()
 
     async def fetch_listing(self, remote: GitRemote) -> bytes:

@@ -170,9 +170,9 @@ class MasterMirror:
         return found if found.startswith(prefix) else None  # the id of a tag object also resolves to a commit
 
     async def is_ancestor(self, commit: str, of: str) -> bool:
-        """Return whether `of` is `commit` or descends from it.
+        """Return whether `commit` is an ancestor of the commit `of`, or equal to it.
 
-        Raises PistageError if the mirror's history is incomplete.
+        Raises PistageError if the history in the local clone is incomplete.
         """
         found = await self._git("cat-file", "--batch-check", stdin=f"{commit}\n".encode())
         if not (was_missing := found.endswith(b" missing\n")):
@@ -231,7 +231,10 @@ class MasterMirror:
             await self._refuse_unless_small()
 
     async def _make_room(self) -> int:
-        """Evict other mirrors if disk space is low. Return the total number of evictions so far."""
+        """Delete the local clones of other repositories if disk space is low.
+
+        Return how many clones have been deleted for space so far, including by earlier calls.
+        """
         if self._space is None:
             return 0
         with self._space.reading(self._directory.name):

@@ -38,10 +38,10 @@ class PathFilter:
         self._changed: dict[str, tuple[str, ...] | None] = {}  # changed paths, by the commit compared with
 
     async def apply(self, run: FileRun, commit: Commit, stands_for: Sequence[str]) -> tuple[FileRun | FileSkip, str]:
-        """Apply `paths` filters to a run: skip the tasks that have already passed and whose paths are unchanged.
+        """Apply `paths` filters to a run: skip each task that passed earlier and whose files have not changed since.
 
         Returns the updated run and "". If the whole pipeline file is skipped, returns a `FileSkip` and the reason
-        instead. `stands_for` lists the refs of the pull requests that the run of a push also covers.
+        instead. A run for a push can also count as the run of pull requests; `stands_for` lists their refs.
         """
         if not run.plan.fingerprints:
             return run, ""

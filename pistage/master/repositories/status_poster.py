@@ -63,7 +63,10 @@ class _Due(Frozen, kw_only=False):
 
     @property
     def is_posted(self) -> bool:
-        """Return whether the statuses are known to be posted. After a failed request, that is unknown."""
+        """Return whether the Git provider is known to have these commit statuses already.
+
+        Returns False after a failed request, whose outcome is unknown.
+        """
         return all(one.posted == self.said and not one.problem for one in self.parts)
 
 

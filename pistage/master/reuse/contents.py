@@ -54,13 +54,20 @@ class ContentDigests:
         self._selections: BoundedCache[SelectedFiles] = BoundedCache(_RECENT_BYTES)
 
     async def of_commit(self, repository: StoredRepository, commit: str, wanted: Sequence[Patterns]) -> list[str]:
-        """Return a digest of the matching files for each list of patterns. The commit is listed at most once."""
+        """Hash the files that path patterns select in a commit, and return one digest for each pattern list in
+        `wanted`.
+
+        The commit's files are listed at most once.
+        """
         return [one.digest for one in await self.selections(repository, commit, wanted)]
 
     async def selections(
         self, repository: StoredRepository, commit: str, wanted: Sequence[Patterns]
     ) -> list[SelectedFiles]:
-        """Return what each list of patterns selects in a commit. The commit is listed at most once."""
+        """Match path patterns against the files of a commit, which are listed at most once.
+
+        For each pattern list in `wanted`, returns a digest of the matching files and the patterns that match none.
+        """
         known = [self._selections.get((repository.id, commit, one)) for one in wanted]
         if None not in known:
             return list(filter(None, known))
@@ -79,7 +86,10 @@ class ContentDigests:
         return await self._history_of(repository).list_earlier_files(commit, other)
 
     async def changed(self, repository: StoredRepository, old: str, new: str, patterns: Patterns) -> list[str]:
-        """Return the matching files that differ between two commits, or an empty list if that would need a fetch."""
+        """Return the files that match `patterns` and differ between the commits `old` and `new`.
+
+        This never fetches from the Git server. If the comparison would need a fetch, the list is empty.
+        """
         paths = await self._history_of(repository).changed_paths(old, new) or ()
         return await asyncio.to_thread(_among, paths, patterns)
 

@@ -23,9 +23,10 @@ from pistage.wire.secrets import RegistryLogin
 
 
 class TagLookups:
-    """Selects agents and registry logins for resolving image tags.
+    """Chooses the agents that may resolve a task's image tags for result reuse, and the registry credentials that they
+    receive for it.
 
-    An agent receives a login here only if it could get the same login by running the task.
+    An agent receives credentials here only if it could get the same ones by running the task.
     """
 
     def __init__(self, replica: Replica, secrets: SecretStore, audit: AuditRecorder) -> None:

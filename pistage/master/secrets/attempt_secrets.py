@@ -47,7 +47,11 @@ _SKIP: Final = "skip the task there, e.g. when: .git.branch == 'main'"
 
 
 class GrantedSecrets(Frozen, kw_only=False):
-    """The secrets that an attempt may receive: known `values`, and the external sources (`places`) of the others."""
+    """The secrets that an attempt may receive.
+
+    `values` holds those whose values are already known. `places` holds the location of each of the others in an
+    external store, such as Vault.
+    """
 
     values: Hidden[dict[str, str]]
     places: dict[str, str]

@@ -50,7 +50,10 @@ class Credentials:
         self._replica, self._store = replica, store
 
     async def put_webhook(self, command: PutWebhook) -> Outcome:
-        """Propose a webhook, with its secret encrypted if every master can decrypt it."""
+        """Create or update a webhook through Raft.
+
+        Its signing secret is encrypted, provided that every master can decrypt it.
+        """
         async with self._store.sealing(command.project, SECRET_OF_WEBHOOK + command.name) as seal:
             if seal is None:
                 return await self._replica.propose(command)
@@ -133,7 +136,11 @@ class Credentials:
         await self._replica.propose(ForgetLog())  # purge the entries added meanwhile, and flush the state
 
     async def _next_in_clear(self) -> PutWebhook | PutReceiver | None:
-        """Return a command that re-stores the next webhook or channel with plaintext credentials, or None."""
+        """Find a webhook or notification channel whose credentials are still in plain text, and return the command that
+        stores it again so that they get encrypted.
+
+        Return None if none is left.
+        """
         async with self._replica.reader.snapshot() as snapshot:
             webhook = await webhook_queries.first_in_clear(snapshot)
             receiver = await notice_queries.first_in_clear(snapshot)

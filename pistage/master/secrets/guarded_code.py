@@ -73,8 +73,8 @@ async def _unaccepted(
 
     Returns the action's name and SHA-256, or None if there is none.
 
-    `asker` is the action that requests the secret. Its newest version is checked too, because the whole run may be that
-    action. If that version is the unaccepted one, the SHA-256 is None.
+    `asker` names the action on whose behalf a secret is requested. The whole run may consist of that action, so its
+    newest version is checked too. If that version is not accepted, the result is `(asker, None)`.
     """
     unaccepted = await action_queries.unaccepted_in(snapshot, attempt["run_id"])
     task = unaccepted and json.loads(attempt["spec"])["name"]  # for a matrix job, the name of its matrix

@@ -101,7 +101,9 @@ class IdTokenSigner:
         }
 
     async def load_public_keys(self) -> dict[str, Any]:
-        """Return `public_keys` after loading any RSA key that was recently added to the state."""
+        """Return the public keys that verify identity tokens, after loading any RSA key that was recently added to the
+        replicated state.
+        """
         if self._rsa_keys is not None:
             await self._rsa_keys.load()
         return await asyncio.to_thread(self.public_keys)

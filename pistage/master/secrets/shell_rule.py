@@ -61,13 +61,15 @@ async def refuse_if_debugged(snapshot: Snapshot, attempt: Row, uses: Sequence[St
 async def _closed_to(
     snapshot: Snapshot, run: Row, use: StepSecret, person: str, *, given_since: int | None = None
 ) -> str:
-    """Return a description of a secret if the user `person` could not get it in a run of their own, otherwise "".
+    """Check whether the user `person` could obtain a secret in a run of their own.
 
-    The user is assumed to have the editor role. A restriction to an agent label does not count, since any task can
+    Return "" if so, and otherwise a description of the secret for an error message.
+
+    The user is assumed to have the editor role. A restriction to an agent label is no obstacle, since any task can
     request such an agent.
 
     `given_since` is the time at which a task received the secret. If the secret was changed after that, the user counts
-    as unable to get it, because the rule that applied to the old value is unknown.
+    as unable to obtain it, because the access rule of the old value is unknown.
     """
     if use.name.startswith(ID_TOKEN):
         if run["repository_id"] is not None:

@@ -73,7 +73,9 @@ class SecretStore:
 
     @property
     def is_shared(self) -> bool:
-        """Return whether every master is known to be able to decrypt what this master encrypts."""
+        """Return whether every master is known to have the current cluster key, and so can decrypt the secrets that
+        this master encrypts.
+        """
         is_known = self._replica.command_version > versions.FIRST
         return is_known and bool(self._keys) and self._others_have(next(iter(self._keys)))
 
@@ -157,9 +159,10 @@ class SecretStore:
             await self._replica.propose(KeepGiven(owner=owner, secrets=sealed, new_key=new_key))
 
     async def forget_given(self, names: tuple[tuple[str, str], ...], since: int) -> None:
-        """Delete secret inputs by (project, name), except those submitted after `since`.
+        """Delete secret values that were submitted with runs, identified by `(project, name)` pairs.
 
-        The deletion never runs concurrently with the encryption of a value.
+        A value that was submitted after the time `since` is retained. The deletion never runs concurrently with the
+        encryption of a value.
         """
         async with self._changing:
             await self._replica.propose(ForgetGiven(names=names, since=since))

@@ -50,7 +50,10 @@ class PasswordMigration:
         self._replica, self._given = replica, given
 
     async def serve(self) -> None:
-        """Rescan whenever a pipeline file was stored with a plaintext password, until cancelled."""
+        """Encrypt the plaintext registry passwords in stored pipeline files, and do so again whenever more are stored.
+
+        Runs until cancelled.
+        """
         self._given.has_passwords_left = True  # a previous leader may have stored some
         while True:
             try:

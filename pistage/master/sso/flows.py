@@ -91,7 +91,10 @@ class SsoFlows:
 
 
 def secret_for(cookie: str) -> str:
-    """Return the browser's secret from its cookie, or a new one if the cookie is missing or malformed."""
+    """Return the secret that ties SSO logins to one browser.
+
+    It is taken from the browser's cookie, or generated if the cookie is missing or malformed.
+    """
     return cookie if _SECRET.fullmatch(cookie) else secrets.token_urlsafe(_SECRET_BYTES)
 
 

@@ -31,7 +31,9 @@ _COMMAND_TASKS_MAX: Final = 5_000
 
 
 class _Due(Frozen, kw_only=False):
-    """An `after` rule that is due, with the finished upstream runs that triggered it."""
+    """A pipeline's `after` trigger that is ready to start runs, with the finished upstream runs that it is responding
+    to.
+    """
 
     after_id: str
     fence: int

@@ -73,7 +73,10 @@ class BackfillTrigger:
         return True
 
     async def _next_period(self, record: Backfill, schedule: Schedule) -> Period | None:
-        """Return the first period after the cursor that the backfill selects, or None."""
+        """Return the next schedule period for which the backfill should start a run, or None if there are no more.
+
+        The search continues from `record.cursor`.
+        """
         first, last, after = date.fromisoformat(record.first_day), date.fromisoformat(record.last_day), record.cursor
         while after < record.until:
             async with self._replica.reader.single() as snapshot:

@@ -14,10 +14,11 @@ from pistage.value import replace
 
 
 class Backlog:
-    """Tracks the free queue capacity of concurrency groups during one round of scheduled runs.
+    """Tracks how many more scheduled runs each concurrency group can queue, while the leader starts one batch of due
+    runs.
 
-    The state machine skips an occurrence if `SCHEDULE_QUEUED_MAX` runs are waiting. The leader therefore leaves further
-    occurrences undecided until there is capacity (back-pressure).
+    The state machine skips a scheduled run if `SCHEDULE_QUEUED_MAX` runs are already waiting. To avoid that, the leader
+    postpones further runs until there is capacity.
     """
 
     def __init__(self, replica: Replica) -> None:
@@ -52,7 +53,7 @@ class Backlog:
         return plan
 
     def has_room(self, schedule_id: str) -> bool:
-        """Return whether the schedule's queue has capacity for its next occurrence."""
+        """Return whether another run of this schedule can be queued without exceeding the limit on waiting runs."""
         return schedule_id not in self._group_of or self._room[self._group_of[schedule_id]] > 0
 
     def take(self, schedule_id: str) -> None:

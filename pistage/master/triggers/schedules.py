@@ -444,7 +444,10 @@ class CronTrigger:
             await self._propose_halves(batch, refusal)
 
     async def _propose_halves(self, batch: _Batch, refusal: PistageError) -> None:
-        """Bisect a rejected batch to find the offending occurrence, and record that as failed. The others proceed."""
+        """Retry a rejected batch of scheduled runs in halves, to isolate the run that caused the rejection.
+
+        That run is recorded as failed, and the others start normally.
+        """
         if len(batch.fires) > 1:
             middle = len(batch.fires) // 2
             await self._propose(batch.part(batch.fires[:middle]))

@@ -70,9 +70,12 @@ class WebhookInbox:
         self._is_empty.clear()
 
     async def serve(self, forward: Callable[[AcceptedDelivery], Awaitable[object]]) -> None:
-        """Forward deliveries until cancelled. `forward` creates the run, or records why there is none.
+        """Pass each stored webhook delivery to `forward`, until cancelled.
 
-        A rejected delivery is removed. Its file is retained only if the cause was an internal error.
+        `forward` creates the run, or records why there is none.
+
+        A delivery that is permanently rejected is removed from the inbox. If the cause was an internal error, its file
+        stays on disk.
         """
         while True:
             if not self._waiting:

@@ -28,7 +28,10 @@ class OutputFiles:
         return self._directory / run_id
 
     async def do(self, work: Callable[[], T]) -> T:
-        """Run `work` in a reader thread. It should be I/O-bound or release the GIL."""
+        """Run `work` in the thread pool for reading logs, and return its result.
+
+        `work` should be I/O-bound or release the GIL.
+        """
         return await asyncio.get_running_loop().run_in_executor(self._threads, work)
 
     async def records(self, run_id: str, start: int, count: int) -> list[FrameRecord]:
@@ -43,7 +46,10 @@ class OutputFiles:
 
 
 def read_whole(directory: Path, key: StreamKey, place: int, length: int) -> bytes:
-    """Read exactly `length` bytes of a stream. PistageError `storage` if there are fewer."""
+    """Read exactly `length` bytes of a log stream, starting at offset `place`.
+
+    Raises PistageError `storage` if fewer are stored.
+    """
     data = run_index.read_bytes(directory, key, place, length)
     if len(data) != length:
         raise PistageError(Code.STORAGE, f"run {directory.name}: its log files are shorter than its index states")

@@ -20,7 +20,7 @@ class MissingOutput(Frozen, kw_only=False):
 
 
 def missing_of(record: FrameRecord) -> MissingOutput | None:
-    """Return a description of the gap that an index record represents, or None if it is not a gap."""
+    """Return the notice to show users if this log index record marks missing output, otherwise None."""
     reason, count = record.gap, record.length or None
     if reason is None:
         return None

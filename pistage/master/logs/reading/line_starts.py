@@ -49,7 +49,9 @@ def line_starts_of(directory: Path, keys: Collection[StreamKey], before: int) ->
 
 
 class _BackwardSearch:
-    """Searches the blocks of a log index, from last to first, for the latest newline or gap of each stream."""
+    """Finds where the current line of each log stream starts, by scanning the log index backwards for the last newline
+    or missing output.
+    """
 
     def __init__(self, directory: Path, before: int) -> None:
         self._directory, self._before = directory, before

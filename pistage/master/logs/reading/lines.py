@@ -115,11 +115,11 @@ class LineSplitter:
 
     @property
     def streams(self) -> Collection[Key]:
-        """Return the streams that have been seen so far."""
+        """Return the keys of the log streams, such as a step's stdout, from which chunks have been processed so far."""
         return self._open_lines.keys()
 
     def unfinished(self) -> dict[Key, LineSpan]:
-        """Return the unfinished line of each stream, without line numbers."""
+        """Return each log stream's last line, if its newline has not arrived yet. These lines are not numbered."""
         return {
             key: self._line(open_line, 0, is_open=True)
             for key, open_line in self._open_lines.items()

@@ -1,6 +1,7 @@
-"""Seeks to a byte, line, chunk or time in selected logs, without reading the log data before it.
+"""Seeks to a byte, line, chunk or time in a run's logs, without reading the log data before it.
 
-A seek adds up the index block summaries, then the records of one block, and finally reads a single frame.
+The log index has a precomputed summary for each group of records. A seek adds up those summaries to find the right
+group, then adds up that group's records, and finally reads a single chunk of log data.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from pistage.value import Frozen
 
 
 class OutputUnit(StrEnum):
-    """The unit of offsets and limits when reading logs. A `piece` is one stored chunk of a stream."""
+    """The unit of offsets and limits when reading logs: bytes, lines, or chunks as they were stored (`PIECE`)."""
 
     BYTE = "byte"
     PIECE = "piece"

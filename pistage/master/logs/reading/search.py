@@ -386,7 +386,11 @@ class LineSearch:
 
 
 class _SearchTask:
-    """One unit of parallel search work: a batch of log data split into chunks and gaps, in order within each stream."""
+    """One batch of log data to search for a pattern.
+
+    The batch is split into contiguous ranges that threads search in parallel, and markers for missing output. Their
+    order within each stream is preserved.
+    """
 
     def __init__(self, pieces: PieceBatch, directory: Path) -> None:
         self.pieces = pieces
@@ -415,7 +419,10 @@ class _SearchTask:
         self.steps = [(step, search(step) if isinstance(step, _Chunk) else None) for step, _ in self.steps]
 
     async def is_whole(self) -> bool:
-        """Wait for the results, and return False if a chunk has more matches than were requested."""
+        """Wait for the search to finish, and return whether it covered all the data.
+
+        It did not if any part had more matches than were requested.
+        """
         return all([(await found).more is None for _, found in self.steps if found is not None])
 
     async def more(self) -> tuple[_Chunk, int]:

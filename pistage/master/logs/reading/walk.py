@@ -54,16 +54,17 @@ class LiveRuns(Protocol):
         """Return an event that is set when the run gets more logs or finishes. Get it before checking for logs."""
 
     async def readable(self, run_id: str) -> int:
-        """Return how many of the run's records may currently be shown."""
+        """Return how many records of the run's log index may currently be shown to clients."""
 
     async def is_over(self, run_id: str, news: asyncio.Event) -> bool:
         """Return whether the run has finished, so that no more logs can arrive.
 
-        The run must have been observed as finished after the event `news` was obtained.
+        `news` is the wake-up event that the caller got from the method `news`. The result is True only if the run was
+        seen to be finished after that event was obtained.
         """
 
     async def update_attempts(self, selection: StreamSelection) -> None:
-        """Update the selection with all attempts that currently exist."""
+        """Load the run's current task attempts into `selection`, so that the logs of new attempts are read too."""
 
     async def update_sources(self, selection: StreamSelection) -> None:
         """Add to the selection any earlier runs whose task results the selected run has reused, so that their logs are
@@ -71,7 +72,10 @@ class LiveRuns(Protocol):
         """
 
     async def wait(self, news: asyncio.Event) -> None:
-        """Wait for the event, sending keep-alive messages to the client."""
+        """Wait until the event `news` signals more logs or the end of the run.
+
+        Meanwhile, send keep-alive messages to the client that is reading.
+        """
 
     async def dropped(self, selection: StreamSelection, source: int) -> Sequence[tuple[FrameRecord, MissingOutput]]:
         """Return notices to show in place of logs that retention has deleted.
@@ -80,7 +84,9 @@ class LiveRuns(Protocol):
         """
 
     async def lost(self, selection: StreamSelection, source: int) -> Sequence[tuple[FrameRecord, MissingOutput]]:
-        """Return gaps for a finished run's logs that were printed, but are neither stored nor recorded as missing."""
+        """Return notices for output that a finished run printed, but that is absent from its stored logs without being
+        marked as missing.
+        """
 
 
 PieceBatch = list[OutputPiece]
@@ -203,7 +209,11 @@ async def sorted_by_time(batches: AsyncIterator[PieceBatch]) -> AsyncGenerator[P
 async def limit_batches(
     batches: AsyncIterator[PieceBatch], unit: OutputUnit, skip_bytes: int, limit: int
 ) -> AsyncGenerator[PieceBatch, None]:
-    """Skip the first `skip_bytes` bytes, and stop after `limit` bytes or chunks."""
+    """Apply a client's offset and limit to batches of log chunks.
+
+    If `unit` is bytes, the first `skip_bytes` bytes are dropped. The output stops after `limit` bytes or chunks,
+    depending on `unit`.
+    """
     async for batch in batches:
         kept: PieceBatch = []
         for piece in batch:

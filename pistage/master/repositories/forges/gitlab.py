@@ -163,9 +163,10 @@ class _Repository(RestRepository):
         return await self._http.fetch(_About, self._path, await self._token())
 
     async def _fetch_ref(self, ref: str) -> str:
-        """Return the GitLab ref whose pipeline a status belongs to.
+        """Return the ref name to send to GitLab with a commit status, so that the status appears in the right GitLab
+        pipeline.
 
-        A merge request shows the pipeline of its source branch. A fork's branch is not in this repository, so the merge
+        For a merge request, that is its source branch. A fork's branch is not in this repository, so the merge
         request's own ref is used instead.
         """
         if not ref.startswith(PULL_REQUESTS):

@@ -77,7 +77,9 @@ class Backfill(Frozen):
         return self.state is not BackfillState.RUNNING and not self.running
 
     def resumed(self) -> Backfill:
-        """Return a backfill of the same range that skips what this one has completed."""
+        """Return a new backfill that resumes this one: it covers the same dates, but skips the scheduled times that
+        this one has completed.
+        """
         fresh = replace(self, started=0, failed=0, running=(), last_at="", state=BackfillState.RUNNING, reason="")
         return replace(fresh, resumed_at=max(self.cursor, self.resumed_at or self.cursor))
 

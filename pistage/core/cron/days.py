@@ -25,10 +25,11 @@ _DAY_S: Final = 86_400
 
 
 class Slot(Frozen, kw_only=False):
-    """A scheduled time (`nominal`) and the interval of its day that belongs to it, [`since`, `until`).
+    """A time at which a schedule fires (`nominal`), with the part of that day that is attributed to it, [`since`,
+    `until`).
 
-    Together, the slots of a day cover the whole day. So if the cron expression changes, a run from the old expression
-    still falls in a slot of its day.
+    The slots of a day together cover the whole day. So after the cron expression changes, each run of the old
+    expression can still be matched to a slot of its day.
     """
 
     nominal: int

@@ -81,18 +81,20 @@ def last_between(cron: Cron, zone: ZoneInfo, after_ms: int, until_ms: int) -> in
 
 
 def _next_fixed(cron: Cron, zone: ZoneInfo, after_s: int) -> int | None:
-    """Return the next occurrence of a fixed expression.
+    """Return the next time at which a cron expression fires, for expressions with fixed times of day such as `30 2 * *
+    *`.
 
-    A local time fires when the clock first reaches or passes it, and does not fire again if it is repeated.
+    A time that daylight saving skips fires at the clock change. A time that it repeats fires only the first time.
     """
     local = at_or_after(cron, latest_local_time(zone, after_s) + 1)
     return None if local is None else first_instant_at(zone, local)
 
 
 def _next_wildcard(cron: Cron, zone: ZoneInfo, after_s: int) -> int | None:
-    """Return the next occurrence of a wildcard expression.
+    """Return the next time at which a cron expression fires, for expressions with `*` in the minute or hour field.
 
-    A local time fires whenever the clock shows it, so the search restarts at each clock change.
+    These fire whenever the local clock shows a matching time, even in an hour that daylight saving repeats. The search
+    therefore restarts at each clock change.
     """
     at = after_s
     offset = offset_at(zone, at)

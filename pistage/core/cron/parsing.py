@@ -27,7 +27,10 @@ _SHOWN_CHARS_MAX = 40
 
 
 class _LongStepError(CronError):
-    """A step that exceeds Quartz's maximum. `place` is the index of its field, with the seconds at 0."""
+    """Raised when a cron step, such as the 90 in `0/90`, is larger than the Quartz dialect allows.
+
+    `place` is the index of the field, counting the seconds as 0.
+    """
 
     def __init__(self, message: str, place: int, step: int) -> None:
         super().__init__(message, "a step restarts with each value of the next larger field")
@@ -156,7 +159,9 @@ def _with_seconds(parts: list[str]) -> list[str]:
 
 
 def _hint_to_write(parts: list[str]) -> str | None:
-    """Return a hint that suggests these fields, or None if they are also invalid."""
+    """Return a hint that suggests the corrected cron expression made of the fields in `parts`, or None if that
+    expression is invalid too.
+    """
     expression = " ".join(parts)
     try:
         parse_cron(expression)
@@ -211,7 +216,9 @@ def _quartz(text: str, parts: list[str]) -> Cron:
 
 
 def _field(part: str, shape: _Shape) -> Field:
-    """Parse a field of plain terms: `*`, numbers, names, ranges, steps, lists."""
+    """Parse one field of a cron expression that uses only standard syntax: `*`, numbers, names, ranges, steps and
+    lists.
+    """
     bits = 0
     for term in part.split(","):
         for number in _term(term, part, shape):

@@ -79,7 +79,11 @@ class Schedule(Frozen):
 
 
 def default_bounds(mode: CatchUp) -> tuple[int, int]:
-    """Return the default `limit` and `window_ms` of a catch-up mode. `all` defaults to the maximums."""
+    """Return the default limits for catching up on a schedule's missed runs: how many may run, and their maximum age in
+    milliseconds.
+
+    The mode `all` gets the highest allowed values.
+    """
     return (CAUGHT_UP_MAX, WINDOW_MAX_MS) if mode is CatchUp.ALL else (CAUGHT_UP_DEFAULT, WINDOW_DEFAULT_MS)
 
 
@@ -108,17 +112,20 @@ class Timer(Frozen, kw_only=False):
 
     @classmethod
     def of(cls, schedule: Schedule, share: float) -> Timer:
-        """Create a timer that delays each time by the fraction `share` (0 to 1) of the schedule's jitter.
+        """Create the timer for a schedule.
 
-        Raise CronError if the expression or the time zone is invalid.
+        Each of its runs is delayed by the same fraction, `share` (0 to 1), of the schedule's maximum jitter.
+
+        Raise CronError if the cron expression or the time zone is invalid.
         """
         delay_ms = int(schedule.jitter_ms * share)
         return cls(schedule, parse_cron(schedule.cron), zone_named(schedule.timezone), delay_ms)
 
     def next_due(self, decided_until: int) -> int | None:
-        """Return when the next run is due: the first scheduled time after `decided_until`, plus the jitter delay.
+        """Return when the schedule's next run should start, including its jitter delay, or None if it never fires
+        again.
 
-        Return None if there is none.
+        Scheduled times up to `decided_until` have already been handled.
         """
         nominal = next_after(self.cron, self.zone, decided_until)
         return None if nominal is None else nominal + self.delay_ms
@@ -152,7 +159,9 @@ class Timer(Frozen, kw_only=False):
         return DueOccurrences(self._missed(decided_until, fires[0] - 1 if fires else last), fires)
 
     def _latest(self, after: int, last: int, limit: int) -> tuple[int, ...]:
-        """Return the latest `limit` scheduled times in (`after`, `last`]."""
+        """Return the most recent times in (`after`, `last`] at which the schedule fires, oldest first and at most
+        `limit` of them.
+        """
         span = 60_000
         while True:
             since = max(after, last - span)

@@ -86,7 +86,10 @@ def interval_hint(parts: Sequence[str], place: int, step: int, dialect: Dialect 
 
 
 def _spaced_field(values: Sequence[int], size: int) -> str:
-    """Format equally spaced values as a cron field."""
+    """Format equally spaced values as a cron field.
+
+    For example, the minutes 0, 20 and 40 become `*/20`. `size` is the number of possible values, 60 for minutes.
+    """
     if len(values) == 1:
         return str(values[0])
     gap = values[1] - values[0]

@@ -41,12 +41,16 @@ class Recurrence(Frozen, kw_only=False):
     timezone: str
 
     def next_time(self, after: int) -> int:
-        """Return the first time after an instant, or END."""
+        """Return the first time after `after` at which the cron expression fires, or the sentinel `END` if it never
+        fires again.
+        """
         found = next_after(parse_cron(self.cron), zone_named(self.timezone), after)
         return END if found is None else found
 
     def last_time(self, after: int, until: int) -> int:
-        """Return the last time in (after, until], or `after` if there is none."""
+        """Return the last time in (`after`, `until`] at which the cron expression fires, or `after` if there is
+        none.
+        """
         found = last_between(parse_cron(self.cron), zone_named(self.timezone), after, until)
         return after if found is None else found
 
@@ -56,7 +60,7 @@ class Recurrence(Frozen, kw_only=False):
             yield after
 
     def local_date(self, at: int) -> date:
-        """Return the local date at an instant."""
+        """Return the calendar date of the instant `at` in the schedule's time zone."""
         return days.day_of(self._schedule, at)
 
     def date_of(self, time: int) -> date:
@@ -74,8 +78,8 @@ class Recurrence(Frozen, kw_only=False):
         return shown if skipped_s is None else days.FIRST_DAY + timedelta(seconds=skipped_s)
 
     def bounds(self, first: date, last: date) -> tuple[int, int]:
-        """Return the interval (after, until] that contains every scheduled time from the date `first` to the date
-        `last`.
+        """Convert the dates from `first` to `last` to an interval of instants, (after, until], that contains all their
+        scheduled times.
 
         The interval includes the midnight at the end of `last`.
         """
@@ -157,7 +161,8 @@ class Timeline:
             yield from (one for one in found if first <= one.day <= last and after < one.nominal <= until)
 
     def regular_period(self, time: int) -> Period | None:
-        """Return the period that the schedule's regular (not backfill) run at `time` covers.
+        """Return the time interval and date that the run due at `time` should cover, when the schedule itself starts it
+        rather than a backfill.
 
         Return None if other runs already cover that date or interval.
         """
@@ -183,9 +188,12 @@ class Timeline:
             self.stored.insert(index, period)
 
     def gaps(self, after: int, until: int, count: int | None = None) -> list[Period]:
-        """Return the periods that did not succeed since the first run, or since `after`.
+        """Return the intervals of a schedule's history that still lack a successful run.
 
-        Adjacent periods with the same result are merged. With `count`, only that many of the latest gaps are computed.
+        The search starts at the first run, or at `after`.
+
+        Adjacent intervals with the same outcome are merged. With `count`, only that many of the latest intervals are
+        computed.
         """
         found: list[Period] = []
         for index in range(len(self.stored), -1, -1):
@@ -210,10 +218,13 @@ class Timeline:
         return self.stored[index - 1] if index else None, self.stored[index] if index < len(self.stored) else None
 
     def _divide(self, left: Period | None, right: Period | None, after: int, until: int) -> Iterator[Period]:
-        """Divide the gap between the stored periods `left` and `right` into periods.
+        """Yield the occurrences that are missing from a schedule's history between two recorded runs, `left` and
+        `right`.
 
-        Yield the periods that end in (after, until]. The irregular periods at the start and the end of the gap are
-        always yielded.
+        Each is a `Period`: the interval and date that its run would have covered.
+
+        Only those that end in (`after`, `until`] are computed. The exceptions are the ones adjusted to join up with
+        `left` and `right`, which are always yielded.
         """
         low, high = left.nominal if left else BEGINNING, right.since if right else END
         if low >= high:
@@ -242,12 +253,14 @@ class Timeline:
                 since = nominal
 
     def _start_of_gap(self, left: Period, right: Period | None) -> tuple[list[tuple[int, date]], int]:
-        """Compute the irregular periods at the start of a gap in the history, which follows the stored period `left`.
+        """Compute the first periods of a gap in a schedule's history, so that they join up with `left`, the stored
+        period before the gap.
+
+        A period is the interval and date that one run covers. These first ones can deviate from the cron expression in
+        two ways. A daily time is dropped if `left` already covers its date. A later date whose time falls within `left`
+        gets a period of one second.
 
         Return the end and the date of each, and the instant after which the cron expression applies normally.
-
-        A daily time is dropped if `left` already covers its date. If the time of a later date falls within `left`, that
-        date gets a period of one second.
         """
         head: list[tuple[int, date]] = []
         start, shown = left.nominal, self.recurrence.local_date(left.nominal)
@@ -334,7 +347,7 @@ def _first_date(period: Period) -> date:
 
 @lru_cache(maxsize=4096)  # thousands of schedules may share an expression, and fire together
 def _only_time(recurrence: Recurrence, day: date) -> int | None:
-    """Return the scheduled time on `day` if there is exactly one, otherwise None."""
+    """Return the time at which the cron expression fires on `day`, or None unless it fires exactly once that day."""
     times = (time for time in recurrence.times(*recurrence.bounds(day, day)) if recurrence.date_of(time) == day)
     first = next(times, None)
     return first if next(times, None) is None else None

@@ -63,8 +63,8 @@ class KeySpec(Frozen, kw_only=False):
 class Level(Frozen):
     """A kind of mapping in a pipeline file, such as a task or a step, and the keys that are valid in it.
 
-    `what` names the level in messages. `has_work` is true for files, tasks and steps. At these levels, an unknown key
-    may be another tool's way to control when and where commands run.
+    `what` is its name in messages. `has_work` is true for the kinds that contain commands: files, tasks and steps.
+    There, an unknown key may be another CI tool's way to control when and where those commands run.
     """
 
     what: str
@@ -91,7 +91,11 @@ def spellings_of(keys: Iterable[KeySpec]) -> tuple[tuple[str, ...], ...]:
 
 
 def read_keys(report: DocumentReport, node: MapNode, keys: Iterable[KeySpec]) -> Iterator[tuple[KeySpec, Any]]:
-    """Yield (key, value) for each of `keys` that has a reader and a valid value in the mapping."""
+    """Read the given `keys` from a mapping, each with the parsing function in its declaration, and yield (declaration,
+    value).
+
+    Keys that are absent, are invalid or have no parsing function are skipped.
+    """
     for key in keys:
         if key.name in node.entries and key.read is not None and (item := node.get(key.name)) is not None:
             value = key.read(report, item, key.name)

@@ -59,7 +59,9 @@ class Finding(Frozen):
 
 
 def origin_of(action: str | None) -> str:
-    """Return the display name of the action or file in `Finding.action`, or "" for the root file."""
+    """Return how a message names the file that a diagnostic is about: `action NAME` for an action, the path for another
+    file of the repository, or "" for the file being checked.
+    """
     if not action:
         return ""
     return action if action.startswith(f"{DIRECTORY}/") else f"action {action}"
@@ -157,7 +159,9 @@ class DocumentReport:
 
     @property
     def source(self) -> SourceText | None:
-        """Return the source of the file, if it was read for this report."""
+        """Return the raw source text of the file that this reporter is for, or None if the `LintReport` does not hold
+        it.
+        """
         return self.lint_report.sources.get(self.action)
 
     @property

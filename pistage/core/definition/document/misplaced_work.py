@@ -189,7 +189,9 @@ def _list_words(value: Node) -> list[str]:
 
 
 def _is_aliased(report: DocumentReport, outer: ScalarNode, node: Node) -> bool:
-    """Check whether `node` is written inside the key `outer` and is also used elsewhere through an alias."""
+    """Return whether `node` is a YAML anchor that is defined under the key `outer` and reused elsewhere through an
+    alias.
+    """
     if report.source is None or (node.line, node.column) < (outer.line, outer.column):
         return False
     return report.source.count_uses(node) > report.source.count_uses(outer)

@@ -26,7 +26,10 @@ def with_plain_spaces(name: str) -> str:
 
 
 def normalised_reference(node: ScalarNode) -> ScalarNode:
-    """Normalize the spaces in a reference to a name, in the same way as in the name itself."""
+    """Replace unusual Unicode spaces with plain ones in a reference to a named object, such as a task.
+
+    Names are normalized in the same way, so the two still match.
+    """
     return node if node.text.isascii() else replace(node, text=with_plain_spaces(node.text))
 
 

@@ -90,7 +90,11 @@ class Conversion(Mutable, kw_only=False):
             raise ConversionTooLargeError
 
     def todo(self, draft: Draft, at: SourcePosition, message: str) -> None:
-        """Add a `todo` to the draft, which prevents it from running, and record it as a remark."""
+        """Record something that the import could not convert.
+
+        It is added to `draft` as a `todo` key, which stops the pipeline from running until it is fixed, and to the
+        remarks shown to the user.
+        """
         self.spend(len(draft.get("todo", ())))
         if message not in draft.setdefault("todo", []):
             draft["todo"].append(message)
@@ -122,9 +126,10 @@ class Conversion(Mutable, kw_only=False):
             self.todo(draft, at, f"'{shortened(label)}': {error}")
 
     def apply(self, node: MapNode, rules: Mapping[str, KeyRule], draft: Draft, hints: Mapping[str, str]) -> None:
-        """Convert the keys of `node` by applying `rules` in order.
+        """Convert a mapping of another CI tool key by key, in the order of `rules`.
 
-        A key that has no rule becomes a `todo`, whose message is taken from `hints`.
+        A rule is either a function that converts the key's value, or a string with the reason for dropping the key. A
+        key without a rule becomes a `todo` in `draft`, with its message from `hints`.
         """
         self.spend(len(node.entries))
         for name, rule in rules.items():
@@ -257,7 +262,10 @@ Converter = Callable[[MapNode, Conversion], Draft]
 
 
 def draft_by(converter: Converter, root: MapNode, conversion: Conversion) -> Draft:
-    """Run `converter` on a file and return the draft pipeline. A draft without tasks always has a `todo`."""
+    """Convert another CI tool's file with `converter`, and return the resulting pipeline as a dict.
+
+    If the conversion fails or yields no tasks, the result has a `todo` key that explains why.
+    """
     draft: Draft = {}
     try:
         with conversion.attempt(draft, root, "the file"):

@@ -97,7 +97,10 @@ class ActionStep(Frozen):
     is_certain: bool  # the step has no condition other than `state`, for the matrix jobs in scope
 
     def source(self, key: str) -> str:
-        """Remove the input `key` from `given` and return its unevaluated source."""
+        """Return the `with` input `key` of a GitHub action as written, without evaluating its expressions.
+
+        The input is removed from `given`, which marks it as handled.
+        """
         return self.given.pop(key, "").strip()
 
     def text(self, key: str) -> str:

@@ -205,10 +205,12 @@ def _in_script(term: Term, scope: ExpressionScope, quoting: str, before: str, af
 
 
 def _quoting_in(script: str) -> Iterator[str]:
-    """Yield the shell quoting context of each NUL placeholder in a script.
+    """Yield the shell quoting that surrounds each expression in a GitHub script.
 
-    The context is `'` inside single quotes, `closed` where the shell expands no variables, and any other string
-    elsewhere.
+    The caller has replaced each expression with a NUL character.
+
+    The result is `'` inside single quotes, `closed` elsewhere that the shell expands no variables (as in a quoted
+    here-document), and some other string where it does expand them.
     """
     stack, documents, at = [""], [], 0
     while found := _OF_SHELL.search(script, at):

@@ -101,7 +101,7 @@ def planned_text(expression: str, variable: str = "") -> PlannedTerm:
 
 
 def planned_condition(condition: str) -> PlannedTerm:
-    """Return the term for a Pistage expression that evaluates to a boolean."""
+    """Represent a converted GitHub value as the Pistage template expression `condition`, which yields true or false."""
     return PlannedTerm(condition, condition, cases={True: condition, False: negated(condition)})
 
 
@@ -113,9 +113,10 @@ def running_variable(name: str) -> RunningTerm:
 
 
 class ExpressionScope(Frozen):
-    """Evaluates GitHub expressions at one point in a workflow, for the matrix jobs in `jobs`.
+    """Evaluates the `${{ }}` expressions at one point in a GitHub Actions workflow that is being imported.
 
-    Environment variables that the generated shell code needs are added to `step`.
+    Values are computed for each matrix job in `jobs`. If an expression becomes shell code that needs an environment
+    variable, the variable is added to `step`, the Pistage step being generated.
     """
 
     conversion: Conversion
@@ -151,7 +152,10 @@ class ExpressionScope(Frozen):
         return term.texts
 
     def text(self, text: str) -> str:
-        """Evaluate `text` to one string during the import. Raise `VariesError` if it differs between matrix jobs."""
+        """Evaluate the `${{ }}` expressions in `text` at import time, and return the resulting string.
+
+        Raise `VariesError` if the result differs between matrix jobs.
+        """
         if len(set((texts := self.texts(text)).values())) > 1:
             raise VariesError(texts)
         return texts[self.jobs[0]]
@@ -344,9 +348,11 @@ class ExpressionScope(Frozen):
         return f"${{{variable}}}"
 
     def set_variable(self, name: str, text: str) -> str:
-        """Add the environment variable `name` to `step`.
+        """Convert one entry of a GitHub `env` block to an environment variable or secret of the step being generated,
+        and return "".
 
-        If only the shell can compute the value, return the assignment that the script must export. Otherwise return "".
+        If the value can be computed only in the shell, return a `NAME="…"` assignment instead, which the caller must
+        export in the script.
         """
         term = self.term(text)
         if not isinstance(term, RunningTerm):
@@ -360,7 +366,9 @@ class ExpressionScope(Frozen):
         return ""
 
     def secret(self, name: str) -> RunningTerm:
-        """Return the term for `secrets.NAME`."""
+        """Convert the GitHub Actions expression `secrets.NAME` to a read of the environment variable `SECRET_NAME` in
+        the step's shell.
+        """
         return replace(running_variable(f"SECRET_{name.upper().replace('-', '_')}"), secret=name)
 
     def _bind_secret(self, term: RunningTerm) -> None:

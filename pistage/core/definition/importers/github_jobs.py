@@ -159,7 +159,10 @@ class WorkflowJobs(Mutable):
         scope.step["needs"] = list(dict.fromkeys([*scope.step["needs"], *read]))
 
     def _runners(self, name: str, node: MapNode, scope: ExpressionScope) -> dict[int, str]:
-        """Map each matrix job that runs on Linux to the image that is closest to its runner."""
+        """Choose the container image that best matches the `runs-on` runner of each GitHub matrix job.
+
+        Jobs that do not run on Linux are omitted from the result.
+        """
         at, images = node.keys.get("runs-on", node), dict.fromkeys(scope.jobs, "buildpack-deps:noble")
         with self.conversion.attempt(scope.step, at, "runs-on"):
             written = [scope.texts(one) for one in as_texts(node.get("runs-on"))]

@@ -194,9 +194,11 @@ def _exports(env: dict[str, str], of_job: ExpressionScope) -> list[str]:
 
 
 def _name_of(node: MapNode, scope: ExpressionScope) -> str | None:
-    """Return the name for a converted step. Step names cannot contain templates.
+    """Choose the name of a step converted from GitHub Actions.
 
-    If the conversion prepended lines to an unnamed script, its original first line becomes the name.
+    Expressions are evaluated or replaced with placeholders, because step names cannot contain templates.
+
+    If the conversion prepended lines to an unnamed script, the script's original first line becomes the name.
     """
     name = as_text(node.get("name")) or as_text(node.get("uses")).partition("@")[0].rpartition("/")[2]
     first = as_text(node.get("run")).strip().partition("\n")[0]
@@ -226,7 +228,10 @@ def _of_action(job: JobDraft, node: MapNode, scope: ExpressionScope, state: str,
 
 
 def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[str, str]) -> tuple[str, list[str]]:
-    """Convert a `run` step. Return its script, and the lines that must precede the script."""
+    """Convert a GitHub Actions `run` step.
+
+    Return the converted script, and any lines that must be prepended to it, such as a `cd`.
+    """
     if not (source := as_text(node.get("run"))).strip():
         raise NotConvertedError("a step needs 'run' or 'uses'")
     shell = scope.text(as_text(node.get("shell")) or job.defaults.get("shell", ""))
@@ -271,10 +276,11 @@ def _check(script: str, variables: set[str]) -> None:
 
 
 def _note_script(job: JobDraft, step: Draft, script: str, *, is_own: bool) -> None:
-    """Record a converted script in `job`.
+    """Record that a converted step of a GitHub job runs `script`.
 
-    If the script is the user's own (`is_own`), also attach any pending cache to its step, and flag the job's earlier
-    artifacts, which the script could modify.
+    `is_own` means that the user wrote the script, as opposed to the importer generating it for an action. The step then
+    gets the cache of a preceding cache action. Artifacts that the job uploaded earlier are flagged, because Pistage
+    uploads them after the last step and the script could change them.
     """
     job.scripts.append(script)
     if not is_own:

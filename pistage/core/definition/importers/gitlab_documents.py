@@ -60,7 +60,10 @@ def _with_includes(root: MapNode, conversion: Conversion, draft: Draft, chain: t
 
 
 def _placed(node: Node, at: Node) -> Node:
-    """Move all nodes of an included file to the line of `at`, so that remarks point to the `include`."""
+    """Return the YAML tree of an included GitLab file with every line number set to that of `at`, the `include` entry.
+
+    Messages about the included content then point to that entry.
+    """
     if isinstance(node, MapNode):
         keys = {name: replace(key, line=at.line) for name, key in node.keys.items()}
         node = replace(node, keys=keys, entries={name: _placed(item, at) for name, item in node.entries.items()})

@@ -94,7 +94,10 @@ class JobVariables(Frozen):
         return None if any(name for _, name in parts) else "".join(plain for plain, _ in parts)
 
     def template(self, text: str) -> str:
-        """Convert `text` to a template, for a key that no shell expands. Paths become relative to the workspace."""
+        """Convert a GitLab string with `$NAME` variables to a Pistage template, for keys whose values no shell expands.
+
+        A path under `$CI_PROJECT_DIR` becomes relative to the workspace.
+        """
         if (constant := self.constant(text)) is not None:
             return escaped(constant)
         parts = ((escaped(plain), name) for plain, name in self.parts(text))

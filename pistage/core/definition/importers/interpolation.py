@@ -89,7 +89,10 @@ _MAY_HAVE_ANY: Final = re.compile(r"[$`]|<<|::|\{[{%]|env|source |pipefail|\[\[|
 
 
 class _Place(Frozen):
-    """The context of a string in a file: its use, its enclosing keys, and the variables that are set there."""
+    """Where a string occurs in a pipeline file, which determines whether syntax such as `$NAME` in it is a mistake.
+
+    It holds the string's role (such as script or name), its enclosing keys, and the variables that are set there.
+    """
 
     tool: OtherTool | None  # None in a Pistage pipeline file
     has_templates: bool  # false in pipeline JSON
@@ -260,7 +263,9 @@ def _signs(text: str, place: _Place) -> Iterator[tuple[str, str]]:
 
 
 def _guesses(text: str, place: _Place) -> Iterator[tuple[str, str]]:
-    """Yield a message and a hint if a ported script probably needs bash."""
+    """Yield a message and a hint if a script from another CI tool appears to use bash syntax, since Pistage runs
+    scripts with /bin/sh.
+    """
     if place.tool is None or place.use is not _Use.SCRIPT:
         return
     if found := _OF_BASH.search(EXPRESSION.sub("", text)):

@@ -88,8 +88,12 @@ class MatrixRows:
         return [*forms, *([f"{{{{ .matrix.{name} }}}}"] if text == value == "" else []), escaped(text)]
 
     def _deciding(self, texts: ByJob) -> list[str]:
-        """Return a minimal set of matrix dimensions whose values are enough to determine each job's string in
-        `texts`.
+        """Find the fewest matrix variables that a generated condition must test in order to produce the right string in
+        each matrix job.
+
+        `texts` maps each job to its string.
+
+        The result is minimal in that none of its variables can be removed.
         """
 
         def decide(names: Sequence[str]) -> bool:

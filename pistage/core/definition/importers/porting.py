@@ -52,7 +52,10 @@ def draft_of(root: MapNode, tool: OtherTool, report: DocumentReport) -> MapNode:
 
 
 def _ported_work(root: MapNode, report: DocumentReport) -> Node:
-    """Port the file of a tool that has no rules, by moving its jobs or steps to the key that Pistage uses."""
+    """Port a file from a CI tool for which Pistage has no specific porting rules.
+
+    The only change is to move its jobs or steps under the key that holds Pistage's tasks.
+    """
 
     def work(key: ForeignKey) -> Entries:
         said = explain_unknown_key(key.at.text, DEFINITION, homes=HOMES)
@@ -64,9 +67,10 @@ def _ported_work(root: MapNode, report: DocumentReport) -> Node:
 
 
 def _with_texts_of_here(node: Node, key: str = "") -> Node:
-    """Replace the GitHub expressions in `node` with Pistage templates.
+    """Replace the GitHub `${{ }}` expressions in a ported file with Pistage templates, so that the file can be linted.
 
-    Values that `check_texts` has already reported are replaced with placeholders, so that they are not reported twice.
+    Strings that cannot be translated become placeholders. `check_texts` has already reported them, and they must not be
+    reported twice.
     """
     if isinstance(node, MapNode):
         return replace(node, entries={name: _with_texts_of_here(item, name) for name, item in node.entries.items()})

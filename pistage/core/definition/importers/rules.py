@@ -60,7 +60,11 @@ class ForeignKey(Frozen, kw_only=False):
         return {}
 
     def is_condition(self, condition: str | None, notes: Iterable[str] = ()) -> Entries:
-        """Report that the key corresponds to `when`. `condition` is None if the user must rewrite it by hand."""
+        """Report that this key of another CI tool must be rewritten as a Pistage `when` condition, and return the
+        replacement entry.
+
+        `condition` is the translated condition, or None if the user must translate it by hand.
+        """
         hint = f"write when: {quoted(condition)}" if condition else f"rewrite it, for example {ON_MAIN}"
         why = "has a different syntax in Pistage" if self.at.text == "when" else "is called 'when' in Pistage"
         self.changes("; ".join((hint, *notes)), why)
@@ -71,17 +75,23 @@ Rule = Callable[[ForeignKey], Entries]
 
 
 def renamed_to(name: str, hint: str) -> Rule:
-    """Return a rule for a key that only has a different name in Pistage."""
+    """Build the porting rule for a key of another CI tool that works the same in Pistage but is called `name`."""
     return lambda key: key.is_called(name, hint, key.value)
 
 
 def unsupported_key(hint: str) -> Rule:
-    """Return a rule for a key that Pistage does not support."""
+    """Build the porting rule for a key of another CI tool that Pistage does not support.
+
+    The rule reports the key with `hint`, and drops it.
+    """
     return lambda key: key.changes(hint)
 
 
 def ported(node: Node, rules: Mapping[str, Rule], report: DocumentReport) -> Node:
-    """Apply porting rules to a mapping. Keys without a rule remain, and are checked as in any pipeline file."""
+    """Port a mapping from another CI tool's file to Pistage, using `rules`, which has a conversion function per key.
+
+    Keys without a rule are copied unchanged, and are later checked as in any pipeline file.
+    """
     if not isinstance(node, MapNode):
         return node
     made = replace(node, entries={}, keys={})
@@ -190,7 +200,10 @@ def is_branch(name: str) -> str | None:
 
 
 def ask_for_events(at: SourcePosition, tool: str, events: str, report: DocumentReport) -> None:
-    """Report that the file needs `on`, because `tool` triggers it on `events` implicitly."""
+    """Report that a ported file needs an `on` key.
+
+    The original CI tool, `tool`, runs it on `events` by default, whereas Pistage needs explicit triggers.
+    """
     hint = f"write on: {{{events}}}, and {IN_REPOSITORY}. Each task then starts with the files of the commit"
     report.error(at, "no-event", f"unlike {tool}, Pistage needs 'on' to run this file on Git events", hint)
 

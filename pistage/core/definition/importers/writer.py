@@ -33,7 +33,10 @@ def yaml_of(draft: Draft, comments: list[str]) -> str:
 
 
 def _with_steps(task: Draft) -> Draft:
-    """Return the task with its `todo`, if any, moved into a first step."""
+    """Prepare an imported task for writing as YAML.
+
+    If it has a `todo` note about something that was not converted, the note becomes its first step.
+    """
     todos = [{"todo": task["todo"], ORIGINAL: task.get(ORIGINAL)}] if "todo" in task else []
     return task | {"todo": None, ORIGINAL: None, "steps": [_ordered(one) for one in (*todos, *task.get("steps", ()))]}
 

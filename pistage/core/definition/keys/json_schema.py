@@ -107,7 +107,10 @@ def _steps_or_group() -> Schema:
 
 
 def _with_work(step: Schema) -> Schema:
-    """Extend a step's schema to require exactly one kind of command, and `script` for the keys that depend on it."""
+    """Extend the JSON Schema of a step with the rules for its command.
+
+    The step needs exactly one kind of command, such as `run` or `script`, and keys such as `language` require `script`.
+    """
     alone: Schema = {"not": {"required": ["dep"]}}
     return step | {
         "allOf": [

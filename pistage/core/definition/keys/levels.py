@@ -38,8 +38,8 @@ def _is_of_plan(key: KeySpec) -> bool:
 def _home_of(name: str) -> str:
     """Describe where a key is valid, such as "a task or a step", for the error about a misplaced key.
 
-    If the key has no reader, or is valid in files, tasks and steps alike, return the `home` from its declaration, which
-    is usually "".
+    The description is normally derived from the places that read the key. If none reads it, or files, tasks and steps
+    all do, the `home` text of its declaration is used, which is usually "".
     """
     keys = [key for key in KEYS if key.name == name]
     places = [both for both in (ROOTS, TASKS, STEPS) if any(key.read and key.places & both for key in keys)]

@@ -38,10 +38,12 @@ _REACHING_IN = {key.sets: key.name for key in KEYS if key.sets is not None and k
 
 
 class SharedSettings(Frozen):
-    """The inheritable settings declared at one level of a pipeline file. Absent keys are None or empty.
+    """The settings that one file, task or step declares and that steps inherit, such as `env` and `timeout`.
 
-    `fields` holds the values of keys declared with `sets`. The other keys have attributes of their own, because they
-    are merged or split before they reach the plan.
+    Absent keys are None or empty.
+
+    `fields` holds the settings that are copied directly to a field of the plan (see `KeySpec.sets`). The others have
+    attributes of their own, because they are merged or split first.
     """
 
     fields: Mapping[PlanField, Any] = field(default_factory=dict)
@@ -63,7 +65,7 @@ class SharedSettings(Frozen):
 
     @property
     def tries(self) -> int | None:
-        """Return the retry limit for a step."""
+        """Return how many times a failed step may be retried, or None if `retry` is not set."""
         return None if self.retry is None else self.retry.limit
 
     @property
@@ -79,15 +81,19 @@ class SharedSettings(Frozen):
 
     @property
     def reaches_in(self) -> bool:
-        """Return whether the settings could change what a step's commands do.
+        """Return whether any of these settings, such as `env` or `volumes`, could change what a step's commands do.
 
-        This is false if they control only resources, timing and agent selection.
+        Resources, timing and agent selection cannot.
         """
         return bool(self.key_that_reaches_in)
 
     @property
     def key_that_reaches_in(self) -> str:
-        """Return the first key that could change what a step's commands do, or "" if there is none."""
+        """Name the first of these settings that could change what a step's commands do, such as `env` or `volumes`, for
+        use in a message.
+
+        Return "" if there is none.
+        """
         said = {
             "'env'": self.env,
             "'secrets'": self.secrets,
@@ -102,11 +108,17 @@ class SharedSettings(Frozen):
         return next((key for key, value in said.items() if value), "")
 
     def fields_of(self, kind: type[Task | Step]) -> dict[str, Any]:
-        """Return the values that set fields of `kind` (Task or Step), keyed by field name."""
+        """Return the settings that are copied directly to a planned `Task` or `Step`, as constructor arguments.
+
+        `kind` selects which of the two classes.
+        """
         return {name: value for (owner, name), value in self.fields.items() if owner is kind}
 
     def asked_by(self, action: str) -> SharedSettings:
-        """Return a copy in which every secret is marked as requested by `action`."""
+        """Return a copy of the settings in which each secret records that `action` requests it.
+
+        Secrets that are restricted to an action are released only with this mark.
+        """
         secrets = {name: replace(one, action=action) for name, one in self.secrets.items()}
         return replace(self, secrets=secrets) if secrets else self
 

@@ -26,7 +26,11 @@ def body_of(definition: Definition, groups: Mapping[str, Block]) -> Node:
 
 
 def _parallel(definition: Definition, groups: Mapping[str, Block]) -> Block:
-    """Arrange an action's tasks in parallel. With `needs`, they form layers that run one after another."""
+    """Arrange the tasks of a called action as one block of steps in the caller's task.
+
+    The tasks run in parallel. If some depend on others, they are grouped into layers, and the layers run one after
+    another.
+    """
     needs = needs_of(definition.groups, definition.report)
     layers = layers_of(needs)
     for group in definition.groups:

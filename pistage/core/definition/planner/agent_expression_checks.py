@@ -14,7 +14,10 @@ from pistage.core.values.nodes import SourcePosition, shortened
 def check_agent_expressions(
     tasks: Sequence[Task], gangs: Mapping[str, str], report: DocumentReport, at: SourcePosition
 ) -> None:
-    """Reject co-located tasks whose `agent` expressions differ, since the first task decides the agent for all."""
+    """Report an error if tasks that must share an agent select it with different `agent` templates.
+
+    Tasks that share volumes or networks all run on the first task's agent, so the other templates would be ignored.
+    """
     chosen: dict[str, list[LateValue]] = {}
     for task in tasks:
         if (gang := gangs.get(task.name)) is None or task.skip_reason is not None:

@@ -24,10 +24,13 @@ def check_approvals(plan: Plan, report: DocumentReport, at: SourcePosition, *, a
 
 
 def check_deployments(plan: Plan, report: DocumentReport, at: SourcePosition) -> None:
-    """Report invalid deployments in a plan.
+    """Report errors in a plan's deployment tasks, which are the tasks with `deploys`.
 
-    Only one task may deploy to each environment, so that a single rollback repeats the whole deployment. The task must
-    also stop when its agent loses contact with the masters, or the environment's lock could not keep deployments apart.
+    Only one task may deploy to each environment, so that a rollback can repeat the whole deployment by running that
+    task.
+
+    A deployment must also stop when its agent loses contact with the masters. Otherwise two deployments to one
+    environment could overlap despite its lock.
     """
     first: dict[str, Task] = {}
     for task in plan.tasks:

@@ -21,9 +21,11 @@ _NO_REACTIONS = FailureHooks()
 
 
 class CallSite(Frozen):
-    """One invocation of a pipeline file, as the root or through `dep`, with the context inherited from its caller.
+    """The context in which one pipeline file is expanded: the parameters, settings and images that it gets from its
+    caller.
 
-    Two invocations of the same action do not affect each other.
+    The file is either the one being run, or an action that a step calls with `dep`. Each call has its own context, so
+    two calls of the same action do not affect each other.
     """
 
     definition: Definition
@@ -52,7 +54,11 @@ class CallSite(Frozen):
 
     @property
     def is_alone(self) -> bool:
-        """Return whether this is an action that gets only parameters, resources and time limits from its caller."""
+        """Return whether this is a call of an action in which the caller passes nothing that could expose the action's
+        secrets.
+
+        Parameters, resources and time limits are harmless.
+        """
         return not self.is_root and not self.given_by_caller
 
     @property
@@ -68,10 +74,11 @@ class CallSite(Frozen):
         return self.beside.key_that_reaches_in or self.far.key_that_reaches_in
 
     def asking(self, settings: SharedSettings) -> SharedSettings:
-        """Return the settings with each secret marked as requested by the called action.
+        """Return the settings with each secret marked as requested by the called action, which grants access to secrets
+        that are restricted to that action.
 
-        The mark gives access to secrets that are bound to the action. `isolation` removes it later if the action is not
-        isolated from its caller.
+        The `isolation` module removes the mark later if the caller could read those secrets, for example through a
+        shared container.
         """
         return settings if self.is_root or self.is_file else settings.asked_by(self.chain[-1])
 

@@ -101,9 +101,10 @@ class Expander(Mutable, kw_only=False):
     declared_in: dict[Storage, tuple[str, ...]] = field(default_factory=dict)
 
     def settled(self, use: CallSite) -> CallSite:
-        """Render the top-level settings of the file that `use` calls, and return the call site with these settings.
+        """Read the top-level settings of a pipeline file or action, and return its context `use` with those settings
+        filled in.
 
-        Also collect the volumes and networks that the file declares.
+        This also records the volumes and networks that the file declares.
         """
         report = use.definition.report
         if not use.definition.settings.entries:
@@ -364,7 +365,10 @@ class Expander(Mutable, kw_only=False):
         )
 
     def _body(self, use: CallSite, task: TaskBuilder) -> tuple[PlanNode, PreviousContainer]:
-        """Expand an action, and return its steps and the container in which they end."""
+        """Expand a called action into plan steps.
+
+        Return those steps and the container in which the caller's next step can continue.
+        """
         injected = self.renderer.scripts.injected
         count, use = len(injected), self.settled(use)
         definition, first = use.definition, task.next_number
@@ -391,7 +395,11 @@ class Expander(Mutable, kw_only=False):
         definition: Definition | None,
         verdict: ConditionResult,
     ) -> CallSite | None:
-        """Build the call site for a `dep` step, rendering the step's keys in the caller's scope."""
+        """Build the context in which a called action is expanded: the parameters, settings and image that it gets from
+        the calling step.
+
+        The templates in that step's keys are rendered with the caller's parameters.
+        """
         report = use.definition.report
         scope = replace(use.scope, is_skipped=use.scope.is_skipped or verdict.skip_reason is not None)
         assert step.dep is not None, "a step without a dep was expanded as one"
@@ -452,7 +460,11 @@ class Expander(Mutable, kw_only=False):
     def _reject_untrusted_inputs(
         self, action: str, with_: MapNode, given: Scope, scope: Scope, report: DocumentReport
     ) -> None:
-        """Report free-text inputs that are passed to a predefined action, except as message text (`MESSAGE_INPUTS`)."""
+        """Report an error if a step passes a run's free-text input to a built-in action, where it could select code to
+        run.
+
+        The action inputs in `MESSAGE_INPUTS` are exempt, because they are only message text.
+        """
         for key, item in with_.entries.items():
             if key not in MESSAGE_INPUTS and key in given.entries and given.entries[key].input_text:
                 self.renderer.refuse_input_text(item, scope, report, f"as '{shortened(key, 40)}' of {action}")

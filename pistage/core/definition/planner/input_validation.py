@@ -103,7 +103,10 @@ def _given_texts(inputs: Inputs | None, admitted: Scope) -> dict[str, Value]:
 
 
 def _with_times(inputs: Inputs, given: Scope, renderer: Renderer) -> Scope:
-    """Add the defaults that come from the logical date to the scope. They are validated like supplied values."""
+    """Fill in the omitted inputs whose default is a field of the run's logical date, such as `{{ .schedule.date }}`.
+
+    They are validated later, like supplied values.
+    """
     dated = [one for one in inputs.entries.values() if one.of_schedule and one.name not in given.entries]
     return given.with_entries(
         {
@@ -167,7 +170,9 @@ def _refuse_plain_secrets(
 
 
 def _with_hidden_secrets(inputs: Inputs, admitted: Scope) -> Scope:
-    """Mark the values of secret inputs as secret in the scope."""
+    """Return the template scope with the values of secret inputs wrapped as SecretText, so that they are never written
+    to the plan.
+    """
     secret = frozenset(name for name, one in inputs.entries.items() if one.is_secret)
     if not secret:
         return admitted
@@ -293,7 +298,9 @@ def _path(path: Path, fault: InputFault) -> Path:
 
 
 def _place_in(node: Node, fault: InputFault) -> Node:
-    """Return the node closest to an invalid value, or the node of the key if the input is unknown."""
+    """Return the YAML node at which to report an input error: the node closest to the invalid value or, for an
+    undeclared input, its key.
+    """
     for part in fault.at:
         if isinstance(node, MapNode) and isinstance(part, str) and part in node.entries:
             if fault.code == "unknown-input":

@@ -23,9 +23,9 @@ from pistage.core.values.parameters import loads
 def check_legs(
     tasks: Sequence[Task], places: Mapping[str, SourcePosition], report: DocumentReport, *, tries_values: bool
 ) -> None:
-    """Report a matrix or a run with too many matrix jobs.
+    """Report a matrix that has too many jobs, or a run whose matrices together add too many tasks.
 
-    With `tries_values`, also warn about a job whose expressions would fail to evaluate.
+    With `tries_values`, also try each matrix job's values in the task's templates, and warn if any would fail.
     """
     unskipped = (task for task in tasks if task.skip_reason is None)
     matrices = [
@@ -52,9 +52,10 @@ def check_legs(
 
 
 def _late_lists(task: Task) -> dict[str, list[str]] | None:
-    """Return placeholders for the matrix lists that are known only during the run, so that the jobs can be counted.
+    """Return dummy values for the matrix lists that are known only during the run, so that the planner can count a
+    minimum number of matrix jobs.
 
-    Each placeholder has one item, the minimum that yields any jobs. Return None if `exclude` could remove an unknown
+    Each dummy list has one item, the fewest that yields any jobs. Return None if `exclude` could remove an unknown
     number of jobs.
     """
     assert task.matrix is not None, "only a matrix has lists"

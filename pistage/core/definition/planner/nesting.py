@@ -20,10 +20,11 @@ def check_nested_group(
     action: str,
     task: TaskBuilder,
 ) -> None:
-    """Report the features of an action's task that do not work inside the calling `task`.
+    """Report the features of an action that cannot work once it is inlined into the calling task, such as a matrix or
+    an output that the caller does not declare.
 
-    Diagnostics point to `caller`, the `dep` step in the root file. `own` holds the settings of the action's task, and
-    `far` those of the caller.
+    `group` is one task of the action, `own` holds its settings, and `far` holds the caller's. Diagnostics point to
+    `caller`, the calling step in the top-level file.
     """
     report, at = caller
     name = shortened(action, 40)

@@ -67,18 +67,22 @@ def fingerprints_of(plan: Plan, paths: Mapping[str, NameFilter]) -> tuple[Finger
 
 
 def commits_to_compare(plan: Plan, results: Mapping[str, LastResult]) -> list[str]:
-    """Return the commits that must be compared with the plan's commit before calling `with_skips`."""
+    """Return the commits of the earlier runs whose results path filters might reuse.
+
+    The caller must diff each against the plan's commit, and pass the changes to `with_skips`.
+    """
     return sorted({last.commit for one in plan.fingerprints if (last := _of_same_definition(one, results))})
 
 
 def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str, Commit]) -> Plan:
-    """Apply path filters: skip the tasks whose last result is still valid for the plan's commit.
+    """Apply the `paths` filters to a plan: skip each task that passed earlier and has not been affected by any change
+    since.
 
-    The fingerprint of each skipped task records the run that the skip relies on. A skipped task produces no data, so a
-    task is not skipped if a task that runs needs its data.
+    A skipped task produces no data, so a task is not skipped if a running task needs its data. For each skipped task,
+    `plan.fingerprints` records the earlier run that justifies the skip.
 
-    `since` has an entry for each commit from `commits_to_compare`. The entry is the plan's commit, with the files that
-    changed between the two.
+    `since` maps each commit from `commits_to_compare` to the plan's commit, with the files that changed between the
+    two.
     """
     flow, filters = DataFlow.of(plan), {one.task: NameFilter(one.paths) for one in plan.fingerprints if one.paths}
     holding = _holding(plan, flow, filters, results, since)
@@ -98,7 +102,9 @@ def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str
 
 
 def skip_reason_of(fingerprint: Fingerprint, last: LastResult) -> str:
-    """Return the skip reason for a path filter, which names the earlier run that the skip relies on."""
+    """Return the message that explains why a `paths` filter skipped a task, naming the earlier run in which the task
+    passed.
+    """
     return f"no changed file matches {NameFilter(fingerprint.paths)} since it passed in {last.title}"
 
 
@@ -109,10 +115,10 @@ def _holding(
     results: Mapping[str, LastResult],
     since: Mapping[str, Commit],
 ) -> dict[str, LastResult]:
-    """Return the tasks' last results that are still valid for the plan's commit.
+    """Return the earlier task results that path filters may reuse for the plan's commit, by task name.
 
-    A result is valid if it is not a failure and nothing relevant has changed: neither the definition nor the files of
-    the task, or of any task from which it gets data.
+    A result qualifies if it is not a failure and nothing relevant has changed since. Relevant are the definition and
+    the files of the task, and of every task from which it gets data.
     """
     changes = {commit: ChangedFiles(one) for commit, one in since.items()}
 
@@ -131,9 +137,11 @@ def _holding(
         return flow.all_sources_of({name} - {WHOLE_FILE}) | ({name} & filters.keys())
 
     def required_for(name: str) -> frozenset[str]:
-        """Return the other tasks that must have succeeded for the last result of `name` to be valid.
+        """Return the other tasks that must have succeeded in an earlier run before a path filter can reuse that run's
+        result for the task `name`.
 
-        This needs checking, because with `may_fail` or `when: always` a task can pass although its dependencies failed.
+        The task's own success is not enough: with `may_fail` or `when: always`, it can pass although its dependencies
+        failed.
         """
         if name == WHOLE_FILE:
             return flow.all_sources_of(flow.tasks) | {task.name for task in flow.tasks.values() if task.deploys}
@@ -149,7 +157,10 @@ def _holding(
 
 
 def _files_without_paths(task: Task) -> NameFilter:
-    """Return the files that a task without `paths` may read: those of its `reuse.paths`, else the whole commit."""
+    """Return a filter for the repository files that can affect a task that has no `paths` key.
+
+    These are the files in its `reuse.paths` if it has `reuse`, and otherwise all files.
+    """
     return NameFilter() if task.reuse is None else NameFilter((*task.reuse.paths, *_READ_BY_GIT))
 
 
@@ -166,9 +177,10 @@ def _of_same_definition(fingerprint: Fingerprint, results: Mapping[str, LastResu
 
 
 def _digest(plan: Plan, task: Task, *paths: NameFilter | None) -> str:
-    """Hash the definition of a task, excluding the commit id.
+    """Hash a task's planned definition, so that path filters can detect whether it changed between runs.
 
-    Otherwise a task that names an image after the commit would never be skipped.
+    The commit id is masked. Otherwise a task that tags an image with the commit id would differ in every commit and
+    never be skipped.
     """
     assert plan.git is not None, "only the plan of a commit has paths"
     commit = plan.git.commit
@@ -235,7 +247,9 @@ def _files_from(task: Task, tasks: Mapping[str, Task], volumes: Sequence[Volume]
 
 
 def _last_with(volume: str, task: Task, tasks: Mapping[str, Task]) -> Iterator[str]:
-    """Yield the nearest upstream tasks that mount `volume`."""
+    """Yield the tasks that last used `volume` before `task`: on each chain of its dependencies, the nearest task that
+    mounts it.
+    """
     seen, waiting = set(task.needs), list(task.needs)
     while waiting:
         before = tasks.get(waiting.pop())

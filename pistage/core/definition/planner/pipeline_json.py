@@ -170,7 +170,10 @@ class _Pipeline(Frozen, kw_only=False):
     def task(
         self, name: str, node: MapNode, needs: tuple[str, ...], far: SharedSettings, late: RuntimeNames | None
     ) -> Task:
-        """Plan one task and its steps. `late` holds the outputs that its runtime expressions can read."""
+        """Plan one task of a pipeline JSON file, with its steps.
+
+        `far` holds the file's settings, and `late` lists the outputs of other tasks that its templates may read.
+        """
         report = self.report
         matrix, lists = self._matrix(node, late)
         node = self._with_late_texts(node, ("agent",), late)

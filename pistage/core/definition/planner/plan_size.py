@@ -17,7 +17,10 @@ NODES_MAX = 500_000  # keys and values that expansion may visit in all files, co
 
 
 class ExpansionSize(Frozen, kw_only=False):
-    """The size of one call of a pipeline file: its steps, and the keys and values that expansion visits."""
+    """How large a pipeline file or action becomes once the actions that it calls are inlined.
+
+    `steps` counts the resulting steps, and `nodes` the YAML keys and values to process.
+    """
 
     steps: int
     nodes: int

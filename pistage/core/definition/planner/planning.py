@@ -67,7 +67,10 @@ _WRONG_TYPE = re.compile(" must be (?:an?|true or false)[ ,]")
 
 
 class PlanningResult(Frozen):
-    """The result of planning: the plan, its warnings, and the secret values keyed by their placeholders in the plan."""
+    """The result of planning a pipeline file: the plan, its warnings, and the supplied secret values.
+
+    The plan holds only generated names for those secrets, and `secrets` maps each name to its value.
+    """
 
     plan: Plan
     findings: tuple[Finding, ...]
@@ -236,9 +239,10 @@ def lint(
 
 
 def _holds_for_any_date(error: Finding) -> bool:
-    """Return whether an error found with lint's sample date would occur for any date.
+    """Return whether a lint error is independent of the made-up date with which lint renders `.schedule` templates.
 
-    For example, a mismatch with an input's pattern or options might be specific to the sample date.
+    A type mismatch occurs for any date. A mismatch with an input's pattern or options might occur only for the made-up
+    one.
     """
     return error.code == "bad-template" or (error.code == "wrong-input" and bool(_WRONG_TYPE.search(error.message)))
 
@@ -290,7 +294,10 @@ class _Planner:
     def plan(
         self, text: str | bytes, parameters: Mapping[str, object], start_node: str | None, names: Collection[str] = ()
     ) -> Plan | None:
-        """Return the plan, or None. In either case, the caller must check the report for errors."""
+        """Build the plan for the pipeline file `text`, or return None if it cannot be built.
+
+        The caller must check `lint_report` for errors even if a plan is returned.
+        """
         try:
             self.document = read_document(
                 text, self.lint_report, bytes_max=self._bytes_max, may_be_foreign=True, parse=self.library.parse
@@ -318,11 +325,10 @@ class _Planner:
             return None
 
     def dated(self, plan: Plan) -> Plan:
-        """Add the run's logical date to the plan, if the plan depends on that date.
+        """Store the run's logical date (the date that the run is for) in the plan, if the plan depends on it.
 
-        A plan without the date is valid for any time (see `Plan.for_time`). If a file with a schedule is run for the
-        current time, it always gets the date, since scripts inside its images may read the date's environment
-        variables.
+        A plan without the date is valid for any time (see `Plan.for_time`). A manual run of a file that has a schedule
+        always gets the date, since scripts inside its images may read it from environment variables.
         """
         is_dated = self.renderer.is_dated or names_schedule(plan)
         return replace(plan, scheduled=self.renderer.time) if is_dated or (self.now_ms and self.schedules) else plan
@@ -358,7 +364,10 @@ class _Planner:
         self.library.root_name = self.name or ""
 
     def _note_repository(self, root: MapNode, report: DocumentReport) -> None:
-        """Determine whether this is the file of a repository, and reject the keys that such a file cannot have."""
+        """Determine whether the pipeline file belongs to a Git repository.
+
+        If so, provide `.git` to its templates, and reject what such files cannot use: `after` and pipeline JSON.
+        """
         commit, is_strict = self.library.commit, self.renderer.is_strict
         on = parts_of_on(root)[0] if self.dialect == "pistages" and not report.forgives_slips else None
         if commit is None and (on is None or is_strict):
@@ -477,7 +486,9 @@ class _Planner:
     def _skip_before_start(
         self, parts: PlanParts, start: str | None, at: SourcePosition, report: DocumentReport
     ) -> tuple[Task, ...]:
-        """Skip all tasks that the start task depends on. Unrelated tasks still run."""
+        """Make a run start at the task `start`, by skipping every task that it depends on. Unrelated tasks still
+        run.
+        """
         if start is None:
             return parts.tasks
         if start not in parts.needs:
@@ -531,10 +542,10 @@ def _plan_fields(root: MapNode, report: DocumentReport, dialect: str) -> dict[st
 
 
 def _of_commit(plan: Plan, commit: Commit) -> Plan:
-    """Add the commit's Git context to the plan, and mark its secrets as exposed, so that it gets none that are bound to
-    an action.
+    """Turn a plan into the plan of a repository's commit, by adding the Git context and the run's name.
 
-    A repository's file never counts as a registered action, even if it has the same source as one.
+    The plan also loses access to secrets that are restricted to a registered action. A repository's file never counts
+    as such an action, even if its source is identical.
     """
     return replace(with_exposed_secrets(plan), name=run_name(commit.git, plan.name), git=commit.git)
 

@@ -33,7 +33,10 @@ def _weight(names: frozenset[str], weights: dict[str, int]) -> int:
 
 
 def _held(node: Node, weights: dict[str, int]) -> frozenset[str]:
-    """Return the ids of the containers that the steps in `node` use, considering only those in `weights`."""
+    """Return the ids of the containers in which the unskipped steps of `node` run.
+
+    Only containers that have an entry in `weights` are included.
+    """
     if isinstance(node, Step):
         return frozenset({node.context} & weights.keys() if node.skip_reason is None else ())
     return frozenset().union(*(_held(child, weights) for child in node.children))

@@ -45,7 +45,12 @@ class EndedLeg(Frozen):
 
 
 class ResolvedTask(Frozen):
-    """A task's evaluated runtime expressions in plan order, with the resulting agent constraints or skip reason."""
+    """The result of evaluating the templates that a task deferred until the run, such as those that read other tasks'
+    outputs.
+
+    `values` holds the results, in the order of the templates in the plan. `constraints` holds the resulting agent label
+    requirements, and `skip_reason` is set if the task must be skipped.
+    """
 
     values: tuple[str, ...] = ()
     constraints: tuple[Constraint, ...] = ()
@@ -146,7 +151,10 @@ def _reasons_to_skip(
 
 
 def _resolved(task: Task, evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]) -> ResolvedTask:
-    """Evaluate a task's expressions, conditions first, so that values used only by skipped steps are not evaluated."""
+    """Evaluate the templates that a task deferred until the run, such as those that read other tasks' outputs.
+
+    Conditions are evaluated first, so that values needed only by skipped steps are never evaluated.
+    """
     planned = {step.id: step.skip_reason for step in task.steps() if step.skip_reason is not None}
     skipped = _reasons_to_skip(task.late, planned, evaluation, needed)
     if "" in skipped:
@@ -176,7 +184,11 @@ def _is_shared_parameter(one: LateValue) -> bool:
 
 
 def _checked(one: LateValue, text: str) -> str:
-    """Validate and normalize an evaluated string for its use, such as an image name or a cache key."""
+    """Validate the result of a template that was evaluated during the run, according to its purpose, such as an image
+    name or a cache key.
+
+    Return it normalized, or raise ResolutionError.
+    """
     if one.kind is LateKind.IMAGE and not can_be_image(text := strip_invisible(text)):
         raise ResolutionError(f"{shortened(text)!r} is not a valid image name")
     if one.kind is LateKind.ENV and bytes_of(f"{one.name}={text}") > limits.WORD_BYTES_MAX:

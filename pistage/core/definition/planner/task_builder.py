@@ -30,12 +30,18 @@ _HINT = "pass it in a file"
 
 
 class ArgumentSizeChecker(Mutable, kw_only=False):
-    """Checks the arguments and variables of steps against process limits. Shared parameters are measured once."""
+    """Checks that the command arguments and environment variables of steps are short enough to pass to a process.
+
+    It caches the size of each set of parameters, because many steps share the same set.
+    """
 
     _measured: dict[int, tuple[tuple[Parameter, ...], int]] = field(default_factory=dict)
 
     def check(self, step: Step, report: DocumentReport, at: SourcePosition) -> None:
-        """Report arguments and variables of `step` that are too long. A parameter counts only if the step reads it."""
+        """Report the command arguments and environment variables of `step` that are too long to pass to a process.
+
+        An oversized parameter is an error only if the step reads its variable.
+        """
         texts = (*step.env.values(), *(step.entrypoint or ()), *(step.command or ()), step.script or "")
         if self._bytes_in(step.parameters) + sum(map(bytes_of, texts)) <= limits.WORD_BYTES_MAX or step.skip_reason:
             return
@@ -137,7 +143,7 @@ class TaskBuilder(Mutable, kw_only=False):
 
     @property
     def next_number(self) -> int:
-        """Return the number that will be the next step's id."""
+        """Return the id that the next step added to this task will get, as an integer, without allocating it."""
         return self._steps + 1
 
     def next_id(self) -> str:
@@ -168,7 +174,9 @@ class TaskBuilder(Mutable, kw_only=False):
         return step
 
     def task_fields(self, settings: SharedSettings) -> dict[str, Any]:
-        """Return the task fields that come from its settings, keyed by field name."""
+        """Return the constructor arguments for `Task` that come from the task's settings, such as `retry` and
+        `timeout_s`.
+        """
         fields = settings.fields_of(Task)
         if not self.budget.may_share:  # the first release has one fixed timeout for all cleanups
             fields.pop("cleanup_s", None)
@@ -184,7 +192,9 @@ class TaskBuilder(Mutable, kw_only=False):
     def new_context(
         self, image: str, settings: SharedSettings, auth: RegistryAuth | None = None, *, language: str | None = None
     ) -> str:
-        """Add a container, and return its id."""
+        """Add a container with this image and these settings to the task being built, and return the container's id,
+        such as `c1`.
+        """
         context = Context(
             id=f"c{len(self.contexts) + 1}",
             image=str(image),
@@ -202,7 +212,11 @@ class TaskBuilder(Mutable, kw_only=False):
         return context.id
 
     def add_late_values(self, step: Step, conditions: Iterable[RuntimeString]) -> Step:
-        """Record the runtime expressions of a step, and return the step with their templates as plain strings."""
+        """Record on the task which templates of `step` must be evaluated during the run, such as those that read other
+        tasks' outputs.
+
+        Return the step with those templates as plain strings.
+        """
         self.late += [LateValue(kind=LateKind.WHEN, at=step.id, text=condition.late) for condition in conditions]
         self.late += _late_in(LateKind.ENV, step.id, step.env)
         env = {name: str(value) for name, value in step.env.items()}
@@ -246,10 +260,13 @@ class TaskBuilder(Mutable, kw_only=False):
                 self.late += [] if value in self.late else [value]
 
     def settle_constraints(self) -> None:
-        """Add the agent constraints of conditional steps, so that each applies only if its step will run.
+        """Add the agent label requirements of conditional steps to the task, so that each applies only if its step will
+        run.
 
-        Call this once, after all steps are built. In a task with volumes or networks, the constraints always apply.
-        Another task that shares these may select the agent before the conditions are known.
+        Call this once, after all steps are built.
+
+        In a task with volumes or networks, the requirements apply unconditionally. Another task that shares those may
+        select the agent before the conditions are known.
         """
         containers: list[Context | Service] = [*self.contexts, *self.services.values()]
         mounts = (mount for one in containers for mount in one.mounts)

@@ -96,7 +96,11 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
 
 
 def _check_effects(definition: Definition, tasks: Sequence[Task], scope: Scope, renderer: Renderer) -> None:
-    """Report a file with `effects` in which every task has `reuse`, since reused results would skip the effects."""
+    """Report a pipeline that declares side effects (`effects`) although every task may be replaced by a stored result
+    (`reuse`).
+
+    The side effects could then be skipped.
+    """
     node, report = definition.node.get("effects"), definition.report
     if node is not None and evaluate_effects(node, scope, renderer, report) and all(task.reuse for task in tasks):
         message = "the pipeline has effects, but every task has 'reuse', so a reused result would skip them"
@@ -227,7 +231,10 @@ def _check_containers(
 
 
 def _with_limits(matrix: Matrix | None, group: TaskSource, report: DocumentReport) -> Matrix | None:
-    """Apply the task's `max_parallel` and `fail_fast` to the matrix, overriding those of an action."""
+    """Return the matrix with the task's `max_parallel` and `fail_fast` settings.
+
+    If the matrix comes from a called action, the task's settings override the action's.
+    """
     if matrix is not None:
         most, is_fast = group.max_parallel or matrix.max_parallel, group.fail_fast or matrix.fail_fast
         return replace(matrix, max_parallel=most, fail_fast=is_fast)

@@ -16,9 +16,10 @@ from pistage.value import Frozen
 
 
 class RuntimeConstraint(Frozen, kw_only=False):
-    """An agent constraint that is evaluated during the run.
+    """A requirement on an agent's labels that is written as a template and evaluated during the run, for example from a
+    matrix value.
 
-    If `label` is set, the expression gives the required value of that label. Otherwise it gives complete constraints,
+    If `label` is set, the template gives the required value of that label. Otherwise it gives complete constraints,
     such as `gpu=true`.
     """
 

@@ -22,7 +22,10 @@ from pistage.core.values.structures import INSIDE
 
 
 def caption_field(report: DocumentReport, title: Node | None, scope: Scope, renderer: Renderer) -> Caption | None:
-    """Build the caption of a run from its root scope. The renderer rejects a title that contains a secret."""
+    """Build the caption that identifies a run in lists, from the rendered `title` and the run's non-secret parameters.
+
+    A title that contains a secret is rejected.
+    """
     with report.of_former_note() as lenient:
         rendered = (
             renderer.scalar(title, scope, lenient, SpecialValues.TEXT) if isinstance(title, ScalarNode) else title

@@ -54,7 +54,11 @@ def concurrency_field(report: DocumentReport, node: Node | None, name: str) -> C
 
 
 def _mapped(report: DocumentReport, node: MapNode, name: str) -> Concurrency:
-    """Read the mapping form of `concurrency`. Invalid or unknown values get defaults, since no plan will use them."""
+    """Read `concurrency` when it is written as a mapping with `group`, `limit` and `overflow`.
+
+    An invalid or not yet known value is replaced with its default. This is harmless, because no plan is produced in
+    that case.
+    """
     check_keys(report, node, CONCURRENCY)
     group = node.get("group")
     named = None if group is None else name_field(report, group, group, "concurrency.group")

@@ -89,9 +89,11 @@ def evaluate_when(  # noqa: PLR0911  # one return for each form of `when`
 
 
 def evaluate_effects(node: Node | None, scope: Scope, renderer: Renderer, report: DocumentReport) -> bool:
-    """Evaluate a definition's `effects`. A value that is invalid or not known yet counts as true.
+    """Evaluate the `effects` key, and return whether the pipeline file or action declares that it has side effects.
 
-    An invalid value is only a warning: earlier releases ignored the key.
+    A value that is invalid or not known yet counts as true.
+
+    An invalid value is only a warning, because earlier releases ignored the key.
     """
     if node is None:
         return False
@@ -105,10 +107,10 @@ def evaluate_effects(node: Node | None, scope: Scope, renderer: Renderer, report
 
 
 def _check_its_meaning(node: ScalarNode, scope: Scope, renderer: Renderer, report: DocumentReport) -> None:
-    """Report conditions that probably do not mean what was intended.
+    """Report a `when` condition that probably does not mean what its author intended.
 
-    `{{ .branch }} == 'main'` is a non-empty string and so always true. For an expression, only the most serious problem
-    is reported.
+    For example, `{{ .branch }} == 'main'` renders to a non-empty string, so it is always true. If an expression has
+    several problems, only the most serious is reported.
     """
     if node.text.isidentifier():
         return

@@ -52,13 +52,21 @@ class PreviousContainer(Frozen):
 
 
 def container_left_by(exits: Mapping[str, PreviousContainer]) -> PreviousContainer:
-    """Return the container left by an action: that of its `main` task, or of its only task."""
+    """Return the container in which a caller continues after an action: the last container of the action's `main` task,
+    or of its only task.
+
+    `exits` maps each task of the action to its last container.
+    """
     chosen = exits.get("main") or (next(iter(exits.values())) if len(exits) == 1 else None)
     return PreviousContainer(context=chosen.context if chosen is not None else None, choices=exits)
 
 
 def inherited_context(previous: PreviousContainer, node: MapNode, report: DocumentReport) -> str:
-    """Return the container id for a step without an image: the previous step's, or that of the task in `from`."""
+    """Return the id of the container in which a step without an image runs.
+
+    This is the previous step's container. If the previous step called an action, the step's `from` key can select the
+    container of one of that action's tasks.
+    """
     wanted = node.get("from")
     if wanted is not None:
         return _chosen(previous, wanted, report)
@@ -135,7 +143,10 @@ def can_be_image(text: str) -> bool:
 
 
 def check_images_in_use(task: Task, report: DocumentReport, at: SourcePosition) -> None:
-    """Report a step that would run in the container of a skipped step whose image could not be rendered."""
+    """Report an error if a step would run in a container whose image is unknown.
+
+    This happens if a step without an image follows a skipped step whose image template could not be rendered.
+    """
     unmade = {one.id: one.image for one in task.contexts if one.image.startswith("<")}
     for step in task.steps() if unmade else ():
         if step.skip_reason is None and step.context in unmade:

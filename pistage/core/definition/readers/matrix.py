@@ -94,7 +94,10 @@ class MatrixReader(Frozen, kw_only=False):
     scope: Scope
 
     def read(self, node: Node | None) -> tuple[Matrix | None, tuple[LateValue, ...]]:
-        """Return the matrix and its lists that are runtime expressions.
+        """Read the `matrix` key in `node`.
+
+        Return the matrix and, separately, those of its lists that can be evaluated only during the run, such as another
+        task's output.
 
         The matrix is None if `node` is absent or is not a mapping.
         """
@@ -193,7 +196,10 @@ class MatrixReader(Frozen, kw_only=False):
 
 
 def _texts_in(nodes: Sequence[Node]) -> frozenset[str]:
-    """Return the strings of `nodes`, or an empty set unless all are strings or numbers without templates."""
+    """Return the literal values of a matrix list as strings.
+
+    The set is empty if any item is a template, or is neither a string nor a number.
+    """
     plain = [one for one in nodes if isinstance(one, ScalarNode) and one.kind is not ScalarKind.BOOLEAN]
     is_fixed = len(plain) == len(nodes) and not any(is_template(one.text) for one in plain)
     return frozenset(one.text for one in plain if is_fixed)
@@ -239,13 +245,15 @@ class LegValues(Frozen):
 
 
 def legs_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tuple[list[LegValues], int]:
-    """Expand a matrix into its jobs, in order and without duplicates. Return the jobs and their count.
+    """Expand a matrix into its jobs, in order and without duplicates.
 
-    If there would be too many jobs, the list is empty.
+    `late` holds the lists that were evaluated during the run.
 
-    All jobs have the same set of value names. A name that occurs only in an `include` item is an empty string in the
-    other jobs. If an `include` item matches a combination, its extra values are added to that combination's jobs,
-    unless they conflict.
+    Return the jobs and their count. If there would be too many jobs, only the count is useful: the list is empty.
+
+    All jobs have the same variables. A variable that occurs only in an `include` item is an empty string in the other
+    jobs. If an `include` item matches a combination, its extra values are added to that combination's jobs, unless they
+    conflict.
     """
     written = (*matrix.lists, (_INCLUDE, matrix.include), (_EXCLUDE, matrix.exclude))
     lists: dict[str, Any] = {name: late[name] if name in late else loads(text) for name, text in written}
@@ -274,7 +282,10 @@ def legs_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tuple[list[L
 
 
 def problem_of_labels(labels: Sequence[str], legs: Sequence[LegValues]) -> str | None:
-    """Return an error message if one of `labels` is not the label of a matrix job, otherwise None."""
+    """Check that each of `labels`, such as `3.12`, identifies one of the matrix jobs in `legs`.
+
+    Return an error message for the first that does not, or None.
+    """
     known = [leg.label for leg in legs] if labels else []
     wrong = next((label for label in labels if label not in known), None)
     some = "; ".join(known[:20]) + "; …" * (len(known) > 20)

@@ -102,7 +102,10 @@ def _secret(report: DocumentReport, variable: str, node: Node) -> dict[str, Step
 
 
 def _packed_value_of(node: Node) -> Value:
-    """Return the value of a pipeline JSON node whose runtime expressions are already rendered."""
+    """Convert a plugin setting from pipeline JSON, whose templates were already processed, to a plain value.
+
+    A list or mapping that contains runtime expressions is wrapped as a single runtime expression.
+    """
     value: Value = value_of(node)
     return value if isinstance(node, ScalarNode) else runtime_structure(value) or value
 

@@ -74,10 +74,11 @@ def retry_schema() -> Schema:
 
 
 def retry_field(report: DocumentReport, node: Node | None, *, in_place: bool = False) -> RetrySetting | None:
-    """Parse `retry`, which is a mapping or the number of retries for a failing command.
+    """Parse `retry`, which is either a mapping or the number of retries after a failed command.
 
-    A number does not change the default retries after a lost agent or a failed image pull. Set `in_place` when parsing
-    the key of a step, which is retried in its existing container.
+    The number form leaves the default retries after a lost agent or a failed image pull unchanged.
+
+    Set `in_place` if the key is on a step rather than a task. A step is retried in its existing container.
     """
     if node is None:
         return None
@@ -162,7 +163,10 @@ def _float_of(text: str) -> float | None:
 
 
 def _memory(report: DocumentReport, node: Node | None) -> MemoryGrowth | None:
-    """Read `memory: 2` or `{factor: 2, max: 8Gi}`. Return None if it is absent or invalid."""
+    """Read `retry.memory`, the factor by which memory limits grow when a task is retried after running out of memory.
+
+    It is written as `2` or as `{factor: 2, max: 8Gi}`. Return None if it is absent or invalid.
+    """
     if not isinstance(node, MapNode):
         alone = _factor(report, node, "retry.memory", ", or a mapping with 'factor' and 'max'")
         return None if alone is None else MemoryGrowth(factor=alone)
@@ -188,7 +192,10 @@ def _factor(report: DocumentReport, node: Node | None, label: str, alternative: 
 
 
 def _check_memory(report: DocumentReport, asked: RetrySetting, in_place: bool) -> None:
-    """Warn if `retry.memory` cannot have any effect, regardless of the containers."""
+    """Warn if `retry.memory`, which raises memory limits after an out-of-memory failure, can never apply.
+
+    This is the case if the key is on a step (`in_place`), or if out-of-memory failures are not retried.
+    """
     if asked.memory_at is None:
         return
     if in_place:
@@ -209,7 +216,10 @@ def _check_memory(report: DocumentReport, asked: RetrySetting, in_place: bool) -
 
 
 def check_growth(report: DocumentReport, asked: RetrySetting | None, name: str, contexts: Iterable[Context]) -> None:
-    """Warn if the task `name` has no memory limit in its `contexts` that `retry.memory` could raise."""
+    """Warn if `retry.memory`, which raises memory limits for a retry, would have no effect on the task `name`.
+
+    This is the case if none of its containers (`contexts`) has a memory limit below the configured maximum.
+    """
     if asked is None or asked.memory_at is None or asked.task.memory is None:
         return
     held = [context.resources.memory_bytes for context in contexts]

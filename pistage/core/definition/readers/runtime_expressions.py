@@ -30,7 +30,11 @@ FUEL_PER_CHAR: Final = 32  # cost of pattern matching: most patterns run at 100 
 
 
 def as_input(text: RuntimeString, label: str, declared: str) -> RuntimeString:
-    """Mark a runtime expression to be validated and converted as an input with the JSON declaration `declared`."""
+    """Attach an input's declaration to a template that is evaluated during the run, so that its result is then
+    validated and converted like any value of that input.
+
+    `declared` is the declaration as JSON.
+    """
     return _noted(text, _INPUT, [label, declared])
 
 

@@ -228,7 +228,7 @@ def _mapped(report: DocumentReport, node: MapNode, has_group: bool) -> Schedule 
 def _timed(
     report: DocumentReport, cron: Node | None, timezone: Node | None, label: str, made: Callable[[str, str], Schedule]
 ) -> Schedule | None:
-    """Validate a cron expression and a time zone, and pass them to the function `made` to build the schedule.
+    """Validate a cron expression and a time zone, and return the schedule that the callback `made` builds from them.
 
     Return None if either is invalid.
     """

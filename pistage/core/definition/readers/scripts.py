@@ -230,7 +230,11 @@ def script_document(script: str, keys: Mapping[str, Any]) -> str:
 
 
 def _text(value: Any) -> Any:
-    """Return a number in its original spelling, which Python's JSON encoder might change."""
+    """Replace a parsed number with the string that the user wrote, because Python's JSON encoder would turn 3.10 into
+    3.1.
+
+    Other values are unchanged.
+    """
     return value.text if isinstance(value, Number) else value
 
 

@@ -92,7 +92,10 @@ def declared_networks(report: DocumentReport, node: Node | None) -> dict[str, Ne
 
 
 def _declared(report: DocumentReport, node: Node | None, label: str) -> dict[str, tuple[str | None, bool]]:
-    """Map each declared name to its driver and whether it is external."""
+    """Read the volumes or networks that a file declares.
+
+    Map each name to its driver and to whether it is external, meaning that it already exists.
+    """
     found: dict[str, tuple[str | None, bool]] = {}
     for name, at, item in _declarations(report, node, label):
         if not is_name(report, at, name, label):
@@ -161,9 +164,10 @@ def queue_field(report: DocumentReport, node: Node, label: str) -> str | None:
 
 
 def mounts_field(report: DocumentReport, node: Node | None, *, declares: bool = False) -> tuple[Mount, ...]:
-    """Read the volumes and host directories that a step mounts.
+    """Read the volumes and host directories that a `volumes` key mounts.
 
-    Set `declares` if the key may also declare volumes. Such declarations are skipped.
+    The same key can also declare volumes, as at the top of a file. Set `declares` there, so that declarations are
+    skipped instead of being read as mounts.
     """
     if declares and isinstance(node, MapNode):
         return ()

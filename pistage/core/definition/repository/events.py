@@ -112,9 +112,9 @@ def parts_of_on(root: MapNode) -> tuple[Node | None, Node | None]:
 
 
 def events_field(report: DocumentReport, node: Node | None) -> Events | None:
-    """Read the events in `on`. Return None if it is absent or names no event.
+    """Read the Git events in `on` that trigger a pipeline. Return None if the key is absent or names no event.
 
-    Mistakes are reported with `slip`, since a stored file may have an `on` that earlier releases ignored.
+    In a file that was already stored, mistakes are only warnings, because earlier releases ignored this key.
     """
     if node is None:
         return None

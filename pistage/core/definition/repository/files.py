@@ -19,19 +19,28 @@ def names_a_file(dep: str) -> bool:
 
 
 def normalize_file_dep(dep: str, file: str) -> str:
-    """Normalize a `dep` that is relative to `file`, so that it is relative to `DIRECTORY`."""
+    """Normalize the path in a `dep` key that calls another file of the repository.
+
+    The path is written relative to the calling `file`, and the result is relative to `.pistage`.
+    """
     path = posixpath.normpath(posixpath.join(posixpath.dirname(file), dep))
     return dep_for(path)
 
 
 def dep_for(path: str) -> str:
-    """Convert a path relative to the repository's root to a `dep` relative to `DIRECTORY`."""
+    """Convert a file's path in the repository to the `dep` value that calls it, which is relative to `.pistage`.
+
+    For example, `.pistage/build.yml` becomes `./build.yml`.
+    """
     inside = path.removeprefix(f"{DIRECTORY}/")
     return f"../{path}" if inside == path else f"./{inside}"
 
 
 def path_of(dep: str) -> str:
-    """Convert a normalized `dep` to a path relative to the repository's root. This is the inverse of `dep_for`."""
+    """Convert a `dep` value that is relative to `.pistage` to the file's path in the repository.
+
+    For example, `./build.yml` becomes `.pistage/build.yml`.
+    """
     return posixpath.normpath(posixpath.join(DIRECTORY, dep))
 
 

@@ -89,7 +89,10 @@ _RULES: Final[dict[str, Sequence[_Rule]]] = {
 
 
 def check_events(report: DocumentReport, node: Node | None, events: Events | None) -> None:
-    """Warn about filters in `events`, which were read from `node`, that would not match as intended."""
+    """Warn about branch, tag and path filters in `on` that would not match as intended.
+
+    `node` is the `on` key, and `events` is its parsed form.
+    """
     if events is None or not isinstance(node, MapNode):
         return
     filters = {str(kind): one for kind, one in events.filters.items()} | {"paths": events.paths}

@@ -65,7 +65,10 @@ _WORK = _GROUPS | {"run", "dep"}
 
 
 def dialect_of(root: MapNode, report: DocumentReport) -> str | None:
-    """Detect the file's dialect from its keys: `pistages` or `pipeline` (pipeline JSON). Return None after an error."""
+    """Detect the format of a pipeline file from its top-level keys.
+
+    Return `pistages` for the usual YAML syntax, `pipeline` for pipeline JSON, or None after reporting an error.
+    """
     if tasks_key_of(root) == "tasks":
         return "pistages"
     if root.entries.keys() >= {"tasks", "uses"}:
@@ -131,9 +134,9 @@ class Library(Mutable, kw_only=False):
     parse: TreeReader = read_tree
 
     def is_file(self, dep: str) -> bool:
-        """Return whether a `dep` names another file of the commit rather than an action.
+        """Return whether a step's `dep` key calls another file of the same commit, rather than a registered action.
 
-        Unlike an action, a file is not pinned by its hash, so it gets no secrets that are bound to actions.
+        Unlike an action, such a file is not pinned by its hash, so it gets no secrets that are restricted to actions.
         """
         return self.is_of_repository and names_a_file(dep)
 

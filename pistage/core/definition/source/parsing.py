@@ -190,7 +190,10 @@ def _with_files_spelt_once(group: TaskSource, file: str) -> TaskSource:
 
 
 def _leaf(root: MapNode, on: Node | None, report: DocumentReport) -> tuple[TaskSource, ...]:
-    """Parse a single-step file into one task named `main`. The settings remain at the file level."""
+    """Parse a pipeline file that consists of a single top-level step into one task named `main`.
+
+    Settings such as `env` are not copied to the task, and remain settings of the file.
+    """
     body = root.without(*_NOT_OF_ONLY_STEP)
     step = _step(body if on is None else replace(body, entries={**body.entries, "on": on}), report)
     if step is None:

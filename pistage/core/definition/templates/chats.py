@@ -36,9 +36,11 @@ class ChatMessage(Frozen):
 
 
 class _Chat(Frozen, kw_only=False):
-    """A chat service: the pattern of its webhook URLs and its payload builder.
+    """A chat service such as Slack: the pattern that recognizes its webhook URLs, and the function that builds its
+    messages.
 
-    `may_want_json` means that other servers use such URLs too, and may expect the generic JSON notification.
+    `may_want_json` is true if the pattern also matches URLs of other servers, which may expect Pistage's generic JSON
+    notification instead.
     """
 
     webhook: str

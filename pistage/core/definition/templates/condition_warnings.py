@@ -122,16 +122,19 @@ def _of_fact(left: nodes.Node, texts: list[str], scope: Scope) -> Iterator[Condi
 
 
 def _options_of(name: str, scope: Scope) -> tuple[str, ...]:
-    """Return the options that the input `name` allows.
+    """Return the values that the input `name` can have, according to its `options`.
 
-    Return () if a `with` has overridden it with a value outside them.
+    Return () if the options no longer apply, because a `with` key has set the parameter to some other value.
     """
     options = scope.options.get(name, ())
     return options if scope.values.get(name) in (None, *options) else ()
 
 
 def _parts_of(node: nodes.Node, kind: type[nodes.BinExpr]) -> Iterator[nodes.Node]:
-    """Yield the operands of a chain such as `a or b or c`."""
+    """Flatten a parsed expression such as `a or b or c` into its operands, `a`, `b` and `c`.
+
+    `kind` is the operator to split at.
+    """
     if isinstance(node, kind):
         yield from _parts_of(node.left, kind)
         yield from _parts_of(node.right, kind)

@@ -79,7 +79,10 @@ def parse_expression(source: str, fuel: Fuel) -> Expression:
 
 
 def paths_of(names: Collection[str], tree: nodes.Node) -> Iterator[tuple[str, ...]]:
-    """Yield the paths that an expression reads below any of `names`. `.a.b['c']` yields ("a", "b", "c")."""
+    """Yield each reference that an expression makes to one of the parameters in `names`, as a tuple.
+
+    For example, `.a.b['c']` yields ("a", "b", "c").
+    """
     waiting = [tree]
     while waiting:
         node = waiting.pop()

@@ -94,7 +94,10 @@ def paths_printed_in(segments: Sequence[Segment]) -> Iterator[tuple[str, ...]]:
 
 
 def names_printed_by(expression: Expression, *, but_quoted: bool = False) -> list[str]:
-    """Return the parameters that can appear in an expression's value. With `but_quoted`, ignore uses through `q`."""
+    """Return the names of the parameters whose values can end up in an expression's result.
+
+    With `but_quoted`, omit uses that pass through the shell-quoting filter `q`.
+    """
     trees = _unquoted_parts(expression.tree) if but_quoted else [expression.tree]
     return sorted({path[0] for tree in trees for path in _printed_by(tree)})
 
@@ -171,7 +174,10 @@ def _unquoted_parts(tree: nodes.Node) -> list[nodes.Node]:
 
 
 def _printed_by(tree: nodes.Node) -> Iterator[tuple[str, ...]]:
-    """Yield the paths of all values that can appear in the result of an expression."""
+    """Yield each value that can end up in an expression's result, as a tuple of names such as ("git", "branch").
+
+    Values that are only compared or tested are omitted.
+    """
     from jinja2 import nodes  # noqa: PLC0415 - see `unknown_git_fields`
 
     from pistage.core.definition.templates.expressions import is_path, paths_of  # noqa: PLC0415 - as above

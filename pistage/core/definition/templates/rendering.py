@@ -141,7 +141,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def node(
         self, node: Node, scope: Scope, report: DocumentReport, may_have: SpecialValues = SpecialValues.NONE
     ) -> Node:
-        """Render the templates in all strings of `node`. Secret values are never allowed in list items."""
+        """Render the templates in all strings of a YAML node, at any depth.
+
+        `may_have` allows restricted values, such as secrets, in these templates. List items can never contain secrets.
+        """
         match node:
             case ScalarNode():
                 return self.scalar(node, scope, report, may_have)
@@ -152,7 +155,11 @@ class Renderer(Mutable, kw_only=False, dict=True):
                 return self.map(node, scope, report, dict.fromkeys(node.entries, may_have))
 
     def late_texts(self, node: Node | None, scope: Scope, report: DocumentReport) -> Node | None:
-        """Render a node of pipeline JSON, in which only runtime expressions count as templates."""
+        """Find the templates in a pipeline JSON node that read task outputs or matrix values, and mark them for
+        evaluation during the run.
+
+        Pipeline JSON has no other templates, so all other strings are unchanged.
+        """
         match node:
             case ScalarNode() if is_template(node.text) and scope.late_names_in(self.names_in(node.text)):
                 return self.scalar(node, scope, report, SpecialValues.LATE)
@@ -206,10 +213,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def code(
         self, node: Node, scope: Scope, report: DocumentReport, *, are_words: bool = False, after: Sequence[str] = ()
     ) -> Node:
-        """Check a script or command for script injection, and render it.
+        """Render the templates in a script or command, after checking them for script injection.
 
-        With `are_words`, `node` is a command's argument list rather than a script, and `after` holds the arguments that
-        precede it, such as the entrypoint.
+        Set `are_words` if `node` is a command's argument list rather than a script. `after` then holds the arguments
+        that precede it, such as the entrypoint.
         """
         self.refuse_free_text(node, scope, report, are_words=are_words, after=after)
         return self.node(node, scope, report)
@@ -223,11 +230,13 @@ class Renderer(Mutable, kw_only=False, dict=True):
         are_words: bool = False,
         after: Sequence[str] = (),
     ) -> None:
-        """Report text that the commit's author controls, such as the commit message, if it would become code in `node`.
+        """Report an error if a script or command inserts text that the commit's author controls, such as the commit
+        message, since it could run as code.
 
-        This applies even in a skipped step. Since an action can receive any string as a parameter, it may use such text
-        if it quotes the value or passes it as an argument. Other untrusted values are judged by their content (see
-        `ScriptChecks`).
+        This applies even in a skipped step.
+
+        An action can receive any string as a parameter, so it may use such text if it quotes the value or passes it as
+        an argument. Other untrusted values are judged by their content (see `ScriptChecks`).
         """
         if node is not None:
             check = self.scripts.check if self.is_strict else self.scripts.warn
@@ -240,7 +249,11 @@ class Renderer(Mutable, kw_only=False, dict=True):
             report.error(at, "free-text", message, how_scripts_read_text(path))
 
     def refuse_input_text(self, node: Node, scope: Scope, report: DocumentReport, place: str = "here") -> None:
-        """Report each free-text input that `node` prints, even in a skipped step."""
+        """Report an error for each free-text input that a template in `node` inserts, since such text could select code
+        to run.
+
+        This applies even in a skipped step.
+        """
         for at, name in self._input_texts(node, scope):
             report.error(at, "free-text", *problem_of_text(name, place))
 
@@ -316,7 +329,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
         return found, is_expected
 
     def condition(self, source: ScalarNode, scope: Scope, report: DocumentReport) -> Value:
-        """Evaluate an expression written without braces. Return True after an error or if the value is unknown."""
+        """Evaluate a `when` condition that is written without `{{ }}`, such as `.branch == 'main'`.
+
+        The result is True after an error, or if the value is not known yet.
+        """
         wrapped = replace(source, text="{{" + source.text + "}}")
         try:
             self._template(wrapped.text)
@@ -328,11 +344,18 @@ class Renderer(Mutable, kw_only=False, dict=True):
         return value if is_known else True
 
     def is_late(self, condition: ScalarNode, scope: Scope) -> bool:
-        """Return whether a condition, with or without braces, is a runtime expression."""
+        """Return whether a `when` condition can be decided only during the run, because it reads task outputs or matrix
+        values.
+
+        It may be written with or without `{{ }}`.
+        """
         return bool(scope.late_names_in(self.names_in(_in_braces(condition.text))))
 
     def late_condition(self, node: ScalarNode, scope: Scope, report: DocumentReport) -> RuntimeString | None:
-        """Return a condition as a runtime expression, or None after an error."""
+        """Prepare a `when` condition for evaluation during the run, because it reads task outputs or matrix values.
+
+        Return None after an error.
+        """
         text = self.scalar(
             replace(node, text=_in_braces(node.text)), scope, report, SpecialValues.LATE | SpecialValues.TEXT
         ).text
@@ -341,7 +364,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def entries(
         self, node: MapNode | None, scope: Scope, report: DocumentReport, origin: str, *, is_binding: bool = False
     ) -> dict[str, ScopedParameter]:
-        """Render the parameters of a `with` in `scope`. Null values are skipped."""
+        """Render the templates in a `with` mapping, and return the parameters that it sets, by name.
+
+        Null values are skipped.
+        """
         found: dict[str, ScopedParameter] = {}
         self._refuse_own_git(node, report)
         for name, item in node.entries.items() if node is not None else ():
@@ -413,14 +439,20 @@ class Renderer(Mutable, kw_only=False, dict=True):
         return template.names | template.optional
 
     def segments_of(self, condition: str) -> Sequence[Segment]:
-        """Parse a condition, with or without braces, into template segments. Return () if it is invalid."""
+        """Parse a `when` condition, written with or without `{{ }}`, into its expressions and literal text.
+
+        Return () if its syntax is invalid.
+        """
         try:
             return self._template(_in_braces(condition)).segments
         except TemplateError:
             return ()
 
     def parameters(self, scope: Scope, report: DocumentReport, at: SourcePosition) -> tuple[Parameter, ...]:
-        """Return a scope's parameters as steps store them, sorted by name. Steps with one scope share the result."""
+        """Convert the parameters in `scope` to the form in which a plan's steps store them, sorted by name.
+
+        The result is cached, so steps with the same scope share it.
+        """
         made = self._parameters.get(id(scope.entries))
         if made is None or made.entries is not scope.entries:
             made = _ParametersOfSteps(scope.entries, self._written(scope, report, at), secret_texts_in(scope))
@@ -533,10 +565,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def _secret_text(
         self, node: ScalarNode, template: Template, secret: frozenset[str], scope: Scope, report: DocumentReport
     ) -> str | None:
-        """Render a template that uses the secret parameters named in `secret`. Return None after an error.
+        """Render a template that uses secret parameters, whose names are in `secret`. Return None after an error.
 
-        The result is normally a SecretText. It is a plain string if the run supplied none of those parameters, since
-        their defaults are public.
+        The result is marked as secret (SecretText), unless the run supplied none of those parameters. Their defaults
+        are public, so it is then a plain string.
         """
         name = shortened(sorted(secret)[0], 40)
         text = text_with_secrets(template, scope.values, name, self.fuel)

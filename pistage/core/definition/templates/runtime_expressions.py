@@ -27,9 +27,11 @@ WHERE: Final = "runtime expressions work in 'env', 'when', 'image', 'with', 'age
 
 
 class RuntimeString(str):
-    """A placeholder string for a runtime expression. Its content is the template, and `late` is the expression.
+    """A string that marks a template for evaluation during the run, for example because it reads another task's
+    outputs.
 
-    Code must use only `late`, and never derive another string from the placeholder.
+    Its characters are only the template's source, and `late` holds what is needed to evaluate it. Callers must use
+    `late`, and never build another string from this one.
     """
 
     late: LateText
@@ -82,7 +84,11 @@ def runtime_string(source: str, late: Mapping[str, LateText], given: Mapping[str
 
 
 def runtime_structure(value: Value) -> RuntimeString | None:
-    """Build a runtime expression for a list or mapping that contains any. Return None if it contains none."""
+    """Wrap a list or mapping for evaluation during the run, if any of its items is a template that must wait for the
+    run.
+
+    Otherwise return None.
+    """
     late = {place: leaf.late for place, leaf in leaves_of(value) if isinstance(leaf, RuntimeString)}
     return RuntimeString(LateText(template=dumps(value), late=late)) if late else None
 
@@ -105,7 +111,9 @@ def how_scripts_read(template: Template) -> str:
 
 
 def paths_read_by(late: LateText) -> Iterator[tuple[str, ...]]:
-    """Yield the runtime paths that an expression reads, such as ("needs", "build", "outputs", "x")."""
+    """Yield each reference to `.needs` or `.matrix` in a template that is evaluated during the run, as a tuple such as
+    ("needs", "build", "outputs", "x").
+    """
     yield from () if late.is_structure else _paths_in(parse_template(late.template, Fuel()).segments)
     for inner in late.late.values():
         yield from paths_read_by(inner)
@@ -146,7 +154,9 @@ def _problems_of_need(path: tuple[str, ...], names: RuntimeNames) -> Iterator[tu
 
 
 def _paths_in(segments: list[Segment]) -> Iterator[tuple[str, ...]]:
-    """Yield the runtime paths in a template, such as ("needs", "build", "outputs", "version")."""
+    """Yield each reference to `.needs` or `.matrix` in a template, as a tuple such as ("needs", "build", "outputs",
+    "version").
+    """
     from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain text does not need
 
     for segment in segments:

@@ -23,7 +23,10 @@ GIVEN_TO_RUN = "given to the run"
 
 
 class ValueSupplier(Enum):
-    """Who supplied a tainted value, which is a value that the script's author did not choose."""
+    """The source of an untrusted parameter value, such as a webhook payload.
+
+    Script injection checks use it to decide whether the value may become shell code.
+    """
 
     STRANGER = auto()  # a user with the runner role, or a webhook payload
     STARTER = auto()  # a user with the editor role, as a run parameter
@@ -31,10 +34,12 @@ class ValueSupplier(Enum):
 
 
 class TaintedText(Frozen):
-    """An untrusted ("tainted") string that is tracked through template rendering. See `taint`.
+    """An untrusted ("tainted") string, tracked through template rendering in order to detect script injection.
 
-    `text` was supplied as the parameter `name`. In the rendered value, it starts at the offset `at` and appears as
-    `printed`, which filters may have changed. `printed` is None if the position is unknown.
+    See `taint`.
+
+    `text` is the string that was supplied as the parameter `name`. `printed` is how it appears in the rendered value,
+    after any filters, and `at` is its offset there. `printed` is None if the position is unknown.
     """
 
     name: str
@@ -66,16 +71,17 @@ class ScopedParameter(Frozen, kw_only=False):
 class Scope(Frozen, kw_only=False):
     """The parameters visible to templates at one point of a pipeline file.
 
-    - `is_root` is false inside an action. `is_skipped` is true where nothing will run.
+    - `is_root` is false inside a called action. `is_skipped` is true in a file, task or step that will not run.
     - `declared` holds the names of the file's inputs, the only parameters that can be supplied. It is None if the file
       declares no inputs.
-    - `late` holds the names that get values only during the run. It is None where there are none, as in an action.
-    - `secret` names the secret inputs. Their values, and strings derived from them, are a SecretText.
-    - `options` holds the allowed strings of inputs that list them.
-    - `open_names` is for lint. It names the parameters for which a user with the runner role or a payload can supply
-      any string.
-    - `text_inputs` accept free text from the user who starts a repository's file. `has_given_text` is true if this run
-      received such text.
+    - `late` holds the task outputs and matrix variables that templates can read during the run. It is None where there
+      are none, as in an action.
+    - `secret` names the secret inputs. Their values, and strings derived from them, are wrapped as SecretText.
+    - `options` holds the allowed values of each input that has `options`.
+    - `open_names` is for lint. It names the parameters that a webhook payload, or a user with the runner role, can set
+      to any string.
+    - `text_inputs` names the inputs that accept free text in a manual run of a repository's file. `has_given_text` is
+      true if this run received such text.
     """
 
     entries: Mapping[str, ScopedParameter] = field(default_factory=dict)
@@ -98,7 +104,7 @@ class Scope(Frozen, kw_only=False):
         return self.late is not None and name in LATE_NAMES if entry is None else isinstance(entry.value, RuntimeString)
 
     def secret_names_in(self, names: Iterable[str]) -> frozenset[str]:
-        """Return the `names` whose values must not appear in a plan."""
+        """Return those of `names` that are secret parameters, whose values must not appear in a plan."""
         return frozenset(name for name in names if name in self.secret or self.has_secret(name))
 
     def has_secret(self, name: str) -> bool:
@@ -108,7 +114,10 @@ class Scope(Frozen, kw_only=False):
 
     @property
     def values(self) -> Mapping[str, Value]:
-        """Return the known values, keyed by name."""
+        """Return the values of the parameters in this scope, by name.
+
+        Parameters whose values are not known yet are omitted.
+        """
         return _Values(self.entries)
 
     def with_entries(self, entries: Mapping[str, ScopedParameter]) -> Scope:
@@ -121,7 +130,10 @@ class Scope(Frozen, kw_only=False):
         return replace(self, entries={**self.entries, **kept}) if kept else self
 
     def may_take(self, name: str) -> bool:
-        """Return whether a parameter called `name` can be supplied."""
+        """Return whether the pipeline file accepts a parameter called `name`.
+
+        A file that declares no inputs accepts any name.
+        """
         return self.declared is None or name in self.declared
 
     def _is_bound(self, name: str) -> bool:

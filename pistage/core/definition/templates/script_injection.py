@@ -31,7 +31,9 @@ class ScriptChecks(Mutable, kw_only=False):
     def foreign_in(
         self, node: Node, scope: Scope, report: DocumentReport, *, is_strict: bool
     ) -> tuple[TaintedText, ...]:
-        """Return the tainted strings in the value of a parameter."""
+        """Return the untrusted strings that the templates in `node` would insert into a parameter's value, so that they
+        can be traced if a script uses that parameter.
+        """
         lines = _scalars_in(node)
         if not is_strict:
             return tuple(
@@ -83,9 +85,11 @@ class ScriptChecks(Mutable, kw_only=False):
                 self._chosen_images.append((report, node, one.name))
 
     def refuse_chosen_images(self, plan: Plan) -> None:
-        """Reject images that were chosen by a webhook payload or a user with the runner role.
+        """Report an error for each image whose publisher is chosen by untrusted input: a webhook payload, or a user who
+        may only start runs (the runner role).
 
-        This applies only if the plan has access to something sensitive that outlasts the run.
+        Such images are allowed if the plan has no access to anything sensitive that outlasts the run, such as secrets
+        or a deployment.
         """
         if not self._chosen_images or not (access := _access_of(plan)):
             return
@@ -118,10 +122,12 @@ class ScriptChecks(Mutable, kw_only=False):
 
 
 def _scripts_in(node: Node, words_before: Sequence[str] | None) -> Iterator[tuple[str, list[ScalarNode]]]:
-    """Yield each script in `node` as a prefix and a list of lines.
+    """Yield the parts of a script or command that are run as code, for the script injection check.
 
-    The prefix is shell text that reproduces the quoting rules of the program that reads the script. In a command, only
-    an argument that is run as code, as after `sh -c`, counts as a script.
+    In a command, only an argument such as the one after `sh -c` counts.
+
+    Each result is a prefix and a list of lines. The prefix is shell text to prepend during the analysis, so that it
+    follows the quoting rules of the program that reads the code.
     """
     if words_before is None or not isinstance(node, ListNode):
         yield "", _scalars_in(node)
@@ -144,9 +150,10 @@ def _how_to_read(name: str) -> str:
 
 
 def _access_of(plan: Plan) -> str:
-    """Name something sensitive that the plan can access, or return "".
+    """Return a phrase for something sensitive that the plan can access, such as "secrets" or "a deployment", or "" if
+    there is nothing.
 
-    All tasks count, since one task can pass code to another through outputs and files.
+    Every task is considered, since one task can pass code to another through outputs and files.
     """
     for task in plan.tasks:
         if any(task.secret_uses()) or any(one.auth for one in task.containers):

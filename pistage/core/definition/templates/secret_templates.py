@@ -33,7 +33,11 @@ def text_with_secrets(template: Template, values: Mapping[str, Value], secret: s
 
 
 def _passed_on(template: Template, used: Mapping[str, Value], fuel: Fuel) -> str | None:
-    """Return the value of a template that forwards a parameter, or a part of one, unchanged. Otherwise return None."""
+    """Evaluate a template that only forwards a parameter or one of its fields, such as `{{ .token }}`, so that a secret
+    remains marked as secret.
+
+    Return None for any other template.
+    """
     if template.expression is None:
         return None
     from pistage.core.definition.templates.expressions import is_path  # noqa: PLC0415 - imports Jinja2, which plain text does not need

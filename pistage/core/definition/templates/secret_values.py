@@ -39,14 +39,17 @@ class SecretText(str):
 
     @property
     def is_value(self) -> bool:
-        """Return whether the string is the secret value itself rather than a placeholder."""
+        """Return whether this string holds the actual secret value, rather than a placeholder for a secret that is
+        stored by name.
+        """
         return not self.name
 
 
 class SecretStructure(SecretText):
-    """A list or mapping (`value`) that contains SecretText items.
+    """A list or mapping that has secrets among its items, wrapped so that it counts as one secret value.
 
-    The plan holds `public`, its JSON with the secrets masked. The agent inserts them (see `core.nested_secrets`).
+    `value` is the structure itself. The plan stores only `public`, its JSON with the secrets masked, and the agent
+    fills them in (see `core.nested_secrets`).
     """
 
     value: Value
@@ -65,17 +68,23 @@ class SecretStructure(SecretText):
 
 
 def secrets_inside(value: Value) -> dict[str, SecretText]:
-    """Return the secrets in a value, keyed by their positions. The value may itself be a single secret."""
+    """Find the secrets nested in a list or mapping, and return them keyed by a string that encodes their position in
+    it.
+
+    `value` may also be a single secret.
+    """
     return {place: leaf for place, leaf in leaves_of(value) if isinstance(leaf, SecretText) and leaf}
 
 
 def packed(structure: list[Value] | dict[str, Value], fuel: Fuel | None = None) -> Value:
-    """Wrap a list or mapping that contains a secret or a runtime expression, so that the whole value counts as one.
+    """Mark a whole list or mapping as secret, or as a runtime expression, if any of its items is one.
+
+    Callers then never need to search inside a value for these.
 
     Any other structure is returned unchanged. Nested structures must already have been passed through this function.
-    Callers then never need to search inside a value for secrets or runtime expressions.
 
-    `fuel` limits the size of a structure filled by templates; exceeding it raises TemplateError.
+    `fuel` is the rendering budget, which limits the size of a structure filled by templates. Exceeding it raises
+    TemplateError.
     """
     items = structure.values() if isinstance(structure, dict) else structure
     if not any(isinstance(item, SecretText | RuntimeString) for item in items):
@@ -125,7 +134,11 @@ class SecretNames(Mutable, kw_only=False):
     values: Hidden[dict[str, str]] = field(default_factory=dict)
 
     def name_of(self, text: SecretText) -> str:
-        """Return the secret name for `text`, generating and recording one if it is a supplied value."""
+        """Return the name by which a plan refers to the secret `text`.
+
+        A stored secret already has a name. For a value that was supplied directly, a name is generated, and the value
+        is recorded in `values`.
+        """
         if text.name:
             return text.name
         name = SECRET_GIVEN + self.suffix_of(str(text))

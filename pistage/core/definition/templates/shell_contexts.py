@@ -47,9 +47,11 @@ _COMMAND_CHARS_MAX: Final = 400  # characters examined at each end of a command
 
 
 class QuotingContext(Frozen, kw_only=False):
-    """The quoting context at an offset in a shell script.
+    """The quoting rules in effect at one position of a shell script, such as inside double quotes.
 
-    `syntax` matches the characters that the shell interprets at that offset. `unquoted` matches those that it would
+    They determine whether a value inserted there could run as code.
+
+    `syntax` matches the characters that the shell interprets at that position. `unquoted` matches those that it would
     interpret if the enclosing quotes were closed. `trusts_quoting` is true if the quoting filter `q` makes a value safe
     there.
     """

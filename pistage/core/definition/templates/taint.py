@@ -21,9 +21,9 @@ _PLACE_FUEL_BYTES: Final = 256  # cost of locating a string in its script
 
 
 def mark_tainted(name: str, entry: ScopedParameter, giver: ValueSupplier) -> ScopedParameter:
-    """Return the parameter with its whole value marked as tainted.
+    """Return the parameter with its whole value marked as untrusted, so that script injection checks trace it.
 
-    `giver` is the kind of source that supplied the value.
+    `giver` is its source, such as a webhook payload.
     """
     if not (text := " ".join(texts_in(entry.value))):
         return entry
@@ -32,7 +32,10 @@ def mark_tainted(name: str, entry: ScopedParameter, giver: ValueSupplier) -> Sco
 
 
 def unquoted_inputs_in(segments: Sequence[Segment], scope: Scope) -> Iterator[TaintedText]:
-    """Yield the free-text inputs that a template may print without the filter `q`. For lint, which has no values."""
+    """Yield the free-text inputs that a template may insert without the shell-quoting filter `q`.
+
+    This inspects only the template, because it serves lint, which does not know the input values.
+    """
     for name in (name for one in printed_in(segments) for name in names_printed_by(one, but_quoted=True)):
         if name in scope.open_names:
             yield TaintedText(name=name, giver=ValueSupplier.STRANGER, text="")
@@ -41,7 +44,8 @@ def unquoted_inputs_in(segments: Sequence[Segment], scope: Scope) -> Iterator[Ta
 
 
 def render_with_taint(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> tuple[str, list[TaintedText]]:
-    """Render a template, and return the result with the positions of the tainted strings in it.
+    """Render a template, and return the result together with the position of each untrusted string in it, for the
+    script injection check.
 
     Raise TemplateError if the result is too large.
     """
@@ -62,7 +66,10 @@ def render_with_taint(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> 
 
 
 def _parts_of(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> Iterator[tuple[Expression | None, str]]:
-    """Yield the rendered parts of a template, with "x" for values that are still unknown, such as matrix values."""
+    """Render a template part by part for the script injection check, and yield (expression, text) pairs.
+
+    A value that is not known yet, such as a matrix value, is rendered as "x".
+    """
     for segment in segments:
         try:
             yield from list(rendered_parts([segment], scope.values, fuel))
@@ -73,9 +80,9 @@ def _parts_of(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> Iterator
 
 
 def publishers_in(image: str, texts: Sequence[TaintedText]) -> Iterator[TaintedText]:
-    """Yield the tainted strings that could determine who publishes an image.
+    """Yield the untrusted strings in `texts` that could make the name `image` refer to another publisher's image.
 
-    These are the strings at the start of the image name, or in its registry or namespace.
+    These are the strings at the start of the name, or in its registry or namespace.
     """
     for one in texts:
         at = one.at + max((one.printed or "").find(one.text), 0)
@@ -84,7 +91,9 @@ def publishers_in(image: str, texts: Sequence[TaintedText]) -> Iterator[TaintedT
 
 
 def code_in(script: str, texts: Sequence[TaintedText]) -> Iterator[tuple[TaintedText, str]]:
-    """Yield each tainted string that a shell would read as code in `script`, with an offending character."""
+    """Yield each untrusted string in `texts` that the shell would run as code at its position in `script`, together
+    with a metacharacter that causes this.
+    """
     reader = ShellReader(script)
     for one in sorted(texts, key=lambda one: one.at):
         printed = one.printed or ""

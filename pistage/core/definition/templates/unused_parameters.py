@@ -53,7 +53,10 @@ class UsedParameters(Frozen, kw_only=False):
 
 
 def used_in(node: MapNode, renderer: Renderer) -> UsedParameters:
-    """Return the parameters that the strings in `node` use or that its `with` declares."""
+    """Collect the parameters that a pipeline file or step uses, in order to detect unused ones.
+
+    This includes references in any of its strings, and the names that its own `with` sets.
+    """
     declared = node.get("with")
     names = set(declared.entries) if isinstance(declared, MapNode) else set()
     variables = set(map(variable_of, names))

@@ -78,7 +78,10 @@ class Fuel:
         self._left = bytes_max
 
     def spend(self, size: int) -> None:
-        """Spend `size` bytes on one string. Raise TemplateError if the string or the total exceeds its limit."""
+        """Charge a rendered string of `size` bytes to the template rendering budget.
+
+        Raise TemplateError if the string is too long or the budget is exceeded.
+        """
         if size > limits.TEMPLATE_OUTPUT_BYTES_MAX:
             raise TemplateError(
                 f"the template produces a string of more than {limits.TEMPLATE_OUTPUT_BYTES_MAX} bytes",

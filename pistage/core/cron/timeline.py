@@ -188,9 +188,10 @@ class Timeline:
             self.stored.insert(index, period)
 
     def gaps(self, after: int, until: int, count: int | None = None) -> list[Period]:
-        """Return the intervals of a schedule's history that still lack a successful run.
+        """Return the intervals of a schedule's history whose run is missing or did not succeed.
 
-        The search starts at the first run, or at `after`.
+        Runs that are unfinished, or whose result is no longer known, do not count. The search starts at the first run,
+        or at `after`.
 
         Adjacent intervals with the same outcome are merged. With `count`, only that many of the latest intervals are
         computed.

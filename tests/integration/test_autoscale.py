@@ -1,4 +1,7 @@
-"""Tests of how many machines the autoscaling recipe starts. The master is real, and each machine is a fake agent."""
+"""Tests of the example autoscaler, which starts machines for a pool of agents when tasks are waiting.
+
+They check how many machines it starts. The master is real, and each machine is a fake agent.
+"""
 
 import runpy
 from argparse import Namespace

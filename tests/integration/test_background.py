@@ -1,4 +1,7 @@
-"""Tests that `start_in_group` starts and leaks no background task while its task group is being cancelled."""
+"""Tests of starting a background asyncio task with `start_in_group`.
+
+While the task group is being cancelled, no task may be started or leaked.
+"""
 
 import asyncio
 import gc

@@ -1,6 +1,7 @@
-"""Tests that the source, scripts and tests do not use the former names of renamed modules, classes and functions.
+"""Tests that the repository uses only the current names of renamed modules, classes and functions.
 
-The aliases in `pistage.former` are for users' programs only.
+The former names remain as aliases in `pistage.former`. They are for users' programs, not for the source, scripts or
+tests.
 """
 
 import ast

@@ -1,4 +1,7 @@
-"""Tests of `scripts/move` on a small Git checkout: moved modules keep working, also under their former names."""
+"""Tests of `scripts/move`, the developer tool that moves a Python module and leaves an alias under its former name.
+
+They run it on a small Git checkout, and check that both names can be imported.
+"""
 
 import shutil
 import subprocess

@@ -1,4 +1,7 @@
-"""Tests that `DrainingSite`, the base of the fake servers, closes connections that arrive while it stops."""
+"""Tests of the shutdown of the fake HTTP servers that the test suite uses.
+
+Their base class, `DrainingSite`, must close connections that arrive while it stops.
+"""
 
 import asyncio
 import gc

@@ -1,6 +1,7 @@
-"""Tests that the tables in the threat model are complete.
+"""Tests that the tables in the security threat model document are complete.
 
-The access control simulator must be able to evaluate them, and they must classify every API route and pipeline key.
+They must classify every API route and every key of a pipeline file. The access control simulator must be able to
+evaluate each condition under which the tables allow access.
 """
 
 import re

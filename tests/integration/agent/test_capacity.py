@@ -1,4 +1,8 @@
-"""Tests of an agent's capacity and labels, which are detected on the machine (minus a reserve) unless configured."""
+"""Tests of the CPUs, memory and labels that an agent offers for running tasks.
+
+Unless they are configured, they are detected on the machine, and a reserve is subtracted from the capacity. Slots limit
+how many tasks the agent runs at once.
+"""
 
 import os
 import platform

@@ -1,6 +1,7 @@
 """Tests of an agent that is low on disk space, on real small file systems.
 
-The agent evicts caches according to the actual free space, and accepts no work if that is not enough.
+The agent evicts caches according to the actual free space, and accepts no work if that is not enough. A step that ran
+out of space because of unused caches counts as lost rather than failed, so that its task can run again.
 """
 
 import asyncio

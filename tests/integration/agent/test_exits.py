@@ -1,4 +1,7 @@
-"""Tests that a retired or idle agent exits, so that its machine can be deleted."""
+"""Tests that an autoscaled agent exits when it is not needed, so that its machine can be deleted.
+
+It exits when the master retires it (removes it from the cluster), or after the idle time set in `exit_when_idle`.
+"""
 
 import asyncio
 

@@ -1,4 +1,7 @@
-"""Tests that the fake master's log store responds to random log frames exactly as the real log writer does."""
+"""Tests that the fake log store used in agent tests behaves like the log store of a real master.
+
+Both get the same random frames (chunks of step output), and must respond identically.
+"""
 
 import random
 from pathlib import Path

@@ -1,4 +1,8 @@
-"""Tests that an agent keeps volumes and tasks when it connects to another cluster or to an unconfirmed restore."""
+"""Tests that an agent does not discard running tasks or volumes because a master does not know their runs.
+
+That happens when the master belongs to another cluster, has lost its state, or was restored from a backup and an
+administrator has not yet confirmed the restore.
+"""
 
 import asyncio
 from collections.abc import Collection

@@ -1,4 +1,8 @@
-"""Tests that an agent rejects an assignment with unknown fields, which a newer master may send."""
+"""Tests that an agent rejects a task if it does not understand all of its settings.
+
+A newer master may send an assignment (the message that gives a task to an agent) with fields that an older agent does
+not know.
+"""
 
 from collections.abc import Callable
 from typing import Any

@@ -1,4 +1,8 @@
-"""Tests that the checks at the end of a chaos test detect and name violations, using known-bad states."""
+"""Tests of the consistency checks that run at the end of a chaos (fault injection) test.
+
+Given a known-bad cluster state, the checks must detect and name the violation. A fencing token identifies one attempt
+to execute a task.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tests of `run_service_in_thread`: if both the service and the `with` block fail, the earlier error is raised."""
+"""Tests of error reporting when the CLI runs an async service in a background thread (`run_service_in_thread`).
+
+If both the service and the `with` block fail, the earlier error is raised.
+"""
 
 import asyncio
 import threading

@@ -1,7 +1,7 @@
-"""Tests of the commands that error hints suggest.
+"""Tests of the commands that the CLI suggests in hints to fix an error, such as a missing role or secret.
 
 Each command must work as printed, fix the error, and grant nothing else. The tests use the project `shop`, which is not
-the caller's default project.
+the caller's default project. A strict project is one with safer defaults.
 """
 
 import asyncio
@@ -158,7 +158,7 @@ def test_hint_never_suggests_giving_a_secret_to_untrusted_runs(shop: Shop) -> No
     assert not shop.refusal_of(a_push("", event=GitEvent.MANUAL, tag="v1"))
 
 
-def test_the_note_about_a_closed_queue_opens_only_that_queue(shop: Shop, tmp_path: Path) -> None:
+def test_hint_for_a_queue_closed_to_untrusted_runs_opens_only_that_queue(shop: Shop, tmp_path: Path) -> None:
     def run_in(queue: str) -> Any:
         return shop.call("POST", "runs", definition=f"{HELLO_YAML}queue: {queue}\n", untrusted=True)
 

@@ -1,4 +1,8 @@
-"""Tests of following a run: a live graph on a terminal, plain lines otherwise. Both treat step logs as plain text."""
+"""Tests of the progress display that the CLI shows while it follows a run.
+
+It is a live graph of tasks on a terminal, and plain lines otherwise; both treat step logs as plain text. The tests also
+cover the `--with` and `--detach` options for starting the run.
+"""
 
 import io
 import logging
@@ -252,7 +256,7 @@ def test_without_a_terminal_events_go_to_stderr_and_logs_to_stdout(
 
 
 @pytest.mark.parametrize("said", ["{from_secret: upload-token}", '{"from_secret":"upload-token"}'])
-def test_with_option_accepts_from_secret(pistage: Pistage, master: FakeMaster, said: str) -> None:
+def test_with_option_can_refer_to_a_stored_secret(pistage: Pistage, master: FakeMaster, said: str) -> None:
     assert pistage("run", "demo", "--with", f"token={said}", "--with", "note={from_secret: a b}") == 0
     assert master.requests[0][2]["with"] == {"token": {"from_secret": "upload-token"}, "note": "{from_secret: a b}"}
 

@@ -1,4 +1,7 @@
-"""Tests of the checks that `pistage serve` makes before it changes anything."""
+"""Tests that `pistage serve`, which starts a master or an agent, rejects unsafe settings before it changes anything.
+
+The host runtime runs steps directly on the machine, without a container.
+"""
 
 from pathlib import Path
 

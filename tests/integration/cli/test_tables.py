@@ -1,4 +1,7 @@
-"""Tests of CLI tables: they are truncated to the terminal width, also with wide characters, but never for a pipe."""
+"""Tests of the tables that CLI commands such as `ps` print: their columns and their width.
+
+Tables are truncated to the terminal width, also with wide characters, but never for a pipe.
+"""
 
 import pytest
 

@@ -1,4 +1,8 @@
-"""Tests of the client against scripted masters that are down, redirect, or cut off their responses."""
+"""Tests that the Python API client handles failing servers, with scripted fake masters.
+
+The masters are down, redirect, return errors, or cut off their responses. Requests must fail over, and log and event
+streams must resume without loss or repetition. A gap is a marker for missing log bytes.
+"""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Tests of the worker threads of a CLI command, whose results the main thread waits for."""
+"""Tests that a signal such as Ctrl-C interrupts a CLI command while it waits for its worker threads."""
 
 import signal
 import threading

@@ -1,4 +1,7 @@
-"""Tests that an unusual cached file does not fail a step, with a real agent and a fake master."""
+"""Tests that the build cache of a task can store a file with an unusual modification time without failing the step.
+
+They use a real agent and a fake master.
+"""
 
 import tempfile
 

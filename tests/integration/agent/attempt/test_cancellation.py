@@ -1,5 +1,7 @@
-"""Tests of `StopController`: a stop request cancels every scope of an attempt, even if a deadline passes at the same
-time.
+"""Tests of how an agent cancels a running task attempt (`StopController`).
+
+A scope is a block of code that is interrupted by a stop request or by its own deadline. A stop request must cancel
+every scope, even if a deadline passes at the same time. Cleanup steps may then still run.
 """
 
 import asyncio

@@ -1,4 +1,8 @@
-"""Tests of storing artifacts whose files keep changing, and of checkpoints after the lease has expired."""
+"""Tests of an agent that stores artifacts from files that are still being written.
+
+A checkpoint is an artifact that is saved while the task runs. The lease is how long the agent may keep running a task
+without contact with the masters.
+"""
 
 from pistage.core.commands import ArtifactStored
 from pistage.core.model import State

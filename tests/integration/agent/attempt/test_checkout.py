@@ -1,4 +1,7 @@
-"""Tests that a restarted agent never rewrites a completed checkout, because a step may be working in it."""
+"""Tests that a restarted agent never rewrites a completed Git checkout, because a step may be working in it.
+
+The agent continues the task attempt with the existing checkout, unless the whole machine was rebooted.
+"""
 
 from pathlib import Path
 

@@ -1,4 +1,7 @@
-"""Tests of the Git context variables that steps and plugins receive, and that a pipeline file cannot override."""
+"""Tests of the environment variables that describe a run's repository, ref and commit to steps and plugins.
+
+These values are the run's Git context. A pipeline file cannot override them.
+"""
 
 import re
 from collections.abc import Mapping

@@ -1,5 +1,6 @@
-"""Tests of the hints for a step that fails on a missing file. A hint appears only if the logs and the plan support
-it.
+"""Tests of the troubleshooting hints that an agent adds when a step fails because a file is missing.
+
+A hint appears only if the step's logs and the pipeline's other steps and mounts provide evidence for it.
 """
 
 from dataclasses import replace

@@ -1,6 +1,7 @@
-"""Tests of holds (pausing a failed step for debugging) in the attempt runner, with a fake runtime.
+"""Tests of how an agent pauses a failed step for debugging, with a fake runtime.
 
-They cover which steps are held, what runs during a hold, and what follows its end.
+The pause is called a hold, and resuming it runs the step again. The tests cover which steps are held, what runs during
+a hold, and what follows its end.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
-"""Tests of cancellation, timeouts and cleanup steps in the attempt runner, with a fake runtime.
+"""Tests of how an agent ends a task attempt that is cancelled or times out, with a fake runtime.
 
-Cleanup steps of a stopped attempt run for a limited time, also after an agent restart.
+Cleanup steps (those marked to run always or on failure) then run for a limited time, also after an agent restart.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
-"""Tests of when an agent hands an attempt back to the masters, so that they can reschedule it.
+"""Tests of when an agent hands a task attempt back to the masters, so that another agent can run it.
 
 This is allowed only if none of the attempt's commands can have run. The masters can also request it, which is called a
-recall.
+recall, for example while the attempt waits for a Kubernetes node.
 """
 
 import asyncio
@@ -38,7 +38,7 @@ async def test_recalled_attempt_is_handed_back_without_running_a_step(attempt, g
     assert (attempt.runner.finished.is_returned, attempt.machine.ran, ends_at_removal[0]) == (True, [], None)
 
 
-async def test_recall_is_ignored_once_the_attempt_has_a_node(attempt):
+async def test_recall_is_ignored_once_the_attempt_is_scheduled_on_a_node(attempt):
     async def recall():
         attempt.runner.recall()
 

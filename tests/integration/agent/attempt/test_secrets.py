@@ -1,5 +1,7 @@
-"""Tests of secrets in an attempt, with a fake runtime: delivery to steps, failure when a secret is missing, and
-masking.
+"""Tests of how an agent passes secrets to steps and keeps their values out of logs and outputs.
+
+They use a fake runtime. A missing secret fails the task attempt. During a hold (the pause of a failed step for
+debugging), a user can open a shell in the task.
 """
 
 import asyncio

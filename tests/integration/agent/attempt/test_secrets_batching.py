@@ -1,4 +1,7 @@
-"""Tests that attempts that start at the same time fetch their secrets in one batched request."""
+"""Tests that an agent fetches secrets from the master in one batched request for tasks that start at the same time.
+
+An attempt is one execution of a task.
+"""
 
 import asyncio
 from collections.abc import Mapping

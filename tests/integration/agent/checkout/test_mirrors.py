@@ -1,4 +1,8 @@
-"""Tests of the agent's Git mirrors: incremental fetches, isolation of untrusted runs, size limits and repair."""
+"""Tests of the Git mirrors, local copies of repositories from which an agent creates checkouts.
+
+They cover incremental fetches, size limits, repair, and the isolation of untrusted runs, such as those of pull requests
+from forks.
+"""
 
 import asyncio
 import os

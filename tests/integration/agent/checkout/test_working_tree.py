@@ -1,4 +1,7 @@
-"""Tests of checkouts for local runs, which copy a working tree with its uncommitted changes and never modify it."""
+"""Tests of the Git checkout for a local run, which runs a pipeline on the developer's own working tree.
+
+The checkout copies the tree with its uncommitted changes, and never modifies it.
+"""
 
 import asyncio
 import shutil

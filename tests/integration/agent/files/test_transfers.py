@@ -1,5 +1,7 @@
-"""Tests of artifact and cache transfers between an agent and fake or real masters, including network and disk
-failures.
+"""Tests of how an agent uploads and downloads artifacts and caches, including network and disk failures.
+
+A set of files (a bundle) is transferred as content-addressed blocks, which the agent also caches on its disk. The
+masters are fake or real.
 """
 
 import asyncio

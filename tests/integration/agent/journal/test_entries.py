@@ -1,4 +1,8 @@
-"""Tests that the agent's journal of attempts survives crashes, torn writes and failing disks, on real files."""
+"""Tests of the agent's journal, the write-ahead log from which a restarted agent resumes its tasks.
+
+It must survive crashes, torn writes and failing disks, on real files. Each task attempt has one entry, which consists
+of its assignment and later records. A segment is one file of the journal.
+"""
 
 import asyncio
 import os

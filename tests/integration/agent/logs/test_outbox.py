@@ -1,7 +1,8 @@
-"""Tests of the outbox, in which an agent buffers step logs until a master acknowledges them.
+"""Tests of how an agent buffers step logs in its outbox until a master acknowledges them.
 
-They use a fake socket and log store, and cover framing, resends, size limits and gaps (markers for missing bytes). A
-stream that reaches its size limit is "full": only its last bytes, the tail, are still stored.
+Logs are sent in chunks called frames, here over a fake socket to a fake log store. A stream is the stdout or stderr of
+a step, and a gap is a marker for missing bytes. A stream that reaches its size limit is "full": a gap is recorded, and
+only its last bytes, the tail, are still stored.
 """
 
 import asyncio
@@ -327,7 +328,7 @@ async def test_short_tail_drops_one_byte_because_a_gap_must_precede_it() -> None
     assert store.streams[KEY].kept == b"123456789abc"
 
 
-async def test_rejection_error_is_cleared_once_the_master_accepts_the_size_limit_gap() -> None:
+async def test_temporary_rejection_of_a_gap_is_cleared_once_the_gap_is_accepted() -> None:
     outbox = Outbox(wait_s=0.05)
     outbox.open(KEY, is_new=True)
     await outbox.put(KEY, 0, b"x")

@@ -1,4 +1,7 @@
-"""Tests of an agent's connection to a master: advice on TLS and token errors, and tunneling through a proxy."""
+"""Tests of how an agent authenticates its connection to a master.
+
+TLS and token errors must come with advice, and a proxy must not see the token.
+"""
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

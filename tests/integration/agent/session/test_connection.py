@@ -1,4 +1,8 @@
-"""Tests of an agent's session with a fake master: registration, reconnects, redirects, rejections and timeouts."""
+"""Tests of how an agent connects to a master, registers and reconnects, against fake masters.
+
+An agent keeps its ID across restarts, and each of its processes is a new incarnation. The lease is how long it keeps
+running tasks without contact with the masters.
+"""
 
 import asyncio
 import logging

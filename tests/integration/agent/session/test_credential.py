@@ -1,4 +1,7 @@
-"""Tests of how an agent joins a cluster with a join token."""
+"""Tests of how an agent joins a cluster with a join token (a registration token).
+
+By joining, the agent registers a credential of its own, which it stores on disk.
+"""
 
 import os
 from collections.abc import AsyncIterator, Callable

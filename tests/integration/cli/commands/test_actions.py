@@ -1,4 +1,7 @@
-"""Tests that `action accept` accepts exactly the text that it displayed, against a fake master."""
+"""Tests of `pistage action accept`, with which an admin marks an action (a reusable pipeline) as reviewed.
+
+The command must accept exactly the text that it displayed. The master is fake.
+"""
 
 import io
 import json

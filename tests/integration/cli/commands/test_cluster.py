@@ -1,4 +1,7 @@
-"""Tests of the `cluster` commands against a fake master: status, membership, snapshots, join, recover and restore."""
+"""Tests of the `pistage cluster` commands, which administer the masters (the servers of a Raft cluster).
+
+They cover status, membership, snapshots, `join`, `recover` and `restore`, against a fake master.
+"""
 
 import hashlib
 import json

@@ -1,4 +1,8 @@
-"""Tests of the configuration files, token and cluster key that `cluster init` writes."""
+"""Tests of `pistage cluster init`, which writes the files for a new cluster.
+
+These are the configuration files, the shared token, and the cluster key from which encryption keys and the CA are
+derived.
+"""
 
 import base64
 import ssl

@@ -1,4 +1,8 @@
-"""Tests of the `why`, `retry`, `cancel`, `priority`, `queue` and `agent` commands against a fake master."""
+"""Tests of the CLI commands that diagnose and control when and where runs execute, against a fake master.
+
+`why` explains why a task is waiting or has failed. `retry`, `cancel` and `priority` change a run, and `queue` and
+`agent` manage the queues and agents that runs wait for.
+"""
 
 import json
 from typing import Any

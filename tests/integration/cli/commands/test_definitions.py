@@ -1,6 +1,8 @@
-"""Tests of the `lint` and `plan` commands, with and without a fake master.
+"""Tests of the CLI commands that check a pipeline file without running it: `lint` and `plan`.
 
-Diagnostics name the file and line. The exit code is 0 with warnings and 2 with errors.
+`plan` prints the pipeline with its parameters and actions (reusable pipelines) filled in. Diagnostics name the file and
+line, and the exit code is 0 with warnings and 2 with errors. The tests run with and without a fake master, and also
+cover how other commands find files and actions by name.
 """
 
 import json

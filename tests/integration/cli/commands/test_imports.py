@@ -1,4 +1,7 @@
-"""Tests that `pistage import` reads files in the encodings and line endings that editors use."""
+"""Tests of how `pistage import`, which converts the workflow files of other CI systems, decodes its input.
+
+It must accept the encodings and line endings that editors use.
+"""
 
 from pathlib import Path
 

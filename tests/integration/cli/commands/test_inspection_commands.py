@@ -1,4 +1,6 @@
-"""Tests of `ps`, `show`, `cancel`, `agent` and `action` against a fake master: data goes to stdout, messages to
+"""Tests of the output of the CLI commands that display runs, agents and actions (reusable pipelines).
+
+They run `ps`, `show`, `cancel`, `agent` and `action` against a fake master. Data goes to stdout, and messages go to
 stderr.
 """
 

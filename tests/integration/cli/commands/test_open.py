@@ -1,4 +1,7 @@
-"""Tests of `pistage open` against a fake master: the login link that it prints, and when it starts a browser."""
+"""Tests of `pistage open`, which opens the web console in a browser, against a fake master.
+
+They cover the login link that it prints, and when it starts a browser.
+"""
 
 import webbrowser
 from typing import Any

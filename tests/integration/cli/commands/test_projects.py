@@ -1,4 +1,8 @@
-"""Tests of the `project`, `agent assign` and `why` commands against a real master with a fake agent."""
+"""Tests of the CLI commands that manage projects and dedicate agents to them.
+
+A strict project is one with safer defaults, and `why` explains why a task is waiting. The tests use a real master with
+a fake agent.
+"""
 
 import asyncio
 import io

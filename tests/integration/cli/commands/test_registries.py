@@ -1,4 +1,7 @@
-"""Tests of the `registry` commands against a fake master. Passwords come from a prompt or stdin and are never shown."""
+"""Tests of the `pistage registry` commands, which store logins for container registries, against a fake master.
+
+Passwords come from a prompt or stdin and are never shown.
+"""
 
 import json
 import os

@@ -1,4 +1,7 @@
-"""Tests of `ps`, `show`, `repo ls` and `repo show` with runs of repository commits, against a real master."""
+"""Tests of how the CLI displays Git repositories and the commits of their runs.
+
+They run `ps`, `show`, `repo ls` and `repo show` against a real master.
+"""
 
 import asyncio
 import json

@@ -1,4 +1,8 @@
-"""Tests of the requests and output of the `secret` commands, against a fake master."""
+"""Tests of the `pistage secret` commands, which set and list secrets, against a fake master.
+
+A bound secret is restricted to certain repositories, branches, actions or agents. An external source, such as Vault,
+can supply the value.
+"""
 
 import json
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""Tests of the `config`, `completion` and `version` commands, and of settings that `serve` rejects."""
+"""Tests of the CLI commands for setting up an installation of Pistage and checking its configuration.
+
+They cover `config`, `completion` and `version`, and settings that `serve` rejects.
+"""
 
 import json
 import re

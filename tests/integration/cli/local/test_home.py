@@ -1,5 +1,7 @@
-"""Tests of the local data directory: one process owns it, other commands find that process, and stale endpoints are
-ignored.
+"""Tests of the data directory that the CLI uses for a local cluster, such as that of `pistage dev`.
+
+One process owns the directory and records its endpoint (address) there. Other commands find that process, and ignore
+stale endpoints.
 """
 
 import os

@@ -1,5 +1,4 @@
-"""Tests of the pipeline that `pistage init` generates from the files of a project.
-
+"""Tests of the starter pipeline that `pistage init` generates from the files of a project.
 tests/system/cli/local/test_real_toolchains.py runs these pipelines with real toolchains.
 """
 

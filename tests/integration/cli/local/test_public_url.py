@@ -1,4 +1,7 @@
-"""Tests that `pistage dev` takes the public URL for webhooks and links from the environment."""
+"""Tests that the local cluster of `pistage dev` takes the public URL for webhooks and links from the environment.
+
+The temporary cluster that a single command starts ignores that URL.
+"""
 
 from pathlib import Path
 

@@ -1,5 +1,7 @@
-"""Tests of `init`, `lint`, `plan` and `run` in a Git working tree: selected pipeline files, the Git context, and
-errors.
+"""Tests of using a repository's pipelines locally, in the developer's Git working tree.
+
+They check which pipeline files `init`, `lint`, `plan` and `run` select, the branch and commit (Git context) that they
+use, and their errors.
 """
 
 import json

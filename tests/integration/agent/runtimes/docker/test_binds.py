@@ -1,5 +1,7 @@
-"""Tests of the bind mount policy: a mount shows exactly the directory that was checked, even if paths are swapped
-meanwhile.
+"""Tests of which host directories a task may bind-mount into a Docker container.
+
+Only directories that the agent's configuration allows can be mounted. A mount shows exactly the directory that was
+checked, even if a task replaces the path with a symlink meanwhile.
 """
 
 import os

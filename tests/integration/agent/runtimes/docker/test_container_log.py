@@ -1,6 +1,7 @@
-"""Tests of reading step logs from a container's log on a fake engine.
+"""Tests that an agent reads step output correctly from Docker's container log when the Docker engine restarts.
 
-No byte may be lost or duplicated, and each engine outage must leave a gap.
+No byte may be lost or duplicated, and each outage of the (fake) engine must leave a gap, which is a marker for missing
+output.
 """
 
 import itertools
@@ -207,7 +208,7 @@ async def test_engine_clock_offset_is_compensated(ahead_s: int) -> None:
     assert (kept.kept, kept.gaps) == (b"before\nafter\n", [(GapReason.ENGINE, 7, 0)])
 
 
-async def test_stream_without_output_reports_an_outage_gap_before_the_container_exits() -> None:
+async def test_outage_gap_is_reported_immediately_even_for_an_empty_stream() -> None:
     world = World(random.Random(1))
     world.engine.write(STDERR, world.at_ns, b"a warning\n")
     world.agent.log.note_absence(world.at_ns + 1, {})

@@ -1,4 +1,7 @@
-"""Tests of the Docker executor against a fake engine: races during creation and removal, and resource shortages."""
+"""Tests of how the Docker executor creates and removes the containers and networks of a task.
+
+A fake Docker engine provokes races with cancellation and cleanup, and shortages of resources.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -119,7 +122,7 @@ async def resources(directory: Path, engine: SlowEngine) -> AsyncIterator[Proces
     made.journal.close()
 
 
-async def test_a_step_may_end_while_its_executor_is_closed(tmp_path: Path) -> None:
+async def test_step_can_finish_while_its_executor_is_closing(tmp_path: Path) -> None:
     engine = SlowEngine("listed")
     async with resources(tmp_path, engine) as there:
         place, assign = await there.place(task(script("true")), is_inherited=True)
@@ -169,7 +172,7 @@ async def test_a_network_created_by_a_cancelled_call_can_be_removed(tmp_path: Pa
     assert not engine.networks
 
 
-async def test_cancelled_attempt_does_not_kill_a_package_install_that_another_took_over(tmp_path: Path) -> None:
+async def test_package_install_shared_by_two_attempts_survives_the_cancellation_of_one(tmp_path: Path) -> None:
     engine = SlowEngine()
     program = Program(
         language="python", text="x", command=("python",), requirements=("requests",), installer=Installer.PIP

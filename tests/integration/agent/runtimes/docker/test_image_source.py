@@ -143,7 +143,7 @@ async def test_failed_pull_masks_a_stored_password() -> None:
         await Masters().images(Registry(has=set(), can_have=set())).ensure("ghcr.io/a", None)
 
 
-async def test_nothing_is_pulled_for_a_stale_attempt() -> None:
+async def test_nothing_is_pulled_for_an_attempt_that_has_already_ended() -> None:
     registry = Registry(has=set(), can_have={"ghcr.io/a"})
     with pytest.raises(ExecutionError) as caught:
         await Masters(PistageError(Code.STALE_FENCE, "it has ended")).images(registry).ensure("ghcr.io/a", None)

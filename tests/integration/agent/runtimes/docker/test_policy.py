@@ -1,4 +1,8 @@
-"""Tests that requests to the Docker engine stay within the allowlist for any plan, including random hostile plans."""
+"""Tests that no pipeline can create a Docker container with access to the host.
+
+Requests to the Docker engine must stay within an allowlist for any plan (a fully resolved pipeline), including random
+hostile plans.
+"""
 
 import asyncio
 import contextlib

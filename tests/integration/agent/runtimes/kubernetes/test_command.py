@@ -1,7 +1,7 @@
-"""Tests of step output in a pod that ends with an incomplete trailer, against a simulated Kubernetes API server.
+"""Tests that the last bytes of a step's output in a Kubernetes pod are not lost if they resemble an exit marker.
 
-The trailer is the marker that the supervisor process in the container appends to a command's output to report the exit
-code.
+The marker, called the trailer, is appended to a command's output by the supervisor process in the container, to report
+the exit code. The Kubernetes API server is simulated.
 """
 
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""Tests of how the agent interprets states of a pending pod that the test cluster cannot produce."""
+"""Tests of how an agent waits for a task's Kubernetes pod to start, and when it gives up.
+
+They use pod states that the test cluster cannot produce, such as a throttled image pull or an eviction.
+"""
 
 import asyncio
 from typing import Any, cast

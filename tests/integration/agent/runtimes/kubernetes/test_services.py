@@ -1,4 +1,8 @@
-"""Tests of a service in a pod, against a simulated API server: the requests to its supervisor, and its logs."""
+"""Tests of running a service container, such as a database for a task, in a Kubernetes pod.
+
+They check the service's logs and the agent's requests to the supervisor process that starts it, against a simulated API
+server.
+"""
 
 from pathlib import Path
 

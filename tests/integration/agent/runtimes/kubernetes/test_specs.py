@@ -1,4 +1,8 @@
-"""Tests of generated pod specs: the fields that a pipeline file and a pod template can set, and resource requests."""
+"""Tests of how the Kubernetes runtime translates tasks into pods, and reads pod states and quotas.
+
+A pipeline file controls only a few fields of the pod spec; an administrator's pod template can set others. The
+reservation is the CPU and memory that the scheduler has set aside for the task.
+"""
 
 import json
 from dataclasses import replace

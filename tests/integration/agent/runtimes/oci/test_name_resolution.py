@@ -1,4 +1,8 @@
-"""Tests of the `/etc/hosts` and `/etc/resolv.conf` files of containers in the OCI runtime."""
+"""Tests of DNS and host name resolution for containers in the OCI runtime, which runs them without Docker.
+
+`/etc/hosts` lists the containers that share a network (its members). `/etc/resolv.conf` points to a DNS forwarder,
+which relays queries to the host's nameserver.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Tests of the OCI runtime specification and cgroups of containers.
+"""Tests of the isolation and resource limits of containers in the OCI runtime, which runs them without Docker.
 
-Container options may add mounts and limits, but never any other privilege.
+They check the generated runtime specification and the cgroups. Container options may add mounts and limits, but never
+any other privilege.
 """
 
 import json

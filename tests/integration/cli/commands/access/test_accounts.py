@@ -1,4 +1,8 @@
-"""Tests of the `user`, `token` and `member` commands against a real master, and of other commands with user tokens."""
+"""Tests of the CLI commands that manage users, API tokens and project roles, against a real master.
+
+They cover `user`, `token` and `member`, and how other commands behave with a user's token. A trigger (such as a
+schedule or webhook) depends on the user who created it.
+"""
 
 import io
 import json

@@ -1,4 +1,4 @@
-"""Tests of the `cache` commands against a fake master."""
+"""Tests of the `pistage cache` commands, which list and remove build caches, against a fake master."""
 
 import pytest
 from aiohttp import web

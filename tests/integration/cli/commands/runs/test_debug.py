@@ -1,5 +1,7 @@
-"""Tests of `debug`, `resume`, `why` and `logs` while a task waits for a user or a disconnected agent, against a fake
-master.
+"""Tests of the CLI commands for debugging a paused task, against a fake master.
+
+A hold pauses a failed step: `debug` opens a shell in it, and `resume` continues it. `why` and `logs` report that the
+task is waiting for a user or for a disconnected agent.
 """
 
 import asyncio

@@ -1,6 +1,7 @@
-"""Tests of the line output of `pistage logs` against a fake master.
+"""Tests of how `pistage logs` formats step output as lines, against a fake master.
 
-Lines are complete and labeled with their step, and escape sequences from steps never reach the terminal.
+Lines are complete and labeled with their step, and escape sequences from steps never reach the terminal. A gap is a
+marker for missing log bytes.
 """
 
 import random

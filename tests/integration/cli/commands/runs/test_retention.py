@@ -1,4 +1,7 @@
-"""Tests of the requests and output of the `retention`, `pin` and `rm` commands, against a fake master."""
+"""Tests of the CLI commands that control how long runs and their logs are retained, against a fake master.
+
+`retention` sets the limits, `pin` exempts a run from them, and `rm` removes runs.
+"""
 
 import json
 from typing import Any

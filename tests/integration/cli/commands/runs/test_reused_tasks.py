@@ -1,4 +1,7 @@
-"""Tests of how `show` and `retry` report reused tasks and reuse misses, against a fake master."""
+"""Tests of how `show` and `retry` report tasks that reuse an earlier result instead of running.
+
+A miss means that no earlier result could be reused. The master is fake.
+"""
 
 from typing import Any
 

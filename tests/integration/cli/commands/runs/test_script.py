@@ -1,4 +1,7 @@
-"""Tests of the `script` command against a fake master: requests, output and exit codes."""
+"""Tests of `pistage script`, which runs a single script on the cluster without a pipeline file.
+
+They check its requests to a fake master, its output and its exit codes.
+"""
 
 import base64
 import os

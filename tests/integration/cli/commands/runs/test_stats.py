@@ -1,4 +1,7 @@
-"""Tests of the `stats` command against a fake master."""
+"""Tests of `pistage stats`, which prints statistics about the runs of each pipeline, against a fake master.
+
+A reuse hit is a task that reused an earlier result instead of running.
+"""
 
 import pytest
 from aiohttp import web

@@ -1,4 +1,8 @@
-"""Tests of `cron backfill`, `cron show` and `cron run --at` against a real master."""
+"""Tests of the CLI commands for backfills, which run a schedule for a range of past dates.
+
+They run `cron backfill`, `cron show` and `cron run --at` against a real master. `ps` can filter runs by the event that
+started them, such as a backfill.
+"""
 
 import json
 

@@ -1,4 +1,7 @@
-"""Tests of the `notification` commands (alias `notice`) against a fake master."""
+"""Tests of the `pistage notification` commands (alias `notice`), against a fake master.
+
+They manage notification channels, the destinations to which the results of runs are sent.
+"""
 
 import json
 from pathlib import Path

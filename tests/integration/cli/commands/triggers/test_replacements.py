@@ -1,5 +1,7 @@
-"""Tests of running a file whose triggers already exist, against a real master: the reported changes and confirmation
-prompts.
+"""Tests of what the CLI reports when a command replaces an existing schedule or other trigger.
+
+Running a pipeline file that declares triggers replaces those of the same name. The CLI lists the changes, and asks for
+confirmation of risky ones. The master is real.
 """
 
 import io

@@ -1,4 +1,8 @@
-"""Tests of the `schedule` commands (alias `cron`), and of `run` with a scheduled pipeline, against a fake master."""
+"""Tests of the CLI commands that manage cron schedules, against a fake master.
+
+They cover `schedule` (alias `cron`), and `run` with a scheduled pipeline. An occurrence is one time at which a schedule
+is due. An embedded cluster is the temporary one that the CLI starts if no server is available.
+"""
 
 import json
 from datetime import UTC, datetime

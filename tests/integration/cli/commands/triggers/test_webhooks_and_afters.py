@@ -1,4 +1,8 @@
-"""Tests of the `webhook` and `after` commands, and of how `show` reports what started a run, against a fake master."""
+"""Tests of the CLI commands that manage event triggers, against a fake master.
+
+A `webhook` trigger starts a run on an HTTP request, and an `after` trigger starts one when another pipeline finishes.
+`show` reports which trigger started a run. The CLI's temporary embedded cluster supports no triggers.
+"""
 
 from pathlib import Path
 from typing import Any

@@ -1,5 +1,6 @@
-"""Tests of the private aiodocker behavior that the adapter relies on. Run them before raising the cap on its
-version.
+"""Tests of the private behavior of the aiodocker library that Pistage's Docker client relies on.
+
+Run them before allowing a newer version of aiodocker.
 """
 
 import asyncio

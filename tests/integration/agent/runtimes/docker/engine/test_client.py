@@ -1,5 +1,6 @@
-"""Tests of the Docker engine client against a fake TLS server: Docker's TLS variables, and unlimited concurrent
-waits.
+"""Tests of the agent's connection to a remote Docker engine over TLS, against a fake server.
+
+The client reads Docker's TLS environment variables, and can wait for any number of containers at once.
 """
 
 import asyncio

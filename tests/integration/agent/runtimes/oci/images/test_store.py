@@ -1,4 +1,8 @@
-"""Tests of the OCI image store, with real unpacker processes and a fake registry that can misbehave."""
+"""Tests of pulling and caching container images in the OCI runtime, which runs containers without Docker.
+
+They use real processes to unpack layers, and a fake registry that can misbehave. Images can also come from a local OCI
+layout or a `docker save` archive.
+"""
 
 import asyncio
 import gzip

@@ -1,4 +1,7 @@
-"""Each master's in-memory directory of users, tokens and projects follows the replicated state of a Raft group."""
+"""Tests of the in-memory cache of users, tokens and projects with which each master authorizes requests.
+
+This cache, called the directory, must follow the state that Raft replicates between the masters.
+"""
 
 from pathlib import Path
 

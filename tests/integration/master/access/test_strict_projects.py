@@ -1,7 +1,7 @@
-"""Tests of strict projects on a real master.
+"""Tests of strict projects, which replace permissive security defaults with safer ones, on a real master.
 
-A strict project turns off the permissive defaults. The API can preview what would stop working if a project became
-strict.
+They restrict access to secrets, debug shells and Git credentials. The API can preview what would stop working if a
+project became strict. Retiring the shared cluster token is a related hardening step.
 """
 
 import asyncio

@@ -1,5 +1,7 @@
-"""Agent options on a real master: a custom lease, task features that the agent refuses, and its reports of why an
-attempt is waiting.
+"""Tests that a real master respects the settings and status that each agent reports.
+
+An agent can refuse tasks that need certain features, have a custom lease (how long it keeps running tasks without
+contact with the masters), and report why a task is still waiting to start.
 """
 
 import json

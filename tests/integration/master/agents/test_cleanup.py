@@ -1,4 +1,8 @@
-"""Cleanup on a real master: removing runs with their logs, and removing agents that do not reconnect."""
+"""Tests of how a real master deletes records that are not needed any more: old runs and absent agents.
+
+Runs are removed with their logs, on request or beyond the history limits, unless a user has pinned them. Agents are
+removed if they do not reconnect.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable

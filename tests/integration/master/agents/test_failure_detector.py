@@ -1,6 +1,7 @@
-"""The failure detector on a real master: a silent (fake) agent is marked lost.
+"""Tests of how a real master detects unresponsive (fake) agents and takes their tasks away.
 
-If many are silent at once, the leader first waits in case the fault is its own.
+An agent that sends no heartbeats is marked lost. If many are silent at once, the leading master first pauses, in case
+the fault is its own. Tasks also have deadlines for being accepted and for leaving a drained agent.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
-"""File access control on a real master: an agent that joined with a join token can read and store only the artifact and
-cache blocks of its own tasks.
+"""Tests that an agent can read and store only the artifacts and caches of its own tasks, on a real master.
+
+This applies to agents that registered with a join token. Files are stored as content-addressed blocks, and the master
+records a receipt for each block that an agent uploads, as proof that the agent has its content.
 """
 
 from collections.abc import AsyncIterator, Sequence

@@ -1,5 +1,7 @@
-"""Join tokens on a real master: the name and labels that a token grants to an agent, and how tokens are listed, revoked
-and invalidated.
+"""Tests of join tokens, with which agents register with a real master.
+
+A token determines the name and labels that an agent may have, and can be listed, revoked and invalidated. The cluster
+token is the shared credential with which agents can also connect.
 """
 
 import asyncio

@@ -1,4 +1,8 @@
-"""Agent heartbeats: when the leader acknowledges them, and which connected agents get work."""
+"""Tests of the heartbeats that agents send to the leading master.
+
+The leader acknowledges them only after it has confirmed that it is still the Raft leader. An agent that reports that it
+is leaving (shutting down) gets no new work.
+"""
 
 import asyncio
 import threading
@@ -97,7 +101,7 @@ async def test_a_leaving_agent_that_reconnects_still_gets_no_work(tmp_path: Path
         assert sessions.is_connected(agent_id) and not sessions.takes_work(agent_id)
 
 
-async def test_leadership_is_confirmed_while_applying_entries_lags(tmp_path: Path) -> None:
+async def test_leadership_is_confirmed_even_if_raft_entries_are_applied_slowly(tmp_path: Path) -> None:
     async with a_replica(tmp_path) as replica:
         state = replica._driver.state
         apply, may_apply = state.apply, threading.Event()

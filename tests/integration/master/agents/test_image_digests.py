@@ -1,5 +1,6 @@
-"""Image digests, with fake agents: the master records each attempt's digest, and pins all jobs of a matrix to the first
-digest reported.
+"""Tests of how the master records the exact container image (digest) that each task used, with fake agents.
+
+All jobs of a matrix are pinned to the first digest reported, so that they use the same image even if its tag moves.
 """
 
 import asyncio

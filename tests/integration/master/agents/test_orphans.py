@@ -1,5 +1,6 @@
-"""Orphaned resources: the master reports one as orphaned only if its attempt or run has finished and its agent is
-gone.
+"""Tests of how the master identifies leftover containers, networks and volumes that agents may delete.
+
+Such a resource is an orphan only if its task attempt or run has finished and its agent is gone.
 """
 
 from pathlib import Path
@@ -17,7 +18,7 @@ async def orphans_of(api: Api, *owners: WorkOwner) -> tuple[WorkOwner, ...]:
         return unpack_fields(WorkOwners, await answer.read()).owners
 
 
-async def test_resources_in_use_or_of_other_clusters_or_unknown_status_are_not_orphans(tmp_path: Path) -> None:
+async def test_only_resources_of_finished_work_in_this_cluster_are_orphans(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, welcome):
         run = await api.submit()
         await agent.accept(assign := await agent.receive(wire.Assign))

@@ -1,6 +1,7 @@
-"""Retirement of one-task agents and idle agents: the master lets them exit only when no task needs them.
+"""Tests of when the master retires (removes and shuts down) the ephemeral agents used for autoscaling.
 
-Uses real and fake agents.
+A one-task agent is retired after a single task, and others after their `exit_when_idle` time, but only when no task
+needs them. The tests use real and fake agents.
 """
 
 import asyncio
@@ -83,7 +84,7 @@ async def test_agent_is_not_retired_while_a_task_needs_its_volumes(tmp_path, is_
         assert (await own.call("GET", "/agent/v1/session"))[0] == (410 if is_once else 400)
 
 
-async def test_restore_retires_a_one_task_agent_that_the_backup_shows_as_unused(tmp_path):
+async def test_one_task_agent_gets_no_task_after_a_restore_from_backup(tmp_path):
     agent_id = wire.new_id()
     async with a_master(tmp_path / "old", lease=600) as api:
         await join(api, await a_line(api, is_once=True), agent_id)

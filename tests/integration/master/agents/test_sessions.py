@@ -1,5 +1,7 @@
-"""Agent sessions and task dispatch between a real master and fake agents: assignments, reports, cancellations, and
-restarts of either side.
+"""Tests of how a real master dispatches tasks to (fake) agents and tracks them across disconnects and restarts.
+
+A session is one connection of an agent, and starts with its hello message. An attempt is one execution of a task. An
+agent that is silent for longer than its lease is marked lost.
 """
 
 import asyncio

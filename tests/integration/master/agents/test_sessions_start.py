@@ -1,5 +1,6 @@
-"""Races and failures at the start of an agent session, between the (fake) agent's `Hello` and the master's
-`Welcome`.
+"""Tests of races and failures during the handshake with which a (fake) agent connects to a master.
+
+The agent sends `Hello`, and the master starts the session by responding with `Welcome`.
 """
 
 import asyncio

@@ -1,4 +1,7 @@
-"""Debug shells, relayed through the masters to a real agent, and the reason that is reported when a shell is closed."""
+"""Tests of debug shells, which give a user a terminal in a running task.
+
+The masters relay each shell to a real agent, and report the reason when it is closed.
+"""
 
 from pathlib import Path
 

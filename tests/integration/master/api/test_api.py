@@ -1,5 +1,7 @@
-"""The core HTTP API of a real master: submitting and reading runs, logs, events, actions and metrics, and its error
-responses.
+"""Tests of the core HTTP API of a real master, from startup to submitting and reading runs.
+
+They cover logs, events, actions (reusable pipelines), metrics and error responses. Errors are returned as JSON problem
+documents.
 """
 
 import asyncio

@@ -1,4 +1,7 @@
-"""Consistency checks on the declarations of all HTTP API routes."""
+"""Tests that the route definitions of the master's HTTP API are consistent.
+
+Routes are declared in classes, which receive their dependencies from the master's context object.
+"""
 
 import re
 from collections import Counter

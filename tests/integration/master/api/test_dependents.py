@@ -1,6 +1,7 @@
-"""Removing an action or a notification channel reports its dependents.
+"""Tests of deleting an action (a reusable pipeline) or a notification channel that is still in use.
 
-With `?unused=1`, the removal is rejected if there are any.
+The API reports its dependents: the schedules, webhooks and other items that use it. With `?unused=1`, the removal is
+rejected if there are any.
 """
 
 from pathlib import Path

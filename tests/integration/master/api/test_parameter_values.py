@@ -1,4 +1,8 @@
-"""Parameter values over HTTP: a submission, a batch, a webhook and a schedule all produce the same plan."""
+"""Tests that the HTTP API interprets pipeline parameters identically, however a run is started.
+
+A submission, a batch, a webhook and a schedule must all produce the same plan (the pipeline with its parameters filled
+in), which the API returns whole or for one task.
+"""
 
 import json
 from pathlib import Path
@@ -64,7 +68,7 @@ async def test_bodies_may_have_any_text_encoding_but_no_repeated_key(tmp_path: P
         assert (status, "the key 'a' appears twice" in refused["detail"]) == (422, True)
 
 
-async def test_plan_filtered_by_a_matrix_job_shows_its_matrix_task(tmp_path: Path) -> None:
+async def test_requesting_the_plan_of_a_matrix_job_returns_its_parent_task(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         made = await api.submit("name: A\nimage: a\nuses: {one: {run: x}, many: {matrix: {n: [1, 2]}, run: y}}")
         path = f"/api/v1/runs/{made['id']}/plan?task="

@@ -1,5 +1,6 @@
-"""Request checks of the HTTP API: a write with a misspelled or misplaced parameter is rejected, and ineffective values
-cause warnings.
+"""Tests that the HTTP API catches mistakes in requests instead of silently ignoring them.
+
+A write with a misspelled or misplaced parameter is rejected, and values that would have no effect cause warnings.
 """
 
 from pathlib import Path

@@ -1,6 +1,7 @@
-"""Retrying runs over HTTP: which tasks run again, which results are reused, and which logs are shown.
+"""Tests of the HTTP API for changing a run after its submission: retrying it, cancelling a task, or setting its
+priority.
 
-Also covers cancelling one task and changing a run's priority.
+A retry is a new run. Most tests check which tasks it runs again, which results it reuses, and which logs it shows.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
-"""Runs store the warnings about their pipeline files, and strict projects reject unknown keys.
+"""Tests of the lint warnings about a pipeline file that a real master stores with each run.
 
-Tested against a real master.
+In a strict project (one with safer defaults), an unknown key is an error instead of a warning.
 """
 
 import asyncio

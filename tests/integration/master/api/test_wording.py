@@ -1,6 +1,7 @@
-"""Tests that the API translates stored reasons and errors into the wording shown to users.
+"""Tests that the API rewrites stored status and error messages into clearer wording for users.
 
-The replicated state must keep the original wording.
+The replicated state must keep the original wording, because masters of different versions have to store identical
+bytes.
 """
 
 from pathlib import Path

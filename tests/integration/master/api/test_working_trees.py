@@ -1,5 +1,6 @@
-"""Submissions with a working tree: only a local cluster on the user's own machine accepts them, and only as local
-runs.
+"""Tests of submitting a run that checks out a developer's local Git working tree.
+
+Only a local cluster on the user's own machine accepts such a submission, and only as a local run.
 """
 
 import json

@@ -1,5 +1,6 @@
-"""The details of audit log rows on a real master: settings before and after a change, the names of denied secrets, and
-joining agents.
+"""Tests of the details that a real master records in each entry (row) of its audit log.
+
+Examples are settings before and after a change, the names of denied secrets, and the labels of joining agents.
 """
 
 import json

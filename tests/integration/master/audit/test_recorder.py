@@ -232,7 +232,7 @@ async def test_request_through_a_follower_is_recorded_once(tmp_path: Path, key: 
         assert sum(row["count"] for row in await rows_of(follower, outcome="refused")) == 4
 
 
-async def test_requests_succeed_without_audit_rows_before_an_upgrade(
+async def test_requests_succeed_unaudited_until_all_masters_support_the_audit_log(
     tmp_path: Path, key: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(versions, "NEWEST", 3)
@@ -246,7 +246,7 @@ async def test_requests_succeed_without_audit_rows_before_an_upgrade(
         assert await rows_of(api) == []
 
 
-async def test_restore_in_trial_mode_shows_old_audit_rows_and_adds_none(tmp_path: Path) -> None:
+async def test_read_only_trial_restore_adds_no_audit_rows(tmp_path: Path) -> None:
     async with a_master(tmp_path / "old") as api:
         await api.call("PUT", "/api/v1/queues/fast", json={"priority": 5})
         await back_up(api, tmp_path / "backups")

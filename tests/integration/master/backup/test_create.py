@@ -1,5 +1,7 @@
-"""Creating backups of a real master: a backup contains the state, logs and artifacts, shares files with the previous
-backup, and lists anything that is missing.
+"""Tests of creating backups of a real master.
+
+A backup contains the database state, logs and artifacts, shares unchanged files with the previous backup, and lists
+anything that is missing.
 """
 
 import io

@@ -1,5 +1,8 @@
-"""Restoring a backup or snapshot: logs and artifacts are recovered from wherever they remain, existing data is not
-harmed, and reverted changes are reported.
+"""Tests of restoring a master from a backup or from a snapshot of its database.
+
+Logs and artifacts are recovered from the backup or the archive (an object store for old runs), existing data is not
+harmed, and reverted changes are reported. A test restore (trial) is read-only. Recovery restarts a cluster from the
+data of one surviving master.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
-"""A master after a restore or recovery: it deletes nothing until the restore is confirmed, and its counters never go
-back.
+"""Tests of the safeguards on a master after it was restored from a backup or recovered.
 
-A test restore (trial) is read-only.
+It deletes nothing until an administrator confirms the restore, its counters never go back, and it does not repeat
+scheduled runs. A trial restore, which tests a backup, is read-only.
 """
 
 import asyncio
@@ -133,7 +133,7 @@ async def test_the_events_of_a_run_are_resumed_after_a_restore(tmp_path: Path) -
         assert (await api.call("GET", path, headers=stream | {"Last-Event-ID": end}))[0] == 204
 
 
-async def test_schedule_occurrences_before_a_restore_are_not_repeated(tmp_path: Path) -> None:
+async def test_scheduled_runs_due_before_a_restore_are_not_repeated(tmp_path: Path) -> None:
     async with a_master(tmp_path / "old") as api:
         await api.submit(HELLO_YAML + "schedule: {cron: '0 0 1 1 *', catch_up: all}\n")
         await back_up(api, tmp_path / "backups")

@@ -1,4 +1,7 @@
-"""Agents joining a real master with a join token, and the limits of the credential that they get."""
+"""Tests of the API with which agents register with a real master using a join token ("invitation" in identifiers).
+
+Each agent gets a credential of its own, which is valid only for its own task attempts and can be revoked.
+"""
 
 from pathlib import Path
 from typing import Any
@@ -16,7 +19,7 @@ from pistage.wire.stored_files import CacheRequest, UploadRequest, pack_fields
 from tests.support.master.fakes import TOKEN, Api, a_master, an_agent
 
 
-async def test_agent_can_repeat_its_join_after_the_token_is_evicted(
+async def test_agent_can_repeat_its_join_after_the_join_token_is_discarded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with a_master(tmp_path) as api:

@@ -1,5 +1,6 @@
-"""Browser sessions over HTTP: logging in with the cluster token or a login link, cookies, CSRF protection, expiry and
-logout.
+"""Tests of browser sessions for the web console: login, cookies, CSRF protection, expiry and logout.
+
+A user logs in with the cluster token (the cluster's shared credential) or with a single-use login link.
 """
 
 import asyncio

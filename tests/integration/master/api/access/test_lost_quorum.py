@@ -1,4 +1,7 @@
-"""Access to a master that has lost its quorum and so cannot learn of revoked permissions."""
+"""Tests of API access to a master that is cut off from the majority (quorum) of the masters.
+
+It cannot learn of revoked permissions, so it serves only the requests that administrators need to recover the cluster.
+"""
 
 from pathlib import Path
 

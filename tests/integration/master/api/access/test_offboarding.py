@@ -1,6 +1,7 @@
-"""Offboarding on a real master: triggers and tokens act on behalf of the user who created them.
+"""Tests of what happens to a user's automation when the user is removed or demoted, on a real master.
 
-They stop when that user loses the required role, unless they are transferred.
+Triggers (such as schedules and webhooks) and tokens act on behalf of the user who created them. They stop when that
+user loses the required role, unless they are transferred to another user.
 """
 
 import asyncio

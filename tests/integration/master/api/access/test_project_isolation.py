@@ -1,5 +1,6 @@
-"""Project isolation on a real master: no data crosses between projects, and a public project shows only its runs to
-anonymous visitors.
+"""Tests that projects (tenants) on a real master cannot read or affect each other's data.
+
+A public project shows only its runs to visitors, who are anonymous users without a login.
 """
 
 import re
@@ -380,7 +381,7 @@ async def test_external_volumes_and_networks_are_prefixed_by_project(api: Api) -
             assert [one.name for one in assign.networks] == [one.network for one in context.networks] == [f"{start}db"]
 
 
-async def test_configured_projects_share_external_volumes_until_a_user_is_created(tmp_path: Path) -> None:
+async def test_external_volumes_are_shared_between_projects_only_while_there_are_no_users(tmp_path: Path) -> None:
     async with a_master(tmp_path, projects=("default", "shop")) as api, an_agent(api) as (agent, _):
         await InProject(api, "shop").submit(WITH_EXTERNALS)
         assert "deps" in {one.name for one in (await agent.receive(wire.Assign)).volumes}

@@ -1,4 +1,7 @@
-"""The runner role can start registered actions with their declared inputs, but cannot run its own code."""
+"""Tests of the permissions of the `runner` user role, which can start existing pipelines but cannot run its own code.
+
+It can start only registered actions (reusable pipelines stored in the project), with their declared inputs.
+"""
 
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""The secrets API of a real master: setting, listing, removing and re-encrypting secrets. Values are never returned."""
+"""Tests of the secrets API of a real master: setting, listing, removing and re-encrypting secrets.
+
+Values are never returned. They are encrypted with a key that is derived from the cluster key, a file on the masters.
+"""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""The queues API of a real master: settings, counts of running and waiting runs, and validation."""
+"""Tests of the queues API of a real master: settings, counts of running and waiting runs, and validation.
+
+A queue is a named group of runs that share a priority and a concurrency limit.
+"""
 
 import json
 from pathlib import Path
@@ -70,7 +73,7 @@ def test_queue_name_rules_match_those_of_pipeline_files() -> None:
     assert queues.NAME.pattern == storage._NAME.pattern
 
 
-async def test_queue_update_keeps_allows_untrusted_if_omitted(tmp_path: Path) -> None:
+async def test_queue_update_keeps_the_setting_for_untrusted_runs_if_omitted(tmp_path: Path) -> None:
     bodies = [{}, {"allows_untrusted": True}, {"limit": 2}, {"allows_untrusted": False}, {"limit": 3}]
     async with a_master(tmp_path) as api:
         shown = [(await api.call("PUT", "/api/v1/queues/nightly", json=body))[1] for body in bodies]

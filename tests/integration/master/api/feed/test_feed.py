@@ -1,5 +1,7 @@
-"""The cluster event feed (`/api/v1/events`) of a real master: each change is delivered after it is applied, in its
-latest state, and a client can resume without losing events.
+"""Tests of the live event feed (`/api/v1/events`), with which a real master notifies clients of changes.
+
+Each change is delivered after it is applied, in its latest state, and a client (listener) can resume without losing
+events. If it cannot resume, it receives a reset event and must reload its data.
 """
 
 import asyncio

@@ -1,5 +1,7 @@
-"""Git checkouts, with fake agents: only agents that support a Git context get such tasks, and checkout credentials are
-given only for the attempt that needs them.
+"""Tests of which (fake) agents get tasks that check out a Git repository, and which Git credentials they receive.
+
+Credentials are given only for the task attempt that needs them. An untrusted attempt belongs to a run that an external
+contributor may have caused, for example from a fork.
 """
 
 from collections.abc import AsyncIterator

@@ -1,6 +1,7 @@
-"""Adding and removing Git providers and repositories, and receiving their webhook deliveries.
+"""Tests of the API for connecting Git providers and repositories to a real master, with a fake GitHub or GitLab.
 
-Uses a real master with a fake GitHub or GitLab.
+They cover adding, changing and removing them. The master learns of pushes through the provider's webhook deliveries or
+by polling.
 """
 
 import asyncio

@@ -1,5 +1,7 @@
-"""The API for repository state on a real master: runs with a Git context, branches, tags and pull requests, deliveries,
-and status badges.
+"""Tests of the API that reports the CI status of a Git repository, on a real master.
+
+It shows the runs of branches, tags and pull requests (refs), webhook deliveries, and status badges. A run's Git context
+is its repository, ref, commit and event.
 """
 
 import asyncio

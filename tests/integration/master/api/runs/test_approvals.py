@@ -1,5 +1,6 @@
-"""The approvals API of a real master: who can see and decide an approval, what the (fake) agent receives, and secrets
-that require approval.
+"""Tests of the API for manual approvals, which a task can require before it runs, on a real master.
+
+They cover who can see and decide an approval, what the (fake) agent receives, and secrets that require approval.
 """
 
 import asyncio

@@ -1,4 +1,7 @@
-"""Run captions in API responses: the title, the parameters and the scheduled time."""
+"""Tests of run captions in API responses, which help users distinguish the runs of one pipeline.
+
+A caption consists of the run's title, parameters and scheduled time.
+"""
 
 import asyncio
 from datetime import datetime

@@ -1,6 +1,7 @@
-"""Performance budgets of a real master: the operations per run are counted, not timed.
+"""Performance regression tests that limit how much work a real master does for each run.
 
-A change that raises these numbers needs a good reason.
+Operations such as Raft log appends and database commits are counted, not timed. A change that raises these numbers
+needs a good reason.
 """
 
 import asyncio

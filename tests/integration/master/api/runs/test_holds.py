@@ -1,5 +1,7 @@
-"""Holds (pausing a failed step for debugging) in the API: who can request them, how they are shown, and the messages
-sent to (fake) agents.
+"""Tests of the API for pausing a failed step for debugging, which is called a hold.
+
+They cover who can request a hold, how it is shown, and the messages sent to (fake) agents. A hold ends when it is
+resumed or expires, or when its agent is drained. `why` is the API that explains the state of a task.
 """
 
 import asyncio
@@ -129,7 +131,7 @@ async def test_automatic_retry_is_held_again_only_if_a_drain_ended_the_hold(
 
 
 @pytest.mark.parametrize("text", [HELLO_YAML, LEGS], ids=["task", "legs"])
-async def test_retried_run_is_held_only_on_request_and_on_an_agent_that_supports_holds(api: Api, text: str) -> None:
+async def test_retried_run_is_held_only_if_the_retry_requests_a_hold(api: Api, text: str) -> None:
     run = await api.submit(text)
     async with an_agent(api, features=tuple(set(Feature) - {Feature.HOLD})) as (old, _):
         await work(old, b"no\n", exit_code=1)

@@ -1,5 +1,7 @@
-"""Reading back the pipeline file and parameters of runs, schedules and actions, so that users can run them again with
-changes.
+"""Tests of the API features with which users run an existing pipeline again, possibly with changes.
+
+The API returns the pipeline file, parameters and inputs of runs, schedules and actions (reusable pipelines). It can
+also preview a schedule and start it manually.
 """
 
 from pathlib import Path

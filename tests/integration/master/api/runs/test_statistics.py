@@ -1,4 +1,8 @@
-"""The pipeline statistics API: which runs are counted, the figures computed from them, and the cost of the queries."""
+"""Tests of the pipeline statistics API: which runs are counted, the computed figures, and the cost of the queries.
+
+A reuse hit is a task that reused an earlier result instead of running. A hold is the pause of a failed step for
+debugging.
+"""
 
 import json
 import sqlite3

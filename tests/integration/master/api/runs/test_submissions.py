@@ -1,5 +1,7 @@
-"""The response to a run submission, and the planner's only cache, which holds parsed pipeline files and must never
-affect a plan.
+"""Tests that submitting a pipeline file returns a correct run, unaffected by earlier or concurrent submissions.
+
+The master turns each file into a plan by filling in its parameters and actions (reusable pipelines). It caches only the
+parsed file, and that cache must never affect a plan.
 """
 
 import asyncio

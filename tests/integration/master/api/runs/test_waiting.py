@@ -1,5 +1,7 @@
-"""Runs that wait for a user (an approval or a hold): run lists can filter for them, and the wait is excluded from
-durations.
+"""Tests of how the API reports runs that are waiting for a user.
+
+Such a run needs an approval or is held (paused at a failed step for debugging). Run lists can filter for these runs,
+and the wait is excluded from durations.
 """
 
 import asyncio

@@ -1,6 +1,7 @@
-"""The API behind `pistage why`: a task's dependencies, its obstacles on each (fake) agent, and its earlier attempts.
+"""Tests of the API behind `pistage why`, which explains why a task is waiting, failed or was skipped.
 
-Also covers draining and removing agents.
+It reports the task's dependencies, its obstacles on each (fake) agent, and its earlier attempts. The tests also cover
+draining and removing agents, which makes them unavailable to tasks.
 """
 
 import asyncio

@@ -52,7 +52,7 @@ class Admission:
 
     @property
     def is_suspended(self) -> bool:
-        """Return whether admission is closed because the journal cannot be written."""
+        """Return whether the agent is rejecting new tasks because it cannot write to its write-ahead log."""
         return "journal" in self._refusals
 
     def leave(self) -> None:
@@ -61,7 +61,10 @@ class Admission:
         self._close("leaving", STOPPING)
 
     def suspend(self, reason: str) -> None:
-        """Reject new tasks after a journal error, until `resume_with` returns."""
+        """Reject new tasks because the agent cannot write to its write-ahead log.
+
+        `resume_with` accepts them again once it can.
+        """
         self._say_closed(reason)
         self._close("journal", reason)
 

@@ -25,7 +25,10 @@ _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "i686"
 
 
 def capacity_of(settings: AgentConfig, *, gpus: int, root: Path = Path("/")) -> Capacity:
-    """Return the capacity to report to the masters. Configured values are used unchanged."""
+    """Return the CPUs, memory, GPUs and task slots that this agent offers to the masters.
+
+    Values that are set in the configuration are used as they are. The others are derived from the machine.
+    """
     cpus_milli = round(settings.cpus * 1000) if settings.cpus else _cpus_to_offer(settings.reserve_cpus, root)
     return Capacity(
         cpus_milli=cpus_milli,

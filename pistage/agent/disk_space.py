@@ -113,7 +113,7 @@ class Housekeeper:
             await wait_at_most(self._wake_up, wait_s)
 
     def wake(self) -> None:
-        """Trigger an immediate measurement, because an attempt has started or released its resources."""
+        """Request an immediate check of free disk space. Call this when an attempt starts or releases its resources."""
         self._wake_up.set()
 
     async def make_room(self) -> str:

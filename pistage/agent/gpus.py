@@ -149,7 +149,7 @@ class GpuPool:
         self._holders[holder] = tuple(ids_of.get(one, one) for one in ids)
 
     def holders(self, prefix: str) -> list[str]:
-        """Return the holders whose names start with `prefix`."""
+        """Return the names under which GPUs are currently allocated, limited to names that start with `prefix`."""
         return [holder for holder in self._holders if holder.startswith(prefix)]
 
     def held_by(self, holder: str) -> tuple[Gpu, ...] | None:
@@ -185,7 +185,10 @@ class GpuPool:
         self._assign_waiting()
 
     def _assign_waiting(self) -> None:
-        """Serve requests in order, so that many small ones do not starve a large one."""
+        """Allocate free GPUs to waiting requests in order of arrival.
+
+        Stop at the first request that cannot be satisfied, so that many small requests do not starve a large one.
+        """
         while self._waiting:
             request, free = self._waiting[0], self.free
             # A request that was cancelled in this event loop iteration is still in the queue.

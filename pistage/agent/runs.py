@@ -63,7 +63,9 @@ class LocalRuns:
             self._bare.discard(assign.run_id)
 
     def add(self, run_ids: Iterable[str]) -> None:
-        """Start tracking these runs as active."""
+        """Record that these runs are in progress and may have networks or volumes on this machine, which must be
+        removed when they finish.
+        """
         known = set(run_ids)
         self._runs |= known
         self._live |= known
@@ -132,7 +134,9 @@ class LocalRuns:
             self.end(run_id)
 
     def release_if_free(self, run_id: str) -> None:
-        """Remove a run's resources if it has finished and the agent holds none of its attempts."""
+        """Start removing a run's networks and volumes from this machine, if the run has finished and none of its
+        attempts remain here.
+        """
         if run_id in self._ended and all(assign.run_id != run_id for assign in self._held()):
             self._ended.discard(run_id)
             self._run_in_background(self._release(run_id))
@@ -147,7 +151,10 @@ class LocalRuns:
         await retry_until_done(lambda: self._runtime.sweep(cluster_id, attempts, runs), "sweep")
 
     async def until_released(self, is_idle: Callable[[], bool]) -> None:
-        """Wait until the resources of all runs are removed, or `is_idle` returns False."""
+        """Wait until the networks and volumes of all runs have been removed from this machine.
+
+        The wait ends early if the callback `is_idle` returns False, meaning that the agent still has work.
+        """
         while self._runs and is_idle():
             self._released.clear()
             await self._released.wait()

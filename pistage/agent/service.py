@@ -171,7 +171,12 @@ class AgentService:
                 stop.cancel()
 
     async def _wait_for_stop(self) -> None:
-        """Wait until a stop is requested, or until the agent has drained after `request_leave`."""
+        """Wait until the agent should exit.
+
+        That is immediately after `request_stop`. After `request_leave`, running attempts first get up to
+        `drain_timeout` to finish. Those that remain and cannot outlive the agent are then reported as lost, if a master
+        is connected.
+        """
         async with asyncio.TaskGroup() as group:
             waits = [group.create_task(wish.wait()) for wish in (self._admission.leaving, self._stopping)]
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
@@ -374,7 +379,11 @@ class AgentService:
         log.warning("agent=%s has the new id %s: %s", old, self._id, reason)
 
     def answered(self, sent_s: float) -> None:
-        """Handle a heartbeat response: renew the lease from the send time `sent_s`, and check the runtime's health."""
+        """Handle the master's response to the heartbeat sent at `sent_s`, by extending the time for which tasks may
+        keep running (the lease).
+
+        Also stop or resume accepting tasks, depending on whether the runtime currently reports a problem.
+        """
         assert self._lease is not None, "the lease is created before any session"
         self._lease.renew(sent_s)
         if self._is_open or self._runtime.trouble:
@@ -551,7 +560,11 @@ class AgentService:
             self._run_in_background(self._admission.resume_with(self._journal))
 
     def _check_lease(self) -> None:
-        """Check the lease before starting work, since the machine may have been suspended since the last check."""
+        """Check whether the agent has been out of contact with the masters for too long to run tasks, and handle that
+        at once.
+
+        Call this before starting work, because the machine may have been suspended since the last periodic check.
+        """
         if self._lease is not None:
             self._lease.check()
 

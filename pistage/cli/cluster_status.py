@@ -134,7 +134,9 @@ def health_summary(status: Mapping[str, Any]) -> str:
 
 
 def restore_note(restore: Mapping[str, Any]) -> str:
-    """Describe an unconfirmed restore in one line."""
+    """Return a one-line notice that the cluster was restored from a backup, and is either a test copy or still awaits
+    `pistage cluster confirm`.
+    """
     if restore["is_trial"]:
         return f"this is a test restore of the state at {restore['state_at']}: it starts no runs and changes nothing"
     return f"restored from the state at {restore['state_at']}: retention is suspended until `pistage cluster confirm`"

@@ -54,7 +54,9 @@ class Connection:
         self.orphaned: threading.Event | None = None  # set when the process that owned the cluster has exited
 
     def meanwhile(self, work: Callable[[], object]) -> None:
-        """Call `work` once, while waiting for the response to the next request."""
+        """Arrange for `work` to be called once during the next request, so that it overlaps with the wait for the
+        response.
+        """
         assert isinstance(self.client.network, SocketNetwork), "commands have no event loop"
         self.client.network.meanwhile = work
 
@@ -296,10 +298,11 @@ async def _wait_for_guests(leaving: ExitStack, home: LocalDataDir) -> None:
 
 @contextmanager
 def _watched_owner(home: LocalDataDir, endpoint: Endpoint, guest: ExitStack, connection: Connection) -> Iterator[None]:
-    """Watch, in a background thread, the process that runs the local cluster (its "owner").
+    """Watch, from a background thread, for the exit of the other `pistage` process whose local cluster this command
+    uses.
 
-    If the owner exits, release this command's lock (`guest`), so that the next owner does not have to wait for it. Also
-    set `connection.orphaned`, unless the owner was `pistage dev`, which may be restarted.
+    When it exits, release this command's shared lock (`guest`), so that the next process to run the cluster does not
+    wait for it. Also set the event `connection.orphaned`, unless the process was `pistage dev`, which may be restarted.
     """
     is_left = threading.Event()
     orphaned = connection.orphaned = threading.Event()

@@ -39,7 +39,10 @@ class FollowOptions:
     report: Callable[[Run], None] | None = None  # Prints the run. If set, nothing else is written to stdout.
 
     def in_format(self, fmt: str) -> FollowOptions:
-        """Adapt these options to an `-o` format. With JSON or YAML, the run is printed instead of its logs."""
+        """Return these options adjusted for the output format `fmt` (the `-o` option).
+
+        With JSON or YAML, the command prints the run as data instead of showing its logs.
+        """
         if fmt == "table":
             return self
         return replace(self, report=functools.partial(stdio.print_value, fmt=fmt))

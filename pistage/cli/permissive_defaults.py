@@ -18,7 +18,10 @@ _NAMES_MAX: Final = 10
 
 
 async def fetch_risks(client: Client, project: str | None = None) -> list[str]:
-    """Return one line per risk. The list is empty for a strict project, or if the caller is not an admin."""
+    """Fetch the security risks of a project's permissive default settings, as lines to print.
+
+    The list is empty for a project in strict mode, or if the caller is not an administrator.
+    """
     try:
         strictness = await client.fetch_strictness(project)
     except PistageError as error:
@@ -29,9 +32,9 @@ async def fetch_risks(client: Client, project: str | None = None) -> list[str]:
 
 
 def lines_of(items: Sequence[OpenDefault], aspect: Literal["risk", "effect"]) -> list[str]:
-    """Format one line for each permissive default in `items`, showing its `risk` or its `effect` as chosen by `aspect`.
+    """Format a project's permissive default settings (`items`) as lines of the form `KIND NAMES: TEXT`.
 
-    Items of the same kind with the same message share a line.
+    `aspect` selects each item's `risk` or `effect` field as the text. Items with the same kind and text share a line.
     """
     names: dict[tuple[str, str], list[str]] = {}
     for item in items:

@@ -37,7 +37,12 @@ _PATHS_DIGEST_CHARS: Final = 16
 
 
 class _Before(Frozen, kw_only=False):
-    """The state of a cache before its step ran: the hash of the cache's `files`, and the restored bundle, if any."""
+    """What was restored from a step's cache before the step ran, used afterwards to decide whether the cache must be
+    saved again.
+
+    `files_hash` is the hash of the files listed in the cache's `files` key. `stored` is the restored cache entry, or
+    None on a miss.
+    """
 
     files_hash: str
     stored: StoredBundle | None = None
@@ -183,13 +188,13 @@ class _Places(LinkedTree):
         return posixpath.join(self._workdir, path).strip("/")
 
     async def all(self) -> Sequence[BundleEntry]:
-        """Return all entries under the cache's paths."""
+        """List the files, directories and links that currently exist under the paths that the step caches."""
         return (await self.find(self._selection)).entries
 
     async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
-        """Write files as `FileTree.write` does.
+        """Write the files of a restored cache to disk.
 
-        Raises _OtherPathsError before writing anything if an entry is outside the cache's paths.
+        Raises _OtherPathsError, before writing anything, if one of them is outside the paths that the step caches.
         """
         if not all(self._selection.takes(entry.path) for entry in entries):
             raise _OtherPathsError
@@ -202,7 +207,9 @@ class _Places(LinkedTree):
         return f"{_HOME}/{path[len(self._home) + 1 :]}" if is_at_home else path
 
     def located(self, path: str) -> str:
-        """Convert a stored path to a local path by expanding `~/`."""
+        """Return where to restore a cached file, by replacing a leading `~/` in its stored path with the step's home
+        directory.
+        """
         return f"{self._home}/{path[len(_HOME) + 1 :]}".strip("/") if path.startswith(f"{_HOME}/") else path
 
     async def hash_of(self, patterns: Sequence[str]) -> str:

@@ -98,9 +98,10 @@ class StopController:
         return self._cleanup_until - asyncio.get_running_loop().time()
 
     def is_over(self, cases: Cases = NO_CASES) -> bool:
-        """Return whether the attempt was stopped, so that a step with the `when` conditions `cases` may not start.
+        """Return whether a step may no longer start, because the attempt was requested to end early.
 
-        A cleanup step may still start until the cleanup time is up.
+        `cases` are the step's `when` conditions. A cleanup step, such as one with `when: always`, may still start until
+        the time allowed for cleanup is up.
         """
         return self._end_of(cases) <= asyncio.get_running_loop().time()
 
@@ -112,8 +113,11 @@ class StopController:
 
     @asynccontextmanager
     async def scope(self, deadline: float | None = None, cases: Cases = NO_CASES) -> AsyncIterator[None]:
-        """Cancel the block and raise StoppedError when the attempt is stopped or `deadline` (event loop time)
-        passes.
+        """Make the body of an `async with` statement interruptible: cancel it and raise StoppedError when the attempt
+        must end early, or at `deadline`.
+
+        `deadline` is in event loop time. `cases` are the `when` conditions of the step being run, which may grant it
+        extra time as a cleanup step.
         """
         self._check_lease()
         if self.is_over(cases):

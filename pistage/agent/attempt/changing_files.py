@@ -25,9 +25,11 @@ async def store_when_stable(
     store: Callable[[Sequence[BundleEntry]], Awaitable[None]],
     settle: Settle,
 ) -> list[str]:
-    """Call `store` with the entries from `find`, and retry if a file changes meanwhile.
+    """Upload a set of files that may still be changing: list them with `find`, upload them with `store`, and start over
+    if one changes meanwhile.
 
-    Returns the paths that `settle` omitted. Raises FileChangedError if a file still changes during the last try.
+    The callback `settle` decides how to treat a file that keeps changing, and may omit it. Returns the omitted paths.
+    Raises FileChangedError if a file still changes during the last try.
     """
     sizes: dict[str, list[int]] = defaultdict(list)  # each file's size before each of its changes
     entries = await find()

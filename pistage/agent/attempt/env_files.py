@@ -34,11 +34,11 @@ class ExportedVariables:
         self._steps = {step.id: step for step in self._task.steps()} if self._task.hands_on_variables else {}
 
     def for_step(self, step: Step) -> dict[str, str]:
-        """Return the variables that finished steps have set in $PISTAGE_ENV and that `step` receives.
+        """Return the environment variables that earlier steps exported through $PISTAGE_ENV and that apply to `step`.
 
-        If several steps set a variable, the latest value wins. A variable in the `env` of `step` is overridden only if
-        the step that set it had the same value in its own `env`. That is usually the case when both inherit it from the
-        task.
+        If several steps exported a variable, the latest value wins. A value in the `env` key of `step` takes
+        precedence, unless the exporting step had the same value in its own `env`. A variable that both steps inherit
+        from the task can therefore be overridden.
         """
         return {
             name: value

@@ -70,9 +70,12 @@ def of_missing_file(task: Task, step: Step, last_words: str) -> str:
 
 
 def of_reuse(task: Task, step: Step, last_words: str) -> str:
-    """Return a hint if a task with `reuse` seems to have failed for lack of a variable or file, otherwise "".
+    """Return advice for a failed step that seems to have lacked a variable or a file because its task has `reuse`.
 
-    Such a task gets only the variables and files that its reuse key covers. `last_words` is the end of the step's log.
+    Otherwise return "".
+
+    Later runs may reuse such a task's result, so it gets only the inputs that are compared to decide on that reuse.
+    `last_words` is the end of the step's log.
     """
     if task.reuse is None:
         return ""

@@ -104,7 +104,10 @@ class AttemptHolds:
         return all(map(_is_resume, self._ends.values())) and step.id in _steps_that_must_succeed(task.body)
 
     async def begin(self, step: Step, result: Result, *, tries: int, output: StepLogPosition) -> StepHold:
-        """Pause a step for which `may_hold` is true. Call `wait` next."""
+        """Pause a failed step so that a user can debug it: record the pause, report it to the masters, and return it.
+
+        The caller must check `may_hold` first, and call `wait` afterwards to wait for the pause to end.
+        """
         at = now_ms()
         event = StepHeld(
             at=at,
@@ -144,12 +147,18 @@ class AttemptHolds:
         return await self._end(hold.event, order.outcome, order.by)
 
     async def wait_unpaused(self) -> None:
-        """Wait until no paused step prevents other steps from starting."""
+        """Wait until steps may start again.
+
+        No new step may start while another step of the attempt is paused for debugging.
+        """
         while self._pausing:
             await self._changed.wait()
 
     def take(self, order: EndHold) -> None:
-        """Accept the masters' request to end a pause. A request for a pause that already ended is ignored."""
+        """Handle the masters' request to resume or fail a step that is paused for debugging.
+
+        The request is ignored if that pause has already ended.
+        """
         if any(event.number == order.number for event in self.open):
             self._orders.setdefault(order.number, order)
             self._wake()
@@ -160,7 +169,10 @@ class AttemptHolds:
         self._wake()
 
     async def note_finished(self, step: Step) -> None:
-        """Record that a step has finished, which unblocks the other steps if it was paused."""
+        """Record that `step` has finished.
+
+        If it had been paused for debugging, it no longer prevents the attempt's other steps from starting.
+        """
         if step.id not in self._pausing:
             return
         for event in self.open:

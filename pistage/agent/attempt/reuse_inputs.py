@@ -29,7 +29,11 @@ class InputObserver:
         self._entry, self._runtime, self._task = entry, runtime, entry.assign.task
 
     async def begin(self) -> None:
-        """Record that the attempt runs with pinned images. Call this before the first step."""
+        """Record that the attempt's images are pinned to exact versions, which is required for later runs to reuse its
+        result.
+
+        Call this before the first step. Does nothing for a task without `reuse`.
+        """
         if self._task.reuse is not None:
             self._entry.write(_IS_PINNED, True)
 

@@ -182,11 +182,11 @@ class Runner:
             self.evict(f"rescheduled before it started: {self._waits_for()}"[: limits.REASON_CHARS_MAX])
 
     def fence_off(self, reason: str, *, grace_s: float) -> Awaitable[None]:
-        """Stop the attempt and mark it as lost, because the agent's lease has expired.
+        """Stop the attempt and mark it as lost, because the agent has been out of contact for so long that the masters
+        may run the task elsewhere.
 
-        `run` retains the attempt's result and logs until a master is reachable again. The caller must await the return
-        value. It gives the steps `grace_s` seconds to exit and then kills them, which guarantees that nothing is left
-        running.
+        The caller must await the return value, which gives the steps `grace_s` seconds to exit and then kills them, so
+        that nothing is left running. The result and the logs are retained until a master is reachable again.
         """
         self.is_fenced = True
         self._files.give_up()
@@ -348,9 +348,9 @@ class Runner:
                 await asyncio.sleep(wait_s)
 
     async def _report(self, event: AttemptEvent) -> None:
-        """Mask, journal and publish an event.
+        """Report an event to the masters, after masking secrets in it and recording it in the write-ahead log.
 
-        Apart from logs, every string must leave the attempt through this method.
+        To prevent leaks of secrets, all text that the attempt reports, other than logs, must go through this method.
         """
         if self.is_abandoned:
             return
@@ -388,8 +388,8 @@ class Runner:
         return Result(state=State.SUCCEEDED, exit_code=0) if is_ok else self._steps.first_failure()
 
     def _check_alphabets(self) -> None:
-        """Fail the attempt before it creates anything if one of its strings has characters that an engine could
-        misparse.
+        """Fail the attempt, before it creates anything, if a value in the task (such as a volume name) has characters
+        that the container engine could misinterpret.
         """
         assign, has_images = self._assign, self._runtime.name in WITH_IMAGES
         problem = next(problems_of(assign.task, (*assign.volumes, *assign.networks), has_images=has_images), None)
@@ -443,9 +443,10 @@ class Runner:
         return next((event.at for event in self._entry.events if isinstance(event, Accepted)), now_ms())
 
     async def _wait_for_place(self) -> None:
-        """Wait until the runtime has capacity for the attempt.
+        """Wait until the runtime has the capacity to start the attempt.
 
-        The wait counts against `queue_timeout`, not `timeout`.
+        The attempt fails if the wait exceeds the task's `queue_timeout`. The wait does not count against the task's
+        `timeout`.
         """
         if self._steps.has_begun(self._assign.task.body):
             return

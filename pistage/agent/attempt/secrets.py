@@ -173,9 +173,11 @@ class AttemptSecrets:
             raise ExecutionError(FailureClass.LOST if is_over else FailureClass.REFUSED, str(refusal)) from None
 
     async def login(self, assign: Assign, registry: str) -> RegistryLogin | None:
-        """Return the credentials that the masters store for a container registry.
+        """Return the credentials for pulling images from `registry`, fetched from the masters, or None if there are
+        none.
 
-        If `registry` is instead the name of a secret that was already fetched, return that secret as the password.
+        `registry` may instead be the name of one of the attempt's secrets. That secret is then returned as the
+        password.
         """
         if registry in self._values:
             return RegistryLogin(username="", password=self._values[registry])

@@ -36,7 +36,10 @@ class _ServiceLog(Frozen, kw_only=False):
 
 
 class AttemptServices:
-    """Manages the services of one attempt. Call `start` and `stop` inside the `followed` context."""
+    """Starts and stops the service containers of one attempt, such as a test database, and captures their logs.
+
+    Call `start` and `stop` inside `async with followed()`, which runs the log readers.
+    """
 
     def __init__(
         self,
@@ -58,7 +61,9 @@ class AttemptServices:
         self._group: asyncio.TaskGroup | None = None
 
     def stream_keys(self) -> Iterator[StreamKey]:
-        """Return the keys of the services' log streams that are currently in the outbox."""
+        """Return the identifiers of the service containers' stdout and stderr logs that the agent is currently sending
+        to the master.
+        """
         return (key for log in self._logs.values() for key in log.output.keys)
 
     @asynccontextmanager

@@ -87,7 +87,9 @@ class StepRunner:
         self.was_untouched = entry.read(_STOP) is None
 
     def stream_keys(self) -> Iterator[StreamKey]:
-        """Return the keys of the steps' log streams that are currently in the outbox."""
+        """Return the identifiers of the steps' stdout and stderr logs that the agent is currently sending to the
+        master.
+        """
         return (key for output in list(self._outputs.values()) for key in output.keys)
 
     def shorten_grace(self, grace_s: float = 0.0) -> None:
@@ -110,9 +112,12 @@ class StepRunner:
         return results.failed(result.failure or FailureClass.FAILURE, f"{label}: {result.reason}", result.exit_code)
 
     def excuse(self, block: Block) -> bool:
-        """Discard the step failures of a block that is allowed to fail.
+        """Forgive the failed steps in a group that the pipeline allows to fail, so that they do not fail the attempt.
 
-        Returns False and discards nothing if the block has no failures, or if one of its steps was stopped or lost.
+        Return whether that was done.
+
+        Nothing is forgiven if no step in the group failed, or if one of its steps was stopped or lost instead of
+        failing on its own.
         """
         own = {step.id for step in block.steps()}
         failures = [result for step, result in self._failures if step.id in own]
@@ -234,8 +239,10 @@ class StepRunner:
         return results.failed(FailureClass.TIMEOUT, f"exceeded its timeout of {results.seconds(step.timeout_s)}")
 
     def note_stop(self) -> Stop:
-        """Record in the journal that stopping the attempt early has affected a step's result. Return the stop
-        request.
+        """Return the request to end the attempt early, such as a cancellation, and save it in the write-ahead log for a
+        restarted agent.
+
+        Call this when the request has affected a step's result. It is saved only the first time.
         """
         stop = self._brake.stop
         assert stop is not None, "a stop must have been requested"

@@ -64,7 +64,10 @@ class StepOutput:
             stream.masker = Masker(self._masks) if self._masks else None
 
     async def end_part(self) -> None:
-        """Finish the command's part, flushing the bytes that were withheld because they might start a secret."""
+        """Finish capturing the output of the step's current command.
+
+        Its last bytes, withheld in case they were the start of a secret, are now sent.
+        """
         for stream in self._streams.values():
             async with stream.lock:
                 if stream.masker is not None:
@@ -87,9 +90,9 @@ class StepOutput:
             stream.length, stream.tail, stream.is_hashed = kept[0], last, not kept[0]
 
     async def say(self, line: str) -> None:
-        """Write a Pistage message to stderr between two commands.
+        """Insert a line from Pistage itself into the step's stderr log, between two of the step's commands.
 
-        Readers receive it before the next command's output.
+        This waits until the master has stored the line, so that readers see it before the next command's output.
         """
         for stream in self._streams.values():
             if stream.tail[-1:] not in {b"", b"\n"}:

@@ -57,12 +57,13 @@ class AttemptWalk:
         return not has_failed and all(task.result() for task in background)
 
     async def _wait_for_holds(self, children: Sequence[Node], place: int) -> bool:
-        """Wait until no step is paused for debugging, so that `children[place]` can start.
+        """Delay the start of `children[place]`, the next step or group in a sequence, while any step is paused for
+        debugging.
 
-        There is no wait if an earlier agent process has already started that child or a later one.
+        Return True if it was delayed and a paused step earlier in the sequence was not resumed. That step counts as
+        failed, even if it runs in the background (`async`) and has not finished yet.
 
-        Return True if the wait took place and an earlier child's pause ended without a resume. That child counts as
-        failed, even if it is `async` and has not finished yet.
+        There is no delay if the previous agent process had already started this child or a later one.
         """
         if self._holds is None or not self._holds.is_pausing:
             return False

@@ -290,9 +290,11 @@ def artifact_root(patterns: Sequence[str], entries: Sequence[BundleEntry]) -> st
 
 
 def inner_target(link: BundleEntry, top: str, names: Sequence[str]) -> str | None:
-    """Return the relative target of a symbolic link under `top`, or None if the link points outside `top`.
+    """Return a symbolic link's target as a relative path, so that the link still works when an artifact is extracted
+    elsewhere.
 
-    `names` are the absolute paths under which the workspace is known.
+    Return None if the target is outside `top`, the artifact's root directory. `names` are the absolute paths of the
+    workspace, which are used to resolve an absolute target.
     """
     path = link.path[len(top) :].strip("/")
     if not link.target.startswith("/"):

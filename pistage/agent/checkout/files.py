@@ -108,9 +108,11 @@ class CheckoutFiles:
                 self.add_text(f"{prefix}.git/{name}", "")
 
     def add_lfs_objects(self, prefix: str, paths: Iterable[str]) -> list[str]:
-        """Add these files to the LFS object store of the repository at `prefix`, so that Git can restore them.
+        """Also add the Git LFS files at `paths` to the checkout's `.git/lfs/objects`, so that Git can restore them in a
+        step.
 
-        Returns the paths that contain only an LFS pointer.
+        `prefix` is the repository's directory in the checkout. Returns the paths that were skipped because they contain
+        only an LFS pointer.
         """
         pointers = []
         for path in paths:
@@ -136,7 +138,10 @@ class CheckoutFiles:
         return b"".join(_parts_of(self._contents[path]))
 
     def overwrite(self, path: str, content: bytes) -> None:
-        """Replace a file's content with content of the same size."""
+        """Replace the content of a file that was already added to the checkout.
+
+        The new content must have the same size.
+        """
         assert len(content) == self._entries[path].size, "the size must not change"
         self._contents[path] = content
 

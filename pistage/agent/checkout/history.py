@@ -28,11 +28,11 @@ class RunGit(Protocol):
 
 
 class History(Frozen):
-    """The history to include in a checkout: everything reachable from `commit` and `refs`, cut off at `boundary`.
+    """Describes which Git commits a checkout's `.git` contains: those reachable from `commit` and `refs`.
 
-    The parents of the `boundary` commits are excluded. `is_short` means that the repository lacks some requested
-    commits. `commits` lists all included commits if a depth limits them. `staged` is the tree of the index, if it
-    differs from the tree of `commit`.
+    In a shallow checkout, `boundary` lists the commits whose parents are left out, and `commits` lists all included
+    commits. `is_short` means that the source repository lacks some of the requested commits. `staged` is the id of the
+    tree to put in the Git index, if it differs from the tree of `commit`.
     """
 
     commit: str
@@ -44,9 +44,10 @@ class History(Frozen):
 
 
 class CheckoutRepository(Frozen):
-    """The location and ref settings of one repository in a checkout.
+    """Describes how to set up one repository in a checkout: its directory, remote URL, branch and tag.
 
-    `prefix` is "" or a submodule path that ends with a slash. Without a `branch`, HEAD is detached.
+    `prefix` is the directory: "" for the main repository, or a submodule's path with a trailing slash. Without a
+    `branch`, HEAD is detached.
     """
 
     prefix: str = ""
@@ -160,7 +161,10 @@ def add_history(
 
 
 def _refs_of(history: History, place: CheckoutRepository, branch: str) -> dict[str, str]:
-    """Return the checkout's refs. The event's tag and branch are included even if the server has deleted them."""
+    """Return the branches and tags to create in a checkout's `.git`, as a map from ref name to object id.
+
+    The tag or branch that triggered the run is included even if it has since been deleted on the server.
+    """
     refs = {TAGS + place.tag: history.commit} if place.tag else {}
     refs |= {REMOTE_BRANCHES + branch: history.commit} if branch and place.url else {}
     refs |= {**history.refs, **({BRANCHES + branch: history.commit} if branch else {})}

@@ -28,10 +28,11 @@ _STAMP: Final = "stamp"
 
 
 class LastCheckout:
-    """The cached last checkout of a mirror: `tree` contains the files, and `history` the contents for `.git`.
+    """A copy of a repository's most recent checkout, cached on the agent so that the next checkout only has to write
+    what changed.
 
-    Each directory has a stamp that identifies the inputs it was built from. The stamp is removed while the directory
-    changes, and is valid only until the next reboot.
+    The directory `tree` contains the files, and `history` the data for `.git`. Each has a stamp file that identifies
+    what it was built from. The stamp is removed during an update, and is valid only until the next reboot.
     """
 
     def __init__(self, mirror: Mirror) -> None:
@@ -104,10 +105,10 @@ def _stamp_of(made_for: object) -> bytes:
 
 
 def _begin(directory: Path, stamp: bytes) -> bool:
-    """Prepare a cached directory for an update, and return whether its stamp file matched `stamp`.
+    """Prepare a directory of the cached checkout for an update, and return whether its contents can be reused.
 
-    The stamp identifies the inputs that the directory was built from. The stamp file is always removed. If it did not
-    match, the directory is emptied too.
+    They can if the directory's stamp file equals `stamp`, which identifies the inputs it is to be built from. Otherwise
+    the directory is emptied. The stamp file is removed in both cases, and the caller writes it again after the update.
     """
     file = directory / _STAMP
     is_same = file.is_file() and file.read_bytes() == stamp

@@ -103,9 +103,11 @@ class Mirror:
         )
 
     async def begin_as(self, other: Mirror) -> None:
-        """Initialize this mirror with hard links to the files of `other`. On failure it stays empty.
+        """Fill this cached Git repository with a copy of the cached repository `other`, so that less has to be fetched.
 
-        Hard links are safe because Git never modifies a file in place.
+        On failure it is left empty.
+
+        The copy uses hard links, which is safe because Git never modifies a file in place.
         """
         draft = self.directory / "draft"
         await self.empty()
@@ -175,7 +177,10 @@ class Mirror:
         return known
 
     async def known(self, commit: str, depth: int) -> History | None:
-        """Return the history without fetching, or None if the mirror lacks part of it."""
+        """Return the history of `commit` up to `depth` from this cached repository, without contacting the server.
+
+        Return None if any of it is missing.
+        """
         cut = read_shallow_commits(self.repository / "shallow")
         try:
             found = await history_of(self.git, commit, depth, cut, (REMOTE_BRANCHES, TAGS))
@@ -191,9 +196,12 @@ class Mirror:
         await self._download("fetch", *_PLAIN, *how, "--", remote.url, *refs, remote=remote)
 
     async def _refuse_unless_reachable(self, remote: GitRemote) -> None:
-        """Raise UnreachableError or RedirectError unless the server serves the repository.
+        """Check that the Git server responds for this repository.
 
-        Git reveals a redirect's target only in its trace, which is disabled whenever it could contain credentials.
+        Raise RedirectError if it redirects, and UnreachableError on other failures.
+
+        A redirect is recognized only for a remote without a password. Git reveals the target only in its HTTP trace,
+        which is turned off whenever it could contain credentials.
         """
         trace = self.repository / "trace"
         variables = {} if remote.password else {"GIT_TRACE_CURL": str(trace), "GIT_TRACE_CURL_NO_DATA": "1"}
@@ -230,14 +238,14 @@ class Mirror:
         return await run_in_thread(NamedRefs.of, listed)
 
     def last_refs(self) -> NamedRefs:
-        """Return the most recent result of `fetch_refs`."""
+        """Return the server's tags and default branch as saved by the last fetch, without contacting the server."""
         file = self.repository / "listed"
         return NamedRefs.of(file.read_bytes() if file.exists() else b"")
 
     async def with_refs(self, remote: GitRemote, history: History, refs: NamedRefs) -> History:
-        """Return `history` with those of `refs` added that point to one of its commits.
+        """Return a copy of `history` that also has the tags and branches from `refs` that point to one of its commits.
 
-        The objects of annotated tags are fetched if the mirror lacks them.
+        Any annotated tag objects that this cached repository lacks are fetched from `remote`.
         """
         reached = refs.within(history.commits)
         if annotated := "".join(f"{one}\n" for name, one in reached.items() if name in refs.peeled):
@@ -313,9 +321,11 @@ def size_of(directory: Path) -> int:
 
 
 def _refs_of(pull_request: int | None) -> list[str]:
-    """Return refspecs for a pull request's head, under the names that Git providers use.
+    """Return the refspecs that fetch a pull request's latest commit, under both `refs/pull/` and
+    `refs/merge-requests/`.
 
-    They are patterns because a pattern may match nothing, whereas a missing exact ref fails the fetch.
+    A Git provider has only one of the two. They are written as wildcard patterns because Git accepts a pattern that
+    matches nothing, but fails on a missing exact ref.
     """
     places = () if pull_request is None else (f"refs/pull/{pull_request}", f"refs/merge-requests/{pull_request}")
     return [f"+{place}/hea*:{place}/hea*" for place in places]

@@ -80,7 +80,10 @@ class Mirrors:
                 os.close(opened)
 
     async def serve(self) -> None:
-        """Call `tidy` shortly after checkouts and periodically, until cancelled."""
+        """Keep deleting cached Git repositories that are long unused or exceed the size limit, until cancelled.
+
+        The check runs periodically, and shortly after each checkout.
+        """
         while True:
             await asyncio.sleep(_TIDY_AFTER_S)
             self._was_used.clear()

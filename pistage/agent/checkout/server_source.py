@@ -40,7 +40,11 @@ FetchAccess = Callable[[Assign, str], Awaitable[CheckoutAccess]]
 
 
 class _Part(Frozen):
-    """One repository of a checkout: the run's own (`url` is "") or a submodule. `redirects` lists the URLs followed."""
+    """One repository that a checkout has to fetch: the run's main repository or a submodule.
+
+    `url` is the submodule's URL, or "" for the main repository. `redirects` lists the URLs of the HTTP redirects
+    followed so far.
+    """
 
     commit: str
     depth: int

@@ -62,9 +62,9 @@ class WorkingTreeSource:
 async def _add_repository(
     files: CheckoutFiles, tree: _Tree, place: CheckoutRepository, commit: str, checkout: Checkout
 ) -> dict[str, bool]:
-    """Add the files and the `.git` of one repository.
+    """Add the working files of one local repository to the checkout, together with a `.git` directory for them.
 
-    Return a map from each submodule's path to whether it is shallow.
+    Return the submodules that still have to be added, as a map from each one's path to whether it is shallow.
     """
     listed = await list_tree(tree.git)
     copied = await run_in_thread(_add_files, files, tree.top, place.prefix, listed)
@@ -124,7 +124,12 @@ class _Tree:
     async def write_history(
         self, commit: str, depth: int, scratch: Path, listed: TreeListing, copied: AbstractSet[str]
     ) -> History:
-        """Write the available history into `scratch`, with an index of the `copied` files."""
+        """Write the Git data for a checkout of this local repository into the directory `scratch`, and return a
+        description of its history.
+
+        The data consists of the commits up to `depth`, as far as the repository has them, and an index in which the
+        `copied` files are staged.
+        """
         objects, shallow, index = [await self._path_of(name) for name in ("objects", "shallow", "index")]
         history = await self._history(commit, depth, read_shallow_commits(shallow)) if commit else History(commit="")
         # Git and its filters write new objects and temporary packs to the scratch directory, and read the repository's
@@ -168,7 +173,10 @@ def _some(prefix: str, paths: Sequence[str]) -> str:
 
 
 def _add_files(files: CheckoutFiles, top: Path, prefix: str, listed: TreeListing) -> set[str]:
-    """Add the listed paths that exist in the working tree, and return them."""
+    """Add the paths in `listed` from the local working tree at `top` to the checkout, under `prefix`.
+
+    Paths that no longer exist are skipped. Return those that were added.
+    """
     added = set()
     for path, mode, target in working_files(top, listed):
         files.add_parents(prefix + path)

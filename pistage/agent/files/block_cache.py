@@ -64,7 +64,10 @@ class LocalBlockCache:
         return path
 
     def find_all(self, names: Iterable[str]) -> dict[str, Path]:
-        """Return the files of the cached blocks among `names`, keyed by name."""
+        """Look up blocks of cached file data by their hex digests (`names`).
+
+        Return a map from digest to path for those that are on this agent's disk.
+        """
         return {name: path for name in names if (path := self.find(name)) is not None}
 
     def keep(self, block: FileBlock, data: bytes | bytearray) -> None:
@@ -92,7 +95,11 @@ class LocalBlockCache:
 
     @contextmanager
     def pinned(self, names: Iterable[str]) -> Iterator[None]:
-        """Protect blocks that are about to be read from eviction by `Housekeeper`. Use this only on the event loop."""
+        """Prevent disk cleanup from deleting the cached data blocks `names` during the `with` statement, because they
+        are about to be read.
+
+        Call this only from the event loop's thread.
+        """
         self._pins += (pins := Counter(names))
         try:
             yield

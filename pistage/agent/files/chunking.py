@@ -8,9 +8,11 @@ from pistage.wire.bundles import BLOCK_BYTES_MAX
 
 
 def block_lengths(sizes: Iterable[int], *, most: int = BLOCK_BYTES_MAX) -> Iterator[int]:
-    """Yield the lengths of the blocks into which files of these sizes are packed, in order.
+    """Decide how to split the concatenated contents of files into blocks for upload, and yield each block's length in
+    order.
 
-    Small files share a block of at most `most` bytes. A file of at least that size gets blocks of its own.
+    `sizes` are the file sizes, and `most` is the maximum block size. Small files share a block. A file of at least
+    `most` bytes gets blocks of its own.
     """
     length = 0
     for size in sizes:

@@ -38,9 +38,11 @@ class RefusedFilesError(ExecutionError):
 
 
 class FileRequests:
-    """Client for the masters' block, upload and cache routes.
+    """HTTP client for uploading and downloading artifacts and caches, which the masters store as content-addressed
+    blocks.
 
-    Requests raise RefusedFilesError if they are rejected, and ExecutionError if no master responds within `wait_s`.
+    Its methods raise RefusedFilesError if a request is rejected, and ExecutionError if no master responds within
+    `wait_s` seconds.
     """
 
     def __init__(self, calls: MasterCalls, *, wait_s: float) -> None:

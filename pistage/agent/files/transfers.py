@@ -42,7 +42,10 @@ PathMapper = Callable[[str], str]
 
 
 class StoredBundle(Frozen, kw_only=False):
-    """A bundle of files that the masters have stored. `name` is the hex digest of its root block."""
+    """Identifies a set of files, such as an artifact or a cache, that is stored on the masters.
+
+    `name` is the hex digest of the set's root block, through which its file list and contents are found.
+    """
 
     name: str
     files: int
@@ -62,7 +65,10 @@ class FileTransfers:
 
     @classmethod
     def of_agent(cls, settings: AgentConfig, session: MasterSession) -> FileTransfers:
-        """Create the transfer service for an agent, using the masters known to its session."""
+        """Create the agent's uploader and downloader of artifacts and caches.
+
+        It contacts the masters that `session` knows.
+        """
         requests = FileRequests(session.calls, wait_s=settings.output_wait)
         return cls(requests, LocalBlockCache(settings.data_dir / "files", bytes_max=settings.cache_max))
 
@@ -107,7 +113,10 @@ class FileTransfers:
         return StoredBundle(name=block.name, files=root.files, size=size)
 
     async def _send(self, contents: Contents, is_kept: bool) -> tuple[FileBlock, ...]:
-        """Upload the blocks that the masters do not have yet, and return all blocks in order."""
+        """Upload file contents in content-addressed blocks, skipping blocks that the masters already have.
+
+        Return all blocks in order, including the skipped ones.
+        """
         blocks: list[FileBlock] = []
         async with _raising_one(), aclosing(contents), asyncio.TaskGroup() as group:
             while pieces := await self._some(contents):
@@ -185,10 +194,12 @@ class FileTransfers:
         is_kept: bool = False,
         mtime_ns: int | None = None,
     ) -> StoredBundle:
-        """Download a bundle and write it into `tree`.
+        """Download a stored set of files, such as an artifact or a cache, and write it into `tree`.
 
-        Files go under `directory`, or to the paths that `placed` returns, or by default to their original location.
-        `mtime_ns` replaces their stored modification times.
+        `bundle` is the digest that identifies the set.
+
+        The files go to their original paths by default. Pass `directory` to put them under that directory, or `placed`
+        to map each path to a new one. `mtime_ns` replaces their stored modification times.
         """
         root, entries = await self._read(bundle, is_kept)
         if sum(block.length for block in root.contents) != sum(entry.size for entry in entries):

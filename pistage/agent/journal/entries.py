@@ -132,7 +132,10 @@ class JournalEntry:
     # --- serialization ------------------------------------------------------------------------------------------
 
     def whole(self) -> list[Any]:
-        """Serialize the entry as a single record, so that it is recovered completely or not at all."""
+        """Return the attempt's complete state as one write-ahead log record.
+
+        Being a single record, it is recovered either completely or not at all.
+        """
         events = [codec.to_plain(AttemptEvent, event) for event in self.events]
         return [self.attempt_id, "whole", pack_message(self.assign), self._boot, events, self._notes]
 
@@ -259,7 +262,10 @@ class Journal:
             segment.close()
 
     def _healthy_segment(self) -> Segment:
-        """Return the segment to write to, switching to a new one if the current one has failed."""
+        """Return the write-ahead log file to append to.
+
+        If an earlier I/O error made the current file unusable, switch to a new one first.
+        """
         if (failure := self._segment.failure) is not None:
             self._move()
             log.warning("journal=%s replaces one that could not be written: %s", self._segment.file, failure)

@@ -16,7 +16,7 @@ _SETTLED_MAX = 4096
 
 
 class PendingAssignment(Mutable, kw_only=False):
-    """An assignment that is being written to the journal."""
+    """An attempt that was assigned to this agent, but cannot start until it has been written to the write-ahead log."""
 
     assign: Assign
     #: The first stop request, which is applied once the attempt has started.
@@ -46,7 +46,10 @@ class PendingAssignments:
         return attempt_id in self._pending or attempt_id in self._settled
 
     def add(self, assign: Assign) -> PendingAssignment:
-        """Add a pending assignment. Call `begin` to write it to the journal."""
+        """Track an attempt that the master has just assigned and that is not in the write-ahead log yet.
+
+        Pass the result to `begin` to write it there.
+        """
         pending = self._pending[assign.attempt_id] = PendingAssignment(assign)
         return pending
 

@@ -125,7 +125,10 @@ class Segment:
         self.discard()
 
     def discard(self) -> None:
-        """Remove the file; callers waiting for a flush still get its result."""
+        """Close and delete this write-ahead log file.
+
+        An fsync in progress still completes, and reports its result to those who wait for it.
+        """
         self.close()
         with suppress(OSError):  # a leftover file is harmless: it is replayed before its successor
             self.file.unlink(missing_ok=True)
@@ -154,7 +157,10 @@ def _close(descriptor: int) -> None:
 
 
 def _records(raw: bytes) -> Iterator[tuple[int, Any]]:
-    """Yield each complete record with the offset of its end."""
+    """Parse the bytes of a write-ahead log file, and yield (end offset, record) for each record.
+
+    Stop at the first incomplete or corrupt one.
+    """
     position = 0
     while position + _HEADER.size <= len(raw):
         length, checksum = _HEADER.unpack_from(raw, position)

@@ -15,9 +15,10 @@ _MASKS: Final[ContextVar[weakref.ref[Masks] | None]] = ContextVar("masks", defau
 
 
 def use(masks: Masks) -> None:
-    """Mask everything that the current asyncio task, and the tasks it starts, log from here on.
+    """Mask the secrets in `masks` in all further log messages of the current asyncio task and of the tasks that it
+    starts.
 
-    Masking lasts only as long as the caller holds a reference to `masks`.
+    Only a weak reference is stored, so masking ends when the caller drops its reference to `masks`.
     """
     _MASKS.set(weakref.ref(masks))
 

@@ -111,7 +111,12 @@ class Masks:
         return _replaced(text[: place(end)], spans, keeps_colours=True), text[place(end) :]
 
     def _find(self, text: bytes, *, is_last: bool) -> tuple[list[_Span], int]:
-        """Return the spans of all secrets, and the offset up to which more input cannot change the result."""
+        """Find the secrets in a chunk of output.
+
+        Return their (start, end) offsets, and the length of the prefix that is safe to emit once they are masked.
+
+        The bytes after that prefix may be the start of a secret that continues in the next chunk.
+        """
         spans: list[_Span] = []
         at = 0
         end = len(text) if is_last else self._unfinished(text, 0)

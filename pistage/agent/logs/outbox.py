@@ -46,10 +46,11 @@ class _WaitingPut(Mutable, kw_only=False, eq=False):
 
 
 class Outbox:
-    """Buffers the logs of all attempts until the master acknowledges them.
+    """Buffers the step logs of all attempts until the master acknowledges them.
 
-    It holds at most `bytes_max` bytes, plus `tails_bytes_max` for tails. A step fails once the master has rejected its
-    log for `wait_s` seconds.
+    The buffer holds at most `bytes_max` bytes. For logs that exceed the master's size limit, only the last bytes are
+    retained, in a separate budget of `tails_bytes_max`. A step fails if the master keeps rejecting its log for `wait_s`
+    seconds.
     """
 
     def __init__(
@@ -90,7 +91,9 @@ class Outbox:
         self._streams[key] = OutputStream(key, is_new=is_new, kept=kept)
 
     def reopen(self, key: StreamKey) -> None:
-        """Reopen an ended stream, so that more data can be added."""
+        """Allow more output on a log stream that was marked as complete, for example because the step runs another
+        command.
+        """
         if stream := self._streams.get(key):
             stream.is_ended = False
 
@@ -189,7 +192,9 @@ class Outbox:
                 waiters.remove(waiter)
 
     def _wake(self, key: StreamKey) -> None:
-        """Wake all calls that wait for a change of this stream."""
+        """Wake the coroutines that are waiting for progress on the log stream `key`, such as an acknowledgement from
+        the master.
+        """
         for waiter in self._waiters.pop(key, ()):
             if not waiter.done():
                 waiter.set_result(None)
@@ -205,7 +210,11 @@ class Outbox:
             self._wake(waiting.key)
 
     def _changed(self, stream: OutputStream, held: int) -> None:
-        """Update the totals and the send schedule after a stream changed. `held` is its previous buffered size."""
+        """Update the send buffer's total size after a log stream has changed, reschedule the stream, and admit writers
+        that were waiting for space.
+
+        `held` is the number of bytes that the stream had buffered before the change.
+        """
         if stream.is_full:
             self._bound_tail(stream)
         else:
@@ -237,7 +246,10 @@ class Outbox:
             self._schedule(stream, time.monotonic())
 
     async def pump(self, send: Callable[[OutputFrame | OutputGap], Awaitable[None]]) -> None:
-        """Send frames as they become due, until cancelled. `send` waits while the socket is full."""
+        """Keep sending buffered step logs to the master as they become due, until cancelled.
+
+        The callback `send` transmits one message, and waits while the socket's buffer is full.
+        """
         while True:
             self._has_work.clear()
             if (message := self._next_message(time.monotonic())) is not None:

@@ -74,7 +74,10 @@ _LOGIN: Final = re.compile(r"(?!arn:)(?:[\w.*-]++:[\d*]++:[\w.*-]++:)?[\w.@*-]++
 
 
 class _Key(Enum):
-    """What a field's name indicates about its value: a secret, an ordinary setting, or nothing."""
+    """Classifies a field inside a structured secret by its name, to decide whether to mask the field's value in logs.
+
+    The name suggests either a secret (such as `password`), an ordinary setting, or neither.
+    """
 
     SECRET = auto()
     SETTING = auto()

@@ -67,13 +67,13 @@ class QueuedChunk(Mutable, kw_only=False):
         self.length += len(data)
 
     def whole(self) -> bytes:
-        """Return the joined bytes, and cache the result in case they must be resent."""
+        """Return the buffered log output as one bytes object. The result is cached in case it must be sent again."""
         if len(self.pieces) > 1:
             self.pieces = [b"".join(self.pieces)]
         return self.pieces[0]
 
     def cut(self, count: int) -> None:
-        """Drop the first `count` bytes. `count` must be less than the length."""
+        """Remove the first `count` bytes from this buffered log output. At least one byte must remain."""
         self.offset += count
         self.length -= count
         whole = 0
@@ -104,10 +104,12 @@ class QueuedGap(Mutable, kw_only=False):
 
 
 class OutputStream:
-    """The send state of one log stream. Call `due` again after any other method, since its result may have changed.
+    """Tracks the sending of one log (a step's stdout or stderr) to the master: which bytes are queued, in flight and
+    acknowledged.
 
-    Once the master's size limit is reached (`is_full`), further output goes to `tail`. `trim_tail` bounds the tail, and
-    `end_tail` queues it for sending.
+    `due` returns when to send next, and must be called again after any other method. Once the log reaches the master's
+    size limit, further output is collected in `tail`. `trim_tail` drops all but its last bytes, and `end_tail` queues
+    those for sending.
     """
 
     def __init__(self, key: StreamKey, *, is_new: bool, kept: tuple[int, int] = (0, 0)) -> None:
@@ -208,7 +210,9 @@ class OutputStream:
         return self.tail is None or now < last.due or last.length < _TAIL_CHUNK_BYTES_MIN
 
     def add_gap(self, offset: int, reason: GapReason, *, at: int) -> None:
-        """Record an unknown amount of missing output at `offset`, the current end of the stream."""
+        """Queue a marker that an unknown amount of output is missing from the log at `offset`, which must be its
+        current end.
+        """
         if self.acked <= offset and not self.is_over:
             (self._waiting if self.tail is None else self.tail).append(QueuedGap(offset, at, 0, reason))
 
@@ -251,7 +255,10 @@ class OutputStream:
     # --- sending ------------------------------------------------------------------------------------------------
 
     def due(self) -> float | None:
-        """Return the monotonic time at which `take` will have a message, or None until the state changes."""
+        """Return when this log's next message should be sent to the master, in monotonic seconds.
+
+        Return None if nothing can be sent until something changes, such as new output or a response from the master.
+        """
         match self._standing:
             case StreamSendState.UNASKED:
                 has_question = bool(self._waiting) or (self.is_ended and not self.is_settled)
@@ -349,10 +356,10 @@ class OutputStream:
                 self._fill()
 
     def _on_gap_ack(self, gap: QueuedGap, ack: OutputAck) -> None:
-        """Handle the master's response to a gap, which is a marker for missing log output.
+        """Handle the master's acknowledgement of `gap`, a marker for output that is missing from the log.
 
-        If the master reports that it is full in response to a gap of known length, it accepts nothing more and the
-        stream is closed.
+        If the gap has a known length and the master reports that the log is at its size limit, nothing more will be
+        accepted, so the stream is closed.
         """
         self.refusal = ""
         if gap.length and ack.is_full:

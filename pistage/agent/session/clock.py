@@ -39,7 +39,7 @@ class AgentClock:
         self._is_warned = is_off
 
     def close(self) -> None:
-        """Switch back to the machine's own clock."""
+        """Stop correcting this process's timestamps to the masters' time, and use the machine's own clock again."""
         clock.follow(None)
 
     @property

@@ -58,7 +58,10 @@ Send = Callable[[ToMaster], Awaitable[None]]
 
 
 class SessionOwner(Protocol):
-    """The callbacks of a master session, implemented by the agent."""
+    """The callbacks through which the connection to the leader gets the messages to send and delivers incoming ones.
+
+    The agent implements them.
+    """
 
     def hello(self) -> Hello:
         """Return the hello message, with the agent's description and its current attempts."""
@@ -295,7 +298,11 @@ async def _forever(job: Awaitable[None]) -> URL | None:
 
 
 async def _ending(job: Awaitable[URL | None]) -> URL | Exception | None:
-    """Await `job`, and return a connection error instead of raising it, which the task group would wrap."""
+    """Await `job` and return its result.
+
+    A connection error is returned instead of raised, so that the calling task group does not wrap it in an
+    ExceptionGroup.
+    """
     try:
         return await job
     except _LINK_ERRORS as error:

@@ -75,16 +75,22 @@ async def join_cluster(settings: AgentConfig, token: str | None) -> tuple[AgentC
 
 
 def _former_in(known: dict[str, Any] | None) -> str:
-    """Return the secret under which the masters currently know this agent, or "" if there is none."""
+    """Return the agent's secret that the masters last accepted, or "" if there is none.
+
+    `known` is the content of the agent's credential file.
+
+    If the newest secret has not been accepted yet, this is the one before it.
+    """
     if known is None:
         return ""
     return str(known["secret"] if known["is_admitted"] else known.get("former", ""))
 
 
 async def _accept(invitation: Invitation, agent_id: str, secret: str, former: str, deadline: float) -> None:
-    """Redeem the join token by registering the digest of the agent's `secret`.
+    """Join the cluster: present the join token (`invitation`) to a master, and register a digest of `secret` as this
+    agent's credential.
 
-    `former` is the agent's previous secret, which proves that it owns `agent_id`.
+    If the agent has joined before, `former` is its previous secret, which proves that `agent_id` belongs to it.
     """
     headers = {PROOF: proof_of(digest_of(former), invitation.secret)} if former else {}
     access = MasterAccess(tls=cluster_tls_context(invitation.authority) if invitation.authority else None)

@@ -68,7 +68,9 @@ class Lease:
 
     @property
     def is_known(self) -> bool:
-        """Return whether a lease has ever been granted or restored."""
+        """Return whether a master has ever granted this agent a lease (a time limit for running tasks without contact),
+        including one restored after a restart.
+        """
         return self._from_s is not None
 
     def left_s(self) -> float:
@@ -96,9 +98,10 @@ class Lease:
             self._from_s, self._length_s = since, length
 
     def renew(self, sent_s: float, *, length_s: float | None = None) -> None:
-        """Extend the lease after a response to a message sent at `sent_s`.
+        """Extend the time for which tasks may keep running, because a master has responded to a message that was sent
+        at `sent_s`.
 
-        If it has expired, `on_end` is called first.
+        The lease then counts from `sent_s`. If it had already expired, the expiry callback `on_end` is called first.
         """
         self.check()
         if length_s is not None:

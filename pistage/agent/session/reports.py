@@ -37,11 +37,14 @@ class Reports:
 
     @property
     def has_any(self) -> bool:
-        """Return whether any events are waiting to be committed."""
+        """Return whether the master has yet to confirm any of the attempt events that the agent has queued or sent."""
         return bool(self._events)
 
     def add(self, event: AttemptEvent) -> None:
-        """Queue an event, which must already be in the journal."""
+        """Queue an attempt's event, such as the end of a step, for sending to the master.
+
+        The caller must first record it in the write-ahead log.
+        """
         self._events.append(event)
         if isinstance(event, Finished):
             self._has_end.set()
@@ -65,7 +68,7 @@ class Reports:
         self._events = deque(kept)
 
     async def pump(self, send: Callable[[EventReport], Awaitable[None]]) -> None:
-        """Send queued events in batches for the duration of the session."""
+        """Keep sending queued attempt events to the master in batches through `send`, until cancelled."""
         while True:
             self._changed.clear()
             if len(self._events) == self._under_way:
@@ -80,7 +83,11 @@ class Reports:
             await send(EventReport(number=self._number, events=batch))
 
     def _next_batch(self) -> tuple[AttemptEvent, ...]:
-        """Return the next batch: at most `REPORT_BATCH_MAX` events, with no more outputs than one Raft entry allows."""
+        """Return the next unsent attempt events to send to the master in one message.
+
+        There are at most `REPORT_BATCH_MAX`, and fewer if the task outputs in them would be too large for one Raft log
+        entry.
+        """
         batch: list[AttemptEvent] = []
         size = 0
         for event in islice(self._events, self._under_way, self._under_way + limits.REPORT_BATCH_MAX):

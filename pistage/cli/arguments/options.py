@@ -171,7 +171,10 @@ def ref_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _refuse_empty(_context: click.Context, _option: click.Parameter, value: str | None) -> str | None:
-    """Reject an empty value, so that an unset shell variable cannot accidentally release the default branch."""
+    """Reject an empty option value, which usually comes from an unset shell variable.
+
+    Otherwise it would count as omitted, and a release pipeline could run on the default branch by accident.
+    """
     if value == "":
         raise click.BadParameter("it is empty; give a value, or leave the option out")
     return value

@@ -78,7 +78,11 @@ def _files_of_tree() -> tuple[str, ...]:
 
 
 def _commit_with(file: str) -> Commit | None:
-    """Return the working tree's Git context for a file in its .pistage/ directory, or None for any other file."""
+    """Return the local working tree's state, described as a commit, if `file` is a pipeline file in the tree's
+    .pistage/ directory.
+
+    Otherwise return None.
+    """
     if (tree := tree_of(file)) is None or tree[1] is None:
         return None
     from pistage.cli.local.working_tree import for_file, read_tree
@@ -204,9 +208,10 @@ def _plan(
     *,
     commit: Commit | None = None,
 ) -> dict[str, Any]:
-    """Plan one pipeline and return the plan and its diagnostics, printing them unless `fmt` is JSON or YAML.
+    """Expand one pipeline into its plan for `pistage plan`, and return the plan together with any errors and warnings.
 
-    For JSON or YAML, an invalid pipeline gives a plan of None. For other formats it raises PistageError.
+    If the output format `fmt` is JSON or YAML, nothing is printed, and an invalid pipeline gives a plan of None. For
+    other formats the result is printed, and an invalid pipeline raises PistageError.
     """
     is_there = actions is None and (bool(config.settings.server) or LocalDataDir(config.settings.data_dir).is_used())
     try:

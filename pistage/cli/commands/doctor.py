@@ -223,9 +223,10 @@ async def _server(config: Config[ClientConfig]) -> list[Check]:
 
 
 async def _caller(client: Client, chosen: str | None) -> list[Check]:
-    """Check that the user can access the configured project, and note its risks if it is not strict.
+    """Run the `doctor` checks of the current user: whether they can access the configured project, and which security
+    risks it has if it is not in strict mode.
 
-    Returns no checks for older masters without user accounts.
+    Return an empty list if the masters are too old to have user accounts.
     """
     from pistage.cli.commands.access.whoami import roles_of
 

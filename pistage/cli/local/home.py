@@ -82,11 +82,12 @@ class LocalDataDir:
             return not is_free and self._read() == endpoint
 
     async def endpoint(self, *, needs_agent: bool) -> Endpoint | None:
-        """Wait until the process that holds the directory's lock publishes its master's address, and return the
-        address.
+        """Return the address of the local master that another `pistage` process runs in this data directory, waiting
+        for it to start if necessary.
 
-        Return None as soon as no process holds the lock. A read-only command runs no agent and exits soon, so with
-        `needs_agent` its address is ignored and the wait continues.
+        Return None as soon as no process has the directory locked. With `needs_agent`, keep waiting while the other
+        process is a read-only command, which runs no agent and exits soon. Raises PistageError `unavailable` on
+        timeout.
         """
         deadline = time.monotonic() + _START_S
         while time.monotonic() < deadline:
@@ -114,7 +115,7 @@ class LocalDataDir:
         scratch.replace(self._endpoint_file)
 
     def withdraw(self) -> None:
-        """Remove the published address."""
+        """Delete the file through which other `pistage` processes find the address of the local master."""
         self._endpoint_file.unlink(missing_ok=True)
 
     def token(self, given: str | None = None) -> str:

@@ -73,7 +73,11 @@ def reason_to_leave_out(commit: Commit) -> str | None:
 
 
 def body_of(commit: Commit) -> dict[str, Any]:
-    """Build the request body that submits `commit.git.file` together with its working tree."""
+    """Build the API request body that starts a run from a local working tree.
+
+    It contains the pipeline file to run, the other files collected in `commit`, and Git details such as the branch and
+    the commit id.
+    """
     git = commit.git
     texts = {path: _text_of(content) for path, content in commit.files.items() if path != git.file}
     facts = {"commit": git.commit, "branch": git.branch, "default_branch": git.default_branch, "tree": git.tree}

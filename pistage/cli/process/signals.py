@@ -23,7 +23,12 @@ async def unwrap_exception_group() -> AsyncIterator[None]:
 
 
 def run(main: Coroutine[Any, Any, Result]) -> Result:
-    """Run a command's coroutine without an event loop. SIGTERM and SIGHUP raise KeyboardInterrupt, as Ctrl-C does."""
+    """Run a command's coroutine synchronously, without asyncio, and return its result.
+
+    The coroutine must use blocking I/O.
+
+    Meanwhile, SIGTERM and SIGHUP raise KeyboardInterrupt, as Ctrl-C does.
+    """
     before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGHUP)}
     # Leave signals alone that are deliberately ignored, for example by nohup.
     caught = [number for number, handler in before.items() if handler != signal.SIG_IGN]

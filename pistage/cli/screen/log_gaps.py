@@ -17,10 +17,10 @@ _STREAMS = ("stdout", "stderr")
 
 
 def gap_warnings(run: Run, progress: RunProgress, selection: Selection, count: int | None) -> Iterator[str]:
-    """Yield a warning for each log stream of a run that is incomplete.
+    """Yield a warning for each selected step whose stdout or stderr log has bytes missing.
 
-    `count` is the number of log bytes received, or None if the logs were filtered. If a finished run should have more
-    bytes than that, the difference is reported as lost.
+    `count` is the number of log bytes that the command received, or None if the logs were filtered. If the run has
+    finished and should have more bytes than that, a further warning reports the difference as lost.
     """
     kept: int | None = 0
     for place, step in _steps(run, selection):

@@ -71,7 +71,10 @@ class Printer:
         return (f"{head}{line}\n" for line in whole)
 
     def rest(self) -> Iterator[str]:
-        """Yield the remaining lines that had no final newline."""
+        """Yield the last line of each log that did not end with a newline, formatted for printing.
+
+        Call this when no more output will arrive.
+        """
         for lines, last in self._streams.values():
             for line in lines.end():
                 yield f"{self._head(last)}{line}\n"

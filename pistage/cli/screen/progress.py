@@ -351,7 +351,11 @@ def _task(plan: Mapping[str, Any]) -> TaskProgress:
 
 
 def _keep(task: TaskProgress, kept: Task) -> None:
-    """Copy the step states of a task that a retry carried over, because the new run has no events for its steps."""
+    """Show the earlier step results of a task that is not run again when its run is retried, by copying them from
+    `kept` into `task`.
+
+    The new run has no events for these steps.
+    """
     last = (kept.get("attempts") or [{}])[-1]
     for step in last.get("steps") or []:
         if (known := task.steps.get(step["id"])) is not None:

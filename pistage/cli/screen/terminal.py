@@ -45,7 +45,10 @@ def clean(text: str) -> str:
 
 
 def coloured(text: str) -> str:
-    """Sanitize `text` like `clean`, but keep its colours and reset them at the end."""
+    """Remove terminal control sequences from untrusted `text`, except colors.
+
+    If it has any colors, append a color reset.
+    """
     parts = re.split(_COLOUR, text)  # alternates between text and colour sequences
     if len(parts) == 1:
         return clean(text)
@@ -140,7 +143,9 @@ class TerminalLines:
         self._rest = ""
 
     def feed(self, data: bytes) -> Iterator[str]:
-        """Decode `data`, and return the lines that it completes."""
+        """Decode `data`, append it to the buffered partial line, and return every line that is now complete, sanitized
+        for display.
+        """
         return self.feed_text(self._decode(data))
 
     def feed_text(self, text: str) -> Iterator[str]:

@@ -113,7 +113,10 @@ def _short(one: Any) -> str:
 
 
 def _runs_of(one: Any) -> str:
-    """Format the runs of a ref or a webhook delivery. A run of an older commit is shown with that commit."""
+    """Format the runs that a branch, tag, pull request or webhook delivery started, each with its state.
+
+    A run for a commit other than the current one also shows its commit id.
+    """
     told = []
     for run in one["runs"]:
         state = "waits for an approval" if run["awaits_approval"] else stdio.state_of(run)

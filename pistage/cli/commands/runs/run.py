@@ -189,10 +189,13 @@ async def _run(
 
 
 async def _start_instead(client: Client, body: dict[str, Any], refusal: PistageError) -> Run:
-    """Start a repository's pipeline as a fallback, after submitting a registered action failed with `refusal`.
+    """Try the name REPOSITORY/PIPELINE as a repository's pipeline, after the masters found no registered action with
+    that name.
 
-    This applies if the action was not found and its name has the form REPOSITORY/PIPELINE. Otherwise `refusal` is
-    raised.
+    Return the new run.
+
+    `refusal` is the error from the first try. It is raised again if it is not "not found", or if the name does not
+    refer to a repository.
     """
     if refusal.code is Code.NOT_FOUND and "/" in body.get("action", ""):
         from pistage.cli.commands.repositories.manual_runs import start_repository_pipeline

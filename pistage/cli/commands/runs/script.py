@@ -136,7 +136,10 @@ async def _run(
 
 
 def _report_end(run: Run, *, is_verbose: bool) -> int:
-    """Return the exit code for a finished script run, and print the reason unless the script itself exited."""
+    """Return the exit code of `pistage script` for a finished run, and print why the run ended if it did not succeed.
+
+    If the script itself exited with an error, that message appears only on a terminal or with `is_verbose`.
+    """
     title = f"{run['name']}#{run['number']}"
     last = ((run.get("tasks") or [{}])[-1].get("attempts") or [{}])[-1]
     code, reason = last.get("exit_code"), last.get("reason") or run.get("reason") or run["state"]

@@ -1,4 +1,7 @@
-"""Tests that the exports of `pistage.client` accept the positional and keyword arguments of every release."""
+"""Tests that the Python client library (`pistage.client`) stays backward compatible with every earlier release.
+
+Its exports must accept the same positional and keyword arguments, and load values that a release has pickled.
+"""
 
 import inspect
 import pickle

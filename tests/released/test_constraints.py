@@ -1,5 +1,6 @@
-"""Tests that settings, request bodies, documents and messages accept and reject the same values as in earlier
-releases.
+"""Tests that input validation stays backward compatible with earlier releases.
+
+Settings, request bodies, documents and messages must accept and reject the same values as before.
 """
 
 from pathlib import Path

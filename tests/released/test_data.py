@@ -1,4 +1,7 @@
-"""Tests that this version opens the data directories of every release intact, and continues their interrupted runs."""
+"""Tests of upgrading from every earlier release, using data directories that those releases wrote.
+
+This version must read their data intact, and continue their interrupted runs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Tests that shipped pipeline files and `--with` parameters are planned the same way as in every release."""
+"""Tests that this version interprets pipeline files the same way as every earlier release.
+
+They compare the plans (pipelines with their actions, parameters and defaults filled in) of the shipped pipeline files
+and of `--with` parameters.
+"""
 
 import json
 import re

@@ -1,5 +1,7 @@
-"""Bootstrapping a cluster of real masters: a master that cannot found or join a cluster reports which peer blocks it,
-and why.
+"""Tests of the first start (bootstrap) of a cluster of real masters.
+
+A master that cannot create or join the cluster must report why, and which other master (peer) blocks it. An empty
+master is one without any data.
 """
 
 import asyncio

@@ -1,4 +1,7 @@
-"""The master clock: its lower bound for the current time is never ahead of the timestamps that the master issues."""
+"""Tests of the clock from which a master takes its timestamps.
+
+The clock also reports a lower bound for the current time, which must never be ahead of the timestamps that it issues.
+"""
 
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,5 +1,7 @@
-"""Cluster administration: the API of a real master for snapshots, leadership transfer and member removal, and offline
-recovery, restore and join of a data directory.
+"""Tests of the maintenance and disaster recovery operations on a Raft cluster of masters.
+
+The API of a real master takes snapshots (backups), transfers leadership and removes members. Offline operations prepare
+a data directory: recovery makes a surviving master a new cluster, restore loads a snapshot, and join adds a master.
 """
 
 import asyncio

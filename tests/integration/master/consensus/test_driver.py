@@ -1,5 +1,7 @@
-"""The Raft driver, with in-process replicas: reads are never older than the reported applied index, and every internal
-failure stops the master.
+"""Tests of the Raft driver, which performs the disk and network I/O for consensus between masters.
+
+With in-process replicas, they check that reads are never older than the reported applied index, and that every internal
+failure stops the master. The state is the database to which Raft entries are applied.
 """
 
 import asyncio

@@ -1,5 +1,7 @@
-"""Cluster membership of real masters: they find each other after their addresses change, and a copied master or one
-with another cluster key stops.
+"""Tests of how real masters identify each other as members of one cluster.
+
+They find each other after their addresses change. A master must stop if it runs on a copy of another master's data
+directory, or has a different cluster key (the masters' shared key file).
 """
 
 import asyncio

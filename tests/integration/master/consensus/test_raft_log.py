@@ -106,9 +106,7 @@ def test_unclosed_raft_log_is_intact_at_the_next_start(killed: Path) -> None:
     assert (killed / "raft.db-sums").exists()
 
 
-def test_log_that_failed_to_close_does_not_delete_checksums_of_the_reopened_log(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_reopened_log_keeps_its_checksums_after_a_failed_close(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     former = a_log(tmp_path)
     write(former, entries(1, 3))
 

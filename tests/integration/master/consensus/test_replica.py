@@ -1,4 +1,8 @@
-"""A single Raft replica on disk: acknowledged commands are durable, are applied in order, and survive a restart."""
+"""Tests of a single Raft replica on disk: acknowledged commands are durable, applied in order, and survive a restart.
+
+Commands are proposed, appended to the Raft log, and then applied to the state (the master's database). Log time is the
+timestamp that each command gets.
+"""
 
 import asyncio
 import contextlib

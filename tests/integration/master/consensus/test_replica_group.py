@@ -1,5 +1,6 @@
-"""A Raft group of in-process replicas, over links that tests can cut: acknowledged commands are durable and identical
-on every replica.
+"""Tests of Raft replication between in-process masters, over network links that the tests can cut.
+
+Acknowledged commands must be durable and identical on every replica.
 """
 
 import asyncio

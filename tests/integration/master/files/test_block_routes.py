@@ -1,5 +1,7 @@
-"""The block API for agents on a real master: uploading and reading blocks, finding missing blocks and caches, and
-artifact quotas.
+"""Tests of the API with which agents upload and download artifacts and caches, on a real master.
+
+Files are transferred as content-addressed blocks. The tests also cover finding missing blocks and caches, and artifact
+quotas.
 """
 
 import asyncio

@@ -1,6 +1,7 @@
-"""Lost artifact blocks: they are reported immediately, and the archive holds a copy.
+"""Tests of how masters detect the loss of artifact data, and when they delete that data on purpose.
 
-Also covers freeing the blocks of removed artifacts when disk space is low.
+Artifacts are stored as blocks. A lost block is reported immediately, and the archive (an object store) holds copies. A
+periodic sweep checks artifacts and frees the blocks of removed ones, also when disk space is low.
 """
 
 import os

@@ -1,5 +1,7 @@
-"""Retention of artifacts and caches on a real master: referenced blocks are retained, and all others are removed after
-a grace period.
+"""Tests of how a real master expires artifacts and caches and frees their disk space.
+
+Files are stored as blocks, which an index lists for each artifact or cache. A periodic sweep retains referenced blocks,
+and removes all others after a grace period.
 """
 
 import asyncio

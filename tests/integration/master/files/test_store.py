@@ -1,4 +1,6 @@
-"""The replicated block store, over a fake network: each block has two copies despite failures, and a damaged copy is
+"""Tests of how artifact and cache data is replicated between masters, over a fake network.
+
+The data is stored as content-addressed blocks. Each block has two copies despite failures, and a damaged copy is
 repaired from the other.
 """
 

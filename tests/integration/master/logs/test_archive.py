@@ -1,4 +1,7 @@
-"""Tests of storing, reading and deleting objects in the archive, against a directory and a local S3 server (moto)."""
+"""Tests of the archive, the object store for the logs and artifacts of old runs.
+
+They store, read and delete objects in a directory and on a local S3 server (moto).
+"""
 
 import contextvars
 import subprocess

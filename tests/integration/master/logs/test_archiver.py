@@ -1,4 +1,4 @@
-"""Tests of log archiving, with real masters and a directory as the archive.
+"""Tests of moving old step logs to the archive (an object store), with real masters and a directory as the archive.
 
 Compacted logs are uploaded once and deleted when retention drops them. When they are old, the master replaces its copy
 with a stub (a small file that points to the archive) and reads them from the archive.

@@ -1,5 +1,7 @@
-"""Tests of the compacted log file format: exact content, damage detection, block-wise reads, expansion and archive
-stubs.
+"""Tests of the compressed file format in which a master stores the logs of a finished task.
+
+Compaction combines the plain log files into one file of compressed blocks, and expansion reverses it. A stub is a small
+file that points to a copy in the archive (an object store). Content must be exact, and damage must be detected.
 """
 
 import hashlib

@@ -1,6 +1,7 @@
-"""Tests of log compaction ("sealing" in identifiers), with log stores in this process and with real masters.
+"""Tests of log compaction, which compresses the logs of a finished task attempt into one file.
 
-The logs of a finished attempt become one compressed file with the same content. Damage is repaired or reported.
+The content must stay the same, and damage must be repaired or reported. Expansion reverses compaction ("sealing" in
+identifiers). The tests use in-process log stores and real masters.
 """
 
 import asyncio

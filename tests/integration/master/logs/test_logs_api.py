@@ -1,5 +1,6 @@
-"""Tests of the log HTTP API of a real master: formats, gaps, lost logs, long lines, searches across runs, and invalid
-queries.
+"""Tests of the HTTP API for reading and searching step logs, on a real master.
+
+They cover formats, gaps (markers for missing bytes), lost logs, long lines, searches across runs, and invalid queries.
 """
 
 import asyncio

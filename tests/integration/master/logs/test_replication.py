@@ -1,6 +1,7 @@
-"""Tests of log replication between in-process stores.
+"""Tests of how step logs are replicated between masters, with in-process log stores.
 
-Acknowledged logs are on enough masters to survive any leader change.
+A frame (a chunk of logs) is acknowledged to the agent only when it is on enough masters to survive any leader change.
+As in Raft, each leader has a numbered term.
 """
 
 import asyncio

@@ -1,5 +1,6 @@
-"""Tests of log retention with real masters: dropped logs are deleted from disk permanently, and pinned runs keep their
-logs.
+"""Tests of log retention, which deletes (drops) the logs of runs beyond the configured limits, with real masters.
+
+Dropped logs are removed from disk permanently. A run that a user has pinned keeps its logs.
 """
 
 import itertools
@@ -111,7 +112,7 @@ async def test_a_pinned_run_stays_until_it_is_unpinned(tmp_path: Path) -> None:
         await until(lambda: not has_output(tmp_path, old))
 
 
-async def test_logs_of_tasks_that_a_retry_reuses_stay_until_it_has_finished(tmp_path: Path) -> None:
+async def test_logs_of_reused_tasks_are_retained_while_the_retry_runs(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api) as (agent, _):
         old = await failed_chain(api, agent)
         _, again = await retry(api, old["id"], {"failed": True})

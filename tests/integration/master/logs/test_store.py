@@ -1,5 +1,8 @@
-"""Tests of the master's log store on real files: exact bytes in order of arrival, size limits, and recovery after a
-crash.
+"""Tests of how a master stores step logs on disk: exact bytes, size limits, and recovery after a crash.
+
+Each stream (stdout or stderr) is a real file, and an index for each run records the frames (chunks) in order of
+arrival. Index blocks are cached summaries of that index. A gap marks missing bytes, and the tail is the end of a stream
+that exceeded its size limit.
 """
 
 import asyncio

@@ -1,5 +1,7 @@
-"""Planning the pipeline files of Git commits on a real master: their runs, and schedules that follow the default
-branch.
+"""Tests of how a real master turns the pipeline files of a pushed commit into runs and schedules.
+
+Schedules that are declared in these files follow the default branch. Catch-up starts the scheduled runs that were
+missed.
 """
 
 from collections.abc import Mapping

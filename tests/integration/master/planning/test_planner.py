@@ -1,4 +1,8 @@
-"""The planner's worker threads: small pipeline files are planned in shared batches without affecting each other."""
+"""Tests of the master's planner, which validates pipeline files and resolves them into executable plans.
+
+Its worker threads plan small files in shared batches, and the files must not affect each other. During a rolling
+upgrade, plans omit features that older masters lack.
+"""
 
 import asyncio
 import json

@@ -1,5 +1,7 @@
-"""Runtime expressions on a real master with a fake agent: the leader evaluates them from task outputs, and the API
-shows the results.
+"""Tests of runtime expressions: templates in a pipeline file that read the outputs of earlier tasks.
+
+The leading master evaluates (resolves) them during the run, and the API shows the results. The tests use a real master
+with a fake agent.
 """
 
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""Backfills and manual runs with parameters, for a schedule defined in a real Git repository."""
+"""Tests of backfills (runs of a schedule for past dates) for a schedule that is defined in a real Git repository.
+
+A user with the `runner` role, which can only start runs, can start backfills and manual runs with parameters.
+"""
 
 from pathlib import Path
 

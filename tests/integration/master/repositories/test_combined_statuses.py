@@ -1,7 +1,7 @@
-"""Tests of the commit status that combines several runs of one commit, against fake Git providers.
+"""Tests of the commit status shown on a (fake) Git provider when one commit has several runs.
 
-A failure is replaced only by a later run that shows that the failed steps pass. Each provider gets the statuses in a
-form that it evaluates correctly.
+For example, a commit can have runs for a push and for a pull request. A failure is replaced only by a later run that
+shows that the failed steps pass. Each provider gets the statuses in a form that it evaluates correctly.
 """
 
 from dataclasses import replace
@@ -95,7 +95,7 @@ async def test_cancelled_run_affects_the_status_while_its_ref_points_to_the_comm
         assert (await ci.status()).startswith("success #2")
 
 
-async def test_failed_fork_run_affects_the_status_until_a_trusted_run_passes_its_steps(tmp_path: Path) -> None:
+async def test_fork_failure_is_cleared_only_by_a_trusted_run_of_the_same_steps(tmp_path: Path) -> None:
     async with a_checked(tmp_path, BY_EVENT) as ci:
         await set_forks(ci, ForkRule.RUN)
         commit = a_pull_request(ci, is_fork=True)

@@ -1,5 +1,7 @@
-"""Deployments to environments, against a real Git server: they run one at a time, and only a rollback can deploy an
-older commit.
+"""Tests of deployments to environments such as production, against a real Git server.
+
+Deployments to one environment run one at a time, and only a rollback can deploy an older commit. An environment's rule
+lists the repositories, branches and tags that may deploy to it.
 """
 
 import asyncio
@@ -223,7 +225,7 @@ async def test_environment_stays_restricted_after_its_repository_is_removed(tmp_
         assert await until(lambda: shop.watched.rows(sql), 60) == [("refused",)]
 
 
-async def test_other_branch_needs_a_rule_to_deploy_to_an_environment_used_by_main(tmp_path: Path) -> None:
+async def test_only_permitted_branches_can_deploy_to_an_environment_used_by_main(tmp_path: Path) -> None:
     async with a_shop(tmp_path) as shop:
         tree, client = shop.watched.tree, shop.client
         await shop.push()
@@ -249,7 +251,7 @@ async def test_other_branch_needs_a_rule_to_deploy_to_an_environment_used_by_mai
             assert refusal.value.code is code
 
 
-async def test_the_command_in_a_refusal_adds_only_that_branch_to_the_rule(tmp_path: Path) -> None:
+async def test_command_suggested_for_a_refused_deployment_permits_only_that_branch(tmp_path: Path) -> None:
     async with a_shop(tmp_path) as shop:
         tree, client = shop.watched.tree, shop.client
         await client.put_environment("production", repositories=["shop/prices"], branches=["main"], tags=["v*"])

@@ -230,7 +230,7 @@ async def test_old_agent_gets_no_tasks_of_a_manual_run(tmp_path: Path) -> None:
             assert all('"manual"' in demand for (demand,) in await watched.rows("SELECT demand FROM task"))
 
 
-async def test_manual_run_needs_upgraded_masters_and_an_unreplaced_repository(tmp_path: Path) -> None:
+async def test_manual_run_is_rejected_with_old_masters_or_a_replaced_repository(tmp_path: Path) -> None:
     plan = Plan(name="a", dialect="pistages", tasks=(), git=a_push(event=GitEvent.MANUAL))
     about = {"run_id": wire.new_id(), "project": "default", "owner": "a", "plan": plan, "source": ""}
     assert versions.version_of(c.SubmitRun(**about)) == 5

@@ -1,4 +1,7 @@
-"""The master's Git mirror reads commit messages and pipeline files from a real repository as Git shows them."""
+"""Tests of how a master reads commit messages and pipeline files from its mirror (local copy) of a Git repository.
+
+The results must match what Git shows for the real repository.
+"""
 
 from pathlib import Path
 

@@ -1,5 +1,7 @@
-"""Eviction of Git mirrors on a real small file system: idle mirrors are removed to free space for other mirrors and for
-the master's other data.
+"""Tests of how a master frees disk space by deleting (evicting) its mirrors, the local copies of Git repositories.
+
+Only idle mirrors are evicted, to make space for other mirrors and for the master's other data. The tests use a real
+small file system.
 """
 
 import asyncio

@@ -1,5 +1,7 @@
-"""Path filters (`paths`), against a real Git server: a task is skipped only if it has already passed with the same
-files and the same definition.
+"""Tests of path filters (`paths`), which skip a task if a push has not changed its files, against a real Git server.
+
+A task is skipped only if it has already passed with the same files and the same definition. A tolerated failure is one
+that the pipeline allows.
 """
 
 import shutil

@@ -1,5 +1,7 @@
-"""Repository polling, against a real Git server and a fake Git provider: the leader compares refs and creates runs for
-those that have moved.
+"""Tests of how a master polls a repository for pushes and pull requests, and starts their runs.
+
+The leading master compares refs (branches, tags and pull requests), and creates runs for those that have moved. The
+tests use a real Git server and a fake Git provider.
 """
 
 import asyncio

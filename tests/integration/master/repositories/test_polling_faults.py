@@ -71,7 +71,7 @@ async def test_credentials_echoed_by_a_server_are_masked_in_errors(tmp_path: Pat
             await MasterMirror(tmp_path / "mirror", remote, 10**6, 0).fetch("refs/heads/main")
 
 
-async def test_huge_commit_message_is_truncated_and_a_tag_of_a_huge_blob_is_ignored(tmp_path: Path) -> None:
+async def test_huge_commit_message_or_tagged_blob_does_not_prevent_the_run(tmp_path: Path) -> None:
     async with a_watched(tmp_path) as watched:
         (huge := tmp_path / "huge").write_bytes(b"x" * 9 * limits.MIB)
         watched.tree.git("commit", "-q", "--allow-empty", "-F", str(huge))

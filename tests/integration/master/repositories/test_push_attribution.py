@@ -1,5 +1,7 @@
-"""Two-person approval, with a fake GitHub or GitLab: a user who caused a run cannot approve it, regardless of how and
-when the masters learn who that was.
+"""Tests of the two-person rule for approvals: a user who caused a run, for example by pushing, cannot approve it.
+
+The masters learn who pushed from a (fake) GitHub or GitLab, by polling or through webhook deliveries. The rule must
+hold however and whenever they learn it. A pusher is linked if their provider account is associated with a Pistage user.
 """
 
 import asyncio
@@ -237,7 +239,7 @@ async def test_pusher_is_unknown_when_a_branch_returns_to_a_known_commit(tmp_pat
         assert [bool((await waiting(ada, run["id"]))["unknown_starter"]) for run in (first, again)] == [False, True]
 
 
-async def test_run_of_a_repository_schedule_cannot_be_approved_by_its_pushers_or_starter(tmp_path: Path) -> None:
+async def test_pushers_and_starter_cannot_approve_a_run_of_a_repository_schedule(tmp_path: Path) -> None:
     async with some_deploys(tmp_path, text=GATED) as ci:
         ada, bob, cy, dan = await people(ci.api)
         await ci.run_of(await ci.push(by="ada", files={".pistage/night.yaml": NIGHT}))

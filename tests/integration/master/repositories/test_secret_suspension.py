@@ -1,7 +1,7 @@
-"""Bound secrets follow the identity of a repository or branch, not its name: they are suspended when a name may have
-been reused.
+"""Tests that a secret restricted to a repository or branch is withheld when that name may have been reused.
 
-Uses a fake GitHub or GitLab.
+For example, the branch was deleted and recreated. Such a bound secret is suspended until an admin binds or renews it
+again. The tests use a fake GitHub or GitLab.
 """
 
 import asyncio
@@ -130,7 +130,7 @@ async def test_recreated_branch_gets_no_secrets_until_an_admin_renews_them(
         assert "older than its renewal" in await retry(ci, foreign["id"])
 
 
-async def test_webhook_for_a_branch_also_unlocks_secrets_for_its_pull_request(tmp_path: Path) -> None:
+async def test_branch_with_a_pull_request_keeps_its_secrets_during_a_provider_outage(tmp_path: Path) -> None:
     async with some_deploys(tmp_path) as ci:
         await ci.set_secret(branches=["topic"])
         await ci.run_of((await ci.forge.open_pull_request(PATH, "topic"))[1])
@@ -163,7 +163,7 @@ async def test_secret_bound_to_a_branch_pattern_is_not_suspended_by_a_branch_del
 
 
 @pytest.mark.parametrize("is_known", [False, True])
-async def test_switch_to_an_unseen_default_branch_suspends_secrets_like_a_rename(
+async def test_secrets_are_suspended_if_the_default_branch_changes_to_an_unknown_branch(
     tmp_path: Path, is_known: bool
 ) -> None:
     async with some_deploys(tmp_path, is_polled=True) as ci:

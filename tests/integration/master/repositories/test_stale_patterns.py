@@ -1,4 +1,8 @@
-"""Which recorded passes a task's patterns are compared with."""
+"""Tests of detecting stale patterns: path filters that matched files when a task last passed, but match none any more.
+
+A task that has never passed may have been renamed, so it is compared with the last pass of another task. That does not
+apply to runs that record no passes, such as manual runs.
+"""
 
 import pytest
 
@@ -18,7 +22,9 @@ MAIN = "refs/heads/main"
         (GitEvent.MANUAL, "reuse.paths", False),
     ],
 )
-async def test_task_borrows_a_pass_only_if_its_run_can_record_one(event: GitEvent, key: str, borrows: bool) -> None:
+async def test_new_task_is_compared_with_other_tasks_only_in_runs_that_record_passes(
+    event: GitEvent, key: str, borrows: bool
+) -> None:
     async def list_earlier_files(commit: str, other: str | None) -> bytes:
         return b"100644 blob 1\tweb/index.js\0"
 

@@ -1,7 +1,7 @@
-"""Untrusted runs of repositories: branches marked as untrusted, and the information and queues that are available to
-forks.
+"""Tests of the restrictions on untrusted runs, whose code may come from an external contributor.
 
-Uses a real Git server and a fake Git provider.
+They come from forks and from branches that are marked as untrusted, and have limited access to actions (reusable
+pipelines), queues and other runs. The tests use a real Git server and a fake Git provider.
 """
 
 from pathlib import Path
@@ -72,7 +72,7 @@ async def test_trusted_run_ignores_results_from_an_untrusted_branch(tmp_path: Pa
         assert strangers == [("branch try/a of repository shop/prices",)] * 2 + [(None,)]
 
 
-async def test_strict_project_distrusts_bot_pull_requests_and_those_queued_after_them(tmp_path: Path) -> None:
+async def test_strict_project_distrusts_bot_pull_requests_also_in_the_merge_queue(tmp_path: Path) -> None:
     async with a_checked(tmp_path, a_file("{pull_request: main}"), kind=ForgeKind.GITHUB) as ci:
         tree, branches = ci.watched.tree, {1: "first", 2: "dependabot/pip/flask", 3: "third"}
         await propose(ci.watched.api, c.PutProject(name="default", owner="cluster", is_strict=True))

@@ -1,5 +1,7 @@
-"""Delivering secrets to (fake) agents: an agent gets the secrets of its own attempts, if the access rule of each secret
-allows it.
+"""Tests of which secrets the master delivers to (fake) agents.
+
+An agent gets only the secrets of its own task attempts, and only if each secret's access rule allows it. A bound secret
+has a rule that restricts it, for example to certain agents or actions (reusable pipelines).
 """
 
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""The cluster key file: it is created once, never overwritten, replaced in two steps, and never shown in an error."""
+"""Tests of the cluster key file, from which the masters derive their encryption keys.
+
+It is created once, never overwritten, rotated in two steps, and never shown in an error.
+"""
 
 from pathlib import Path
 

@@ -1,5 +1,6 @@
-"""Credentials of webhooks and notification channels on a real master: they are encrypted like secrets, and work as they
-do without encryption.
+"""Tests that a real master stores the credentials of webhooks and notification channels encrypted.
+
+They are encrypted like secrets, with the cluster's key, and must work as they do without encryption.
 """
 
 import hashlib

@@ -1,7 +1,7 @@
-"""Protection against cache poisoning: caches do not carry files from unaccepted or unapproved code to code with more
-privileges.
+"""Tests of the protection against cache poisoning, with a fake agent.
 
-Uses a fake agent.
+A build cache must not carry files from unreviewed code to code with more privileges. Code is unreviewed if it is an
+action (a reusable pipeline) that no admin has accepted, or a task that no user has approved.
 """
 
 from collections.abc import AsyncIterator

@@ -1,7 +1,7 @@
-"""Tests that secrets and identity tokens reach only reviewed code, with a fake agent.
+"""Tests that secrets and OIDC identity tokens reach only reviewed code, with a fake agent.
 
-An action gets a bound secret or an identity token only after an admin has accepted it. An approval covers only the
-values that the secrets had at that time. Inputs cannot inject code.
+An action (a reusable pipeline) gets a secret that is restricted to it, or an identity token, only after an admin has
+accepted its code. An approval covers only the values that the secrets had at that time. Inputs cannot inject code.
 """
 
 import base64
@@ -157,7 +157,7 @@ async def test_an_identity_token_names_only_an_accepted_action(api: Api, agent: 
     assert await actions_named() == ["Release", "Release"]
 
 
-def test_acceptance_commands_require_command_version_5() -> None:
+def test_accepting_an_action_requires_raft_command_version_5() -> None:
     about = {"project": "default", "name": "a", "sha256": ""}
     assert version_of(c.PutAction(**about, owner="", text="")) == 1
     assert version_of(c.PutAction(**about, owner="", text="", needs_acceptance=True)) == 5

@@ -1,6 +1,7 @@
-"""Secrets and identity tokens of repository runs depend on the run's Git context, whatever its pipeline file claims.
+"""Tests of restricting secrets and OIDC identity tokens to the runs of a repository or branch, with a fake agent.
 
-Uses a fake agent.
+The restriction of a secret is called its binding. Access depends on the run's actual repository, ref and event,
+whatever its pipeline file claims.
 """
 
 import base64
@@ -139,7 +140,7 @@ async def test_binding_must_be_valid_and_changed_by_an_admin(api: Api) -> None:
     assert (shown["repositories"], shown["branches"], shown["tags"]) == ([NAME], ["main"], [])
 
 
-def test_repository_binding_requires_command_version_4() -> None:
+def test_repository_binding_requires_raft_command_version_4() -> None:
     sealed = SealedSecret(project="default", name="key", version=1, data_key="k", sealed="s")
     assert version_of(c.PutSecret(owner="o", secret=sealed, rule=SecretRule(repositories=(NAME,)))) == 4
 

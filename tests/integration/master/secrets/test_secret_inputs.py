@@ -1,5 +1,8 @@
-"""Secret inputs and inline registry passwords on a real master: they never appear in plain text in a file or response,
-and are retained only while needed.
+"""Tests of how a real master protects secret inputs: secret values that are submitted with a run.
+
+They include registry passwords written in pipeline files. They never appear in plain text in a file or response, and
+are retained only while needed. A migration encrypts passwords that were stored in plain text, and erases them from the
+Raft log.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
-"""Debug shells and secrets, with a fake agent: a shell never exposes a secret that its user could not otherwise use,
-and its run is permanently marked as debugged.
+"""Tests that a debug shell in a task never exposes a secret that its user could not otherwise use.
+
+A run in which a shell was opened is permanently marked as debugged, and gets no bound secrets (those restricted to
+certain repositories, branches, actions or agents). The agent is fake.
 """
 
 import json

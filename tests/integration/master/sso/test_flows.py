@@ -80,7 +80,7 @@ async def test_login_error_page_escapes_the_providers_message(browser: Api) -> N
     assert 'href="../../../login"' in page
 
 
-async def test_rejected_or_unfinished_logins_write_no_login_commands(
+async def test_rejected_or_unfinished_login_creates_no_user_or_session(
     api: Api, provider: FakeProvider, browser: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replica, proposed = api.master.context.replica, []

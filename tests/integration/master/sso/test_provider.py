@@ -156,7 +156,7 @@ async def test_userinfo_supplies_missing_claims_for_the_same_subject(provider: F
     assert (await log_in(browser))[0] == 200
 
 
-async def test_user_without_group_roles_logs_in_despite_userinfo_errors(
+async def test_user_whose_role_needs_no_groups_can_log_in_despite_userinfo_errors(
     api: Api, provider: FakeProvider, browser: Api
 ) -> None:
     provider.claims = {"groups": None}

@@ -97,7 +97,7 @@ async def test_login_is_one_audit_row_with_the_group_roles(api: Api, provider: F
     assert rows[1]["details"]["after.default by group.role"] == "viewer"
 
 
-async def test_login_with_a_current_or_former_user_name_is_rejected_with_a_linking_hint(
+async def test_login_cannot_take_the_name_of_an_existing_or_removed_user(
     api: Api, provider: FakeProvider, browser: Api
 ) -> None:
     await a_user(api, "ada", is_operator=True)

@@ -1,7 +1,7 @@
-"""Corruption of the Raft log and the state database: a changed byte on disk is either detected at the next start or has
-no effect.
+"""Tests that checksums detect disk corruption in a master's SQLite files: the Raft log and the state database.
 
-A full disk is not mistaken for corruption.
+A changed byte is either detected at the next start or has no effect. A full disk is not mistaken for corruption.
+Checksums are written at each SQLite checkpoint.
 """
 
 import errno

@@ -39,7 +39,7 @@ async def test_a_data_directory_may_have_any_name(tmp_path: Path) -> None:
     assert len(list(tmp_path.iterdir())) == 4
 
 
-async def test_restore_accepts_a_directory_with_caches_but_not_with_pending_webhooks(tmp_path: Path) -> None:
+async def test_restore_target_may_contain_caches_but_no_pending_webhook_deliveries(tmp_path: Path) -> None:
     async with a_master(tmp_path / "former") as api:
         snapshot = await save_snapshot(api, tmp_path / "snapshot")
     for name in ("cached/mirrors", "used/inbox"):

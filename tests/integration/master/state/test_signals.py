@@ -1,4 +1,4 @@
-"""Tests of signals, with which asyncio tasks on a master wait for a change.
+"""Tests of the master's internal change notifications for asyncio tasks, called signals (not Unix signals).
 
 A signal wakes its current waiters once, and uses no memory when no task waits for it.
 """

@@ -1,6 +1,7 @@
-"""Tests of the limit on how many SQLite instructions a query may run on the event loop (the step budget).
+"""Tests that database work does not block the master's event loop.
 
-Short queries run on the event loop. Longer ones move to a thread and return the same results.
+Short SQLite queries run on the event loop. A query that exceeds a limit on SQLite instructions (the step budget) moves
+to a thread and returns the same results. A batch of Raft entries can likewise be applied in several slices.
 """
 
 import asyncio

@@ -1,5 +1,7 @@
-"""Unreadable rows in the state database affect only their own run, agent or trigger: the master starts, and everything
-else continues.
+"""Tests that a corrupt row in the master's database affects only its own run, agent or trigger.
+
+The master starts, and everything else continues. An `after` rule is a trigger that starts a pipeline when another one
+finishes.
 """
 
 import sqlite3

@@ -1,4 +1,7 @@
-"""The cluster's certificate authority (CA), and real TLS connections that use the certificates it signs."""
+"""Tests of the built-in certificate authority (CA) with which masters secure their TLS connections.
+
+The CA is derived from the cluster key, a file that all masters share. The tests use real TLS connections.
+"""
 
 import asyncio
 import errno

@@ -1,4 +1,8 @@
-"""A master with TLS records its cluster key and rejects an unrelated one, even if no secret depends on the key."""
+"""Tests that a master with TLS refuses a cluster key that is unrelated to the one it has recorded.
+
+The cluster key is the file from which the CA and the encryption keys are derived. The check applies even if no secret
+depends on the key.
+"""
 
 from pathlib import Path
 

@@ -1,4 +1,7 @@
-"""Tests of `after` triggers over the HTTP API of real masters: setting them, starting downstream runs, and failover."""
+"""Tests of `after` triggers, which start a downstream pipeline when a run of another pipeline finishes.
+
+They set these rules over the HTTP API of real masters, and cover errors and failover.
+"""
 
 import asyncio
 import json
@@ -64,7 +67,7 @@ async def test_notification_is_sent_if_a_downstream_run_cannot_start(tmp_path: P
         assert (run["name"], run["state"], "no action" in run["reason"]) == ("Deploy", "failed", True)
 
 
-async def test_after_pipeline_can_be_run_now_replaced_and_removed(tmp_path: Path) -> None:
+async def test_pipeline_with_an_after_trigger_can_be_run_manually_or_replaced(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         await put(api)
         status, run = await api.call("POST", "/api/v1/runs?now=1", data=DEPLOY.encode())

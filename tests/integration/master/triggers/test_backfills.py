@@ -1,4 +1,8 @@
-"""Tests of backfills (runs of a schedule for past dates) over the HTTP API of a real master, with fake agents."""
+"""Tests of backfills, which run a schedule for a range of past dates, over the HTTP API of a real master.
+
+A "day" is one of these dates with its result, and a regular run is one that the schedule starts at its normal time. A
+downstream run is started by an `after` trigger, and a group is a concurrency group. The agents are fake.
+"""
 
 import asyncio
 import subprocess
@@ -197,9 +201,7 @@ async def test_backfill_waits_for_another_run_of_the_same_scheduled_time(tmp_pat
 
 
 @pytest.mark.parametrize("change", ["cron", "role", "action"])
-async def test_backfill_stops_if_its_cron_expression_or_action_or_its_users_role_changes(
-    tmp_path: Path, change: str
-) -> None:
+async def test_backfill_stops_if_its_schedule_or_permissions_change(tmp_path: Path, change: str) -> None:
     body = {"action": "Orders", "schedule": {"cron": "@daily", "enabled": False}}
     async with a_master(tmp_path) as api:
         await api.call("PUT", "/api/v1/actions/Orders", data=ORDERS)
@@ -294,7 +296,7 @@ async def test_downstream_runs_inherit_backfill_dates_and_do_not_cancel_each_oth
         assert sorted(one["scheduled_at"] for one in listed) == [f"2025-03-0{day}T00:30:00+01:00" for day in (1, 2)]
 
 
-async def test_each_caught_up_occurrence_has_its_own_date(tmp_path: Path) -> None:
+async def test_each_catch_up_run_gets_the_date_that_it_was_scheduled_for(tmp_path: Path) -> None:
     text = "name: Orders\nimage: busybox\nrun: load {{ .schedule.at }}\n"
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
         schedule = c.NewSchedule(id="s", name="Orders", schedule=parse_schedule({"cron": "@daily", "catch_up": "all"}))
@@ -478,7 +480,7 @@ async def test_a_resumed_backfill_waits_for_the_retry_of_its_failed_day(tmp_path
         assert [script_of(await work(agent)) for _ in "12"] == ["load 2025-03-01 none", "load 2025-03-02 none"]
 
 
-async def test_retry_is_rejected_while_backfill_downstream_runs_continue(tmp_path: Path) -> None:
+async def test_retry_is_rejected_while_a_backfill_of_the_same_day_has_a_downstream_run(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api, an_agent(api, **ALL) as (agent, _):
         await api.call("POST", "/api/v1/runs", data=LOAD)
         await api.call("POST", "/api/v1/runs", data=ONCE.replace("enabled: false", "enabled: true") + "retry: 0")

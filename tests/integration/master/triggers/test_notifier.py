@@ -1,5 +1,7 @@
-"""Tests of notifications from real masters to a local HTTP server: delivery, signatures, retries and SSRF
-protection.
+"""Tests of the notifications that real masters send about runs, to a local HTTP server.
+
+They cover delivery, signatures, retries and SSRF protection. A channel is a named destination for notifications. A
+notification is also sent when a schedule misses a run.
 """
 
 import asyncio
@@ -434,7 +436,7 @@ async def until_got(receiver: FakeReceiver, count: int) -> list[Any]:
 
 
 @pytest.mark.parametrize("public_url", ["", "https://ci.example.org"])
-async def test_notification_of_a_fixed_pipeline_links_to_the_run(tmp_path: Path, public_url: str) -> None:
+async def test_notification_that_a_pipeline_passes_again_links_to_the_run(tmp_path: Path, public_url: str) -> None:
     async with (
         a_receiver() as receiver,
         a_master(tmp_path, public_url=public_url, **LOOPBACK) as api,
@@ -451,7 +453,7 @@ async def test_notification_of_a_fixed_pipeline_links_to_the_run(tmp_path: Path,
     assert plain["run"].keys() == sample_notice("", "", "").run.keys(), "templates may read only what the sample has"
 
 
-async def test_missed_occurrence_notification_links_to_its_schedule(tmp_path: Path) -> None:
+async def test_notification_of_a_missed_scheduled_run_links_to_its_schedule(tmp_path: Path) -> None:
     schedule = {"cron": "* * * * * *", "timezone": "Asia/Kolkata"}
     async with a_receiver() as receiver, a_master(tmp_path, **LOOPBACK) as api:
         await put(api, receiver, "chat", on=["missed"], format="slack")
@@ -463,7 +465,7 @@ async def test_missed_occurrence_notification_links_to_its_schedule(tmp_path: Pa
     assert chat["text"] == "Schedule each second did not run"
 
 
-async def test_occurrences_missed_without_a_leader_send_one_notification(tmp_path: Path) -> None:
+async def test_scheduled_runs_missed_without_a_leader_cause_one_notification(tmp_path: Path) -> None:
     async with a_receiver() as receiver, a_master(tmp_path, **LOOPBACK) as api:
         text = f"{HELLO_YAML}\nnotify: {{url: '{receiver.url}', on: missed}}"
         new = (NewSchedule(id="0" * 26, name="daily", schedule=Schedule(cron="0 0 1 1 *")),)

@@ -1,6 +1,7 @@
-"""Tests of the isolation between branches, pull requests and forks of a repository, with a real master.
+"""Tests that the runs of one branch, pull request or fork cannot affect those of another, with a real master.
 
-They cover approvals, caches, concurrency groups, `after` triggers and notifications.
+They cover approvals, caches, concurrency groups, `after` triggers (downstream pipelines) and notifications. A ref is a
+branch, tag or pull request.
 """
 
 import json
@@ -129,7 +130,7 @@ async def test_repository_can_run_forks_without_approval(api: Api) -> None:
     assert (run["is_untrusted"], [task["state"] for task in run["tasks"]]) == (True, ["queued"])
 
 
-async def test_pusher_cannot_approve_a_run_but_the_user_who_added_the_repository_can(api: Api) -> None:
+async def test_run_can_be_approved_by_the_repository_owner_but_not_by_its_pusher(api: Api) -> None:
     ada, bob = [await a_user(api, name, default="admin") for name in ("ada", "bob")]
     async with api.master.context.replica.reader.snapshot() as snapshot:
         known = await repository_queries.named(snapshot, "default", NAME)

@@ -1,4 +1,8 @@
-"""Tests of schedules over the HTTP API of a real master: creation, listing, pausing, scheduled runs and validation."""
+"""Tests of cron schedules, which start runs at set times, over the HTTP API of a real master.
+
+They cover creation, listing, pausing, scheduled runs and validation. An occurrence is one time at which a schedule is
+due. An action is a reusable pipeline that is stored in the project.
+"""
 
 import asyncio
 import json
@@ -46,7 +50,7 @@ async def test_submitting_a_scheduled_pipeline_starts_no_run(tmp_path: Path) -> 
         assert listed["next"] == upcoming[:1]
 
 
-async def test_scheduled_pipeline_runs_immediately_with_now_or_as_an_action(tmp_path: Path) -> None:
+async def test_scheduled_pipeline_can_be_run_immediately_without_creating_a_schedule(tmp_path: Path) -> None:
     async with a_master(tmp_path) as api:
         status, run = await api.call("POST", "/api/v1/runs?now=1", data=NIGHT)
         assert (status, run["name"], run["started_by"]["kind"]) == (201, "night", "api")
@@ -264,7 +268,7 @@ async def test_settings_that_a_schedule_would_ignore_are_refused(api: Api, sched
 
 
 @each(("more", "overlap", "codes"), [({}, "queue", []), ({"overlap": "skip"}, "skip", ["drops-times"])])
-async def test_catch_up_all_defaults_to_overlap_queue(
+async def test_schedule_that_catches_up_all_missed_runs_queues_them_by_default(
     api: Api, more: dict[str, str], overlap: str, codes: list[str]
 ) -> None:
     body = {"definition": NIGHT, "schedule": {"cron": "@daily", "catch_up": "all"} | more}

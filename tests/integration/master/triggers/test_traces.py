@@ -1,5 +1,7 @@
-"""Tests of the OTLP trace export from real masters to a fake collector, also when the collector, agents or masters
-fail.
+"""Tests of exporting runs as OpenTelemetry (OTLP) traces, from real masters to a fake collector.
+
+They also cover failures of the collector, agents and masters. The backlog consists of the runs that have not been
+exported yet.
 """
 
 import asyncio
@@ -78,7 +80,7 @@ def key_of(assign: wire.Assign, at: int | None = None) -> dict[str, Any]:
     return {"at": at or wire.now_ms(), "attempt_id": assign.attempt_id, "fence": assign.fence}
 
 
-def test_every_version_derives_the_same_ids() -> None:
+def test_trace_and_span_ids_are_stable_across_versions() -> None:
     assert traceparent_of("run", "attempt", "1") == "00-acba25512100f80b56fc3ccd14c65be5-e7f8546d4d310c6d-01"
 
 
@@ -326,7 +328,7 @@ async def test_the_next_leader_exports_the_backlog(collector: FakeReceiver, tmp_
         await collector.until(lambda _: waiting <= traces_of(collector).keys())
 
 
-async def test_restore_exports_the_backlog_but_a_test_restore_does_not(
+async def test_backlog_is_exported_after_a_real_restore_but_not_after_a_trial(
     api: Api, collector: FakeReceiver, tmp_path: Path
 ) -> None:
     waiting = await a_backlog(api, collector)

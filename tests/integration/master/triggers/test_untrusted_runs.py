@@ -1,4 +1,4 @@
-"""Tests of untrusted runs from external contributors, with a real master.
+"""Tests of untrusted runs, which an external contributor may have caused, with a real master.
 
 An untrusted run shares no mutable state with trusted runs, and stays untrusted however it is repeated.
 """

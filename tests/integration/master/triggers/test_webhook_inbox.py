@@ -1,5 +1,7 @@
-"""Tests of the webhook inbox, which durably stores deliveries that cannot start a run yet and forwards them in
-order.
+"""Tests of the webhook inbox, in which a master durably stores incoming webhook requests (deliveries).
+
+It holds those that cannot start a run yet, for example during a leader election, and later forwards them to the leader
+in order.
 """
 
 import asyncio

@@ -1,5 +1,7 @@
-"""Tests of webhooks over HTTP against real masters: signatures, duplicate deliveries, limits, filters and payload
-injection.
+"""Tests of incoming webhooks, which start a run when an external system sends an HTTP request (a delivery).
+
+They use real masters, and cover signatures, duplicate deliveries, limits, filters and payload injection. A webhook maps
+values of the payload to inputs of its pipeline.
 """
 
 import asyncio

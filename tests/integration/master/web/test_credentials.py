@@ -1,6 +1,7 @@
-"""With TLS, masters authenticate each other with the cluster key.
+"""Tests of how masters authenticate each other when TLS is enabled.
 
-The cluster token alone is not enough to impersonate a master.
+They use the cluster key, which only masters have. The cluster token, which agents also have, must not be enough to
+impersonate a master.
 """
 
 from pathlib import Path
@@ -16,7 +17,7 @@ from pistage.master.web.credentials import KEY_PROOFS, credential_of, headers_of
 from tests.support.master.fakes import TOKEN, a_master
 
 
-async def test_raft_routes_require_the_cluster_key_after_the_upgrade(
+async def test_raft_routes_require_the_cluster_key_once_all_masters_are_upgraded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     keys = make_key_file(tmp_path / "key"), replace_key(tmp_path / "key"), make_key_file(tmp_path / "foreign")

@@ -1,5 +1,6 @@
-"""The master's listening port: races between new connections or requests and the closing of the port or of an idle
-connection.
+"""Tests of races in the master's HTTP server when it shuts down or closes an idle connection.
+
+A connection or request that arrives at that moment must be closed cleanly.
 """
 
 import asyncio

@@ -1,5 +1,6 @@
-"""Tests of many readers following one run: each gets all logs even if others stall or leave, and they share time
-fairly.
+"""Tests that a master serves many clients fairly while they follow the live logs of one run.
+
+Readers take turns within a limited share of the master's time, and each gets all logs even if others stall or leave.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Tests of how `scripts/test --changed` selects the tests that are closest to the changed files."""
+"""Tests of test selection by `scripts/test --changed`, which runs only the tests related to the changed files."""
 
 import subprocess
 import sys

@@ -1,4 +1,7 @@
-"""Tests that a client resumes reading logs after a disconnect without duplicates or loss, by byte, line or chunk."""
+"""Tests that the Python client resumes reading a run's logs after a disconnect, without duplicates or loss.
+
+Logs can be read by byte, line or chunk. A negative offset counts from the end of the log.
+"""
 
 import base64
 import json

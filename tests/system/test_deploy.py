@@ -1,4 +1,8 @@
-"""Tests that the deployment files in `conf/deploy` and the manual are valid for Pistage, systemd and Prometheus."""
+"""Tests that the shipped deployment configuration (`conf/deploy` and the manual's examples) is valid.
+
+It includes systemd units, a Compose file, an nginx configuration, and the Prometheus alerts and dashboard with the
+metrics that they use.
+"""
 
 import json
 import re

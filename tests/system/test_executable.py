@@ -1,4 +1,8 @@
-"""Tests of the single-file executable: it runs without Python, and its launcher unpacks it safely on any machine."""
+"""Tests of the single-file executable, which runs Pistage on a machine without Python.
+
+On its first start, its launcher unpacks a bundled Python into a directory (the "tree"). This must be safe on any
+machine.
+"""
 
 import os
 import re

@@ -1,4 +1,6 @@
-"""Tests that the examples in the manual work as written: pipelines can be planned and run, and commands exist.
+"""Tests that the examples in the manual work as written: pipelines are valid and run, and commands exist.
+
+The manual must also document every filter and test of the template language.
 
 A fenced `yaml` or `json` block is a pipeline file, and an `sh` block contains commands. A `text` block after either is
 the expected output. A `<!-- planned only: … -->` comment before a pipeline file, or `<!-- needs … -->` before commands,

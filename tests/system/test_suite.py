@@ -1,4 +1,7 @@
-"""Tests of the test suite itself: which tests run by default, which run only nightly, and in which order."""
+"""Tests of the test suite's own configuration: which tests run by default, which only nightly, and in which order.
+
+The `by_day` marker selects the cases of a parametrized test that run by default.
+"""
 
 import os
 import subprocess

@@ -1,6 +1,7 @@
-"""Runs the access control simulator on tasks with `reuse`, to check that no run reuses a result that it may not read.
+"""Simulation tests that no run gets a cached task result (`reuse`) that it has no permission to read.
 
-It uses two seeds by default, and many in the nightly run.
+The access control simulator generates random events from a seed. It uses two seeds by default, and many in the nightly
+run.
 """
 
 import pytest

@@ -1,6 +1,7 @@
-"""Runs the access control simulator, which checks random sequences of events against the threat model.
+"""Simulation tests of access control: random sequences of events are checked against the threat model.
 
-It uses a few seeds by default and many nightly. It must also detect each mutant (a deliberate bug).
+The simulator uses a few random seeds by default and many nightly. It must also detect ("kill") each mutant, which is a
+deliberate bug patched into the source.
 """
 
 import subprocess

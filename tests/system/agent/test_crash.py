@@ -1,4 +1,8 @@
-"""Tests that a killed agent resumes its tasks from its data directory, using a real agent process and a fake master."""
+"""Tests of agent crash recovery: a killed agent resumes its tasks from its data directory.
+
+They use a real agent process and a fake master (the CI server). An attempt is one execution of a task; it is "lost" if
+the infrastructure fails under it.
+"""
 
 import asyncio
 import hashlib
@@ -165,7 +169,7 @@ async def test_an_agent_killed_repeatedly_runs_each_step_once(master: FakeMaster
 
 
 @pytest.mark.engine
-async def test_attempt_that_masters_gave_up_during_agent_downtime_is_removed_unreported(
+async def test_restarted_agent_silently_removes_an_attempt_that_the_masters_abandoned(
     master: FakeMaster, docker: AgentProcess
 ) -> None:
     assign = await master.assign(task(script("echo on; sleep 100")))

@@ -1,4 +1,8 @@
-"""Tests of graceful agent shutdown (draining within a time limit) and of evicting attempts, against a fake master."""
+"""Tests of graceful agent shutdown and of evicting running tasks, against a fake master.
+
+A draining agent finishes its tasks within a time limit and accepts no new ones. A task's attempt (one execution) that
+is stopped early is reported as lost, not as failed.
+"""
 
 import asyncio
 import signal

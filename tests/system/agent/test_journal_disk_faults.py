@@ -1,4 +1,8 @@
-"""Tests that a slow, full or failing journal disk affects only the attempts that the agent cannot record."""
+"""Tests of an agent whose disk is slow, full or failing: only the tasks that it cannot record are affected.
+
+The agent writes each assignment (an order to run one attempt of a task) to its on-disk journal before it starts it;
+until then, the assignment is pending. The lease is how long the agent may run tasks without contact with the masters.
+"""
 
 import asyncio
 import errno

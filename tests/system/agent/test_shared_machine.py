@@ -1,4 +1,7 @@
-"""Tests that agents on a shared machine remove orphaned containers and their own unused images, and nothing else."""
+"""Tests of container and image cleanup by agents that share a machine.
+
+An agent removes only orphaned containers, which no agent tracks any more, and the unused images that it pulled itself.
+"""
 
 import asyncio
 import shutil
@@ -48,7 +51,7 @@ async def lose_directory(master: FakeMaster, process: AgentProcess, data_dir: Pa
 
 
 @pytest.mark.parametrize("runtime", ["docker", "oci", *nightly.only("rootless")])
-async def test_orphaned_container_is_removed_only_if_its_cluster_confirms(
+async def test_orphaned_container_is_removed_only_after_its_own_cluster_confirms_that_it_is_unused(
     runtime: str, master: FakeMaster, engine: str, tmp_path: Path
 ) -> None:
     settings = {"runtime": "docker", "engine": engine} if runtime == "docker" else oci_settings()

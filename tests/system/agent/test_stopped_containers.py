@@ -1,4 +1,8 @@
-"""Tests that logs written while the agent was down are recovered from stopped containers or reported as a gap."""
+"""Tests of recovering step logs from containers that stopped while the agent was down.
+
+Logs that cannot be recovered are reported as a gap, a marker for missing output. A step is "lost" if its container
+stopped while its command was running.
+"""
 
 import hashlib
 import re

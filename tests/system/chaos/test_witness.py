@@ -1,4 +1,7 @@
-"""Tests of the witness script, with which chaos tests record when each attempt started and how long it ran."""
+"""Tests of the "witness" script, a helper with which chaos tests detect a task that runs twice at once.
+
+The script records when each attempt (one execution of the task) started and how long it ran.
+"""
 
 from __future__ import annotations
 

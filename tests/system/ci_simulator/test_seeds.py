@@ -1,6 +1,8 @@
-"""Runs the CI simulator, which checks commit statuses, deployments and reuse under random events.
+"""Simulation tests of the CI workflow: commit statuses, deployments and cached task results (`reuse`) under random
+events.
 
-It uses a few seeds by default and 100,000 events nightly. It must also detect each mutant (a deliberate bug).
+The simulator uses a few seeds by default and 100,000 events nightly, and compares runs with an independent reference
+interpreter. It must also detect ("kill") each mutant, which is a deliberate bug patched into the source.
 """
 
 import subprocess

@@ -1,4 +1,6 @@
-"""Browser tests for finding, registering, editing and deleting actions in the console."""
+"""Browser tests for managing actions (reusable pipelines) in the web console: finding, registering, editing,
+deleting.
+"""
 
 import pytest
 from playwright.async_api import Page, expect

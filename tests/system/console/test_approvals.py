@@ -1,4 +1,7 @@
-"""Browser tests for approvals on the run page and the approvals page, with buttons only for permitted users."""
+"""Browser tests for manual approval of tasks in the web console, on the run page and the approvals page.
+
+Only permitted users get the buttons.
+"""
 
 import pytest
 from playwright.async_api import Page, expect

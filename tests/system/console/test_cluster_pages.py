@@ -1,4 +1,8 @@
-"""Browser tests for the console's agent, master and queue pages, join tokens, and the search across all logs."""
+"""Browser tests for the web console's cluster-wide pages: agents, masters, queues and the search across all logs.
+
+A join token registers a new agent. One test checks that rerunning an untrusted run (such as one from a fork) from the
+console does not make it trusted.
+"""
 
 import asyncio
 import re

@@ -1,4 +1,7 @@
-"""Browser tests for environments: the commits on an approval card, the current deployment, and a rollback."""
+"""Browser test for deployment environments in the web console: approving a deployment and rolling it back.
+
+It checks the commits on the approval card and the current deployment.
+"""
 
 from pathlib import Path
 

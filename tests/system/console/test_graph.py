@@ -1,4 +1,7 @@
-"""Browser tests for the task graph: layout and folding of many random graphs, rendering, and navigation."""
+"""Browser tests for the web console's graph of task dependencies: layout, rendering and navigation.
+
+Folding collapses repeated tasks or a chain of tasks into one box. Layout and folding are checked on many random graphs.
+"""
 
 from __future__ import annotations
 

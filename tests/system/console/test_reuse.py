@@ -1,4 +1,4 @@
-"""Browser tests for reused tasks on the run page and the pipeline page."""
+"""Browser test for how the run page and the pipeline page show a task whose result was reused from an earlier run."""
 
 from __future__ import annotations
 

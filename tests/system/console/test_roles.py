@@ -1,4 +1,8 @@
-"""Browser tests that the console offers each role exactly its permitted actions, and for managing users and tokens."""
+"""Browser tests for role-based access control in the web console, and for managing users, projects and tokens.
+
+Each role must be offered exactly its permitted operations. A strict project has safer defaults, and an admin can accept
+a registered action (a reusable pipeline) as trusted.
+"""
 
 from __future__ import annotations
 
@@ -133,7 +137,7 @@ async def walk(page: Page, rank: str, runs: dict[str, str]) -> None:
         await expect(page.locator(BUTTONS), f"{rank} on {path}").to_have_text(offered)
 
 
-async def test_the_form_for_a_project_preselects_strict(browser: Browser, cluster: Served) -> None:
+async def test_new_project_form_preselects_strict_mode(browser: Browser, cluster: Served) -> None:
     async with a_page_of(browser, cluster, "ada") as page:
         await ask(cluster, "PUT", "/users/ada/operator")
         await page.goto("/projects")

@@ -1,4 +1,8 @@
-"""Browser tests for creating, editing, pausing and running schedules in the console."""
+"""Browser tests for creating, editing, pausing and running cron schedules in the web console.
+
+"Catch-up" decides whether missed times are run later, and "overlap" what happens while the previous run is still
+active. An inline schedule is declared in a pipeline file.
+"""
 
 import re
 from datetime import UTC, datetime, timedelta
@@ -46,7 +50,7 @@ async def test_schedule_can_be_created_edited_and_deleted(cluster: Served, page:
     await expect(page.get_by_text("No schedules")).to_be_visible()
 
 
-async def test_catch_up_all_sets_overlap_to_queue(cluster: Served, page: Page) -> None:
+async def test_choosing_catch_up_all_sets_the_overlap_policy_to_queue(cluster: Served, page: Page) -> None:
     await cluster.client.put_schedule("nights", {"definition": "name: N\nrun: date\n", "schedule": {"cron": "@daily"}})
     await page.goto("/schedules/nights")
     await page.get_by_role("link", name="Edit").click()

@@ -1,4 +1,7 @@
-"""Browser test for binding a secret to a branch, and for approving a run from a fork."""
+"""Browser test for the web console's protections against untrusted code.
+
+It restricts ("binds") a secret to a branch, and approves a run from a fork.
+"""
 
 from pathlib import Path
 

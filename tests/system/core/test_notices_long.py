@@ -1,4 +1,4 @@
-"""Fuzz tests of notification URLs and body templates."""
+"""Fuzz tests of the URLs and message templates with which notifications about runs are sent."""
 
 import random
 from urllib.parse import urlsplit

@@ -1,4 +1,7 @@
-"""End-to-end tests of the predefined actions, called with `dep` in containers, against servers that the tests start."""
+"""End-to-end tests of the predefined actions, the built-in reusable steps for chat, mail, S3, SSH, SQL and more.
+
+Pipelines call them with the `dep` key, in containers, against servers that the tests start.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""End-to-end test of backfilling a year of a schedule while leaders are killed. The steps record their own dates."""
+"""End-to-end test of a backfill, which runs a schedule for past dates, while leading masters are killed.
+
+It covers a year, and the steps record their own dates.
+"""
 
 from datetime import UTC, date, datetime, time, timedelta
 from pathlib import Path

@@ -20,7 +20,7 @@ async def joins_all(masters: Masters, ask: Asking, names: list[str], voters: int
 
 
 @pytest.mark.nightly("tests/system/e2e/test_all_disks_lost.py")
-async def test_snapshot_taken_under_load_restores_into_a_new_raft_group(tmp_path: Path) -> None:
+async def test_snapshot_taken_under_load_restores_into_a_new_cluster(tmp_path: Path) -> None:
     async with a_group(tmp_path) as (masters, ask):
         await ask.submit(50)
         saved = set(ask.submitted)

@@ -1,5 +1,6 @@
-"""End-to-end tests of failures (pulls, memory, timeouts, full disks, a killed engine): clear reasons and no
-leftovers.
+"""End-to-end tests that infrastructure failures give a clear reason and leave nothing behind.
+
+They cover failed image pulls, out-of-memory kills, timeouts, huge log lines, full disks and a killed Docker engine.
 """
 
 import asyncio

@@ -1,5 +1,6 @@
-"""Tests of `wrong_order`, the check with which the log tests detect duplicated bytes and bytes missing outside a
-gap.
+"""Tests of `wrong_order`, the helper with which the end-to-end log tests detect duplicated or missing bytes.
+
+Bytes may be missing only at a gap, where the log itself reports lost output.
 """
 
 from __future__ import annotations

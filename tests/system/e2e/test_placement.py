@@ -1,5 +1,7 @@
-"""End-to-end tests of task placement: tasks that no agent can run, agents that join later, draining and agent
-shutdown.
+"""End-to-end tests of assigning tasks to agents ("placement").
+
+They cover tasks that no agent can run, agents that join later, and agents that drain (finish their tasks and take no
+more) or shut down.
 """
 
 from __future__ import annotations

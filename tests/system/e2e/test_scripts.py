@@ -1,4 +1,7 @@
-"""End-to-end tests of the output and exit codes of `pistage script`, on the `sandbox` and `docker` runtimes."""
+"""End-to-end tests of `pistage script`, which runs a single Python, Node.js or shell script as a CI run.
+
+They check its input, output, requirements and exit codes, on the `sandbox` and `docker` runtimes.
+"""
 
 import asyncio
 import json

@@ -1,5 +1,6 @@
-"""End-to-end tests that secrets reach their steps but no file, API response, log or backup, and of cluster key
-handling.
+"""End-to-end tests of secret storage: secrets reach their steps, but no file, API response, log or backup.
+
+They also cover verifying and rotating the cluster key, from which the encryption keys are derived.
 """
 
 from __future__ import annotations

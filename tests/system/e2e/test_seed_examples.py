@@ -1,6 +1,7 @@
-"""End-to-end tests of the example pipelines from the project's original specification (tests/support/seeds).
+"""End-to-end tests that the example pipelines from the project's original specification run as described.
 
-They run on Docker, and are checked against the engine's own records.
+These "seed examples" are in tests/support/seeds. They run on Docker, and are checked against the engine's own records.
+The `dep` key calls an action (a reusable pipeline).
 """
 
 import asyncio

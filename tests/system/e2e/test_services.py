@@ -1,5 +1,6 @@
-"""End-to-end tests of services, from pipeline file to `pistage logs`: secrets, checkout files, a matrix and
-PostgreSQL.
+"""End-to-end tests of service containers (sidecars such as databases), from the pipeline file to `pistage logs`.
+
+They cover secrets, files from the checkout, a matrix and PostgreSQL.
 """
 
 import json

@@ -1,4 +1,7 @@
-"""End-to-end test that `pistage run` without Docker, as root and rootless, gives the same results as with Docker."""
+"""End-to-end test that `pistage run` gives the same results without Docker as with it.
+
+It then uses the daemonless `oci` runtime, as root and rootless, and must obey the setting for outbound network access.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Measures an agent's memory and requests per pod with a simulated API server.
+"""Test that an agent on Kubernetes needs little memory and few API requests per pod.
 
-`scripts/bench kubernetes` uses 2,000 pods.
+It uses a simulated API server. `scripts/bench kubernetes` makes the same measurement with 2,000 pods.
 """
 
 import json

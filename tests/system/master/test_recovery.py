@@ -1,5 +1,7 @@
-"""Tests of `cluster recover`, `join` and `restore` with real processes, on a leader that used every feature and was
-killed.
+"""Tests that the repair commands `cluster recover`, `join` and `restore` bring a master back with all its data.
+
+They use real processes, starting from a leader that used every feature and was killed. The inbox holds received webhook
+deliveries that await processing.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Tests of the predefined actions that clone, pack, unpack and validate files, including odd names and empty inputs."""
+"""Tests of the predefined actions (built-in reusable steps) that clone, pack, unpack and validate files.
+
+They include odd file names and empty inputs.
+"""
 
 from __future__ import annotations
 

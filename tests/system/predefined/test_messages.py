@@ -1,4 +1,7 @@
-"""Tests of the predefined actions for HTTP, chat and mail, against local servers: success means unaltered delivery."""
+"""Tests of the predefined actions (built-in reusable steps) for HTTP requests, chat and mail, against local servers.
+
+An action may succeed only if its message or file was transferred unaltered.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tests of the predefined actions that run scripts or SQL: empty input fails, and packages last for one step only."""
+"""Tests of the predefined actions (built-in reusable steps) that run scripts or SQL.
+
+Empty input must fail, and installed packages must last for one step only.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tests of the predefined deployment actions, with the real Ansible and with stubs for Terraform, dbt and Helm."""
+"""Tests of the predefined actions (built-in reusable steps) that call deployment and image build tools.
+
+They use the real Ansible, and stubs for Terraform, dbt and Helm.
+"""
 
 from __future__ import annotations
 

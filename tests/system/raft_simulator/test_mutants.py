@@ -1,4 +1,7 @@
-"""Tests that the Raft simulator detects each mutant (a deliberate bug), and can replay and shrink a failing seed."""
+"""Mutation tests of the Raft simulator: it must detect ("kill") each mutant, a deliberate bug patched into the source.
+
+The simulator must also replay a failing random seed, and shrink it to a shorter failing run.
+"""
 
 import os
 import subprocess

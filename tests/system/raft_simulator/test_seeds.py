@@ -1,4 +1,8 @@
-"""Runs the Raft simulator, with a few seeds by default and many nightly, and checks that it is deterministic."""
+"""Simulation tests of Raft consensus: its invariants must hold under random faults, and the simulator is deterministic.
+
+They use a few random seeds by default and many nightly. The seeds must reach important situations, such as elections
+and snapshots.
+"""
 
 import os
 import subprocess

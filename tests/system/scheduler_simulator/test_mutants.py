@@ -1,4 +1,7 @@
-"""Tests that some seed of the scheduler simulator detects each mutant (a deliberate bug)."""
+"""Mutation tests of the scheduler simulator: some random seed must detect ("kill") each mutant.
+
+A mutant is a deliberate bug that is patched into the source.
+"""
 
 import subprocess
 import sys

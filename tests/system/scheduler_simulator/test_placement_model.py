@@ -1,7 +1,7 @@
-"""Model-based tests of task placement under random and rare events.
+"""Model-based tests of assigning tasks to agents ("placement") under random and rare events.
 
 They cover tasks that an agent hands back, tasks that the master recalls from an agent, and agents that run only one
-task. A mutant is a deliberate bug that the tests must detect.
+task. Co-located tasks must run on the same agent. A mutant is a deliberate bug that the tests must detect.
 """
 
 from collections import Counter

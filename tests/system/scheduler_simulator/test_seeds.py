@@ -1,4 +1,8 @@
-"""Runs the scheduler simulator, with a few seeds by default and many nightly, and checks fairness and determinism."""
+"""Simulation tests of the task scheduler under random events: invariants, fairness, priorities and determinism.
+
+They use a few random seeds by default and many nightly. The seeds must reach the important situations that the
+simulator counts.
+"""
 
 import logging
 from collections.abc import Iterator

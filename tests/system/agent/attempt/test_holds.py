@@ -1,4 +1,8 @@
-"""Tests of steps paused for debugging (holds) when the agent drains or restarts, or the masters lose recent events."""
+"""Tests that pausing a failed step for debugging (a "hold") copes with agent restarts, shutdowns and lost events.
+
+The agent reports each hold and each debug shell to the masters as an event, and resends the events if the masters lose
+them.
+"""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""Tests of a step's logs on their way from the command to a fake master: size limits, masking and compression."""
+"""Tests of how an agent processes a step's logs: secret masking, size limits and compression.
+
+The logs go from the command to a fake master. A gap is a marker for output that is missing from a log.
+"""
 
 import base64
 import hashlib
@@ -84,7 +87,7 @@ async def test_stdout_and_stderr_are_masked_separately() -> None:
     assert step.stdout.kept == SECRET[:9].encode()
 
 
-async def test_gap_is_recorded_once_and_precedes_bytes_held_back_for_masking() -> None:
+async def test_log_gap_is_recorded_once_at_the_right_offset_during_masking() -> None:
     step = Step(SECRET)
     step.output.begin_part()
     await step.output.write(STDOUT, 0, b"before " + SECRET[:9].encode())

@@ -1,7 +1,8 @@
-"""Randomized tests of the log outbox under broken sessions, agent restarts, and rejecting, full or lost masters.
+"""Randomized tests of log upload from an agent's buffer (the outbox) to the masters, under faults.
 
-In any order of events, stored bytes are at their original offsets, missing bytes are counted in a gap, and the tail of
-an oversized stream is stored.
+The faults are broken sessions, agent restarts, and rejecting, full or lost masters. In any order of events, stored
+bytes are at their original offsets, missing bytes are counted in a gap marker, and the tail of an oversized stream is
+stored.
 """
 
 import math

@@ -1,4 +1,8 @@
-"""Tests of artifacts, checkpoints, test reports and step caches on every runtime, against a fake master."""
+"""Tests of storing and restoring a task's files: artifacts, checkpoints, test reports and step caches.
+
+They run on every runtime (Docker, host and so on), against a fake master. A checkpoint is an artifact that is saved
+while the task runs, so that a retry can resume from it.
+"""
 
 import json
 from collections.abc import AsyncIterator

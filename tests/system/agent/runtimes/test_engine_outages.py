@@ -1,5 +1,7 @@
-"""Tests of the Docker daemon being killed while a step runs. They start private daemons, so other tests are
-unaffected.
+"""Tests of how an agent copes when the Docker daemon (the "engine") is killed while a step runs.
+
+They start private daemons, so other tests are unaffected. An attempt (one execution of a task) is "lost" if the
+infrastructure fails under it, and a gap marks missing log output.
 """
 
 import asyncio

@@ -1,4 +1,8 @@
-"""Tests of task outputs (`PISTAGE_OUTPUTS`) and of variables passed between steps (`PISTAGE_ENV`) on every runtime."""
+"""Tests of how steps pass on values: task outputs (`PISTAGE_OUTPUTS`) and environment variables (`PISTAGE_ENV`).
+
+A step sets either by writing a file to the directory that the variable names. The tests run on every runtime, and also
+cover the `TRACEPARENT` variable for tracing.
+"""
 
 import json
 from collections.abc import Mapping

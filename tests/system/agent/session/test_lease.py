@@ -1,4 +1,6 @@
-"""Tests of the agent's lease: the agent stops its tasks if no master responds in time, even across suspends and
+"""Tests that an agent stops its tasks when it loses contact with the masters for too long.
+
+This time limit is the agent's lease. Acknowledged heartbeats renew it, and it also applies across suspends and
 restarts.
 """
 

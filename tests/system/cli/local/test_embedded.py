@@ -1,4 +1,8 @@
-"""Tests of `pistage run`, `dev` and `serve` as real processes, with steps that run without containers."""
+"""Tests of running pipelines on one machine with `pistage run`, `dev` and `serve`, as real processes.
+
+Without a server, `pistage run` starts a temporary "embedded" cluster, and `pistage dev` starts one that keeps running.
+The steps run without containers.
+"""
 
 import contextlib
 import json

@@ -1,4 +1,8 @@
-"""Tests that pipelines converted by `pistage import` behave like their originals when run on the `host` runtime."""
+"""Tests that pipelines imported from GitHub Actions, GitLab CI and crontabs behave like their originals.
+
+They are converted by `pistage import` and run on the `host` runtime. The importer leaves a `todo` key for anything that
+it cannot convert.
+"""
 
 import os
 import re

@@ -1,5 +1,7 @@
-"""Tests of local development in a working tree: run and cache names, partial runs, resuming with edits, and test
-reports.
+"""Tests of running a pipeline locally in a developer's Git working tree.
+
+They cover run and cache names, running only some tasks, resuming after edits, test reports, and result caching
+(`reuse`), which skips a task whose input files are unchanged.
 """
 
 import asyncio
@@ -207,7 +209,7 @@ def test_a_local_run_fails_if_no_step_ran_and_nothing_was_reused(laptop: Laptop)
     assert "reused from" in laptop.says("run")
 
 
-def test_renamed_task_whose_pattern_stopped_matching_fails_until_run_with_fresh(laptop: Laptop) -> None:
+def test_path_pattern_that_stopped_matching_fails_a_renamed_task_until_a_fresh_run(laptop: Laptop) -> None:
     text = "tasks:\n  old: {reuse: {paths: [api, go.sum, optional]}, run: 'true'}"
     top = laptop.tree("shop", text, {"api/a": "", "go.sum": ""})
     laptop.says("run")

@@ -1,4 +1,8 @@
-"""Tests of which runtime a local run chooses without a Docker engine, and of the `oci` checks in `pistage doctor`."""
+"""Tests of how a local run chooses its runtime on a machine without Docker.
+
+It chooses `oci` (containers without a daemon) if that works, and otherwise `sandbox` (isolated host processes).
+`pistage doctor` lists what `oci` lacks.
+"""
 
 from __future__ import annotations
 

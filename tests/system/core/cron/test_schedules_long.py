@@ -1,4 +1,7 @@
-"""Randomized tests of schedules over long periods, with every catch-up mode."""
+"""Randomized tests that a cron schedule accounts for every scheduled time (occurrence) over long periods.
+
+They cover every catch-up mode, which decides whether times missed during an outage are run later.
+"""
 
 import random
 

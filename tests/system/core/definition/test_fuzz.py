@@ -1,4 +1,7 @@
-"""Fuzz tests of pipeline files: mutated or generated files are planned or rejected, and never crash the planner."""
+"""Fuzz tests of parsing pipeline files: a mutated or generated file is accepted or rejected, never with a crash.
+
+"Planned" means that the file was turned into an executable plan.
+"""
 
 import random
 import time

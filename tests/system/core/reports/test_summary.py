@@ -1,4 +1,4 @@
-"""Tests of the summary of an attempt's test reports: its contents, its size limit and the detection of flaky tests."""
+"""Tests of the summary of a task's test and coverage reports: its contents, its size limit and flaky test detection."""
 
 import json
 from typing import Any

@@ -1,4 +1,7 @@
-"""Tests that a parameter value gives the same plan from every source, and that random bytes never crash a parser."""
+"""Tests that a pipeline parameter keeps its value however it is supplied, sent and stored.
+
+Every source must give the same plan (the expanded pipeline), and random bytes must never crash a parser.
+"""
 
 import json
 import random

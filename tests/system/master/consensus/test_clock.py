@@ -1,5 +1,6 @@
-"""Tests of masters whose clocks are temporarily wrong, in simulated time: schedules continue and recover
-automatically.
+"""Tests that cron schedules continue and recover automatically when a master's clock is temporarily wrong.
+
+They run in simulated time. An occurrence is one scheduled time.
 """
 
 from collections.abc import Callable, Iterator

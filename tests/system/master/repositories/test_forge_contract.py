@@ -1,6 +1,7 @@
-"""Contract tests for every Git provider, against a real Gitea and fake GitHub and GitLab servers.
+"""Contract tests that the integration with each Git provider ("forge") behaves in the same way.
 
-Each provider is started only once, because Gitea takes long to start.
+They run against a real Gitea and fake GitHub and GitLab servers. Each provider is started only once, because Gitea
+takes long to start.
 """
 
 import asyncio

@@ -1,5 +1,6 @@
-"""Tests of the `forge`, `repo add` and `repo rm` commands as real processes, against a real master and a fake
-GitHub.
+"""Test of the CLI commands that connect Git providers (`forge`) and repositories (`repo add`, `repo rm`).
+
+The commands run as real processes, against a real master and a fake GitHub.
 """
 
 import os

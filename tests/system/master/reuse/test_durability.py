@@ -1,6 +1,8 @@
-"""Tests that stored task results (`reuse`) survive a leader change, a restore and retention, or else are not reused.
+"""Tests that cached task results (`reuse`) stay usable through leader changes, restores and retention, or are
+discarded.
 
-A reused task must never succeed without its files. The masters are real, and so are most agents.
+A task that reuses an earlier result instead of running must never succeed without its files. A miss means that the task
+runs again. The masters are real, and so are most agents.
 """
 
 import shutil
@@ -138,7 +140,7 @@ async def test_task_whose_artifact_is_removed_while_it_runs_stores_no_reusable_r
         assert await results(api) == ([] if is_removed else [("main", None)])
 
 
-async def test_artifact_is_not_removed_if_it_is_reused_after_its_expiry_was_decided(tmp_path: Path) -> None:
+async def test_reusing_an_artifact_cancels_its_pending_removal(tmp_path: Path) -> None:
     async with a_cluster(tmp_path) as api:
         text = BUILD.replace("{bin: app}", "{bin: {paths: app, keep: 1h}}")
         first = await run(api, text)

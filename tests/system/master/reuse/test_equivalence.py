@@ -1,5 +1,7 @@
-"""Tests that a reused result is equivalent to running the task, on a real cluster: file times, failed attempts,
-schedule dates.
+"""Tests that reusing a task's cached result (`reuse`) is equivalent to running the task again.
+
+They run on a real cluster, and cover the file times of artifacts, results that a later failure invalidates, and the
+dates of scheduled runs.
 """
 
 import time

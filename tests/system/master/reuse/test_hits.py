@@ -1,4 +1,4 @@
-"""Tests of task reuse (result caching) on a real cluster.
+"""Tests of task result caching (`reuse`) on a real cluster: when a cached result is used, and when it is not.
 
 In a hit, a task takes over everything that an earlier run of it produced, and needs no agent. In a miss, it runs again.
 Each known caching pitfall of other tools has a test here.

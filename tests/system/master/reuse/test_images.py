@@ -1,6 +1,6 @@
-"""Tests that a task's result is not reused once its image tag points to another image.
+"""Tests that a task's cached result (`reuse`) is not used once its image tag has moved to another image.
 
-They use real Docker and OCI runtimes, and fake agents.
+The task then runs again (a miss). The tests use real Docker and OCI runtimes, and fake agents.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
-"""Tests of `paths` filters with real Git commits.
+"""Tests of path filters (`paths`), which run a task only if certain files changed, with real Git commits.
 
-A task's filter includes the files of the tasks that supply its artifacts. A stale pattern, which used to match files
-but matches none now, fails its task.
+A task's filter includes the files of the tasks that supply its artifacts. A stale pattern is a path pattern that used
+to match files but matches none now; it fails its task, which would otherwise be skipped silently.
 """
 
 from pathlib import Path

@@ -1,5 +1,7 @@
-"""Tests of reuse in a repository with real Git commits: a task sees only its `paths`, and each ref has its own
-results.
+"""Tests of task result caching (`reuse`) in a repository with real Git commits.
+
+A task sees only the files in its `reuse.paths`, and each ref (branch, tag or pull request) has its own results. A hit
+means that a cached result is used instead of running the task.
 """
 
 from pathlib import Path

@@ -1,6 +1,6 @@
-"""Tests of backfills in simulated time, with failing leaders, and of their cost per day.
+"""Tests of backfills, which run a schedule for a range of past dates, in simulated time with failing leaders.
 
-The expected dates are computed with `zoneinfo`.
+They also check the cost per day. The expected dates are computed with `zoneinfo`.
 """
 
 import asyncio

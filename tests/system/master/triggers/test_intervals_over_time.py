@@ -1,6 +1,7 @@
-"""Tests in simulated time that a schedule's intervals never overlap over years of edits.
+"""Tests that the time intervals covered by a cron schedule's runs never overlap, over years of edits to the schedule.
 
-Every gap must be reported, and it must be possible to backfill it.
+They run in simulated time. Every gap between intervals must be reported, and it must be possible to backfill it (run it
+later).
 """
 
 from collections import Counter

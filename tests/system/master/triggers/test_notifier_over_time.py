@@ -1,4 +1,8 @@
-"""Tests of the leader's notifier in simulated time, with failing leaders, lost proposals and failing channels."""
+"""Tests of notification delivery and retries in simulated time, with failing leaders and lost Raft proposals.
+
+A channel is a destination, such as a webhook URL, and may fail or hang. A notification is "given up" when no more tries
+will be made.
+"""
 
 import asyncio
 import itertools

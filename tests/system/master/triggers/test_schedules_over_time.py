@@ -1,4 +1,8 @@
-"""Tests of schedules in simulated time, with failing leaders, lost proposals, daylight saving changes and catch-up."""
+"""Tests of cron schedules over long simulated periods, with failing leaders, lost Raft proposals and daylight saving.
+
+An occurrence is one scheduled time. Catch-up runs the occurrences that were missed during an outage, and the overlap
+policy applies while an earlier run is still active.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -145,7 +149,7 @@ def test_minutely_schedule_records_an_outcome_for_every_minute(group_of: Callabl
     assert decided(group, "without its action", minutes) == {"failed": 3}
 
 
-def test_failed_occurrence_has_no_run_at_command_version_1(
+def test_failed_occurrence_creates_no_run_in_a_cluster_with_older_masters(
     group_of: Callable[[int, int], Group], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(simulated_masters.Master, "command_version", 1)

@@ -1,4 +1,7 @@
-"""Tests of containers on the `docker` and `oci` runtimes: images, users, limits, networks, volumes and services."""
+"""Tests of running steps in containers: images, users, limits, networks, volumes and service containers.
+
+Each test runs on both container runtimes: `docker`, and `oci`, which needs no Docker daemon.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator

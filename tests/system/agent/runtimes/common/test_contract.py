@@ -1,4 +1,6 @@
-"""Contract tests that every runtime must pass, with a real agent and a fake master.
+"""Contract tests of running steps, which every runtime (Docker, Kubernetes, host and so on) must pass.
+
+They use a real agent and a fake master. A context is the container, or its equivalent, in which a step runs.
 
 Behavior that does not depend on the runtime (conditions, order, hooks) is tested only on `host`, except in the nightly
 run.

@@ -1,4 +1,8 @@
-"""Differential tests: Docker and the `oci` image store pull from one fake registry and must read each image alike."""
+"""Tests that the daemonless `oci` runtime pulls and interprets container images exactly as Docker does.
+
+Both pull from one fake registry, and the results are compared. Docker is written in Go, so Go's JSON parsing is the
+reference.
+"""
 
 import asyncio
 import bz2

@@ -1,5 +1,7 @@
-"""Tests that scripts get the same arguments, stdin and files on every runtime, and that requirements are installed
-once.
+"""Tests of script steps (such as Python or Node.js programs) and of installing their package requirements.
+
+A script must get the same arguments, stdin and files on every runtime. The agent installs each set of packages once and
+caches it for later tasks.
 """
 
 import asyncio

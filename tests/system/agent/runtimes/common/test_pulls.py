@@ -1,4 +1,7 @@
-"""Tests that an image pull appears in progress events, in the next step's note and in the reason of a timeout."""
+"""Tests that users can see when a task is waiting for an image pull.
+
+The pull appears in progress events, in a note on the next step, and in the reason of a timeout.
+"""
 
 import asyncio
 import random

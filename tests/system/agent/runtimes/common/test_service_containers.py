@@ -1,5 +1,6 @@
-"""Tests of services on the `docker` and `oci` runtimes: localhost ports, logs, users, volumes, limits and agent
-restarts.
+"""Tests of service containers (sidecars such as databases) on the `docker` and `oci` runtimes.
+
+They cover localhost ports, logs, users, volumes, limits, health checks and agent restarts.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,5 +1,7 @@
-"""Tests of image tag resolution and pull policies on the `docker` and `oci` runtimes, when tags move or registries
-fail.
+"""Tests of image tag resolution and pull policies on the `docker` and `oci` runtimes.
+
+A tag has "moved" when it points to a new image; the registry may also be slow or down. Result caching (`reuse`)
+resolves tags too, to detect that an image has changed.
 """
 
 import asyncio

@@ -1,5 +1,7 @@
-"""Tests specific to the `docker` runtime, on a real engine: labels, limits, networks, volumes and removed
-containers.
+"""Tests of running tasks on the `docker` runtime, for behavior that other runtimes do not share.
+
+They use a real Docker engine, and cover labels, limits, networks, volumes, complete logs and removed containers. The
+supervisor is Pistage's helper program inside a container, and the outbox is the agent's log buffer.
 """
 
 import asyncio

@@ -1,4 +1,7 @@
-"""Tests of which Docker images count as local, and that an attempt keeps its image when the name is retagged."""
+"""Tests of steps that use a locally built Docker image instead of one from a registry.
+
+The agent must recognize such an image, and a running task keeps its image if the name is retagged.
+"""
 
 import asyncio
 import subprocess

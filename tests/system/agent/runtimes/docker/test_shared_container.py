@@ -1,5 +1,6 @@
-"""Tests that the `docker` runtime resumes shared containers of the first release, which ran commands through a
-shell.
+"""Test of backward compatibility: an upgraded agent resumes Docker containers that Pistage's first release started.
+
+That release ran the commands of several steps through a shell in one shared container.
 """
 
 import asyncio

@@ -1,4 +1,8 @@
-"""Tests of the `kubernetes` runtime under faults, on a real cluster: exact logs, self-fencing pods and no leftovers."""
+"""Tests of fault tolerance on the `kubernetes` runtime, on a real cluster.
+
+When the agent or the API server fails, logs stay exact, pods stop their own steps, and no Kubernetes objects are left
+behind. The supervisor is Pistage's helper program inside a pod.
+"""
 
 import hashlib
 import shutil

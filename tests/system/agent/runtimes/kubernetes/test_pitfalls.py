@@ -1,4 +1,7 @@
-"""Tests of Kubernetes pitfalls on a real cluster: execs, logs, pod phases, variables, watches, events and quotas.
+"""Tests that the `kubernetes` runtime runs tasks correctly despite known quirks of Kubernetes, on a real cluster.
+
+They cover execs, logs, pod phases, variables, watches, events and quotas. A step or attempt is "lost" if the
+infrastructure fails under it.
 
 Failed and partitioned nodes are tested in tests/system/e2e/test_kubernetes.py.
 """

@@ -1,4 +1,7 @@
-"""Tests of the `oci` runtime with real containers: isolation, privileges, mounts, and cleanup after crashes."""
+"""Tests of the `oci` runtime, which runs containers with runc and needs no Docker daemon.
+
+They use real containers, and cover isolation, privileges, mounts, and cleanup after crashes.
+"""
 
 import asyncio
 import hashlib

@@ -1,4 +1,7 @@
-"""Tests of the root file system that the `oci` runtime builds from images with unusual contents."""
+"""Tests of building a container's root file system from an image with symlinks or declared volumes.
+
+They use the `oci` runtime, which runs containers without a Docker daemon.
+"""
 
 import tarfile
 from dataclasses import replace

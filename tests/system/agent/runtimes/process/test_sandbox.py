@@ -1,4 +1,7 @@
-"""Tests of the `sandbox` runtime's isolation from the host and its cleanup, with both bubblewrap and unshare."""
+"""Tests of the `sandbox` runtime, which runs steps as host processes in Linux namespaces, without images.
+
+They cover isolation from the host, volumes, cleanup and unsupported features, with both bubblewrap and unshare.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -1,4 +1,7 @@
-"""Tests of port forwarding by the supervisor's `forward` command, as built for each architecture."""
+"""Tests of TCP port forwarding by the supervisor, Pistage's helper program inside containers.
+
+Its `forward` command is tested as built for each architecture.
+"""
 
 import asyncio
 import os

@@ -1,4 +1,8 @@
-"""Tests of the supervisor, the static binary that runs commands in containers, as built for every architecture."""
+"""Tests of the supervisor, Pistage's static helper binary that runs commands inside containers.
+
+It is tested as built for every architecture. It writes a command's output to a spool file, followed by a trailer with
+the exit code.
+"""
 
 import errno
 import hashlib

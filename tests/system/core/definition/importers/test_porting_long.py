@@ -1,4 +1,6 @@
-"""Fuzz tests of `lint` on other CI tools' files, with random values under their keys."""
+"""Fuzz tests that `pistage lint` never crashes on other CI tools' pipeline files with random values under their
+keys.
+"""
 
 import random
 

@@ -1,4 +1,7 @@
-"""Tests that the limit on template parsing applies to a whole plan with very many templates."""
+"""Test that the limit on template parsing applies to a pipeline as a whole, not to each template.
+
+The limit protects planning, the step that expands a pipeline file with very many templates into an executable plan.
+"""
 
 import time
 

@@ -1,4 +1,8 @@
-"""Tests that the output of attached Docker containers is complete, however slowly it is read."""
+"""Tests that the agent reads a Docker container's output completely, however slowly the output is consumed.
+
+Docker (the "engine") drops unread output shortly after a container exits, so the agent must detect the exit and read
+the rest quickly.
+"""
 
 import asyncio
 import os
@@ -200,7 +204,7 @@ async def test_only_enough_output_is_buffered_to_unblock_the_engine() -> None:
 
 
 @pytest.mark.parametrize(("messages", "may_lack_some"), [(0, False), (15, False), (16, True)])
-async def test_slow_reader_is_flagged_as_lossy_only_if_the_engine_buffer_was_full(
+async def test_possible_output_loss_is_flagged_only_if_the_engine_buffer_was_full(
     messages: int, may_lack_some: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pistage.agent.runtimes.docker.engine.attached._BEHIND_S", -1.0)

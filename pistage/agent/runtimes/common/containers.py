@@ -64,9 +64,10 @@ def owner_of(users: Iterable[str | None]) -> str:
 
 
 def own_check(interval_s: float, retries: int) -> HealthCheck:
-    """Adapt an image's own health check so that it runs more often but allows the same total time.
+    """Return the schedule for running an image's HEALTHCHECK, given the image's `interval_s` and `retries`.
 
-    If `interval_s` or `retries` is 0, Docker's default is used.
+    A long interval is shortened, so that readiness is noticed sooner. The retries are increased to allow the same total
+    time. A value of 0 means Docker's default.
     """
     interval_s = interval_s or _CHECK_INTERVAL_S
     every_s = min(interval_s, _CHECK_EVERY_S)

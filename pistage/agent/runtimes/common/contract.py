@@ -87,7 +87,10 @@ class LaunchGate:
         self.has_begun = False
 
     def begin(self) -> None:
-        """Mark the command as possibly running. Call this before the first request that could start it."""
+        """Record that the command may be running from now on, so that a cancellation has to stop it.
+
+        A runtime calls this before the first request that could start the command.
+        """
         self.has_begun = True
 
 
@@ -207,10 +210,12 @@ FollowService = Callable[[RunningCommand], None]
 
 
 class ShellPipes(Protocol):
-    """The stdin and output pipes of the supervisor's `shell` command (shell.c)."""
+    """A two-way byte stream to the helper process that serves a debug shell, the step supervisor's `shell` command
+    (shell.c).
+    """
 
     async def write(self, data: bytes) -> None:
-        """Write to the supervisor's stdin. Does nothing if it has exited."""
+        """Send bytes to the helper process that serves the debug shell. Does nothing if that process has exited."""
 
     async def read(self) -> bytes:
         """Return the next output from either stream, or b"" once the supervisor has exited or is unreachable."""
@@ -272,9 +277,11 @@ class Executor(Protocol):
         """
 
     async def resolve_tags(self) -> None:
-        """Resolve the tags of locally present images, concurrently with `prepare` and the steps.
+        """Determine which exact image each of the task's tags refers to, for the images that are already on this
+        machine.
 
-        A failure is raised when the image is first used, not here.
+        This runs concurrently with `prepare` and the steps. It raises no errors: a failure is raised when the image is
+        first used.
         """
 
     async def prepare(self) -> None:
@@ -283,10 +290,11 @@ class Executor(Protocol):
         """
 
     async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
-        """Start or reattach to the task's service at `index`, and wait until it is ready.
+        """Start the task's service container number `index`, or reattach to it after a restart, and wait until it is
+        ready.
 
-        `follow` is called once the service is running. This is called after `prepare`, when the workspace has its
-        files. Raises ExecutionError on failure.
+        The callback `follow` is invoked as soon as the service is running. Call this method after `prepare`, once the
+        workspace has its files. Raises ExecutionError on failure.
         """
 
     async def start(self, context: Context, command: StepCommand) -> RunningCommand:
@@ -310,9 +318,11 @@ class Executor(Protocol):
         """
 
     async def variables(self, step: Step) -> Mapping[str, bytes]:
-        """Return the files in the step's own PISTAGE_ENV directory, with the same rules as `outputs`.
+        """Return the variables that `step` exported to subsequent steps, as the files in its $PISTAGE_ENV directory, by
+        name.
 
-        This is called only if the task has `hands_on_variables`.
+        The limits and errors are those of `outputs`. This is called only if the task's steps export variables
+        (`hands_on_variables`).
         """
 
     async def workspace(self) -> FileTree:
@@ -334,9 +344,9 @@ class Executor(Protocol):
         """Return messages for failures outside the steps, such as of a service. Call this before removing anything."""
 
     def retire(self, context: Context) -> None:
-        """Remove the container of `context` in the background.
+        """Remove a container (`context`) that the task no longer needs, in the background.
 
-        Its steps must have finished, and their results must be in the journal.
+        The container's steps must have finished, and their results must already be saved in the agent's journal.
         """
 
     async def kill(self) -> None:
@@ -380,7 +390,10 @@ class Runtime(Protocol):
         """Return the script languages that this runtime can run without an image."""
 
     def installs(self) -> tuple[str, ...]:
-        """Return the subset of `languages` for which requirements can be installed."""
+        """Return the script languages for which this runtime can install required packages without an image.
+
+        The result is a subset of what `languages` returns.
+        """
 
     async def image_id(self, name: str) -> str | None:
         """Return the id of the image that a step would get for `name`, or None if that requires a registry."""

@@ -19,7 +19,10 @@ _CHOOSES_DEVICES = frozenset({"NVIDIA_VISIBLE_DEVICES", "AMD_VISIBLE_DEVICES"})
 
 
 class AttemptGpus:
-    """Allocates GPUs from the agent's pool to an attempt's contexts, and journals each allocation before it is used."""
+    """Assigns GPUs from the agent's pool to the containers of one attempt.
+
+    Each assignment is saved in the journal before it is used, so that it survives an agent restart.
+    """
 
     def __init__(self, pool: GpuPool, attempt_id: str, notebook: AttemptNotes) -> None:
         self._pool = pool
@@ -28,7 +31,10 @@ class AttemptGpus:
         self._turns: dict[str, asyncio.Lock] = {}
 
     async def of(self, context: Context) -> tuple[Gpu, ...]:
-        """Return the context's GPUs. On first use, wait until the requested number is free and allocate them."""
+        """Return the GPUs assigned to a container (`context`).
+
+        The first call waits until as many GPUs as the container requests are free, and then assigns them.
+        """
         async with self._turns.setdefault(context.id, asyncio.Lock()):  # parallel steps share one allocation
             return await self._held_or_taken(context)
 

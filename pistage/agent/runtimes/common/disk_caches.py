@@ -27,8 +27,9 @@ class CachedItem(Frozen):
 
 
 class DiskCache(Frozen):
-    """An evictable cache on the file system of `directory`, which is None if the agent cannot access it.
+    """A cache from which the agent can evict items to free disk space.
 
+    `directory` shows which file system the cache occupies, and is None if the agent cannot access that location.
     Listing and evicting items must work on a full disk. Both may raise OSError or ExecutionError.
     """
 

@@ -37,7 +37,10 @@ class ImageQueryResponder:
             self._asked.put_nowait(asked)
 
     async def pump(self, send: Callable[[ImageIds], Awaitable[None]]) -> None:
-        """Resolve queued queries and send the responses, until cancelled."""
+        """Respond to the leader's queued queries about which images certain names resolve to, until cancelled.
+
+        Each response is passed to `send`.
+        """
 
         async def answer() -> None:
             while True:

@@ -29,9 +29,9 @@ _LINKS_IN_A_ROW_MAX: Final = 16
 
 
 class LinkedTree:
-    """A `FileTree` wrapper that follows the symbolic links that `find` and `follow` encounter.
+    """Wraps a `FileTree`, which never follows symbolic links, so that links in explicitly requested paths are followed.
 
-    Links that point outside the tree are never followed.
+    Paths are requested through `find` or `follow`. Links that point outside the tree are still never followed.
     """
 
     def __init__(self, tree: FileTree) -> None:
@@ -111,9 +111,10 @@ class LinkedTree:
 
 
 def named_by(selection: Selection) -> set[str]:
-    """Return the paths at which symbolic links are followed for `selection`.
+    """Return the paths that should be resolved if they are symbolic links, given the file patterns in `selection`.
 
-    These are the starting path of each pattern, and those of its ancestors that the selection includes.
+    These are the fixed start of each pattern, such as `a/b` for `a/b/*.txt`, and those of its parent directories that
+    the patterns also select.
     """
     return {part for start in selection.starts for part in _way_to(start) if part == start or selection.takes(part)}
 

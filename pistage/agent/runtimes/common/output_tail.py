@@ -26,4 +26,7 @@ class OutputTail:
         return self._lengths[stream]
 
     async def note_gap(self, stream: int, offset: int) -> None:
-        """Ignore the gap."""
+        """Ignore a report that some output was lost.
+
+        This sink only retains an excerpt for error messages, and marks no gaps.
+        """

@@ -14,10 +14,11 @@ _READY = ".ready"
 
 
 class Packages:
-    """A cache of installed requirement sets. Each set is installed once, even if requested concurrently.
+    """A cache of the packages installed for scripts, with one entry for each list of requirements.
 
-    A marker file, written last, shows that a set is complete. The `remove` callback deletes the set with a given key,
-    and returns False if it is still in use.
+    An entry is installed only once, even if several attempts request it concurrently. A marker file, written last,
+    shows that it is complete. The `remove` callback deletes the entry with a given key, and returns False if it is
+    still in use.
     """
 
     def __init__(self, root: Path, remove: Callable[[str], Awaitable[bool]]) -> None:

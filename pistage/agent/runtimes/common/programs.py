@@ -127,7 +127,11 @@ def source_of(settings: AgentConfig, program: Program) -> Interpreter:
 
 
 def packages_key(program: Program, where: Sequence[str], source: Interpreter) -> str:
-    """Return a cache key that covers all inputs of a package set. `where` identifies the image or interpreter."""
+    """Return the cache key for the packages that a script requires.
+
+    It is a hash of the installer, the package source, the requirements and `where`, which identifies the image or
+    interpreter.
+    """
     parts = [program.installer, *where, str(source.packages or ""), source.index or "", *sorted(program.requirements)]
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:32]
 

@@ -39,11 +39,14 @@ class PullProgress:
 
 
 class AttemptPulls:
-    """Tracks and reports the image pulls of one attempt.
+    """Tracks the image pulls of one attempt, and reports on them through three callbacks that the caller may set.
 
-    If `tell` is set, it receives the progress `sentence` periodically, and "" at the end. `remark` receives warnings
-    for the run. `record` takes an image's name, its digest and whether the jobs of a matrix share it, and returns the
-    digest to use.
+    `tell` periodically receives a line that describes the progress, and "" when pulling ends.
+
+    `remark` receives warnings to display with the run.
+
+    `record` reports a resolved image. It takes the image's name, its digest and whether all jobs of a matrix must use
+    the same image. It returns the digest to use.
     """
 
     def __init__(self) -> None:
@@ -68,7 +71,7 @@ class AttemptPulls:
         self._notes[note] = note
 
     def take_notes(self) -> list[str]:
-        """Return the notes on pulls and digests since the last call."""
+        """Return and clear the pending messages for the user about image pulls and the digests that were chosen."""
         notes, self._notes = list(self._notes.values()), {}
         return notes
 

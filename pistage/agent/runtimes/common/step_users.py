@@ -13,7 +13,10 @@ KnownUser = Callable[[Step], Awaitable[str | None]]
 
 
 class StepUsers(StrEnum):
-    """Which users work in a workspace in addition to its owner, who is the first step's user."""
+    """Classifies who else, other than its owner, runs steps in a workspace: no one, only root, or other users.
+
+    The owner is the user of the task's first step. The class determines which permissions the workspace needs.
+    """
 
     NOBODY = "nobody"
     ROOT = "root"  # root needs no extra permissions
@@ -21,9 +24,9 @@ class StepUsers(StrEnum):
 
 
 def kinds_of_steps(task: Task) -> dict[tuple[str | None, str], Step]:
-    """Return one step for each distinct (user, image) pair in the task.
+    """Return one representative step for each combination of user and image among the task's non-skipped steps.
 
-    If there is only one pair, the workspace does not have to be writable for other users.
+    If there is only one combination, all steps run as the same user, so the workspace need not be writable for others.
     """
     return {(step.user, task.context_of(step).image): step for step in task.steps() if step.skip_reason is None}
 
@@ -43,9 +46,10 @@ async def users_of(task: Task, known_user: KnownUser) -> StepUsers:
 async def marked_if_private(
     task: Task, context: Context, known_user: KnownUser, directories: Sequence[str]
 ) -> list[str]:
-    """Format directories for the supervisor, prefixing `=` to those that only their owner may write to.
+    """Return `directories` with a `=` before each one that only its owner needs to write to.
 
-    Mounted directories are never private, since steps of other tasks may use them.
+    The step supervisor reads that mark when it creates the directories. None is marked if several non-root users share
+    the workspace. Directories on mounts are never marked, since steps of other tasks may use them.
     """
     if task.shares_workspace and await users_of(task, known_user) is StepUsers.OTHERS:
         return list(directories)

@@ -17,7 +17,11 @@ RUN_RESOURCE_PREFIX: Final = "pistage-"
 
 
 def physical_volume(volume: Volume, run_id: str, index: int) -> str:
-    """Return the machine's name for a plan's volume. Raises ExecutionError `refused` if tasks may not use it."""
+    """Return the actual name on this machine of a volume that the pipeline declares.
+
+    An external volume retains its name. Any other is named after the run and its `index` in the run's volumes. Raises
+    ExecutionError `refused` for an external name that is invalid or reserved for runs.
+    """
     if volume.is_external:
         if volume.name.startswith(RUN_RESOURCE_PREFIX):
             raise ExecutionError(FailureClass.REFUSED, f"the volume {volume.name} belongs to another run")

@@ -76,9 +76,11 @@ class BindPolicy:
             raise refused(f"{source} cannot be mounted: {cause}") from None
 
     def _home(self) -> tuple[int, int] | None:
-        """Return the device and inode of the directory that contains the agent's intermediate bind mounts.
+        """Return the device and inode of the directory under which the agent re-mounts checked host paths, or None if
+        it is inaccessible.
 
-        The pair identifies that directory across mount namespaces.
+        Comparing the results from two mount namespaces shows whether the agent and the container engine see the same
+        directory.
         """
         try:
             known = self._pins.parent.stat()
@@ -126,9 +128,9 @@ class BindPolicy:
         return str(target)
 
     def unpin(self, attempt_id: str) -> None:
-        """Remove the intermediate bind mounts that `pin` created for an attempt.
+        """Unmount the temporary mounts through which `pin` passed an attempt's host paths to the container engine.
 
-        Call this once the attempt's containers have their own mounts or are gone.
+        Call this once the attempt's containers have mounted those paths themselves, or are gone.
         """
         if (self._pins / attempt_id).is_dir():
             with contextlib.suppress(OSError):  # the engine is gone; the next sweep removes them

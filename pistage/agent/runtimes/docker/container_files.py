@@ -33,9 +33,9 @@ class _User(Frozen, kw_only=False):
 
 
 class ContainerTree(ListedTree):
-    """A `FileTree` for the files below the absolute path `top` in a container.
+    """Lists, reads and writes the files below the absolute path `top` in a Docker container. Implements `FileTree`.
 
-    `opened` must return the id of the container and ensure that it is running.
+    The callback `opened` must ensure that the container is running, and return its id.
     """
 
     def __init__(self, engine: Engine, opened: Callable[[], Awaitable[str]], *, top: str, user: str) -> None:
@@ -105,9 +105,10 @@ class ContainerTree(ListedTree):
 
     @asynccontextmanager
     async def _helper(self, container: str, *words: str, user: str = "0") -> AsyncIterator[Stream]:
-        """Run a supervisor command in the container and yield its stream.
+        """Run one of the step supervisor's subcommands, such as `list`, in the container, and yield its input and
+        output stream.
 
-        The command ends when the block exits, at the latest.
+        `words` is the subcommand with its arguments. If it is still running when the `with` block exits, it is ended.
         """
         body = {"Cmd": [supervisor.PATH, *words], "User": user, "AttachStdin": True, "AttachStdout": True}
         exec_id = await self._engine.create_exec(container, body | {"AttachStderr": True})

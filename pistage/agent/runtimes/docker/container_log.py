@@ -114,9 +114,9 @@ class ContainerLog(Mutable, kw_only=False):
             self.notebook.write(self._note, notes)
 
     async def tell(self, sink: Sink) -> None:
-        """Follow the log from the start and write it to `sink`, skipping output that the sink already has.
+        """Stream the container's log to `sink`, skipping the output that the sink already has.
 
-        Reaching the end of the log does not mean that the container has exited. Call `complete` once it has.
+        This may return before the container has exited. After the exit, call `complete` to read the rest.
         """
         if self._told < len(self._absences):
             # Report gaps before following the log, because a stream has a gap even if no more output arrives.

@@ -60,9 +60,10 @@ _FORWARDS = "forwards:"  # prefix of the journal key that marks a context whose 
 
 
 class DockerExecutor:
-    """The `Executor` of the docker runtime, which manages the containers of one attempt.
+    """Runs one attempt in Docker containers, and manages those containers. Implements `Executor`.
 
-    Container names are derived from the attempt and the context, so that no container is created twice.
+    Each container's name is built from the attempt's id and the container's id in the plan, so that none is created
+    twice.
     """
 
     def __init__(
@@ -377,7 +378,11 @@ class DockerExecutor:
         return MainProcess(self._engine, self._log_of(known["Id"], command), None)
 
     async def _create_step(self, context: Context, spec: policy.ContainerSpec) -> str | None:
-        """Create a context's container and return its id, or None if it was already started before an agent restart."""
+        """Create the container in which the steps of `context` run, with its mounts, networks and GPUs, and return its
+        id.
+
+        Return None if that container had already been started before the agent restarted.
+        """
         mounts, vetted = self._mounts(context)
         mounts += await self._programs.mounts(context)
         devices = await self._gpus.of(context)
@@ -492,7 +497,10 @@ class DockerExecutor:
         return joined
 
     def _mounts(self, context: Context | Service) -> tuple[list[policy.VolumeMount], tuple[str, ...]]:
-        """Return the context's mounts under their names in the engine, and the bind sources that passed the policy."""
+        """Return the mounts for a step or service container, with their sources translated for the container engine.
+
+        The second result lists the host paths among them that were checked and approved as bind mounts.
+        """
         names = volume_names(self._assign)
         mounts, vetted = [], []
         for mount in context.mounts:

@@ -54,9 +54,11 @@ class EngineSource:
         self.untraced: Container[str] = self._untraced
 
     async def find_local(self, name: str, *, is_pulled: bool = False) -> str:
-        """Return a pinned reference to the local copy of an image, or "" if there is none.
+        """Return an immutable reference (a digest or an image id) to the local copy of an image, or "" if there is
+        none.
 
-        With `is_pulled`, record that the image came from its registry.
+        Pass `is_pulled` after a pull, to record that the local copy came from the registry and was not built on this
+        machine.
         """
         with translated_errors():
             image = await self._images.engine.image(name)
@@ -72,10 +74,10 @@ class EngineSource:
         return with_digest(name, self._known.get(name)) if digests else str(image.get("Id"))
 
     async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
-        """Resolve a tag in its registry and return a pinned reference.
+        """Look up an image tag in its registry, and return an immutable reference to its current version.
 
-        A local copy is updated by a pull, which needs only a HEAD request if the tag has not moved. A tag that was
-        built locally is never replaced, because other pipelines rely on it.
+        If the engine has a local copy, the lookup is done by pulling, which costs only a HEAD request if the tag has
+        not moved. An image that was built locally is never replaced, because other pipelines rely on it.
         """
         if digest_in(local):
             return await self._update(name, auth, local, on_answer)

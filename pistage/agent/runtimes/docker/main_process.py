@@ -147,7 +147,11 @@ class MainProcess:
             heard.add(message.data)
 
     async def _note_what_was_forgotten(self, sink: Sink, safe_ns: int) -> None:
-        """Record a gap if the engine may have dropped output because this client was too slow."""
+        """Mark a gap in the step's log if the agent read so slowly that the container engine may have discarded output.
+
+        That is the case if `safe_ns`, the time when the agent stopped blocking the engine, is too long after the
+        container's exit.
+        """
         known = await self._engine.inspect(self.container) or {}
         try:
             finished_s = datetime.fromisoformat(known["State"]["FinishedAt"]).timestamp()

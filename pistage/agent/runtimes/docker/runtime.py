@@ -89,7 +89,9 @@ class DockerRuntime(DockerResources):
         return ()
 
     def installs(self) -> tuple[str, ...]:
-        """Return no package installers, because they come from the images."""
+        """Return the script languages for which the agent's own tools can install packages: none, since containers use
+        the tools in their images.
+        """
         return ()
 
     def tag_resolver(self) -> TagResolver:

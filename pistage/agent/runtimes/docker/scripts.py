@@ -108,7 +108,9 @@ class DockerPrograms:
         return replace(programs.in_container(command, program, packages), archive=archive)
 
     async def mounts(self, context: Context) -> list[policy.VolumeMount]:
-        """Return mounts for the packages that a context's scripts require, installing them if necessary."""
+        """Return read-only mounts of the packages that the scripts in one container require, installing them if
+        necessary.
+        """
         steps = self._assign.task.steps_in(context)
         found = {}
         for program in [step.program for step in steps if step.program is not None and step.program.requirements]:

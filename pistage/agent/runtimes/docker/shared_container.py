@@ -318,7 +318,11 @@ class ExecProcess:
                 await asyncio.sleep(_POLL_S)
 
     async def _drain(self) -> None:
-        """Start a process that drains the command's streams, since only the spool files are read from now on."""
+        """Start a helper process that discards the command's live output, so that unread pipes cannot block the
+        command.
+
+        From now on, the agent reads the output only from the copies that are saved to files in the container.
+        """
         exec_id = await self._helper("drain", self._key, user=self._user)
         await self._read_all(await self._engine.start_exec(exec_id))
         self._is_drained = (await self._engine.exec_state(exec_id) or {}).get("ExitCode") == 0

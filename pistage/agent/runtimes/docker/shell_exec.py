@@ -16,7 +16,7 @@ from pistage.agent.runtimes.docker.engine.client import Engine
 
 
 class ShellExec:
-    """The `ShellPipes` of a debug shell, backed by the stream of a Docker exec."""
+    """Carries the input and output of a debug shell over a `docker exec` stream. Implements `ShellPipes`."""
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream

@@ -59,9 +59,10 @@ class PodAdmission:
         logins: Sequence[str] = (),
         is_dry: bool = False,
     ) -> Manifest | None:
-        """Create an attempt's pod, with the same result as `KubernetesApi.create`.
+        """Create an attempt's pod, adapted to the namespace's admission rules. Return it, or None if it already exists.
 
-        `logins` are the names of image pull Secrets.
+        `logins` are the names of the Secrets with which to pull its images. With `is_dry`, the request is only a dry
+        run.
         """
         secrets = [{"name": name} for name in logins]
         learn = partial(self._learn, assign, template, owner, secrets)

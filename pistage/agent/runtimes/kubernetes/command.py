@@ -100,10 +100,10 @@ class PodCommand:
         return ended
 
     async def _untold(self, kind: SupervisorAnswer, why: str, *, has_begun: bool) -> Exit:
-        """Handle a command that ended without a trailer.
+        """Handle a command that ended without reporting its exit status.
 
-        Return an OOM exit status if the kernel killed its whole container. Otherwise the command has no result, so
-        raise `ExecutionError`.
+        If the kernel killed its whole container for lack of memory, return an OOM exit status. Otherwise the command
+        has no result, so raise `ExecutionError`.
         """
         if why == RESTARTED and await self._pod.was_oom(self._container):
             if has_begun:

@@ -79,7 +79,11 @@ class ContainerLink:
         await self.send(*before, order(SupervisorOrder.PING))
 
     async def next(self) -> SupervisorFrame:
-        """Return the supervisor's next response. One arrives at least once per lease renewal interval."""
+        """Wait for the next response from the step supervisor in the container, and return it.
+
+        The wait is bounded, because an idle connection is pinged whenever the pod's lease is due for renewal, and the
+        reply counts as a response.
+        """
         while (found := self._frames.next()) is None:
             left_s = self._asked_at + self._lease.interval_s - asyncio.get_running_loop().time()
             if self._asked or self._is_verb:

@@ -120,7 +120,10 @@ class KubernetesExecutor:
         return self._running
 
     async def wait_for_place(self, tell: ReportWaiting | None) -> bool:
-        """Create the pod and wait until all its containers run. Return False if it was already running."""
+        """Create the attempt's pod, and wait until all its containers run.
+
+        Return True, so that the task's timeout starts only now, or False if the pod was already running.
+        """
         if self._running is not None:
             return False
         specs.refuse_unless_possible(self._assign, self._site.settings)
@@ -208,11 +211,11 @@ class KubernetesExecutor:
         return replace(command, env={**command.env, **secret_paths(command)}), before
 
     async def _directories(self, container: specs.PodContainer, context: Context) -> list[bytes]:
-        """Return the supervisor requests that create the directories for a container's steps, unless they already
-        exist.
+        """Return the requests that create the directories for a container's steps, or none if that has been done
+        already.
 
-        The directories are not created until the container's first command, because an earlier step may need an empty
-        workspace.
+        They are sent with the container's first command and no sooner, because an earlier step in another container may
+        need an empty workspace.
         """
         if container.name in self._furnished:
             return []
@@ -307,7 +310,7 @@ class KubernetesExecutor:
 
 
 class ShellLink:
-    """The `ShellPipes` of a debug shell, backed by an exec connection to a pod."""
+    """Carries the input and output of a debug shell over an exec connection to a pod. Implements `ShellPipes`."""
 
     def __init__(self, pod: AttemptPod, link: ContainerLink) -> None:
         self._pod, self._link = pod, link
@@ -315,8 +318,9 @@ class ShellLink:
 
     @classmethod
     async def start(cls, pod: AttemptPod, container: str, before: bytes) -> ShellLink:
-        """Start a debug shell's supervisor in the container, without retries. The requests in `before` are sent
-        first.
+        """Start the helper process that serves a debug shell in a pod's container, and return the connection to it.
+
+        `before` contains encoded requests to execute first, such as a switch of user. A failure is not retried.
         """
         await pod.refuse_if_ending()
         try:

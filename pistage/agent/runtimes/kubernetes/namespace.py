@@ -51,7 +51,10 @@ class AgentNamespace:
         self._execs: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     def execs_on(self, node: str) -> asyncio.Semaphore:
-        """Return the semaphore to hold while starting an exec on `node`."""
+        """Return the semaphore that limits how many exec connections to pods on `node` are being opened at once.
+
+        The limit is per node, so that a hung node does not block the others.
+        """
         return self._execs.setdefault(node, asyncio.Semaphore(_EXECS_BEGUN_MAX))
 
     def begin(self, job: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:

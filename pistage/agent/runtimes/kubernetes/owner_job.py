@@ -34,7 +34,12 @@ class OwnerJob:
         self.owner: specs.ObjectOwner | None = None
 
     async def renew(self) -> None:
-        """Extend the Job's deadline, and create the Job and the supervisor's ConfigMap if they are missing."""
+        """Postpone the expiry of the Job that owns the agent's Kubernetes objects, so that Kubernetes does not delete
+        them.
+
+        If they are missing, also create that Job and the ConfigMap that supplies pods with the step supervisor's
+        binaries.
+        """
         job = await self._api.fetch("jobs", self.name)
         if job is not None and _is_over(job):
             await self._api.delete("jobs", self.name)

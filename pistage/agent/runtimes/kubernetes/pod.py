@@ -41,9 +41,9 @@ _LATE: Final = 1.5  # renewal intervals to wait before opening a connection just
 
 
 class AttemptPod:
-    """An attempt's pod whose containers have started.
+    """Controls an attempt's pod once its containers have started: connects to them, monitors them and stops them.
 
-    `used` lists the containers in which commands may have been started before an agent restart.
+    After an agent restart, `used` lists the containers in which commands may already have been started.
     """
 
     def __init__(
@@ -140,9 +140,9 @@ class AttemptPod:
             self.drop(link)
 
     async def persist(self, job: Callable[[], Awaitable[T]]) -> T:
-        """Run `job`, and retry it whenever its connection breaks.
+        """Run `job`, an operation on the pod, and retry it whenever the connection to the pod breaks.
 
-        Raise `ExecutionError` (`lost`) once the pod has stopped and none of its processes can be running.
+        If the pod stops, raise `ExecutionError` (`lost`), but only once none of its processes can still be running.
         """
         backoff = BackoffDelay(_RETRY_MIN_S, _RETRY_MAX_S)
         while True:
@@ -176,7 +176,11 @@ class AttemptPod:
     # --- lease ----------------------------------------------------------------------------------------------
 
     async def _keep_lease(self) -> None:
-        """Renew the lease whenever no other connection does, such as between steps or while output is blocked."""
+        """Renew the pod's lease in the background, so that the pod does not conclude that the agent is gone and stop
+        its commands.
+
+        A renewal is sent only when no other connection has sent one, such as between steps or while output is blocked.
+        """
         lease, tries = self._lease, 0
         while (now := self._loop.time()) < lease.over_at:
             if (left_s := lease.renewed_at + _LATE * lease.interval_s - now) > 0:

@@ -171,7 +171,7 @@ class KubernetesRuntime:
         return (note,)
 
     def languages(self) -> tuple[str, ...]:
-        """Return no script languages, because interpreters come from the images."""
+        """Return the script languages that can run without an image: none, since every step runs in a container."""
         return ()
 
     def installs(self) -> tuple[str, ...]:

@@ -77,7 +77,11 @@ class ObjectOwner(Frozen):
     program_uid: str = ""
 
     def metadata(self, name: str, **labels: str) -> Manifest:
-        """Return the `metadata` for a Kubernetes object that the Job owns."""
+        """Return the `metadata` for a new Kubernetes object, with the agent's labels and a reference to the agent's Job
+        as owner.
+
+        Kubernetes deletes the object when that Job is deleted.
+        """
         return {
             "name": name,
             "labels": labels_of_agent(self.agent_id) | {LABEL + key: value for key, value in labels.items()},
@@ -136,9 +140,11 @@ def unsupported_traits(settings: AgentConfig) -> tuple[Trait, ...]:
 
 
 def refuse_unless_possible(assign: Assign, settings: AgentConfig) -> None:
-    """Raise `ExecutionError` (`refused`) if the task needs something that a pod cannot provide.
+    """Raise `ExecutionError` (`refused`) if the task needs something that a pod cannot provide, such as an external
+    network.
 
-    The masters know most of these restrictions, and do not assign such tasks.
+    This is a final check: the masters already know most of these restrictions, and avoid assigning such tasks to this
+    agent.
     """
     task = assign.task
     if trait := next((one for one in traits_of(task) if one in unsupported_traits(settings)), None):
@@ -151,9 +157,9 @@ def refuse_unless_possible(assign: Assign, settings: AgentConfig) -> None:
 
 
 def containers_of(task: Task, settings: AgentConfig) -> list[PodContainer]:
-    """Return the containers of a task's pod.
+    """Return the containers that a task's pod needs, for its steps and for its services.
 
-    A context whose steps are all skipped gets no container, so its image is not pulled.
+    A container whose steps are all skipped is omitted, so that its image is not pulled.
     """
     steps = [step for step in task.steps() if step.skip_reason is None] or list(task.steps())[:1]
     is_restricted = settings.kubernetes_security == "restricted"

@@ -99,9 +99,11 @@ def _in_the_way(group: Path) -> list[str]:
 
 
 def _vacate(top: Path) -> None:
-    """Move the processes of a container's top cgroup into a child, where the same limits still apply.
+    """Move all processes out of the cgroup `top` into a child of it, so that step containers can have memory limits.
 
-    Otherwise runc would make the whole tree threaded, and memory could not be limited in it.
+    This is for an agent that itself runs in a container, whose root cgroup is `top`. The same limits still apply to the
+    moved processes. If they stayed, runc would switch the whole tree to threaded mode, in which memory cannot be
+    limited.
     """
     for _ in range(_MOVES_MAX):
         for process in _in_the_way(top):

@@ -39,7 +39,11 @@ async def try_runtime(settings: AgentConfig) -> tuple[str, tuple[str, ...]]:
 
 @contextlib.asynccontextmanager
 async def image_store(settings: AgentConfig) -> AsyncIterator[tuple[ImageStore, str]]:
-    """Open the image store for these agent settings, and yield it with a holder id that is released on exit."""
+    """Open the image store for temporary use outside any attempt, and yield it with a new id to use in place of an
+    attempt id.
+
+    Images requested under that id are protected from eviction until the block exits.
+    """
     async with unopened_store(settings) as store:
         await store.open()
         holder = new_id()

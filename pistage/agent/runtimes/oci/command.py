@@ -1,7 +1,8 @@
-"""Runs a command in an OCI container exactly once, and reads its output from its spool files (run.c).
+"""Runs a command in an OCI container exactly once, and reads its output.
 
-The files are in the container's bundle, so they outlive both the agent and the container. They end with trailers that
-carry the exit status. The supervisor connection only signals new output and applies backpressure to the command.
+The step supervisor (run.c) saves the output to files, and ends each with a marker that carries the exit status. The
+files are in the container's directory on the host, so they outlive both the agent and the container. The connection to
+the supervisor carries no output: it only signals new output and applies backpressure to the command.
 """
 
 from __future__ import annotations
@@ -105,7 +106,10 @@ class OciCommand:
                 may_print = await link.has_rung()
 
     async def _watching(self) -> SocketLink | None:
-        """Return a connection that signals the command's new output, or None if the container has stopped."""
+        """Open a connection on which the container notifies the agent whenever the command has new output.
+
+        Retry until that succeeds. Return None if the container has stopped.
+        """
         while True:
             with suppress(LinkBrokenError):
                 return await self._linked(order(SupervisorOrder.WATCH, self._key))
@@ -191,7 +195,7 @@ class _Spool:
         return bool(piece)
 
     def end(self, count: int) -> bytes:
-        """Return the last `count` bytes of the spool file."""
+        """Return the last `count` bytes of the file in which this output stream is saved."""
         if (file := self._opened()) is None:
             return b""
         return os.pread(file, count, max(0, os.fstat(file).st_size - count))

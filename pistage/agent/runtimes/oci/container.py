@@ -94,7 +94,11 @@ class OciContainer:
             yield link
 
     async def carry_out(self, *orders: bytes) -> None:
-        """Have the supervisor execute encoded requests. Raise `ExecutionError` if one fails."""
+        """Send the encoded requests `orders`, such as file writes, to the container's step supervisor, and wait until
+        they are done.
+
+        Raise `ExecutionError` if one fails.
+        """
         async with self.linked() as link:
             await link.carry_out(*orders)
 

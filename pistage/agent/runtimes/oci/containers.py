@@ -69,7 +69,10 @@ class AttemptContainers:
         return container
 
     def command(self, name: str, key: str) -> OciCommand:
-        """Return the handle for command `key` in the named container. It need not have been started."""
+        """Return an object for starting or following the command with the id `key` in the container `name`.
+
+        This does not start the command.
+        """
         if (salt := self._notebook.read(_SALT)) is None:
             self._notebook.write(_SALT, salt := os.urandom(12).hex())
         return OciCommand(self.named(name), key, salt)
@@ -106,7 +109,10 @@ class AttemptContainers:
 
 
 async def stop_containers(machine: OciMachine, attempt_id: str, named: Callable[[str], OciContainer]) -> None:
-    """Stop every container that has a bundle in the attempt's directory."""
+    """Stop every container of an attempt, as found from the subdirectories of the attempt's directory.
+
+    `named` returns the `OciContainer` for a container's name.
+    """
     bundles = (machine.attempts / attempt_id).glob("*")
     await all_of(named(bundle.name).stop() for bundle in bundles if bundle.name != WORKSPACE_DIRECTORY)
 

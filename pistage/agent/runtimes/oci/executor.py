@@ -154,7 +154,9 @@ class OciExecutor:
         return self._known_images[context.id]
 
     async def _opened(self, context: Context) -> OciContainer:
-        """Return a context's running container, with its directories created."""
+        """Return the container for the steps of `context`, first starting it and creating their directories if
+        necessary.
+        """
         container = await self._containers.opened(context.id, partial(self._make, context))
         if not self._containers.is_used(context.id):
             image = (await self._image(context)).configuration
@@ -266,7 +268,10 @@ class OciExecutor:
 
 
 class OciTree(SupervisorFileTree):
-    """A `SupervisorFileTree` for the files in an OCI container. `opened` must return the running container."""
+    """Lists, reads and writes the files below `top` in an OCI container, through the step supervisor that runs in it.
+
+    The callback `opened` must ensure that the container is running, and return it.
+    """
 
     def __init__(self, opened: Callable[[], Awaitable[OciContainer]], *, top: str, become: bytes = b"") -> None:
         super().__init__(top, spools=HOME, become=become)

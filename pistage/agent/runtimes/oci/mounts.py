@@ -27,9 +27,10 @@ WORKSPACE_DIRECTORY = "workspace"
 
 @contextmanager
 def mounts_of(machine: OciMachine, assign: Assign, context: Context | Service) -> Iterator[list[DirectoryMount]]:
-    """Yield the mounts of a context or service. Start its container inside the block.
+    """Yield the volume, bind and workspace mounts for a step or service container.
 
-    Raise `ExecutionError` (`refused`) for a mount that is not allowed.
+    The caller must start the container inside the `with` block, because the checked bind sources stay open only until
+    it exits. Raise `ExecutionError` (`refused`) for a mount that is not allowed.
     """
     with ExitStack() as stack:
         try:

@@ -35,7 +35,10 @@ while sleep 30 && read -r pid rest <"$2" && [ "$pid" = $$ ]; do :; done
 
 
 def holder_command(file: Path, setup: str = "") -> list[str]:
-    """Return the command line of a holder that runs the shell commands in `setup`, then idles."""
+    """Return the command line of a process that exists only to keep a Linux namespace alive.
+
+    It runs the shell commands in `setup` and then idles. `file` is its PID file.
+    """
     return ["/bin/sh", "-ec", _HOLD.format(setup=setup), "pistage-holder", str(file.parent), file.name]
 
 
@@ -48,7 +51,7 @@ class NamespaceHolder(Frozen):
 
     @classmethod
     def find(cls, file: Path) -> NamespaceHolder | None:
-        """Return the holder process recorded in a PID file, or None if it is not running.
+        """Find the process that keeps a namespace alive, from its PID file. Return None if it is not running.
 
         None is also returned if the file was copied from another agent's data directory.
         """

@@ -109,9 +109,10 @@ def failed_start(bundle: Path) -> ExecutionError:
 
 
 def _words_of(mount: DirectoryMount) -> list[str]:
-    """Return the arguments that describe a bind mount to the launcher (BIND in launch.c).
+    """Return the arguments with which the container launcher (BIND in launch.c) mounts exactly the file that the agent
+    checked.
 
-    The list is empty if the mount has no open file descriptor.
+    They identify the file by its device and inode. The list is empty for a mount without an open descriptor.
     """
     if mount.descriptor is None:
         return []

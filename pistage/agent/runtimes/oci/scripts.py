@@ -69,7 +69,11 @@ class OciPackages:
     async def _install(
         self, program: Program, image: StoredImage, installer: OciContainer, packages: DirectoryMount
     ) -> None:
-        """Install a script's packages. Nothing else from the pipeline file is used, since runs share the result."""
+        """Install a script's required packages, by running the package manager in the container `installer`.
+
+        That container gets no variables, mounts or commands from the pipeline file, because other runs reuse the
+        installed packages.
+        """
         source = programs.source_of(self._machine.settings, program)
         words = programs.install_argv(
             program, program.command, source, packages=programs.PACKAGES, index=programs.INDEX

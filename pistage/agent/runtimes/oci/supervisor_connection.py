@@ -38,7 +38,10 @@ class LinkBrokenError(ExecutionError):
 
 
 def listen(bundle: Path) -> socket.socket:
-    """Create a bundle's listening socket. Connections are queued until the supervisor runs."""
+    """Create the Unix socket on which a container's step supervisor will accept connections, in the directory `bundle`.
+
+    The agent can connect at once. Its connections are queued until the supervisor runs.
+    """
     listener = socket.socket(socket.AF_UNIX)
     try:
         with _address(bundle) as address:
@@ -51,7 +54,10 @@ def listen(bundle: Path) -> socket.socket:
 
 
 def is_listening(bundle: Path) -> bool:
-    """Return whether a bundle's container is running, starting, or still being removed by runc."""
+    """Return whether the container whose directory is `bundle` still exists, by connecting to its Unix socket.
+
+    A container counts as existing while it starts, while it runs, and while runc is removing it.
+    """
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
         try:
             with _address(bundle) as address:

@@ -71,7 +71,10 @@ class DirectoryTree:
 
 
 def _found(directories: OpenDirectories, selection: Selection) -> Iterator[BundleEntry | str]:
-    """Yield the selected entries. For a special file that cannot be stored, yield only its path."""
+    """Walk the local directories, and yield an entry for each file, directory or link that matches `selection`.
+
+    For a special file that cannot be stored, such as a socket, yield its path as a string instead.
+    """
     waiting = []
     for root in selection.roots:
         found = _entry_at(directories, root)

@@ -109,9 +109,10 @@ class ProcessRuntime:
 
 
 class ProcessExecutor(ABC):
-    """Base class for executing an attempt with one local directory per context.
+    """Base class for running one attempt's steps as child processes of the agent.
 
-    It is registered in `ProcessResources.executors` until it is closed.
+    Steps that would share a container share a local directory instead. The executor is listed in
+    `ProcessResources.executors` until it is closed.
     """
 
     def __init__(self, resources: ProcessResources, assign: Assign, notebook: AttemptNotes, gpus: GpuPool) -> None:
@@ -127,7 +128,10 @@ class ProcessExecutor(ABC):
 
     @abstractmethod
     async def launch(self, directory: Path, context: Context, command: StepCommand) -> ChildProcess:
-        """Start `command`. `directory` is its context's directory, which contains `workspace` and `tmp`."""
+        """Start `command` as a child process.
+
+        `directory` is the local directory that contains its `workspace` and `tmp`.
+        """
 
     @abstractmethod
     async def launch_shell(self, directory: Path, context: Context, command: StepCommand) -> ShellLauncher:
@@ -157,7 +161,7 @@ class ProcessExecutor(ABC):
     def places(self, directory: Path, step: Step) -> Sequence[MappedDirectory]:
         """Return the directories other than the workspace that a step can write to.
 
-        `directory` is the local directory of the step's context, which contains its workspace and /tmp.
+        `directory` is the local directory that contains the step's workspace and its /tmp.
         """
 
     @abstractmethod
@@ -227,7 +231,10 @@ class ProcessExecutor(ABC):
             return await self.launch_shell(directory, context, command)
 
     async def _furnished(self, context: Context, command: StepCommand) -> tuple[Path, StepCommand]:
-        """Create the context's directory and the command's files. Return the directory and the updated command."""
+        """Create the directories and files that a command needs, such as its workspace, script and secret files.
+
+        Return the directory that contains the workspace, and the command updated with the new paths.
+        """
         assert context.id.isalnum(), "contexts are named by the planner"
         directory = self._root / context.id
         self._make_room(directory)
@@ -300,7 +307,10 @@ class ProcessExecutor(ABC):
         return ()
 
     def retire(self, context: Context) -> None:
-        """Release the context's GPUs. Its directory is removed together with the attempt."""
+        """Release the GPUs of a group of steps (`context`) that has finished.
+
+        The group's directory is not removed until the attempt ends.
+        """
         self._gpus.release(context)
 
     async def kill(self) -> None:

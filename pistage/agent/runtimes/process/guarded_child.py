@@ -19,10 +19,11 @@ from pistage.core.usage import StepUsage
 
 
 class GuardedProcess:
-    """A command that runs under a guard process.
+    """A command that runs under a guard, a parent process that kills it and its descendants if the agent exits.
 
-    The constructor raises OSError if the directory does not exist. `started` reports other startup failures. `depth` is
-    the number of process levels from the guard to the command, which is more than 1 for a sandbox.
+    The constructor raises OSError if the working directory does not exist. Other startup failures are returned by
+    `started`. `depth` is how many levels below the guard the command is in the process tree: 1, or more if a sandbox
+    wraps it.
     """
 
     def __init__(

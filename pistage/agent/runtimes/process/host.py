@@ -48,7 +48,8 @@ class HostRuntime(ProcessRuntime):
     async def gpus(self) -> Sequence[Gpu]:
         """Return the machine's GPUs.
 
-        Isolation is advisory: tools respect the variables, but a process can use any GPU.
+        A step is limited to its assigned GPUs only by environment variables. Tools respect these, but nothing prevents
+        a process from using any GPU.
         """
         return await asyncio.to_thread(detect_gpus)
 
@@ -120,7 +121,10 @@ class HostExecutor(ProcessExecutor):
         return replace(command, env={**command.env, ENV: str(directory)})
 
     def places(self, directory: Path, step: Step) -> Sequence[MappedDirectory]:
-        """Return the machine's entire file system, which steps can access with the same rights as the agent."""
+        """Return the directories outside the workspace that a step can write to: here, the machine's whole file system.
+
+        Steps in this runtime have the same rights as the agent.
+        """
         return (MappedDirectory(directory=Path("/"), is_shared=True),)
 
     def home_of(self, step: Step) -> str:

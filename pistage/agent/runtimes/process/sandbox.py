@@ -115,7 +115,9 @@ class SandboxExecutor(ProcessExecutor):
         return await ChildProcess.launch(ProcessSpec(argv=argv, env=env, directory=directory, depth=_DEPTH))
 
     async def launch_shell(self, directory: Path, context: Context, command: StepCommand) -> ShellLauncher:
-        """Start the shell's supervisor in a separate sandbox with the step's files, as for every command."""
+        """Start the helper process that serves a debug shell, in a new sandbox that has the same files as the step's
+        sandbox.
+        """
         room = replace(self._room(directory, context, command), has_terminals=True)
         argv = self._wrapper(room, _in_directory(command.workdir, [supervisor.PATH, "shell"]))
         pipes = ShellChild(ProcessSpec(argv=argv, env={"PATH": PATH}, directory=directory))

@@ -29,9 +29,11 @@ _NO_NETWORK = (
 
 
 class ProcessPrograms:
-    """Prepares scripts to run as child processes.
+    """Prepares script steps, such as inline Python, to run as child processes: writes their files and installs their
+    packages.
 
-    If `is_sandboxed`, scripts see their files under `programs.ROOT` and have no network.
+    With `is_sandboxed`, scripts run in a sandbox, where their files appear under `programs.ROOT` and there is no
+    network.
     """
 
     def __init__(self, settings: AgentConfig, interpreters: Interpreters, *, is_sandboxed: bool) -> None:
@@ -80,7 +82,7 @@ class ProcessPrograms:
         return DiskCache(directory=self._root, list_unused=self._packages.list_unused)
 
     def let_go(self, holder: str) -> None:
-        """Release the attempt's packages."""
+        """Record that the attempt `holder` no longer uses its scripts' cached packages, so that they can be evicted."""
         self._packages.let_go(holder)
 
     async def _installed(self, program: Program, words: Sequence[str], holder: str, start: StartInstaller) -> Path:

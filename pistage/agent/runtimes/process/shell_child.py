@@ -1,4 +1,7 @@
-"""Runs a debug shell's supervisor as a child process. It exits when its stdin closes, and thus with the agent."""
+"""Runs the helper program that serves a debug shell as a child process of the agent.
+
+The helper exits when its stdin closes, so it never outlives the agent.
+"""
 
 from __future__ import annotations
 

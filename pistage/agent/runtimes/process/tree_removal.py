@@ -34,9 +34,10 @@ def remove_tree(root: Path) -> None:
 
 
 def _has_lifted(top: int) -> bool:
-    """Empty the directory `top`, moving second-level directories up into it. Return whether any were moved.
+    """Delete one level of the tree under the open directory `top`, and return whether another pass is needed.
 
-    Repeating this flattens the tree, so depth and path length do not matter, and two descriptors are enough.
+    Files in `top` and its subdirectories are deleted, and directories nested deeper are moved up into `top`. Repeating
+    this removes a tree of any depth or path length, using only two descriptors.
     """
     count = 0
     for name in os.listdir(top):

@@ -36,9 +36,11 @@ def of_this_machine() -> Path:
 
 @functools.cache
 def archive(architecture: str, *, is_ready: bool = False) -> bytes:
-    """Build a tar archive with the supervisor for `architecture`, to be unpacked at a container's root.
+    """Build a tar archive that installs the step supervisor's binary for `architecture` when unpacked at a container's
+    root.
 
-    Set `is_ready` if something else has created the container's directories, so that its commands do not wait for that.
+    Commands normally wait for a marker file that shows that the container's directories have been created. Set
+    `is_ready` to include that file, if they were created in another way.
     """
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w") as tar:

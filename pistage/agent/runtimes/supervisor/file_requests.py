@@ -151,7 +151,7 @@ class SupervisorFileTree(ListedTree):
 
 
 class _ContentCutter:
-    """Re-splits a stream of file contents that arrives in chunks of any size."""
+    """Buffers a stream of file contents, so that the caller can take at most a given number of bytes at a time."""
 
     def __init__(self, contents: AsyncIterator[ContentChunk]) -> None:
         self._contents = contents

@@ -93,9 +93,9 @@ class FrameReader:
         self._buffer += data
 
     def next(self) -> SupervisorFrame | None:
-        """Return the next frame, or None if it is incomplete.
+        """Return the next message from the buffer, or None if it has not fully arrived.
 
-        Raises for invalid data, such as a node's error message.
+        Raises an error if the data is not a valid message, for example if a Kubernetes node sent error text instead.
         """
         if len(self._buffer) < _HEAD.size:
             return None

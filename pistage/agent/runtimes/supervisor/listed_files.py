@@ -54,7 +54,11 @@ class ListedTree(ABC):
 
     @abstractmethod
     def listing(self, words: Sequence[str]) -> AbstractAsyncContextManager[SupervisorCommandStreams]:
-        """Run the supervisor's `list` command with these arguments. It is stopped when the block exits."""
+        """Start listing files in the container, and return a context manager for the stream of results.
+
+        `words` are the arguments for the step supervisor's `list` command. That command is stopped when the `with`
+        block exits.
+        """
 
     @abstractmethod
     def reading(self, rows: bytes) -> AbstractAsyncContextManager[SupervisorCommandStreams]:
@@ -150,7 +154,9 @@ class ListedTree(ABC):
 
 
 class _Contents:
-    """Reads the output of the `contents` command in chunks of a requested length."""
+    """Reads the concatenated contents of a container's files, as the step supervisor streams them, in chunks of a
+    requested length.
+    """
 
     def __init__(self, stream: SupervisorCommandStreams, tree: ListedTree) -> None:
         self._tree = tree
@@ -158,7 +164,10 @@ class _Contents:
         self._rest = memoryview(b"")
 
     async def next(self, length: int) -> bytearray:
-        """Read the next `length` bytes. Raises FileChangedError if the supervisor reports a changed file."""
+        """Read the next `length` bytes of the files' contents.
+
+        Raises FileChangedError if a file changed after it was listed.
+        """
         data, at = bytearray(length), 0
         while at < length:
             if not self._rest:

@@ -26,10 +26,10 @@ def start_arguments(
 def directory_orders(
     task: Task, context: Context, owner: str, own: Sequence[str], workdirs: Sequence[str] = ()
 ) -> list[bytes]:
-    """Return the requests that create the directories for a context's steps.
+    """Return the step supervisor requests that create the directories that a container's steps need.
 
-    `owner` gets access to the working directories and to those in `own`. `workdirs` overrides the steps' working
-    directories.
+    The user `owner` gets access to the steps' working directories and to the additional directories in `own`. If
+    `workdirs` is given, it replaces the list of working directories.
     """
     workdirs = [*dict.fromkeys(workdirs or (step.workdir for step in task.steps_in(context)))]
     return [

@@ -47,7 +47,7 @@ class SupervisedShell:
             raise _error_of(first.packed())
 
     async def send(self, order: ShellFrame) -> None:
-        """Forward a request frame to the supervisor."""
+        """Send one message, such as the user's input, to the helper process that serves the debug shell."""
         await self._place.pipes.write(_HEAD.pack(order.kind.encode(), len(order.data)) + order.data)
 
     async def receive(self) -> ShellFrame:

@@ -53,11 +53,16 @@ class TrailerReader:
         return exit_of(self.scanners)
 
     async def feed(self, stream: int, chunk: bytes) -> None:
-        """Process the next bytes of a stream."""
+        """Write the next chunk of stdout or stderr to the sink, omitting the final marker that carries the exit
+        status.
+        """
         await self._write(stream, self.scanners[stream].feed(chunk))
 
     async def flush(self) -> None:
-        """Forward the bytes withheld as a possible trailer. Call this only after the streams have ended permanently."""
+        """Write to the sink the last bytes that were withheld because they might have started an exit status marker.
+
+        Call this only once no more output can ever arrive.
+        """
         for stream, scanner in self.scanners.items():
             await self._write(stream, scanner.rest())
 
@@ -94,7 +99,12 @@ class TrailerScanner:
         return None if self.exit is None else self.exit.usage
 
     def feed(self, chunk: bytes) -> bytes:
-        """Process a chunk and return the bytes that are definitely output. After the trailer, always return b""."""
+        """Scan the next chunk of a stream, and return the bytes that are command output and not part of the exit status
+        marker.
+
+        Bytes that may start the marker are withheld until the next call. Once the marker has been found, the result is
+        always b"".
+        """
         if self.code is not None:
             return b""
         text = self._held + chunk
@@ -109,7 +119,10 @@ class TrailerScanner:
         return text[:keep]
 
     def rest(self) -> bytes:
-        """Remove and return the withheld bytes, which are output if the stream ended without a trailer."""
+        """Return and clear the bytes that were withheld because they might have started the exit status marker.
+
+        If the stream ended without that marker, they are ordinary output.
+        """
         held, self._held = self._held, b""
         return held
 

@@ -50,8 +50,9 @@ class ImageSource(Protocol):
     async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
         """Look up the image `name` in its registry, and return an immutable reference to its current version.
 
-        If the tag has moved, an implementation calls `on_answer` before it downloads anything. That lifts the caller's
-        timeout. Raises RegistryError if the registry provides no digest.
+        `local` is the reference of the local copy, if any. If the tag has moved, an implementation must call
+        `on_answer` before it downloads anything, so that the caller's timeout for the lookup does not apply to the
+        download. Raises RegistryError if the registry provides no digest.
         """
 
 

@@ -71,9 +71,10 @@ class UrgentReads:
 
 
 class AttachedOutput:
-    """The attached output stream of one container.
+    """Reads a container's live output from `docker attach`, without losing the end of it when the container exits.
 
-    Run `look` and `watch` in the background, call `read_out` until it returns None, and then call `close`.
+    To use it, run the monitoring methods `look` and `watch` in the background, call `read_out` until it returns None,
+    and then call `close`.
     """
 
     def __init__(self, stream: Stream, urgent: UrgentReads) -> None:

@@ -52,6 +52,9 @@ class LineReassembler:
         return lost + text
 
     def finish(self) -> bytes:
-        """Return the newline that is missing at the end of the stream, or empty bytes."""
+        """Return the final newline if the container engine is assumed to have dropped it, and otherwise empty bytes.
+
+        Some engines drop the newline after a very long line. Call this at the end of the stream.
+        """
         is_long = self._open_bytes >= _CUT_BYTES
         return b"\n" if self._loses_newlines and self._open_since is not None and is_long else b""

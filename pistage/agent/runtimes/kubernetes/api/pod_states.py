@@ -1,4 +1,7 @@
-"""Extracts the parts of a Kubernetes pod's status that the agent needs. A step's result never comes from here."""
+"""Extracts the parts of a Kubernetes pod's status that the agent needs.
+
+The status describes the pod and its containers. It is never used as the source of a step's result.
+"""
 
 from __future__ import annotations
 

@@ -110,9 +110,10 @@ class ImageDirectory:
         return record if record is not None and record.diff_id == layer.diff_id else None
 
     def put_layer(self, layer: ImageLayer, files: Path, record: LayerRecord) -> None:
-        """Move verified `files` from a `workplace` into the store, unless the layer already exists.
+        """Add an unpacked and verified layer to the store, by moving the temporary directory `files` into place.
 
-        The store must be `locked`.
+        If the store already has the layer, only the list of registries that supplied it is updated. The caller must
+        hold the lock from `locked`.
         """
         key = key_of(layer)
         if (known := self._record(key)) is None:
@@ -159,7 +160,7 @@ class ImageDirectory:
         return {hold.name: hold.contents for hold in _holds_in(self._holds / holder) if hold.is_given}
 
     def release(self, holder: str) -> None:
-        """Release all images that `holder` holds."""
+        """Stop protecting the images of the attempt `holder` from eviction."""
         (self._holds / holder).unlink(missing_ok=True)
 
     def holders(self) -> list[str]:
@@ -210,7 +211,10 @@ class ImageDirectory:
         return self.rubbish()
 
     def rubbish(self) -> list[Path]:
-        """Return the garbage directories. The store must be `locked`, but they can be removed at any later time."""
+        """Return the directories that are waiting to be deleted, such as evicted layers and abandoned downloads.
+
+        The caller must hold the lock from `locked` for this call, but may delete the directories after releasing it.
+        """
         found = []
         for place in _listed(self._work):
             with suppress(FileNotFoundError), _opened(place) as fd:  # another process may be removing it
@@ -229,9 +233,10 @@ class ImageDirectory:
         }
 
     def mark_synced(self, layers: dict[str, float]) -> None:
-        """Mark layers as durable. The store must be `locked`.
+        """Record that `layers` have been flushed to disk, so that they remain valid after a reboot.
 
-        `layers` must be a result of `unsynced` from before the file system was synced.
+        The caller must get `layers` from `unsynced`, then sync the file system, and then call this while holding the
+        lock from `locked`.
         """
         for key, made_at in layers.items():
             if (record := self._record(key)) is not None and record.made_at == made_at:

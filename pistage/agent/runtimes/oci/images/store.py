@@ -87,7 +87,10 @@ class StoredImage(Frozen):
 
 
 class ImageStore:
-    """One agent's store of unpacked images. Reassign `privileges` if their user namespace was lost."""
+    """Pulls, unpacks and caches the container images of one agent in the `oci` runtime.
+
+    If the agent has to recreate its user namespace, the caller must set the attribute `privileges` to the new one.
+    """
 
     is_remote = False
     untraced: Container[str] = ()
@@ -257,7 +260,10 @@ class ImageStore:
         return await self._archives.find(reference) is not None or is_stored
 
     async def id_of(self, name: str) -> str | None:
-        """Return an image's id from an archive, or else from its last pull, without unpacking or holding it."""
+        """Return the id of a locally available image, or None. An image archive takes precedence over an earlier pull.
+
+        The image is not unpacked, and is not protected from eviction.
+        """
         return None if (contents := await self._contents_of(name)) is None else contents.id
 
     async def _contents_of(self, name: str) -> ImageContents | None:
@@ -379,9 +385,10 @@ class ImageStore:
     async def _fetch(
         self, holder: str, reference: ImageReference, contents: ImageContents, source: LayerSource
     ) -> StoredImage:
-        """Download the image's layers from `source`. For a cached layer, `source` only has to confirm access.
+        """Download the image's layers from `source`, and return the stored image.
 
-        The largest layers start first, because they take longest.
+        A cached layer is not downloaded again if `source` confirms that this caller may access it. The largest layers
+        start first, because they take longest.
         """
         if not 0 < len(contents.layers) <= LAYERS_MAX:
             raise RegistryError(f"it has {len(contents.layers)} layers; an image may have 1 to {LAYERS_MAX}")
@@ -446,7 +453,10 @@ class ImageStore:
 
 
 class HeldImages(Frozen, kw_only=False):
-    """A view of the `ImageStore` for one attempt; implements `PulledImages`."""
+    """Gives one attempt access to the shared `ImageStore`, through the `PulledImages` interface.
+
+    `holder` is the attempt's id, under which the images that it gets are protected from eviction.
+    """
 
     store: ImageStore
     holder: str

@@ -41,9 +41,10 @@ async def unpack_layer(
     prefix: Sequence[str],
     progress: PullProgress | None = None,
 ) -> UnpackOutcome:
-    """Unpack a layer in a subprocess that runs as root through `prefix`.
+    """Download an image layer from `source`, and unpack it in a subprocess.
 
-    Raise `RegistryError` for a bad layer, and `OSError` for a problem with the machine.
+    `order` gives the target directory and the limits. `prefix` is the command prefix that makes the subprocess run as
+    root. Raise `RegistryError` for a bad layer, and `OSError` for a problem with the machine.
     """
     argv = [*prefix, sys.executable, "-P", "-Xutf8", unpacker.__file__, json.dumps(order)]
     # Use a new session, so that Ctrl-C reaches only the agent. If the agent is killed, the process exits when its stdin

@@ -22,7 +22,11 @@ _RECORD: Final = "member.json"
 
 
 class NetworkMember(Frozen):
-    """A container that is connected to the router. `tables` and `aliases` are keyed by network name."""
+    """The network settings of one OCI container.
+
+    `number` is its offset in the subnet. For each network that it has joined, by name, `tables` gives that network's
+    routing table id and `aliases` gives the container's host names there.
+    """
 
     container: str
     attempt_id: str
@@ -59,7 +63,9 @@ class NetworkMembers:
         return self._members.get(container)
 
     def files_of(self, member: NetworkMember) -> dict[str, Path]:
-        """Return a member's files on the host, keyed by their paths in the container."""
+        """Return where a container's /etc/hosts, /etc/resolv.conf and /etc/hostname are stored on the host, keyed by
+        those paths.
+        """
         return {f"/etc/{name}": self._home(member) / name for name in _FILES}
 
     def table_of(self, network: str) -> int:

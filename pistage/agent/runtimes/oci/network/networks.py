@@ -91,10 +91,11 @@ class Networks:
     async def attach(
         self, container: str, *, attempt_id: str, hostname: str, networks: Sequence[tuple[str, Sequence[str]]] = ()
     ) -> ContainerEndpoint:
-        """Return a container's endpoint, creating it if necessary. Raise `ExecutionError` on failure.
+        """Give a container a network namespace and an IP address, unless it has them already, and return its network
+        settings.
 
-        `networks` pairs each network's name with the container's aliases in it. Container and network names must be
-        unique on the agent.
+        `networks` lists the networks to join, as pairs of a name and the container's aliases in that network. Container
+        and network names must be unique on the agent. Raise `ExecutionError` on failure.
         """
         aliases: dict[str, list[str]] = {}
         for network, own in networks:
@@ -206,10 +207,11 @@ class Networks:
         return member
 
     async def _tend(self) -> None:
-        """Maintain the router, outbound access and spare namespaces, and clean up after stopped containers.
+        """Maintain container networking in the background, until cancelled.
 
-        Doing all this in one background task ensures that a cancelled attempt leaves nothing half created. The task
-        sleeps while there are no containers.
+        This restarts routing and outbound access if they have stopped, creates network namespaces in advance, and
+        removes those of stopped containers. Attempts never do this work themselves, so a cancelled attempt leaves
+        nothing half created. The loop sleeps while there are no containers.
         """
         clock = asyncio.get_running_loop().time
         removed_at = clock()

@@ -107,7 +107,10 @@ class Router:
 
     @classmethod
     def find(cls, directory: Path, privileges: Privileges) -> Router | None:
-        """Return the router from before an agent restart, with its original subnet, or None."""
+        """Find the routing namespace that this agent created before it restarted. Return None if no usable one exists.
+
+        The returned `Router` continues to use the subnet with which it was created.
+        """
         if (holder := NamespaceHolder.find(directory / "router.pid")) is None:
             return None
         with contextlib.suppress(OSError, ValueError):
@@ -119,7 +122,10 @@ class Router:
 
     @classmethod
     async def start(cls, directory: Path, subnet: IPv4Network, privileges: Privileges) -> Router:
-        """Start a new router, without outbound access."""
+        """Create the network namespace that routes traffic between containers in `subnet`.
+
+        Containers cannot reach the outside until `open_way_out` is called.
+        """
         file, setup = directory / "router.pid", _SETUP.format(router=subnet[_ROUTER], subnet=subnet, out=OUTBOUND_TABLE)
         argv = [
             *privileges.prefix,
@@ -181,14 +187,19 @@ class Router:
         await self._shell(f"ip -batch - <<END\n{outer}END\n{inner}")
 
     async def join(self, number: int, tables: Collection[int]) -> None:
-        """Add a container to the networks with these routing tables, so that it and their members can connect."""
+        """Connect a container to networks, so that it and the other containers in them can reach each other.
+
+        `number` is the container's offset in the subnet. Each network is identified by the id of its routing table, in
+        `tables`.
+        """
         lines = [f"route replace {self.subnet[number]}/32 dev v{number} table {table}" for table in tables]
         await self._ip([*lines, *(f"rule add priority 100 iif v{number} lookup {table}" for table in tables)])
 
     async def remove(self, joined: Mapping[int, int]) -> None:
-        """Remove containers, given a mapping from each container's number to its network count.
+        """Delete the network namespaces and routing rules of containers.
 
-        The kernel removes their veth pairs and routes asynchronously.
+        `joined` maps each container's offset in the subnet to the number of networks that it had joined. The kernel
+        then removes their veth pairs and routes asynchronously.
         """
         lines = [f"rule delete iif v{number}" for number, count in joined.items() for _ in range(count)]
         await self._ip([*lines, *(f"netns delete {number}" for number in joined)], "-force")

@@ -25,7 +25,11 @@ class BoundedCache(Generic[T]):
         return self._values.get(key)
 
     def keep(self, key: Hashable, value: T, size_bytes: int) -> None:
-        """Store `value` unless it is too large. `size_bytes` is the size of its source text, including the key."""
+        """Add `value` to the cache under `key`, unless it is too large. A full cache is cleared first.
+
+        `size_bytes` estimates the entry's size: the length of the text that the value was computed from, including the
+        key.
+        """
         size_bytes = max(size_bytes, _BYTES_MIN)
         if size_bytes * _LARGEST_SHARE > self._bytes_max:
             return

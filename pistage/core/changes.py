@@ -103,10 +103,10 @@ class AttemptReturned(Frozen, kw_only=False):
 
 
 class GangBound(Frozen, kw_only=False):
-    """Scheduler event: an agent gave back an attempt, so the agent of its co-located tasks (a "gang") was determined
-    again.
+    """Scheduler event: the agent for a group of tasks that must share one (a "gang") may have changed.
 
-    `agent_id` is the agent that ran an earlier attempt of these tasks, or None if there is none.
+    It is sent when an agent gives back one of their attempts without starting it. `agent_id` is the agent that ran an
+    earlier attempt of these tasks, or None if there is none.
     """
 
     run_id: str

@@ -47,7 +47,10 @@ def measure(sent_ms: int, heard_ms: int, answered_ms: int, received_ms: int) -> 
 
 
 def preferred_reading(known: ClockReading | None, new: ClockReading) -> ClockReading:
-    """Return the more precise of two readings, or `new` if `known` is stale or the clock has been set since."""
+    """Choose which measurement of another machine's clock to use: the earlier one (`known`) or `new`.
+
+    The more precise one wins. `new` always wins if `known` is too old, or if the clock has been set in between.
+    """
     if known is None or new.at_ms - known.at_ms > _FRESH_MS:
         return new
     was_set = abs(new.base_ms - known.base_ms) > new.error_ms + known.error_ms
@@ -69,10 +72,13 @@ class ClockAgreement:
         self._is_by_majority = False
 
     def look(self, own: int, others: Collection[int], now_ms: int, *, witness: int | None = None) -> int:
-        """Compare this machine's clock with the other clocks, and return the base of the clock to follow.
+        """Choose which clock to trust: this machine's (`own`) or one of the other machines' (`others`).
 
-        A base is the time that a clock showed when this machine booted, and `now_ms` is the time since that boot. If
-        two clocks differ on the first call and there is no third, the one closer to the base `witness` wins.
+        Return the chosen clock.
+
+        Each clock is represented by its base, the time that it showed when this machine booted. `now_ms` is the time
+        since that boot. `witness` is a further base that only breaks ties: if there are just two clocks on the first
+        call and they differ, the one closer to it wins.
         """
         clocks = sorted((own, *others))
         middles = clocks[(len(clocks) - 1) // 2], clocks[len(clocks) // 2]
@@ -107,9 +113,10 @@ class ConservativeBase:
         self._ahead_since: int | None = None
 
     def follow(self, base_ms: int, now_ms: int) -> None:
-        """Update the estimate from `base_ms`, the boot time according to the clock in use.
+        """Update the boot time estimate to `base_ms`, the boot time according to the current clock.
 
-        `now_ms` is the time since boot.
+        If the clock has jumped forward, the update is delayed by an hour. `now_ms`, the time since boot, measures this
+        delay.
         """
         is_ahead = base_ms > self.base_ms + limits.CLOCK_OFF_MS
         if is_ahead and self._ahead_since is None:

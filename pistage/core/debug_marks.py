@@ -24,11 +24,16 @@ class DebugMark(Frozen):
 
     @property
     def text(self) -> str:
-        """Describe the mark. The state machine stores this sentence, so its wording must not change."""
+        """Return a sentence that names the users who opened a debug shell, such as "ann had a shell in CI#12".
+
+        The state machine stores this sentence, so its wording must not change.
+        """
         return f"{', '.join(self.by)} had a shell in {self.run}"
 
 
 def mark_in(column: str | None) -> DebugMark | None:
-    """Decode the `debugged` column of a run."""
+    """Decode a run's `debugged` column, which records who opened a debug shell in the run. Return None if no user
+    did.
+    """
     mark: DebugMark | None = None if column is None else codec.from_json(DebugMark, column)
     return mark

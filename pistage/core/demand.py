@@ -134,7 +134,9 @@ def with_memory(demand: Demand, memory_bytes: int) -> Demand:
 
 
 def with_hold(demand: Demand, *, is_held: bool) -> Demand:
-    """Return a copy of `demand` that requires, or does not require, an agent that can pause failed steps."""
+    """Return a copy of a task's requirements on an agent, with support for pausing failed steps required or not
+    (`is_held`).
+    """
     others = set(demand.features) - {Feature.HOLD}
     return replace(demand, features=tuple(sorted(others | {Feature.HOLD} if is_held else others)))
 

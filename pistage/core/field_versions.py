@@ -26,7 +26,10 @@ class Since(Frozen, kw_only=False):
 
 
 def versions_in(value: object) -> Iterator[int]:
-    """Yield the command version of each class and each `Since` field that is used in `value`, at any depth."""
+    """Yield the Raft command versions that a master must support to understand `value`.
+
+    One version is yielded for each class, and for each field marked with `Since`, that `value` uses at any depth.
+    """
     inner: list[Any] = [value]
     for one in inner:
         if isinstance(one, Frozen):

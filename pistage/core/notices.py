@@ -100,9 +100,10 @@ def occasions_of(target: Notify | Receiver) -> tuple[str, ...]:
 
 
 def without_events(notifies: tuple[Notify, ...]) -> tuple[Notify, ...]:
-    """Return the `notify` entries without their `on_events`, which masters before command version 5 cannot read.
+    """Make a pipeline's `notify` entries readable for older masters (before command version 5).
 
-    An entry that subscribes only to such events is dropped.
+    This removes the subscriptions to events such as `fixed` and `missed`. An entry that subscribes to nothing else is
+    dropped.
     """
     return tuple(replace(one, on_events=()) for one in notifies if one.on or one.on_approval or not one.on_events)
 

@@ -35,9 +35,10 @@ class Quota(Frozen):
         return self.runs is not None or self.stored_bytes is not None
 
     def has_room(self, used: Sequence[int], wanted: Sequence[int]) -> bool:
-        """Return whether the quota allows a task that requests `wanted` in addition to `used`.
+        """Return whether the quota allows a task that requests `wanted` while the project's other tasks reserve `used`.
 
-        Both are in the order of `resources`. A resource that the task does not request never blocks it.
+        Both hold amounts of CPU, memory and GPUs, in that order. A resource that the task does not request never blocks
+        it.
         """
         amounts = zip(self.resources, used, wanted, strict=True)
         return all(most is None or not want or taken + want <= most for most, taken, want in amounts)

@@ -43,7 +43,9 @@ class Retention(Frozen):
 
     @property
     def history(self) -> Retention | None:
-        """Return the limits on run history as a `Retention` policy, or None if runs are retained forever."""
+        """Return the policy for deleting whole runs, as opposed to only their logs, or None if runs are retained
+        forever.
+        """
         if self.history_age_ms is None and self.history_runs_max is None:
             return None
         return Retention(age_ms=self.history_age_ms, runs_max=self.history_runs_max)

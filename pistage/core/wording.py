@@ -286,7 +286,10 @@ def displayed_fields(fields: Mapping[str, Any], *keys: str) -> dict[str, Any]:
 
 
 def displayed_error(error: PistageError) -> PistageError:
-    """Return an error of the state machine with its message reworded. The original is not modified."""
+    """Return an error of the state machine with its message rewritten into the wording that users should see.
+
+    The original error is not modified.
+    """
     message = displayed(error.message)
     if message == error.message:
         return error

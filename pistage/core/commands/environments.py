@@ -27,11 +27,13 @@ class DeleteEnvironment(Tagged, tag="delete_environment", since=5):
 
 
 class DeploymentVerdict(Frozen):
-    """The leader's decision on whether a deployment may proceed.
+    """The leader's decision (its verdict) on whether a deployment may proceed.
 
-    The verdict is ignored if the environment has changed since the Raft log index `fence`. At most one of `refusal`,
-    `superseded`, `problem` and `doubt` is set. If none is set, the deployment proceeds to its approval, and then
-    acquires the environment's lock.
+    The decision is ignored if the environment has changed since the Raft log index `fence`.
+
+    At most one of four reasons is set: `refusal` fails the deployment, `superseded` cancels it, `problem` makes it wait
+    for another decision, and `doubt` requires an admin's confirmation. If none is set, the deployment proceeds to its
+    approval, and then acquires the environment's lock.
     """
 
     run_id: str
@@ -45,7 +47,10 @@ class DeploymentVerdict(Frozen):
 
 
 class DecideDeployments(Tagged, tag="decide_deployments", since=5):
-    """Apply deployment verdicts in order. A verdict is ignored if its deployment is not waiting for one."""
+    """Apply, in order, the leader's decisions on whether waiting deployments may proceed.
+
+    A decision is ignored if its deployment is not waiting for one.
+    """
 
     at: int = 0
     verdicts: tuple[DeploymentVerdict, ...]

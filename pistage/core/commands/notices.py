@@ -60,7 +60,10 @@ class RecordTry(Tagged, tag="record_try"):
 
 
 class RecordTraced(Tagged, tag="record_traced", since=5):
-    """Record that the traces of all runs that finished up to this event have been exported or dropped."""
+    """Record the progress of trace export: all runs that finished up to the history event `event_id` are done.
+
+    Their traces have been either exported or dropped.
+    """
 
     at: int = 0
     event_id: int

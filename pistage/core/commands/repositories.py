@@ -80,9 +80,9 @@ class MoveHeads(Tagged, tag="move_heads", since=4):
 
 
 class BeginHeads(Tagged, tag="begin_heads", since=4):
-    """Record a repository's initial refs without creating runs.
+    """Record the initial branches, tags and pull requests of a repository, without creating runs for them.
 
-    Rejected if the repository has changed meanwhile, under the same conditions as `MoveHeads`.
+    Rejected if the repository has changed since the leader read it, under the same conditions as `MoveHeads`.
     """
 
     at: int = 0

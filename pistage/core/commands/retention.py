@@ -43,10 +43,11 @@ class DropOutput(Tagged, tag="drop_output"):
 
 
 class ArchiveOutput(Tagged, tag="archive_output"):
-    """Record that all logs of these runs are in the archive at `url`. Takes at most `retention.DROPS_MAX` runs.
+    """Record that all logs of the runs in `run_ids` have been copied to the archive at `url`.
 
-    `place` is the location of the logs within each run's archive directory. The record of a run that is already
-    archived is not changed, because files may refer to its existing archive.
+    `place` is the location of the logs within each run's archive directory. A command lists at most
+    `retention.DROPS_MAX` runs. A run that is already archived retains its earlier location, because files may refer to
+    it.
     """
 
     at: int = 0

@@ -84,9 +84,12 @@ class TextOf(StrEnum):
 
 
 class StoredText(Frozen):
-    """The redacted replacement for one record's source text.
+    """A stored source text, such as a run's pipeline file, with its plaintext secrets redacted.
 
-    `key` identifies the record, and stops matching once its text has changed.
+    It replaces the original.
+
+    `of` is the kind of record that holds the text, and `key` identifies the record. The key stops matching if the text
+    has changed in the meantime.
     """
 
     of: TextOf

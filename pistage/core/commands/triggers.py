@@ -91,10 +91,10 @@ class AfterFire(Frozen):
 
 
 class FireAfters(Tagged, tag="fire_afters"):
-    """Create the pending runs of one `after` trigger. Without a `plan`, no runs are created and `reason` explains why.
+    """Create the downstream runs that one `after` trigger has yet to start, one for each entry of `fires`.
 
-    Entries that were already processed are rejected. All are rejected if `fence` does not match the trigger's latest
-    change.
+    If `plan` is None, no runs are created, and `reason` explains why. Entries that were already processed are rejected.
+    All are rejected if the trigger has changed since the leader read it, which `fence` detects.
     """
 
     at: int = 0

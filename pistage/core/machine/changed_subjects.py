@@ -17,9 +17,10 @@ class Subject(Frozen, kw_only=False):
 
 
 def subjects_of(command: c.Command) -> tuple[Subject, ...]:  # noqa: PLR0911, PLR0912 - one branch per kind
-    """Return the objects that a command changes.
+    """Return the objects, such as secrets, queues or webhooks, that a command changes, for clients that watch the
+    cluster.
 
-    Runs, agents and triggered schedules are reported in other fields of the `Outcome`.
+    Runs, agents and schedules that started a run are not included; other fields of the command's `Outcome` report them.
     """
     match command:
         case c.PutAction() | c.AcceptAction() | c.DeleteAction():

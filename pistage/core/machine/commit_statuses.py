@@ -137,9 +137,9 @@ def record(tx: Transaction, command: c.RecordStatus) -> dict[str, object]:
 
 
 def record_ref_moved(tx: Transaction, repository_id: str, ref: str, commit: str) -> None:
-    """Update commit statuses after a ref has moved away from a commit.
+    """Update the statuses of `commit` after the branch, tag or pull request `ref` has moved on to another commit.
 
-    If the ref's run for that commit was cancelled, the runs of other refs determine the status.
+    If the ref's run for the old commit was cancelled, the runs of other refs now determine that commit's status.
     """
     if _is_by_ref(tx):
         tx.db.execute(f"DELETE FROM commit_status WHERE {_LEFT} AND NOT {_HAS_RUN}", (repository_id, commit, ref))
@@ -155,9 +155,10 @@ def forget_run(tx: Transaction, run_id: str) -> None:
 
 
 def try_again(tx: Transaction, repository_id: str) -> bool:
-    """Retry the abandoned commit statuses of current refs after the credentials have changed.
+    """Try again to post the commit statuses that the masters gave up on, because the repository's credentials have
+    changed.
 
-    Return whether there were any.
+    Only the statuses of current refs are retried. Return whether there were any.
     """
     return _is_by_ref(tx) and tx.db.execute(_TRY_AGAIN, (repository_id,)).rowcount > 0
 
@@ -188,9 +189,10 @@ def _is_by_ref(tx: Transaction) -> bool:
 
 
 def _claim_alone(tx: Transaction, row: dict[str, object]) -> None:
-    """Make a run the only one that determines a commit status, as masters of command version 4 do.
+    """Make a run the only one that determines its commit's status, unless a more trusted run already does.
 
-    The newest run of the highest rank wins; see `rank_of`.
+    A run of the default branch is the most trusted, and a fork's run the least. This reproduces the behavior of older
+    masters (command version 4).
     """
     tx.db.execute(f"DELETE FROM commit_status WHERE {_OF_STATUS} AND rank <= :rank", row)
     if tx.db.execute(f"SELECT 1 FROM commit_status WHERE {_OF_STATUS}", row).fetchone() is None:

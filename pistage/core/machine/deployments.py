@@ -120,7 +120,10 @@ _AFTER_RESTORE: Final = (
 
 
 def note_run(tx: Transaction, run_id: str, plan: Plan) -> None:
-    """Add the deployments of a new run, ordered after all existing deployments."""
+    """Create a deployment record for each task of a new run that has `deploys` and is not skipped.
+
+    These deployments count as newer than all existing ones.
+    """
     for position, task in enumerate(plan.tasks):
         if task.deploys is not None and task.skip_reason is None:
             about = {"run_id": run_id, "position": position, "task": task.name, "environment": task.deploys}
@@ -129,18 +132,23 @@ def note_run(tx: Transaction, run_id: str, plan: Plan) -> None:
 
 
 def note_pusher(tx: Transaction, run_id: str, login: str) -> None:
-    """Record a Git provider login as the initiator of a run's deployments, unless a user started or retried the run."""
+    """Record the Git provider account `login`, which pushed the run's commit, as the one that caused the run's
+    deployments.
+
+    This has no effect if a user started or retried the run.
+    """
     if login:
         tx.db.execute(_PUSHED_BY, (run_id, login))
 
 
 def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, list[TaskKey]]:
-    """Add the deployments of a retry.
+    """Create the deployment records of a retried run, by copying those of the original run.
 
-    In the order of an environment's deployments, each one is as old as the deployment that it repeats. A rollback
-    counts as newer than all others.
+    An environment orders its deployments from old to new. Each copy takes the position of its original, except that a
+    rollback becomes the newest.
 
-    Return the task that performs the rollback, or None, and the other deploying tasks that are not carried over.
+    Return the task that performs the rollback, or None, and a list of the other deploying tasks that are not carried
+    over from the original run.
     """
     rows = [dict(zip(_COPIED, row, strict=True)) for row in tx.db.execute(_OF_RUN, (command.retry_of,)).fetchall()]
     target = command.rolls_back or next((row["environment"] for row in rows if row["is_rollback"]), "")
@@ -213,11 +221,13 @@ def set_wait_reason(tx: Transaction, key: TaskKey, reason: str) -> None:
 
 
 def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reason: str) -> None:
-    """Finish a task's deployment, if it has an unfinished one, and release the environment's lock.
+    """Record the result of a finished task's deployment, and release the environment's lock.
+
+    Nothing happens if the task has no unfinished deployment. A matrix that succeeds only because of `may_fail` counts
+    as a failed deployment.
 
     A deployment that held the lock but never ran has changed nothing. It is removed from the environment's history, and
-    the leader's verdicts that relied on it become invalid. A matrix that succeeds only because of `may_fail` counts as
-    a failed deployment.
+    the leader's decisions on other deployments that relied on it become invalid.
     """
     for project, environment, begun in tx.db.execute(_END, (state, reason, tx.at, *key.id)).fetchall():
         is_judged_by_jobs = state is State.SUCCEEDED and command_version(tx.db) >= versions.PARTIAL_DEPLOYMENTS_SINCE

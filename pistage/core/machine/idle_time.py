@@ -42,5 +42,9 @@ def end(tx: Transaction, run_id: str, since: int) -> None:
 
 
 def begin_all(db: sqlite3.Connection) -> None:
-    """Start measuring idle time for runs that became idle under older masters, which did not measure it."""
+    """Start measuring how long runs wait for approval, for the runs that were already waiting when the cluster was
+    upgraded.
+
+    Older masters did not measure this time.
+    """
     db.execute(_BEGIN_ALL)

@@ -97,11 +97,10 @@ def record(tx: Transaction, task: TaskKey) -> None:
 
 
 def replace_earlier_results(db: sqlite3.Connection) -> None:
-    """Upgrade the task results that earlier releases stored: derive last-pass records from them, then delete the
-    reusable ones.
+    """Migrate the task results that earlier releases stored, and delete those that were meant for reuse.
 
-    The old reusable results are unsafe. Their task may have had a failed attempt, and they lack the `files_key` by
-    which a later failure would find and invalidate them.
+    Each task's last successful run is recorded first. The old results are unsafe to reuse: their task may have had a
+    failed attempt, and they lack the `files_key` by which a later failure would find and invalidate them.
     """
     for statement in (*_ADOPT, "DELETE FROM task_result WHERE key != ''", _UNFINISHED_LEAVE_NO_RESULT):
         db.execute(statement)

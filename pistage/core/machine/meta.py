@@ -64,7 +64,11 @@ def set_position(db: sqlite3.Connection, position: Position) -> None:
 
 
 def counted_from(db: sqlite3.Connection) -> int:
-    """Return the base from which run numbers and versions are counted. It is 0 unless the state was restored."""
+    """Return the number after which new counters, such as run numbers and versions, start.
+
+    It is 0 unless the state was restored from a backup. A restore raises it, so that numbers issued after the backup
+    are not issued again.
+    """
     return int(get(db, COUNTED_FROM) or 0)
 
 

@@ -162,7 +162,10 @@ class _Due(Frozen, kw_only=False):
 
 
 class _Subject(Frozen):
-    """The run or schedule that a notification is about. `occasions` holds the `on` values that apply."""
+    """The run or schedule that a notification is about.
+
+    `occasions` lists what happened to it, in the terms that a notification's key `on` subscribes to, such as `failed`.
+    """
 
     id: str
     project: str
@@ -251,11 +254,10 @@ def _create(tx: Transaction, about: _Subject) -> None:
 
 
 def _is_meant(tx: Transaction, about: _Subject) -> bool:
-    """Return whether a notification channel that lists this pipeline name should be notified about this run or
-    schedule.
+    """Return whether a notification channel that subscribes to a pipeline by name should be notified about `about`.
 
-    For a repository's pipeline, only runs of the default branch match. A repository's schedule counts as being on the
-    default branch.
+    `about` is a run or schedule of that pipeline. If the pipeline is in a repository, only its schedules and the runs
+    of its default branch qualify.
     """
     if about.missed is None:
         return matches_pipeline_rule(tx.db, about.id)

@@ -72,7 +72,10 @@ def apply_with_offboarding(
 
 
 def names_of(lost: Iterable[Sequence[Any]]) -> str | int | bool:
-    """Format a list of `Dependent` field tuples as an audit log detail."""
+    """Format the objects that are affected when a user loses a role, such as schedules and webhooks, for the audit log.
+
+    Each item of `lost` holds the fields of a `Dependent`.
+    """
     return detail_of([" ".join(filter(None, one[:3])) for one in lost])
 
 

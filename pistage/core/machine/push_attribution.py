@@ -71,7 +71,10 @@ def of_pull_request(db: sqlite3.Connection, repository_id: str, about: PullReque
 
 
 def of_last_push(db: sqlite3.Connection, repository_id: str, ref: str, commit: str, at: int) -> Causes:
-    """Return the last push of a commit, for use when the ref's previous commit is unknown."""
+    """Return who pushed `commit` to `ref`, considering only the last push.
+
+    Use this when the ref's previous commit is unknown, so that earlier pushes cannot be traced.
+    """
     return _of_span(db, repository_id, RefSpan(ref=ref, before=UNTOLD, after=commit), at)
 
 

@@ -64,8 +64,9 @@ def matches_pipeline_rule(
 
 
 def repository_named_in(db: sqlite3.Connection, project: str, name: str) -> tuple[str, str] | None:
-    """Return the id and default branch of the repository whose name is the longest prefix of the pipeline name, or
-    None.
+    """Find the repository that the pipeline name `name` refers to, such as `shop` for `shop/CI`.
+
+    Return the repository's id and default branch, or None if there is none. If several match, the longest name wins.
     """
     beginnings = [name[:at] for at, char in enumerate(name) if char == "/"]
     return db.execute(_LONGEST, (project, json.dumps(beginnings))).fetchone() if beginnings else None

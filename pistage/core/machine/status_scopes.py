@@ -38,9 +38,10 @@ def assign(db: sqlite3.Connection, repository_id: str) -> None:
 
 
 def assign_all(db: sqlite3.Connection) -> None:
-    """Assign status scopes to repositories that were added before scopes existed.
+    """Upgrade existing repositories so that those with the same URL get distinct commit status names.
 
-    Of those that share a URL, the oldest retains its status names.
+    The oldest repository with each URL retains its names. The others get a scope, which is an additional part in their
+    names.
     """
     for (repository_id,) in db.execute(_LATER_ONES).fetchall():
         assign(db, repository_id)

@@ -29,7 +29,11 @@ _RENEW: Final = "UPDATE suspension SET renewed_at = ? WHERE project = ? AND secr
 
 
 def suspend(tx: Transaction, repository_id: str, ref: str, reason: str) -> None:
-    """Suspend the secret bindings to a branch, or to the whole repository if `ref` is ""."""
+    """Stop giving secrets that are restricted to the branch `ref` to its runs, because its name may have been reused.
+
+    If `ref` is "", do the same for secrets that are restricted to the whole repository. Each suspension is added to the
+    audit log.
+    """
     if not ref or ref.startswith(BRANCHES):
         given = {"id": repository_id, "branch": ref.removeprefix(BRANCHES), "reason": reason}
         before = set(tx.db.execute(_SUSPENDED, given))

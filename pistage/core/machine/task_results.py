@@ -136,9 +136,10 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
 
 
 def note_skips(tx: Transaction, ref: str, commit: str, skipped: Iterable[Fingerprint]) -> None:
-    """Copy the earlier results that allowed `paths` to skip tasks to the ref on which the tasks were skipped.
+    """Record on `ref` the earlier successes because of which `paths` filters skipped tasks for `commit`.
 
-    The copies remain when the default branch gets newer results, and they keep later diffs small.
+    Later commits on the ref are compared with these copies. The copies remain when the default branch gets newer
+    results, which keeps the diffs small.
     """
     tx.db.executemany(_RELIES, [{"ref": ref, "commit": commit} | _values_of(one) for one in skipped])
 

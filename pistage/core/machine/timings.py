@@ -27,9 +27,10 @@ def note_wait(tx: Transaction, event: AttemptWaits) -> None:
 
 
 def note_step(tx: Transaction, columns: Sequence[Any]) -> None:
-    """Record an attempt's wait time when its first step starts.
+    """Record for metrics how long an attempt waited for an agent, if the step that is starting is its first.
 
-    `columns` must be read before the step is marked as started.
+    `columns` holds the attempt's times and metric labels. The caller must read them before it marks the step as
+    started.
     """
     has_begun, ready_at, placed_at, *labels = columns
     if not has_begun:

@@ -29,11 +29,12 @@ IIF(EXISTS (SELECT 1 {_PINS}), json_array(
 
 
 def influencing_actions(unaccepted: str | None, task: str, *, is_isolated: bool = False) -> dict[str, str]:
-    """Return the actions that can influence a task or matrix and that no admin has accepted, as a mapping from name to
-    SHA-256.
+    """Return the registered actions that can influence `task` although no admin has accepted them.
 
-    Set `is_isolated` to get the result for an action inside the task that shares nothing with its caller. Other tasks
-    are then ignored, because they can only pass parameters to that action.
+    The result maps each action's name to its SHA-256. `task` may be a matrix.
+
+    Set `is_isolated` when asking on behalf of an action inside the task that shares nothing with its caller. Other
+    tasks are then ignored, because they can only pass parameters to that action.
     """
     if unaccepted is None:
         return {}

@@ -25,7 +25,7 @@ def expression_of_list(patterns: Sequence[str], *, is_whole: bool = False) -> re
 
 
 def reached_submodules(patterns: Sequence[str], submodules: Sequence[str]) -> list[str]:
-    """Return the submodules that may contain a file that matches the filter list."""
+    """Return the submodules that may contain a file that matches `patterns`, a list of globs with `!` exclusions."""
     if not submodules:
         return []
     passes = expression_of_list(patterns).fullmatch

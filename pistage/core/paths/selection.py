@@ -112,7 +112,11 @@ def _text(pattern: str) -> str:
 
 
 def _ways(pattern: str) -> Iterable[str]:
-    """Yield regular expressions for the parent directories of the paths that match `pattern`."""
+    """Yield regular expressions for the directories that must be entered to find the files that match the glob
+    `pattern`.
+
+    For `a/b/*.py`, these are the base directory, `a` and `a/b`.
+    """
     parts = pattern.split("/")
     yield ""
     for count in range(1, len(parts)):

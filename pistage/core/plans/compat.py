@@ -121,12 +121,16 @@ def compat_variables(compat: Compat, git: GitFacts | None, own: Mapping[str, str
 
 
 def is_set_by(compat: Compat, name: str) -> bool:
-    """Return whether `compat` emulates the variable `name`, setting it whenever the other CI system would."""
+    """Return whether steps that emulate the CI system `compat` get the variable `name` wherever that system would set
+    it.
+    """
     return name in compat_names(compat) or (name.isupper() and f" {name}=" in _BEFORE[compat])
 
 
 def is_fact_of_run(compat: Compat, name: str) -> bool:
-    """Return whether the emulated variable `name` depends on the run or its commit."""
+    """Return whether `name` is a GitHub Actions or GitLab CI variable that `compat` sets to a value specific to the run
+    or commit.
+    """
     return name not in _CONSTANT and name in compat_names(compat)
 
 

@@ -38,7 +38,9 @@ def names_env(steps: Iterable[Step]) -> bool:
 
 
 def names_schedule(plan: Plan) -> bool:
-    """Return whether any step of the plan mentions a logical date variable."""
+    """Return whether any step of the plan mentions a PISTAGE_SCHEDULE_* variable, which holds the run's scheduled
+    time.
+    """
     return any(SCHEDULE_PREFIX in text for task in plan.tasks for step in task.steps() for text in texts_in(step))
 
 

@@ -156,7 +156,10 @@ class ServicePort(Frozen):
 
 
 class WorkspaceLink(Frozen):
-    """A path in the task's workspace (`source`, relative) that a service can read at `target`."""
+    """Gives a service container read access to a path in its task's workspace.
+
+    `source` is relative to the workspace, and `target` is where the service finds it.
+    """
 
     source: str
     target: str
@@ -208,9 +211,10 @@ class Context(Frozen):
 
 
 class Program(Frozen):
-    """The code in a step's `script:` key, which goes to an interpreter without shell or template processing.
+    """The code in a step's `script:` key, which is passed to an interpreter without shell or template processing.
 
-    `command` runs a file in the container's image. An agent without images uses its own command for `language`.
+    The code is written to a file, and `command` is the interpreter that runs this file in the step's container. An
+    agent that runs steps without containers uses its own interpreter for `language` instead.
     """
 
     language: str
@@ -391,9 +395,11 @@ class Task(Frozen):
 
     @property
     def hands_on_variables(self) -> bool:
-        """Return whether the task's steps get $PISTAGE_ENV.
+        """Return whether the task's steps get $PISTAGE_ENV, a directory through which they pass variables to later
+        steps.
 
-        A task with a checkout always does, because scripts in the repository may use it without the plan showing that.
+        A task with a checkout always gets it, because scripts in the repository may use it without the plan showing
+        that.
         """
         return self.names_env or self.checkout is not None
 

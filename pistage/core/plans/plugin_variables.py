@@ -139,7 +139,11 @@ def _of_commit(given: Mapping[str, str]) -> Iterator[tuple[str, str]]:
 
 
 def _with_ref(given: Mapping[str, str]) -> dict[str, str]:
-    """Derive the full `ref` from a tag or branch, and the branch, tag or pull request from a full `ref`."""
+    """Complete the Git details in `given` for a plugin's variables, by deriving the missing ones from the others.
+
+    For example, the branch `main` gives the `ref` `refs/heads/main`. Conversely, a full `ref` gives the branch, tag or
+    pull request.
+    """
     ref = given.get("ref", "")
     # With any other event, a `tag` parameter is more likely an image tag.
     is_of_tag = given.get("event", "tag") in ("tag", "tag_push", "release")

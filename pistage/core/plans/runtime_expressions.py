@@ -24,9 +24,11 @@ def _names_places(late: Mapping[str, object]) -> bool:
 class LateText(Frozen):
     """A runtime expression: a template that is evaluated during the run, together with the parameters that it uses.
 
-    `given` holds the parameters that are already known, as JSON with numbers in their original spelling. `late` holds
-    the parameters that are runtime expressions themselves. Names in `given` that start with `$` are not parameters, but
-    options for processing the result (see `core.definition.readers.runtime_expressions`).
+    - `given` holds the parameters whose values are already known, as JSON with numbers in their original spelling.
+    - `late` holds the parameters that are runtime expressions themselves.
+
+    Names in `given` that start with `$` are not parameters. They are options for processing the evaluated text (see
+    `core.definition.readers.runtime_expressions`).
     """
 
     template: str
@@ -64,7 +66,10 @@ class LateKind(StrEnum):
 
 
 class LateValue(Frozen):
-    """A runtime expression and its location in a task. Until it is evaluated, that location holds the template."""
+    """A runtime expression, and the part of a task that its value fills in, such as a step's image or a variable.
+
+    Until the expression is evaluated, that part holds the unevaluated template.
+    """
 
     kind: LateKind
     at: Annotated[str, Since(5, is_service_step)] = ""

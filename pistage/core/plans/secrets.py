@@ -89,9 +89,10 @@ def secret_uses_of(task: Mapping[str, Any], late_values: str | None) -> list[Ste
 
 
 def secret_uses_in(node: Mapping[str, Any], skipped: Container[str] = ()) -> Iterator[StepSecret]:
-    """Yield the secret uses of all steps that may run, from the JSON of a task's body.
+    """Yield each request for a secret in `node`, the JSON of a step or group of steps.
 
-    Walking the JSON is faster than decoding the whole task.
+    Steps that the plan skips, or whose id is in `skipped`, are left out. The JSON is read directly because that is
+    faster than decoding the whole task.
     """
     if node.get("skip_reason") is None and node.get("id") not in skipped:
         for use in node.get("secrets") or ():

@@ -120,9 +120,10 @@ def without_date(plan: Plan) -> Plan:
 
 
 def _exposed(secret: StepSecret) -> StepSecret:
-    """Mark a secret use as exposed to the user who starts the run, and detach it from its action.
+    """Return a step's request for a secret, marked as exposed to the user who starts the run.
 
-    A mount that this user adds could replace a program of the action, and so capture the secret.
+    The request no longer counts as coming from a registered action, because a mount that this user adds could replace a
+    program of the action, and so capture the secret.
     """
     return replace(secret, action="", is_exposed=True)
 

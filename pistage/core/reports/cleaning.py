@@ -46,7 +46,11 @@ class ReportCleaner:
 
 
 def _allowed(found: re.Match[str]) -> str:
-    """Return a match unchanged if it refers to a character that XML allows (XML 1.0, section 2.2), and otherwise ""."""
+    """Return the replacement for a matched control character or character reference, such as `&#27;`, in an XML report.
+
+    A reference to a character that XML allows (XML 1.0, section 2.2) is returned unchanged. Anything else is replaced
+    by "".
+    """
     if (written := found["code"]) is None:
         return ""
     code = int(written[1:], 16) if written.startswith("x") else int(written)

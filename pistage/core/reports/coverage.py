@@ -68,7 +68,11 @@ class CoverageReport:
         marks[line] = max(marks[line], _COVERED if is_covered else _KNOWN)
 
     def mark_block(self, place: bytes, statements: int, *, is_covered: bool) -> None:
-        """Record a block of Go code. Profiles of several packages may repeat the same block."""
+        """Record a block of statements from a Go coverage profile, and whether the tests executed it.
+
+        The profiles of several packages may list the same block. It counts once, and as covered if any of them covers
+        it.
+        """
         if place not in self._blocks and len(self._blocks) >= _BLOCKS_MAX:
             raise ReportError("covers too many blocks")
         self.marked += 1

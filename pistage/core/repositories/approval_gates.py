@@ -98,14 +98,13 @@ def failed_after(tasks: Sequence[CheckedTask], failed_before: Collection[str]) -
 
 
 def _behind_gates(tasks: Sequence[CheckedTask]) -> tuple[set[str], set[str]]:
-    """Return two sets of task names: the tasks behind an approval gate, and those of them that were cancelled before
-    they ran.
+    """Find the tasks that a manual deployment approval holds up. Return two sets of task names.
 
-    The first set holds the gated deployments and all tasks that depend on them. The second set also includes the
-    dependents of each cancelled task.
+    The first set holds the deployments that need approval, and all tasks that depend on them. The second holds those of
+    the first set that were cancelled before they ran, and their dependents.
 
-    A deployment counts as a gate only once it has requested approval or was superseded. Until then, its environment's
-    rule may still reject it.
+    A deployment is included only once it has requested approval or was superseded. Until then, its environment's rule
+    may still reject it.
     """
     gates = {task.name for task in tasks if task.is_gated and (task.approval or task.is_superseded)}
     needs = {task.name: json.loads(task.needs) for task in tasks} if gates else {}

@@ -62,9 +62,10 @@ class StoredCommit(Frozen):
 
 
 def unreadable(reason: str) -> bytes:
-    """Return the placeholder content for a file that cannot be read.
+    """Return placeholder content, which includes `reason`, for a file in a commit that cannot be read.
 
-    It is not valid YAML, so only the pipelines that use the file fail.
+    The placeholder is not valid YAML. The pipelines that use the file therefore fail, while the commit's other
+    pipelines run.
     """
     return (UNREADABLE + reason).encode()
 

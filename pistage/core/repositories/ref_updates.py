@@ -30,10 +30,13 @@ class FileSkip(Frozen):
 
 
 class HeadMove(Frozen):
-    """The update of a branch, tag or pull request from one commit to another. "" means that the ref does not exist.
+    """The update of a branch, tag or pull request from the commit `before` to the commit `after`, with the runs it
+    starts.
 
-    Changing the base of a pull request also counts as an update. `reason` explains why files started no run. `files`
-    lists the pipeline files of the new commit, if they were read, and `skips` lists those that need no run, if known.
+    A commit of "" means that the ref does not exist. Changing the base of a pull request also counts as an update.
+
+    `files` lists the pipeline files of the new commit, if they were read. `skips` lists those that need no run, if
+    known. `reason` explains why pipeline files started no run.
     """
 
     ref: str

@@ -174,9 +174,10 @@ def deployment_context(context: str, environment: str) -> str:
 
 
 def in_scope(context: str, scope: str) -> str:
-    """Insert a repository's `scope` into a status name.
+    """Insert `scope` into the commit status name `context`, to distinguish repositories that have the same URL.
 
-    File names contain no slash, so no pipeline file can produce the same name without the scope.
+    The scope is set off by slashes. File names contain no slash, so no pipeline file can produce the same name without
+    the scope.
     """
     if not scope:
         return context
@@ -193,7 +194,9 @@ def source_ref_of(git: GitFacts) -> str:
 
 
 def rank_of(git: GitFacts) -> int:
-    """Return the privilege level of a run: 0 for a fork, 2 for the default branch, and otherwise 1."""
+    """Return how much a run is trusted to set its commit's status: 0 for a fork, 2 for the default branch, and
+    otherwise 1.
+    """
     if git.is_of_fork:
         return 0
     return 2 if git.branch and git.branch == git.default_branch else 1

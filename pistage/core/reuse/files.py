@@ -129,9 +129,10 @@ class CommitFiles:
 
 
 def checked_patterns(patterns: Sequence[str], *, without: Collection[str] = ()) -> tuple[str, ...]:
-    """Return the patterns that are expected to select at least one file, except those in `without`.
+    """Return the file patterns that should each match at least one file, so that outdated ones can be detected.
 
-    `CommitFiles.empty_patterns` checks these. Exclusions, and a `**` that no exclusion follows, are left out.
+    This leaves out exclusions, the patterns in `without`, and a `**` that no exclusion follows.
+    `CommitFiles.empty_patterns` performs the check.
     """
     return tuple(term[0] for term in _terms_of(patterns) if term != ("**",) and term[0] not in without)
 
@@ -142,9 +143,10 @@ def selecting_patterns(patterns: Sequence[str], paths: Collection[str]) -> tuple
 
 
 def shapes_checkout(patterns: Sequence[str], path: str, submodules: Sequence[str] = ()) -> bool:
-    """Return whether Git reads the file `path` when it checks out the files that `patterns` select.
+    """Return whether `path` is a `.gitattributes` or `.gitmodules` file that affects the checkout of the files that
+    `patterns` select.
 
-    `submodules` lists the submodules in that selection.
+    `submodules` lists the submodules among those files.
     """
     directory, _, name = path.rpartition("/")
     if name != _ATTRIBUTES:
@@ -167,9 +169,10 @@ def digest_of_file(mode: int, target: str, content: Iterable[bytes]) -> str:
 
 
 def named_files(digests: Mapping[str, str]) -> dict[str, str]:
-    """Return the files of a working tree as named inputs, to explain later reuse misses.
+    """Return a short digest for each file of a working tree, to report later which change prevented a result's reuse.
 
-    They must be recorded now because, unlike the files of a commit, they cannot be read later.
+    If there are too many files, they are grouped by directory. The digests must be recorded now because, unlike the
+    files of a commit, these files cannot be read later.
     """
     groups = {path: [path] for path in digests}
     depth = max((path.count("/") for path in digests), default=0)

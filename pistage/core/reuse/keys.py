@@ -102,7 +102,10 @@ class ResultKey(Frozen):
 
 
 def key_of(inputs: TaskInputs) -> ResultKey:
-    """Compute the reuse key for `inputs`."""
+    """Hash all inputs of a task into its reuse key, under which the task's result is stored and found again.
+
+    The result also has a short digest of each input, to explain later why a result could not be reused.
+    """
     parts: defaultdict[str, list[object]] = defaultdict(list)
     for name, value in (
         ("the cache scope", (_FORMAT, *inputs.scope)),

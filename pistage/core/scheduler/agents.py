@@ -93,7 +93,10 @@ class AgentLoad(Mutable, kw_only=False):
 
     @property
     def is_spent(self) -> bool:
-        """Return whether this is a single-task agent that has its task, even if the placement is not committed yet."""
+        """Return whether this is an ephemeral agent, which takes only one task, and has already been given that task.
+
+        An assignment that is not yet committed counts too.
+        """
         return self.once is not None and (self.once == "spent" or self.used.slots > 0)
 
     @property

@@ -35,7 +35,11 @@ PLACED_AT_ONCE_MAX: Final = 256  # the placements become one entry of the Raft l
 
 
 class Placement(Frozen):
-    """The scheduler's decision to assign a task to an agent, valid for that agent's current epoch."""
+    """The scheduler's decision to assign a task to an agent.
+
+    `agent_epoch` increases when the agent restarts or returns after being lost. The decision is valid only while it is
+    unchanged.
+    """
 
     run_id: str
     position: int
@@ -164,7 +168,11 @@ class _Turns:
         return -band.level_among_projects(self._now), self._view.fleet.share_of(band.owner), band.served_at
 
     def _first_of(self, band: Band) -> WaitingLine | None:
-        """Return the waiting line with the band's oldest task that may be placeable, or None."""
+        """Find the oldest task that might be placed on an agent among `band`, the tasks of one project, user, queue and
+        priority.
+
+        Return the internal queue that this task is at the front of, or None if all the tasks are blocked.
+        """
         lines = self._lines.get(id(band))
         if lines is None:
             lines = self._lines[id(band)] = self._due_in(band)
@@ -240,9 +248,10 @@ def _forget_refusals(view: View, now: int) -> None:
 
 
 def _place_on_short_agents(view: View, now: int, most: int) -> list[Placement]:
-    """Place tasks on agents that are low on disk space and hold volumes of their runs.
+    """Assign tasks to agents that are low on disk space, where that lets a run finish and so frees its volumes.
 
-    This applies only to tasks that no other agent could run, since only finishing the run frees the volumes.
+    Such agents normally take no work. A task qualifies only if the agent holds volumes of the task's run, and no other
+    agent could run it.
     """
     agents = view.fleet.agents
     short = {agent_id for agent_id, agent in agents.items() if agent.finishes_gangs and not agent.takes_work}
@@ -277,7 +286,11 @@ def _keep_agents_for_starving_tasks(view: View, now: int) -> None:
 
 
 def _keep_quota_for_starving_tasks(view: View, now: int) -> None:
-    """Reserve each project's quota for its next quota-blocked task, if that has been passed over for too long."""
+    """Keep smaller tasks from using up a project's quota forever while a larger task waits for it.
+
+    In each project, find the next task in line that the quota blocks. Reserve quota for it if it has waited for
+    `KEEP_AFTER_MS`, unless it belongs to a backfill.
+    """
     for project, shapes in view.held.contenders().items():
         lines = [
             line

@@ -229,7 +229,10 @@ _RESOURCES: Final = (
 
 
 def lacking_resources(project: ProjectLoad, want: Resources) -> Iterator[str]:
-    """Yield a message for each resource of which the project's quota has too little left for `want`."""
+    """Explain why a project's quota blocks a task that requests the resources `want`.
+
+    Yield one message for each of CPU, memory and GPUs of which too little is left.
+    """
     amounts = zip(_RESOURCES, project.quota.resources, project.reserved, amounts_of(want), strict=True)
     for (option, unit, text), most, used, wanted in amounts:
         if most is None or not wanted or used + wanted <= most:
@@ -264,7 +267,10 @@ def too_much_stored(project: ProjectLoad) -> str:
 
 
 def other_agents(project: ProjectLoad, count: int, *, is_all: bool) -> str:
-    """Describe why `count` agents take no tasks of the project. `is_all` means that these are all the agents."""
+    """Explain why `count` agents take no tasks of the project, for example because they are assigned to other projects.
+
+    Set `is_all` if the cluster has no other agents.
+    """
     name = shlex.quote(project.name)
     if is_all:
         remedy = f"a cluster administrator can assign one: `pistage agent assign AGENT {name}`"

@@ -17,7 +17,10 @@ _MOVES_KEPT = 4_096
 
 
 class Fleet:
-    """All agents that the scheduler knows, by ID. Each reservation is charged to its agent, user and project."""
+    """The scheduler's pool of agents, by ID, with the resources that tasks have reserved on them.
+
+    Reserved resources are totaled per agent, per user and per project.
+    """
 
     def __init__(self) -> None:
         self.agents: dict[str, AgentLoad] = {}
@@ -54,9 +57,11 @@ class Fleet:
         project.uses_shared_agents = is_shared
 
     def moves_for(self, placing: PlacementStrategy) -> AgentChangeLog:
-        """Return the log of changes that can make an agent a better choice under the strategy `placing`.
+        """Return a log of the agents that may have become a better choice for a task, so that only these need to be
+        ranked again.
 
-        For `spread`, only freed capacity does. For `pack`, which prefers busy agents, new reservations do too.
+        Which agents these are depends on the placement strategy `placing`. With `spread`, they are those that freed
+        capacity. With `pack`, which prefers busy agents, they include those that took on new tasks.
         """
         return self._growths if placing == "spread" else self._moves
 
@@ -83,7 +88,10 @@ class Fleet:
         self._note_growth(change.info.id)
 
     def count_again(self, agent_id: str, held: Iterable[Reservation]) -> None:
-        """Recompute the used resources of a newly added agent. `held` holds the reservations on all agents."""
+        """Recompute how much of a newly added agent's capacity is in use.
+
+        `held` lists the resource reservations of the attempts on all agents. Those on `agent_id` are added up.
+        """
         agent = self.agents[agent_id]
         agent.used = Amounts()
         for one in held:
@@ -176,7 +184,10 @@ class AgentChangeLog:
 
     @property
     def end(self) -> int:
-        """Return the total number of entries so far, including dropped ones."""
+        """Return the position of the end of this log, from which a reader can later ask for newer entries with `since`.
+
+        The position counts all entries so far, including those that were dropped.
+        """
         return self._begin + len(self._agents)
 
     def add(self, agent_id: str) -> None:

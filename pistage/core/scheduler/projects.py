@@ -31,7 +31,9 @@ class ProjectLoad(Mutable, kw_only=False, eq=False):
 
     @property
     def reserved(self) -> tuple[int, int, int]:
-        """Return the resources that the project's tasks reserve, in the order of `Quota.resources`."""
+        """Return the CPU (in thousandths of a core), memory (in bytes) and GPUs that the project's tasks currently
+        reserve.
+        """
         return self.used.cpus_milli, self.used.memory_bytes, self.used.gpus
 
     def may_use(self, agent: AgentLoad) -> bool:

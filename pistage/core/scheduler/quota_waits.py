@@ -21,7 +21,11 @@ class QuotaBlockedShapes:
         self._kept: dict[ProjectLoad, Shape] = {}
 
     def fits(self, shape: Shape) -> bool:
-        """Return whether the project's quota currently allows a task with the requirements of `shape`."""
+        """Return whether the project's quota has enough left for one task from `shape`, a group of tasks with equal
+        requirements.
+
+        Quota that is reserved for a task of another group counts as used.
+        """
         project = shape.project
         if not project.quota.limits_resources:
             return True
@@ -43,7 +47,7 @@ class QuotaBlockedShapes:
         return False
 
     def note_growth(self, project: ProjectLoad) -> None:
-        """Record that `project` may have more free quota than before."""
+        """Note that `project` may have gained free quota, so that its quota-blocked tasks are checked again."""
         if project in self._held:
             self._grown[project] = None
 
@@ -63,7 +67,10 @@ class QuotaBlockedShapes:
         return found
 
     def keep(self, project: ProjectLoad, shape: Shape | None) -> None:
-        """Reserve quota in `project` for one task of `shape`, or clear the reservation if `shape` is None."""
+        """Set aside some of the project's quota for a task that has waited too long, so that other tasks cannot use it.
+
+        `shape` is the group of similar tasks that it belongs to. None clears the reservation.
+        """
         if self._kept.get(project) is shape:
             return
         if shape is None:

@@ -1,4 +1,8 @@
-"""Decides which attempts to recall from an agent whose runtime has no capacity, because another agent has some."""
+"""Decides which stuck attempts to take back ("recall") from their agents, so that they can run elsewhere.
+
+An attempt is stuck if its agent's runtime has no capacity for it, as when a pod waits for a node. It is recalled only
+if another agent has capacity.
+"""
 
 from __future__ import annotations
 

@@ -66,7 +66,9 @@ class Shape(Mutable, kw_only=False, eq=False):
         )
 
     def fits(self, agent: AgentLoad) -> bool:
-        """Return whether a task of this shape could be placed on `agent` right now."""
+        """Return whether `agent` could take one of this group's tasks right now: it is available, suitable and has free
+        resources.
+        """
         return (
             (agent.finishes_gangs if self.pin else agent.takes_work)
             and agent.kept_for is None
@@ -82,7 +84,11 @@ class Shape(Mutable, kw_only=False, eq=False):
             ranking.latest.clear()
 
     def best(self, fleet: Fleet, placing: PlacementStrategy, avoided: Collection[str]) -> AgentLoad | None:
-        """Return the best agent that has capacity, or None. Agents in `avoided` are used only as a last resort."""
+        """Choose the agent for the next task of this group: the best one with free capacity under the strategy
+        `placing`.
+
+        Return None if there is none. Agents in `avoided` are used only as a last resort.
+        """
         ranking = self._ranking(fleet, placing)
         heap, want = ranking.heap, self.demand.resources
         passed: list[tuple[Score, int, str]] = []
@@ -178,8 +184,8 @@ class Shapes:
                 yield shape
 
     def is_swept(self, fleet: Fleet) -> bool:
-        """Return whether all agents that gained capacity have been checked against the tasks that are waiting for
-        capacity.
+        """Return whether `which_may_fit` has finished looking for waiting tasks that can use the capacity which agents
+        have freed.
         """
         return self._is_swept and not fleet.has_grown
 

@@ -77,7 +77,9 @@ class Band(Mutable, kw_only=False):
         return self.level(now) - self.priority
 
     def all_lines(self) -> Iterator[WaitingLine]:
-        """Yield all waiting lines of the band, in no particular order."""
+        """Yield the internal queues that hold the tasks of this project, user, queue and priority, in no particular
+        order.
+        """
         for of_shape in self.lines.values():
             yield from of_shape.values()
 
@@ -133,8 +135,10 @@ class RunLimits(Mutable, kw_only=False):
         return self._count(self.projects.get(band.project.name, set()), band)
 
     def is_open(self, band: Band, gate: ConcurrencyGate) -> bool:
-        """Return whether all limits allow another run to start: those of the queue and project of `band`, and the
-        concurrency group of `gate`.
+        """Return whether the limits of their queue, project and concurrency group allow certain queued tasks to start.
+
+        `band` identifies the tasks' queue and project, and `gate` their concurrency group. The tasks of runs that have
+        already started are always allowed.
         """
         if gate.is_begun:
             return True

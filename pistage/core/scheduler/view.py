@@ -83,7 +83,7 @@ class View:
 
     @property
     def in_flight(self) -> int:
-        """Return the number of placements that are decided but not yet committed."""
+        """Return the number of task assignments that the scheduler has decided but Raft has not committed yet."""
         return len(self._tentative)
 
     def entry(self, task: TaskId) -> QueuedTask | None:
@@ -91,7 +91,10 @@ class View:
         return self._waiting.get(task[0], {}).get(task[1])
 
     def gang_agent(self, task: WaitingTask) -> str | None:
-        """Return the agent that the task's co-location group is bound to, or None if there is none or it is down."""
+        """Return the agent that a task must run on because it shares networks or volumes with other tasks.
+
+        Return None if the task shares nothing, if no agent has been chosen yet, or if that agent is down.
+        """
         if task.gang is None:
             return None
         agent = self.fleet.agents.get(self._gangs.get(task.run_id, {}).get(task.gang, ""))
@@ -318,7 +321,10 @@ class View:
         self._note_due_if_open((line,))
 
     def _note_due_if_open(self, lines: Iterable[WaitingLine]) -> None:
-        """Make the next scheduling pass try these waiting lines, unless they are blocked."""
+        """Make the next scheduling pass try the tasks in these internal queues.
+
+        A queue is left out if no agent has capacity for its tasks, or if a limit prevents their runs from starting.
+        """
         for line in lines:
             if not line.shape.is_blocked and self.gates.is_open(line.band, line.gate):
                 self.due[line.shape] = None

@@ -54,7 +54,7 @@ class _Pruner:
         self._at = 0
 
     def value(self, tree: Tree) -> bytes:
-        """Consume the next JSON value and return the parts of it that `tree` selects."""
+        """Read the next JSON value from the payload, and return its JSON with only the paths in `tree` retained."""
         start = self.next()
         if start == b"{" and _ALL not in tree:
             return self._mapping(tree)

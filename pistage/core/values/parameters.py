@@ -26,7 +26,10 @@ def value_of(node: Node) -> Any:
 
 
 def value_of_flag(text: str) -> Any:
-    """Parse the value of a CLI option `NAME=text` like `NAME: text` in a file, except that an empty value is ""."""
+    """Parse the value in a command-line parameter `NAME=value` as a pipeline file would, so that `3` is a number.
+
+    Unlike in a file, an empty value is the empty string.
+    """
     return scalar_value(text, kind_of(text)) if text else text
 
 

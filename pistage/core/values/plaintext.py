@@ -65,7 +65,10 @@ class PlainBytes:
         self._plain = None if has_controls else PlainText()
 
     def feed(self, data: bytes, *, is_last: bool = False) -> str:
-        """Return the text of a chunk, holding back anything that depends on the next chunk."""
+        """Decode the next chunk of a log, and return its text.
+
+        An incomplete character or control sequence at the end of the chunk is buffered until the next call.
+        """
         text = self._decode(data, is_last)
         return text if self._plain is None else self._plain.feed(text, is_last=is_last)
 

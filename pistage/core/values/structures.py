@@ -13,7 +13,10 @@ INSIDE: Final = "/"
 
 
 def leaves_of(value: Any, place: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield the positional path and the value of each scalar in `value`."""
+    """Yield each scalar in a nested list or mapping as a (path, scalar) pair.
+
+    A path consists of positions, even in a mapping: "/0/1" is the second entry of the first item.
+    """
     if isinstance(value, list | Mapping):
         for number, item in enumerate(value.values() if isinstance(value, Mapping) else value):
             yield from leaves_of(item, f"{place}{INSIDE}{number}")

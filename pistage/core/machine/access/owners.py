@@ -120,9 +120,10 @@ class Dependent(Frozen, kw_only=False):
 
 
 def stopped_dependents(found: Iterable[Sequence[Any]], before: Account, after: Account | None) -> list[Dependent]:
-    """Return the `DEPENDENTS` rows that stop working when an account changes from `before` to `after`.
+    """Return the objects, such as schedules and webhooks, that stop working because their creator loses a role.
 
-    `after` is None for a removed user.
+    `found` holds the user's rows of the `DEPENDENTS` query. `before` and `after` are the user's account before and
+    after the change; `after` is None if the user is removed.
     """
     return [
         one
@@ -174,8 +175,10 @@ def disown(tx: Transaction, name: str) -> None:
 
 
 def move(tx: Transaction, name: str, new: str, also: Sequence[str] = ()) -> None:
-    """Replace a user name in every object that the user created or has seen, in the `approved_by` lists of secrets, and
-    in the columns `also`.
+    """Replace the user name `name` with `new` wherever the user owns an object or is known to have seen its credential.
+
+    The name is also replaced in the `approved_by` lists of secrets. `also` lists further database columns to update, as
+    `table.column`.
     """
     for table, column in (one.split(".") for one in (*OF_DEPENDENT, *OF_SETTING, *also)):
         tx.db.execute(f"UPDATE {table} SET {column} = ? WHERE {column} = ?", (new, name))

@@ -59,10 +59,10 @@ class RestoreMark(Frozen):
 
 
 def mark_restored(db: sqlite3.Connection, mark: RestoreMark, *, skipped: int) -> None:
-    """Mark a state as restored, and skip counter values that may have been used since the backup.
+    """Mark a state database as restored from a backup, and advance its counters so that no number is issued twice.
 
-    Run numbers and agent epochs continue from the highest existing counter value plus `skipped`. No master may have the
-    state open.
+    Numbers may have been issued since the backup. Run numbers and agent epochs, which count an agent's restarts,
+    therefore continue from the highest existing counter value plus `skipped`. No master may have the database open.
     """
     meta.put(db, {meta.RESTORE: codec.to_json(RestoreMark, mark)})
     # A later failure or `cache rm` may have invalidated any reusable result.
@@ -122,7 +122,7 @@ def cancel_unfinished(db: sqlite3.Connection, index: int, at: int, *, is_all: bo
 
 
 def note_archived(db: sqlite3.Connection, run_id: str, url: str, place: str) -> None:
-    """Record that a run was archived after the state was saved."""
+    """Record in a state that is being restored from a backup that a run's logs were archived after that backup."""
     row = (run_id, url, place, meta.position(db).at)
     db.execute("INSERT INTO archived (run_id, url, place, at) VALUES (?, ?, ?, ?)", row)
 

@@ -35,6 +35,9 @@ _AGENT_OF: Final = f"SELECT {COLOCATION_AGENT} FROM (SELECT ? AS run_id, ? AS ga
 
 
 def agent_of(db: sqlite3.Connection, run_id: str, gang: str) -> str | None:
-    """Return the agent of a group of co-located tasks, or None if it has had none. The agent may be lost."""
+    """Return the id of the agent that was chosen for `gang`, a group of a run's tasks that must share an agent.
+
+    Return None if none has been chosen yet. The returned agent may have been lost since.
+    """
     agent_id: str | None = db.execute(_AGENT_OF, (run_id, gang)).fetchone()[0]
     return agent_id

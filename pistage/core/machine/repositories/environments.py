@@ -60,7 +60,7 @@ WHERE run_id = ? AND leg_of IS NULL ORDER BY position
 
 
 class _Deployment(NamedTuple):
-    """A deployment and the state of its run, as returned by the `_SELECT` query."""
+    """A task's deployment to an environment, with the title and state of its run, as read by the `_SELECT` query."""
 
     run_id: str
     position: int
@@ -83,7 +83,7 @@ class _Deployment(NamedTuple):
 
 
 def carry_out(tx: Transaction, command: c.EnvironmentCommand) -> dict[str, object]:
-    """Set or delete an environment, or apply deployment verdicts."""
+    """Apply a command that sets or deletes an environment, or that decides whether waiting deployments may proceed."""
     if isinstance(command, c.PutEnvironment):
         _put(tx, command)
     elif isinstance(command, c.DeleteEnvironment):
@@ -119,10 +119,10 @@ def _create(tx: Transaction, place: tuple[str, str]) -> str:
 
 
 def _delete(tx: Transaction, command: c.DeleteEnvironment) -> None:
-    """Delete an environment and its history.
+    """Delete an environment and its deployment history.
 
-    Deployment rows of existing runs are retained outside the history, because retries take their deployment order from
-    them.
+    The deployment records of runs that still exist are removed from the history but not deleted. A retry of such a run
+    needs them to determine whether it is older than other deployments.
     """
     place = (command.project, command.name)
     if not tx.db.execute(f"DELETE FROM environment WHERE {_NAMED}", place).rowcount:

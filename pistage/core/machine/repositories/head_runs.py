@@ -113,9 +113,10 @@ def _origin_of(repository: StoredRepository, run: c.FileRun) -> Origin:
 
 
 def awaiting_approval(plan: Plan, message: str) -> Plan:
-    """Return the plan with an added approval task that all other tasks depend on.
+    """Make the whole run of a fork's commit wait for approval, by adding an approval task that all other tasks depend
+    on.
 
-    A rejected plan has no tasks and is returned unchanged.
+    Return the new plan. The plan of an invalid pipeline file has no tasks, and is returned unchanged.
     """
     if plan.refusal:
         return plan

@@ -98,9 +98,10 @@ def _identify(tx: Transaction, repository: StoredRepository, command: c.Identify
 
 
 def _note(tx: Transaction, repository: StoredRepository, push: Push) -> bool:
-    """Record a push, and return whether it adds new information about a commit.
+    """Record which account pushed a commit to a ref, and return whether that was not known before.
 
-    Existing runs of the commit that lack a sender get the pusher's login.
+    Existing runs of the commit that do not name who pushed get the account's login. A push that deletes the ref is
+    recorded as a deletion, and gives False.
     """
     if not push.after:
         note_deletion(tx, repository, push.ref, push.at)

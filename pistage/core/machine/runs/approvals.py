@@ -99,10 +99,10 @@ def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
 def _lacks_another(
     tx: Transaction, command: c.DecideApproval, asked: _Asked, review: approval_requests.ApprovalReview
 ) -> bool:
-    """Return whether this is the first of two required approvals, so that the task still needs another.
+    """Return whether this approval is only the first of two that the task requires.
 
-    A strict project requires two approvers if one of the users who caused the run is unknown. At least one of the two
-    is then not that user. Since it is not known which one, both must approve the same inputs.
+    A strict project requires two approvers if one of the users who caused the run is unknown. That guarantees that at
+    least one approver did not cause the run. Since it is not known which one, both must approve the same inputs.
     """
     if tx.at < review.starters.awaited_until:
         raise PistageError(Code.CONFLICT, "the forge has not told yet who pushed", hint="try again in a few seconds")

@@ -73,7 +73,10 @@ class CacheOwner(Frozen):
 
 
 def cache_owner(row: Sequence[Any]) -> CacheOwner:
-    """Return the cache scope for a row of `OWNER_OF_ATTEMPT` or `OWNER_OF_TASK`."""
+    """Determine which caches a task may use, from a row of the query `OWNER_OF_ATTEMPT` or `OWNER_OF_TASK`.
+
+    The result separates caches by project, pipeline, external contributor, registered action and ref.
+    """
     project, pipeline, is_untrusted, stranger, plan, spec, whole, version, repository_id, git_ref, *guards = row
     if int(version or versions.FIRST) < versions.CONTRIBUTOR_ISOLATION_SINCE:  # every master must store the same rows
         return CacheOwner(project=project, pipeline=pipeline, is_untrusted=bool(is_untrusted))
@@ -101,11 +104,11 @@ def _apart_by(
     gated_source: str | None = None,
     doubted_run: str | None = None,
 ) -> dict[str, object]:
-    """Return the additional properties that another task must have in common with this task to share its caches.
+    """Return the security properties that separate this task's caches from those of other tasks of its pipeline.
 
-    For an approved task, these include the approver and the approved secrets, because an editor can approve their own
-    task. In a submitted run with an approval, the other tasks can pass files to the approved task. They therefore share
-    caches only with runs of an identical pipeline file.
+    Two tasks share caches only if these properties are equal. For an approved task, they include the approver and the
+    approved secrets, because an editor can approve their own task. In a submitted run with an approval, the other tasks
+    can pass files to the approved task. They therefore share caches only with runs of an identical pipeline file.
     """
     secrets = sorted({use.name for use in secret_uses_of(task, None) if ":" not in use.name})
     parts = {

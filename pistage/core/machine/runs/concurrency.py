@@ -72,12 +72,12 @@ def cancel_excess(
 
 
 def _queue_behind_backfill(tx: Transaction, project: str, concurrency: Concurrency) -> bool:
-    """Return whether new runs of a concurrency group must queue because of a backfill, whatever the group's `overflow`
-    policy.
+    """Return whether a backfill is delaying a concurrency group, so that new runs must queue regardless of its
+    `overflow` policy.
 
-    Runs queue while a backfill run is running, and afterwards until the delayed runs have finished. They are marked
-    with `is_delayed`. The policy applies again early if the group would be full even without the delay, so that
-    `cancel-old` still stops a run that hangs.
+    The delay lasts while a backfill run is running, and afterwards until the runs that it delayed have finished. Those
+    runs are marked with `is_delayed`. The policy applies again sooner if the group would be full even without the
+    backfill, so that `cancel-old` still stops a run that hangs.
     """
     group = stored_group(project, concurrency)
     delayed, overlapping = tx.db.execute(_DELAYED, (group,)).fetchone()

@@ -32,7 +32,10 @@ def mark(tx: Transaction, command: c.MarkDebugged) -> dict[str, object]:
 
 
 def add_debugger(tx: Transaction, person: str, *, run_id: str, task: str, step: str) -> bool:
-    """Add a user to a run's debug mark, unless they are already listed. Return False if the list is full."""
+    """Record on a run that the user `person` opened a debug shell in it, unless that is already recorded.
+
+    Return False if the run already lists the maximum number of such users.
+    """
     (title,) = tx.db.execute(_TITLE, (run_id,)).fetchone()
     known = load_mark(tx.db, run_id) or DebugMark(by=(), at=tx.at, run=title, task=task)
     if person not in known.by:

@@ -37,14 +37,15 @@ def transitions_of(
     excused: Collection[str],
     needs: Mapping[str, Sequence[str]] | None,
 ) -> Iterator[Transition]:
-    """Yield a transition for each pending task that can be queued or must be skipped, in order.
+    """Decide from their dependencies which pending tasks to queue or skip, and yield these state changes in order.
 
-    - `states` maps every task's name to its state, and is updated with each transition.
+    - `states` maps every task's name to its state, and is updated with each change.
     - `excused` holds the tasks that the plan itself skips, which do not block their dependents.
     - `needs` maps each task to its dependencies.
 
-    If `needs` is None, the rules of command version 1 apply. Every result except success is then a failure. Also, if a
-    task is cancelled before it starts, its dependents do not wait for the tasks that it depended on.
+    If `needs` is None, the rules of the oldest masters (command version 1) apply. Every result except success is then a
+    failure. Also, if a task is cancelled before it starts, its dependents do not wait for the tasks that it depended
+    on.
     """
     failed = None if needs is None else _failed(states, needs)
     has_changed = True

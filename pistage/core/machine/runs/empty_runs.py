@@ -32,7 +32,10 @@ def find_reason(db: sqlite3.Connection, run_id: str) -> str:
 
 
 def describe(reasons: Iterable[tuple[str, str]]) -> str:
-    """Build the reason of an empty run from the name of each task and the reason why the task ran no step."""
+    """Build the failure reason for a run in which no step ran and no result was reused.
+
+    `reasons` pairs each task's name with the reason why it ran no step.
+    """
     tasks = [f"task {name!r}: {reason or 'all steps were skipped'}" for name, reason in reasons]
     more = f"; and {len(tasks) - _TASKS_NAMED_MAX} more" if len(tasks) > _TASKS_NAMED_MAX else ""
     return f"no step ran and nothing was reused: {'; '.join(tasks[:_TASKS_NAMED_MAX])}{more}"[: limits.REASON_CHARS_MAX]

@@ -122,7 +122,11 @@ def resume(tx: Transaction, command: c.ResumeTask) -> dict[str, object]:
 
 
 def _hint(tx: Transaction, run_id: str, title: str, state: str) -> str:
-    """Return the hint for a task that is not paused. It may be a matrix whose jobs are paused."""
+    """Return the hint for a user who tries to resume a task that is not paused for debugging.
+
+    If another task of the run is paused, such as a job of the matrix that the user named, the hint shows how to resume
+    that one.
+    """
     if (other := tx.db.execute(_FIRST_HELD, (run_id,)).fetchone()) is not None:
         return f"to resume a paused task: pistage resume {shlex.quote(f'{title}/{other[0]}')}"
     return hint_without_hold(title, state)

@@ -81,7 +81,10 @@ def put_retention(tx: Transaction, command: c.PutRetention) -> dict[str, object]
 
 
 def delete_retention(tx: Transaction, command: c.DeleteRetention) -> dict[str, object]:
-    """Reset a pipeline to the retention policy for all pipelines, or reset that policy to the built-in defaults."""
+    """Delete a pipeline's own retention policy, so that the project's default policy applies to it.
+
+    If the command names the default policy itself, the built-in defaults apply instead.
+    """
     gone = tx.db.execute("DELETE FROM retention WHERE project = ? AND name = ?", (command.project, command.name))
     if gone.rowcount == 0:
         raise PistageError(

@@ -59,7 +59,10 @@ def expiry(ready_at: int, timeout_ms: int | None) -> int | None:
 
 
 def announce(tx: Transaction, run_id: str, position: int, *, not_before: int = 0) -> None:
-    """Inform the scheduler about a queued task. `not_before` is not stored, so a new leader does not wait for it."""
+    """Inform the scheduler about a queued task, which it must not start before the time `not_before`.
+
+    That time is not stored, so after a change of leader the task may start earlier.
+    """
     row = tx.db.execute(WAITING + " WHERE task.run_id = ? AND task.position = ?", (run_id, position)).fetchone()
     tried_on = _tried_on(tx.db, run_id, position) if row[-1] else ()
     task = waiting_task(row, tried_on)

@@ -136,10 +136,10 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
 
 
 def _skip_beside_rollback(tx: Transaction, rollback: TaskKey | None, others: list[TaskKey]) -> None:
-    """Skip the deployments to other environments in a rollback run.
+    """Skip the tasks in `others`, which deploy to other environments, so that a rollback run changes only its own.
 
-    If the rollback task depends on a skipped deployment, that deployment counts as a satisfied dependency. The other
-    skipped deployments do not.
+    `rollback` is the task that rolls back. A skipped deployment that this task depends on counts as a satisfied
+    dependency, so that the rollback can run. The other skipped deployments do not.
     """
     if rollback is None:
         return
@@ -178,10 +178,10 @@ def _set_hold(tx: Transaction, command: c.RetryRun) -> None:
 
 
 def _split_again(tx: Transaction, command: c.RetryRun) -> list[int]:
-    """Return the positions of the matrix tasks whose existing jobs a retry keeps, instead of expanding the matrix
-    again.
+    """Return the positions of the matrix tasks for which a retry can use the same matrix jobs as the original run.
 
-    These are the matrices whose dependencies are all carried over or skipped by the plan.
+    A matrix qualifies if none of its dependencies runs again: each is carried over or skipped by the plan. Other
+    matrices must be expanded into jobs again.
     """
     settled = {*command.kept, *(name for (name,) in tx.db.execute(_PLANNED_SKIPS, (command.retry_of,)).fetchall())}
     rows = tx.db.execute(_MATRICES, (command.retry_of,)).fetchall()

@@ -278,11 +278,10 @@ AND state = 'pending' AND reuse_state = 'waiting' AND legs_max IS NULL
 
 
 def release_task(tx: Transaction, key: TaskKey) -> None:
-    """Queue a resolved task that nothing blocks any more.
+    """Queue a pending task whose runtime expressions are evaluated and that nothing blocks any more.
 
-    A fork's approval task has no steps, so it succeeds immediately.
-
-    The caller must call `settle` afterwards.
+    The task that asks for approval of a fork's commit has no steps, so it succeeds immediately instead. The caller must
+    then call `settle`, which updates the run and its pending tasks.
     """
     if key.position == APPROVAL_POSITION and _needs_approval(tx, key.run_id):
         end_task(tx, key, State.PENDING, State.SUCCEEDED, "")

@@ -88,7 +88,9 @@ class Origin(Frozen):
 
     @property
     def group_space(self) -> str:
-        """Return the namespace for the concurrency groups of these runs."""
+        """Return the namespace that keeps these runs' concurrency groups apart from those of other projects,
+        repositories and external contributors.
+        """
         return untrusted.group_namespace(self.project, self.stranger, self.repository_id)
 
     @property
@@ -225,10 +227,10 @@ def store_idempotent_result(
 
 
 def take_numbers(tx: Transaction, project: str, name: str, count: int, *, tree: str = "") -> int:
-    """Reserve `count` consecutive run numbers for a pipeline, and return the last one.
+    """Reserve `count` consecutive run numbers for the pipeline `name`, and return the last one.
 
-    Runs of a working `tree` share a counter with all pipelines of the same short name, so that `CI#3` identifies
-    exactly one run.
+    For a run of a local working tree, `tree` is the prefix of the pipeline's name, as in `TREE/CI`. All pipelines with
+    the same name after that prefix share one counter, so that `CI#3` identifies exactly one run.
     """
     asked = {"project": project, "name": name, "count": count, "counted_from": meta.counted_from(tx.db)}
     last, short_name = tx.db.execute(_TAKE_NUMBERS, asked).fetchone()
@@ -262,7 +264,7 @@ class _Queued(Frozen, kw_only=False):
 
 
 class Draft(Frozen, kw_only=False):
-    """The precomputed rows and events that all runs created from one plan have in common."""
+    """A template for new runs of one plan: the database rows and events that they all share, computed once."""
 
     plan: Plan
     concurrency: Concurrency | None  # the plan's concurrency group, or an override
@@ -344,7 +346,10 @@ def _limit_of(concurrency: Concurrency | None) -> int:
 
 
 def draft_of(tx: Transaction, plan: Plan) -> Draft:
-    """Prepare a plan for creating runs in this transaction."""
+    """Precompute the database rows and events of a run of `plan`, including the initial state of each task.
+
+    Any number of runs can be created from the result, but only in the same transaction.
+    """
     is_plain = all(task.when is not When.FAILURE for task in plan.tasks) or command_version(tx.db) == versions.FIRST
     states = {task.name: State.PENDING for task in plan.tasks}
     needs = None if is_plain else {task.name: task.needs for task in plan.tasks}
@@ -387,7 +392,11 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
 
 
 def _is_late(task: Task) -> bool:
-    """Return whether the leader must resolve a task before it can be queued or its approval can be requested."""
+    """Return whether the leader must process a task during the run, before the task can be queued or ask for approval.
+
+    This is true of a task with runtime expressions, a matrix, an approval or a deployment, and of one that the plan
+    rejects.
+    """
     return (
         bool(task.late or task.refusal)
         or task.matrix is not None
@@ -399,7 +408,10 @@ def _is_late(task: Task) -> bool:
 def _first_moves(
     plan: Plan, states: dict[str, State], needs: Mapping[str, Sequence[str]] | None
 ) -> Iterator[Transition]:
-    """Yield the initial transitions of a run's tasks, starting with those that the plan skips. Updates `states`."""
+    """Yield the state changes of a new run's tasks: which are skipped and which can be queued at once.
+
+    The tasks that the plan skips come first. `states` maps each task's name to its state, and is updated in place.
+    """
     excused = set()
     for position, task in enumerate(plan.tasks):
         if task.skip_reason is not None:

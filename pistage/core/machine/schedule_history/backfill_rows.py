@@ -17,7 +17,10 @@ _PUT: Final = "INSERT OR REPLACE INTO backfill (schedule_id, owner, has_room, sp
 
 
 def has_intervals(db: sqlite3.Connection) -> bool:
-    """Check whether all masters store intervals, track downstream runs and retain the history of removed schedules."""
+    """Return whether all masters are recent enough for the extended schedule history.
+
+    That history stores the time interval and the downstream runs of each occurrence, and outlives a removed schedule.
+    """
     return int(meta.get(db, "command_version") or 1) >= versions.INTERVALS_SINCE
 
 

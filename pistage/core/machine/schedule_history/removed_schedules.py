@@ -48,7 +48,10 @@ class ScheduleIdentity(Frozen):
     lines: tuple[int, ...] = ()  # the lowest checksums of that file's lines, ignoring comments and schedule times
 
     def likeness(self, former: ScheduleIdentity, *, is_same_push: bool = False) -> tuple[float, ...] | None:
-        """Return a sort key for how closely this schedule matches a removed one, or None if they are unrelated."""
+        """Rate how likely this schedule is to be a new version of the removed schedule `former`.
+
+        Return a tuple that sorts higher for a better match, or None if the two are unrelated.
+        """
         has_content = self.content != "" and self.content == former.content
         has_pipeline = self.pipeline != "" and self.pipeline == former.pipeline
         has_name, has_key = self.name == former.name, self.key == former.key
@@ -94,7 +97,11 @@ def identity_of(name: str, definition: str, spec: str, repository_id: str | None
 
 
 def keep(tx: Transaction, schedule_id: str) -> None:
-    """Preserve the history of a schedule whose row is about to be deleted."""
+    """Preserve the history of a schedule that is about to be deleted, so that a schedule that replaces it can inherit
+    it.
+
+    Only the most recently removed schedules of each project are preserved.
+    """
     sql = "SELECT name, definition, spec, repository_id, source FROM schedule WHERE id = ?"
     identity = codec.to_json(ScheduleIdentity, identity_of(*tx.db.execute(sql, (schedule_id,)).fetchone()))
     ((project,),) = tx.db.execute(_KEEP, (tx.at, identity, schedule_id)).fetchall()

@@ -44,15 +44,15 @@ def due_key(after_id: str, run_id: str) -> str:
 
 
 def is_due_key(run_id: str) -> bool:
-    """Check whether a run id is a placeholder from `due_key`."""
+    """Return whether `run_id` is a placeholder for a downstream run that has not been created yet (see `due_key`)."""
     return "/" in run_id
 
 
 def hand_over(tx: Transaction, former: str, run_id: str) -> None:
-    """Track the new run `run_id` as a downstream run of a schedule occurrence, in place of `former`.
+    """Make the new downstream run `run_id` count towards the result of a schedule occurrence, in place of `former`.
 
-    `former` is either the placeholder for this run, or the run that it retries. The records of runs further downstream
-    are deleted.
+    `former` is the id of the run that it retries, or the placeholder id that was used until the run was created. The
+    records of runs further downstream are deleted.
     """
     for schedule_id, nominal, path in tx.db.execute(_HAND_OVER, (run_id, former, is_due_key(former))).fetchall():
         tx.db.execute(_DELETE_BELOW, (schedule_id, nominal, f"{path}/"))
@@ -86,12 +86,18 @@ def note_end(
 
 
 def unfinished_after(tx: Transaction, run_id: str) -> list[str]:
-    """Return the ids or placeholders of a scheduled run's unfinished downstream runs."""
+    """Return the ids of the unfinished runs that `after` triggers start downstream of a scheduled run.
+
+    A run that is due but has not been created yet is listed with a placeholder id.
+    """
     place = tx.db.execute(_PLACE, (run_id,)).fetchone()
     rows = tx.db.execute(_OF_TIME, place[:2]).fetchall() if place else ()
     return [follower for _, follower, state in rows if state == TimeState.RUNNING]
 
 
 def clear(tx: Transaction, key: TimeKey) -> None:
-    """Delete the downstream run records of an occurrence that is being rerun, or whose result is being deleted."""
+    """Stop tracking the downstream runs of the schedule occurrence `key`.
+
+    Call this when the occurrence is rerun or its result is deleted.
+    """
     tx.db.execute("DELETE FROM time_follower WHERE schedule_id = ? AND nominal = ?", key)

@@ -115,7 +115,10 @@ def reason_to_replan(tx: Transaction, time: ScheduledTime | None) -> str:
 
 
 def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None = None) -> None:
-    """Make a new run determine the result of its schedule occurrence, if it has one and the schedule still exists."""
+    """If a new run is for a schedule occurrence, record it as the run whose result counts for that occurrence.
+
+    It replaces any earlier run for the occurrence. Nothing is recorded if the schedule no longer exists.
+    """
     if retry_of is not None:
         schedule_followers.hand_over(tx, retry_of, run_id)
     if (time := plan.scheduled) is None:
@@ -144,9 +147,9 @@ def _insert(tx: Transaction, run_id: str, key: schedule_followers.TimeKey) -> No
 
 
 def _delete_oldest(tx: Transaction, schedule_id: str) -> None:
-    """Delete a schedule's oldest result.
+    """Delete the stored result of a schedule's oldest occurrence.
 
-    Unfinished results are skipped, because a backfill uses them to track downstream runs.
+    Occurrences that are still running are spared, because a backfill needs their records to track downstream runs.
     """
     spared = TimeState.RUNNING if backfill_rows.has_intervals(tx.db) else ""
     for (oldest,) in tx.db.execute(_OLDEST, (schedule_id, spared)).fetchall():

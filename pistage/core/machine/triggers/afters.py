@@ -103,9 +103,9 @@ def delete(tx: Transaction, command: c.DeleteAfter) -> dict[str, object]:
 
 
 def fire(tx: Transaction, command: c.FireAfters) -> dict[str, object]:
-    """Create the due runs of an `after` trigger.
+    """Create the downstream runs that an `after` trigger has yet to start for finished upstream runs.
 
-    The result has a verdict for each: "" if it was processed, or else the reason why not.
+    The result has one string for each under `verdicts`: "" if it was processed, or else the reason why not.
     """
     draft = None if command.plan is None else draft_of(tx, command.plan)
     verdicts = []

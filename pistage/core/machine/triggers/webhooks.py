@@ -98,8 +98,10 @@ def _note_who_knows(tx: Transaction, command: c.PutWebhook, webhook_id: str, *, 
 
 
 def _put_secret(tx: Transaction, command: c.PutWebhook, *, is_new: bool) -> str | None:
-    """Store a webhook's secret, and return the value for its `secret` column: "" if the secret is encrypted, or None to
-    leave the column unchanged.
+    """Store a webhook's signing secret, and return what to write to the `secret` column of the webhook's row.
+
+    An encrypted secret is stored with the project's other secrets, and the result is "". An unencrypted secret is
+    returned as it is. None means that the column must not change.
     """
     if command.sealed is not None:
         secrets.put(tx, command.sealed, SecretRule(), command.owner, command.new_key)

@@ -24,10 +24,12 @@ class RepairRemark(Frozen):
 
 
 class Repair(RepairRemark):
-    """A YAML warning together with the edit that makes the document valid.
+    """A warning about a mistake in a YAML document, together with the edit that corrects it.
 
-    Either the lines from `first` up to `end` (exclusive) move left by `shift`, or `text` replaces the characters from
-    `start` up to `end` (exclusive) in line `first`.
+    The edit has one of two forms:
+
+    - Dedent: the lines from `first` up to `end` (exclusive) move left by `shift` characters.
+    - Replace: `text` replaces the characters from `start` up to `end` (exclusive) in line `first`.
     """
 
     first: int
@@ -38,7 +40,10 @@ class Repair(RepairRemark):
 
 
 def deeper_keys(place: SourcePosition, key: str, rows: Sequence[str], *, first: int, end: int, shift: int) -> Repair:
-    """Build the repair for keys below `- key: scalar` that are indented too deep. They become siblings of that key."""
+    """Build the warning and the edit for YAML keys that are indented too deep below a list item `- key: value`.
+
+    The edit moves them left, so that they become siblings of that key.
+    """
     last = max(number for number in range(first, end) if _counts(rows[number])) + 1
     span = f"line {first + 1} is" if last == first + 1 else f"lines {first + 1} to {last} are"
     return Repair(
@@ -53,9 +58,10 @@ def deeper_keys(place: SourcePosition, key: str, rows: Sequence[str], *, first: 
 
 
 def unquoted_template(place: SourcePosition, row: str, *, in_flow: bool) -> Repair | None:
-    """Build the repair for a value that starts with an unquoted `{{`, or return None if a template in it is unclosed.
+    """Build the warning and the edit that put quotes around a YAML value that starts with an unquoted `{{`.
 
-    The value is read as a string up to the end of the line or of the flow item.
+    The value extends to the end of the line or, inside `[...]` or `{...}`, to the end of the item. Return None if a
+    template in it is unclosed.
     """
     start = place.column - 1
     end = _value_end(row, start, in_flow)

@@ -1,6 +1,7 @@
-"""Tests of the architecture rules: allowed imports, pure packages and function length.
+"""Tests that the source code follows the project's architecture rules, such as allowed imports and function length.
 
-Each rule has one test that lists every violation, because a test per file would take longer than the check itself.
+A pure package uses no clock, randomness, socket or thread. Each rule has one test that lists every violation, because a
+test per file would take longer than the check itself.
 """
 
 import ast

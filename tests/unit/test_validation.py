@@ -1,4 +1,7 @@
-"""Tests of input validation: an error gives the path and the expected value, and never quotes the input."""
+"""Tests of validating external input, such as settings and request bodies, against model classes.
+
+An error gives the path of the field and the expected value, and never quotes the input.
+"""
 
 import copy
 from pathlib import Path

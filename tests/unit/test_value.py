@@ -1,4 +1,7 @@
-"""Tests of the base classes for value objects, and of rules that apply to all their subclasses."""
+"""Tests of the dataclass-like base classes in `pistage.value`: comparison, `repr` and storage.
+
+Some tests check rules for all their subclasses, such as that no `repr` shows a password.
+"""
 
 import copy
 import dataclasses

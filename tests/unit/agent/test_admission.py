@@ -1,4 +1,7 @@
-"""Tests of what an agent reports to the masters while it temporarily accepts no tasks."""
+"""Tests of how an agent tells the masters that it temporarily cannot accept tasks, for example for lack of disk space.
+
+A session is the agent's connection to a master.
+"""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Tests of measuring clock offsets over the network, and of choosing a time when clocks disagree."""
+"""Tests of clock skew handling: measuring other machines' clocks over the network, and choosing which time to trust."""
 
 import pytest
 

@@ -1,4 +1,7 @@
-"""Tests of notification URLs, headers, retry delays, bodies and signatures."""
+"""Tests of the HTTP notifications that are sent about runs: URLs, headers, bodies, signatures and retry delays.
+
+A channel is a configured destination for notifications ("notices" in identifiers).
+"""
 
 import hashlib
 import hmac

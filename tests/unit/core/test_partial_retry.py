@@ -1,4 +1,8 @@
-"""Tests of partial retries: a succeeded task is not rerun unless it depends on a retried task."""
+"""Tests of choosing which tasks run again when only part of a run is retried.
+
+Failed tasks are rerun; a succeeded task is retained unless it depends on a retried task. A retry "from" a task also
+reruns that task and those after it.
+"""
 
 import random
 from dataclasses import replace

@@ -1,4 +1,7 @@
-"""Tests of log retention: which runs lose their logs under the age, count and size limits."""
+"""Tests of log retention: which runs have their logs deleted ("dropped") under the age, count and size limits.
+
+A user can pin a run to exempt it.
+"""
 
 import random
 from itertools import islice

@@ -1,4 +1,7 @@
-"""Tests of project shares, which stop one project from using up a cluster-wide limit."""
+"""Tests of fair sharing of cluster-wide limits, which stops one project from using up a limit.
+
+A project's share is three quarters of what the other projects leave.
+"""
 
 from collections.abc import Iterator
 from contextlib import ExitStack

@@ -1,4 +1,4 @@
-"""Tests of the hints for steps whose resource usage differs greatly from their reservation."""
+"""Tests of the hints that suggest a better CPU or memory request (reservation) from a step's measured usage."""
 
 from pistage.core.limits import GIB, MIB
 from pistage.core.plans.plan import Resources

@@ -1,6 +1,7 @@
-"""Tests of the environment and failure hints of a task with `reuse`.
+"""Tests of how an agent runs a task whose result may be cached (`reuse`).
 
-The task gets no variable that its reuse key does not cover, and a hint explains what a failed task is missing.
+The task gets no environment variable that its cache key does not cover. If it fails, a hint explains what it is
+missing.
 """
 
 from typing import Any

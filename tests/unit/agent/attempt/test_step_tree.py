@@ -1,4 +1,8 @@
-"""Tests of which steps of a task run after failures, with async steps, and after a cancellation or timeout."""
+"""Tests of which steps of a task still run after a failure, a cancellation or a timeout.
+
+A block is a group of steps, an async step runs in the background, and a cleanup step has `when: always`. A "stop" is a
+cancellation or a timeout.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -1,4 +1,7 @@
-"""Tests of collecting workspace files: an artifact's root directory, its symlinks, and growing files in checkpoints."""
+"""Tests of collecting a task's workspace files into an artifact: its root directory, symlinks and growing files.
+
+A checkpoint is an artifact that is saved while the task is still writing.
+"""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Tests of how file contents are split into blocks."""
+"""Tests of how the files of an artifact or cache are split into blocks for upload and storage."""
 
 from random import Random
 

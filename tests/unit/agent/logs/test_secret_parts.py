@@ -1,4 +1,7 @@
-"""Tests of secrets that are configuration files: sensitive fields are masked individually, ordinary lines are not."""
+"""Tests of log masking for secrets that are whole configuration files.
+
+Sensitive fields, such as passwords, are masked individually, and ordinary lines are not.
+"""
 
 import base64
 import json

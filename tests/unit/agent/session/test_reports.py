@@ -1,4 +1,8 @@
-"""Tests of how an agent batches attempt events into reports and resends them until a master commits them."""
+"""Tests of how an agent reliably reports task progress to the masters.
+
+It batches the events of attempts (executions of tasks) into reports, and resends them until a master commits them to
+the Raft log.
+"""
 
 import asyncio
 

@@ -1,4 +1,8 @@
-"""Every `pistage …` command in a string of the source exists, with its options and required arguments."""
+"""Tests that the `pistage …` commands suggested in messages and other source strings are valid.
+
+Each must exist, with its options and required arguments. A suggestion also names the selected project where the command
+needs it.
+"""
 
 import ast
 import re
@@ -119,7 +123,7 @@ def test_the_check_finds_wrong_commands(text: str, problem: str | None) -> None:
         ("step 1 (pistage run x): see pistage ps", "step 1 (pistage run x): see pistage ps --project shop"),
     ],
 )
-def test_the_project_is_added_once_to_commands_that_work_in_a_project(text: str, expected: str | None) -> None:
+def test_suggested_command_gets_the_project_option_once_where_it_applies(text: str, expected: str | None) -> None:
     with click.Context(cli):
         choose_project("shop")
     try:

@@ -1,4 +1,7 @@
-"""Tests of cron occurrences around daylight saving changes and at the limits of the search."""
+"""Tests of computing the times at which a cron expression fires.
+
+They include daylight saving changes, leap days, and the limits and cost of the search.
+"""
 
 import random
 import re

@@ -1,4 +1,8 @@
-"""Tests of which occurrences of a schedule run or are missed: on time, delayed, and after an outage."""
+"""Tests of deciding which scheduled times (occurrences) of a cron schedule start a run, and which are missed.
+
+They cover being on time, delays and outages. The catch-up mode (`last` or `all`) decides which missed times are run
+later, within a time window.
+"""
 
 import pytest
 

@@ -1,4 +1,7 @@
-"""Tests of warnings about misleading step values in cron expressions, and of the suggested replacements."""
+"""Tests of warnings about misleading step values in cron expressions, and of the suggested replacements.
+
+For example, `*/45` in the minute field does not fire every 45 minutes.
+"""
 
 import re
 from datetime import UTC, datetime

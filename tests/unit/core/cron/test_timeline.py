@@ -1,4 +1,8 @@
-"""Tests of the periods that scheduled runs cover after the cron expression or the time zone changes."""
+"""Tests of a cron schedule's history after its expression or time zone changes.
+
+Each run covers one period, a time interval with a date. Periods must never overlap, and time that no run covers is a
+gap.
+"""
 
 import random
 from datetime import date, datetime, timedelta

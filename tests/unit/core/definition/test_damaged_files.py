@@ -1,4 +1,7 @@
-"""Tests that a damaged pipeline file is rejected, behaves as before, or gets a warning that names the line."""
+"""Tests that accidental damage to a pipeline file never silently changes what it does.
+
+The damaged file is rejected, behaves as before, or gets a warning that names the line.
+"""
 
 from collections import Counter
 from random import Random

@@ -1,4 +1,7 @@
-"""Tests of lint diagnostics for misleading conditions, keys and commands, and of their absence for plausible ones."""
+"""Tests that `lint` reports likely mistakes in a pipeline file's conditions, keys and commands, without false alarms.
+
+A stored file, which the server accepted earlier, gets only warnings so that it keeps running.
+"""
 
 import json
 

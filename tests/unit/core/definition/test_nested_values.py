@@ -1,4 +1,8 @@
-"""Tests that parameters, outputs, matrix values and secrets behave alike, alone or nested in lists and mappings."""
+"""Tests of dynamic values (parameters, outputs, matrix values, secrets) nested in a pipeline file's lists and mappings.
+
+They must behave as they do alone. `settings` configures a plugin image, and a runtime expression is a template that is
+evaluated during the run.
+"""
 
 import json
 from collections.abc import Mapping

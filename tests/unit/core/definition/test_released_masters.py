@@ -1,4 +1,8 @@
-"""Tests that plans stay readable by masters of the first release in a mixed-version cluster."""
+"""Test that a plan (an expanded pipeline) stays readable by first-release masters during a rolling upgrade.
+
+Those masters understand only version 1 of the Raft commands. Storing the parameters that steps share only once needs
+version 2.
+"""
 
 import json
 

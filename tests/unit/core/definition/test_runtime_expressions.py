@@ -1,4 +1,8 @@
-"""Tests of task outputs and the runtime expressions that read them: planning, linting and evaluation."""
+"""Tests of task outputs and of runtime expressions, the templates that read them during a run.
+
+They cover `lint`, planning (expanding the pipeline file before the run) and evaluation. The `dep` key calls an action,
+which is a reusable pipeline.
+"""
 
 import json
 from collections.abc import Mapping

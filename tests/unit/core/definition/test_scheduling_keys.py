@@ -1,4 +1,8 @@
-"""Tests of the keys that decide when and where a task runs: concurrency, partitions, timeouts, memory and labels."""
+"""Tests of the pipeline file keys that decide when and where a task runs.
+
+They cover concurrency groups, timeouts, behavior in a network partition (`on_partition`), retries with more memory, and
+agent labels (`agent`). Pipeline JSON is the alternative JSON file format, and a `dep` step calls a reusable action.
+"""
 
 import json
 import re

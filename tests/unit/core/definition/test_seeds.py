@@ -1,4 +1,7 @@
-"""Tests that the example pipelines in the project's original specification (`SEEDS`) can be planned unchanged."""
+"""Tests that the example pipelines in the project's original specification (`SEEDS`) are accepted unchanged.
+
+Each must expand to the expected plan of tasks and steps. A `dep` step calls an action, which is a reusable pipeline.
+"""
 
 import pytest
 

@@ -1,4 +1,8 @@
-"""Tests that skipped steps and tasks evaluate nothing, whether a parameter, output or matrix value skips them."""
+"""Tests that the templates in skipped steps and tasks are not evaluated, so that their values cannot fail a run.
+
+This holds whether a parameter, an output or a matrix value causes the skip. The tests also cover when a skipped step's
+image and agent labels still apply.
+"""
 
 import json
 from collections.abc import Mapping

@@ -1,4 +1,7 @@
-"""Tests of how an agent responds to the leader's queries for image IDs, with a fake image source."""
+"""Test of how an agent answers the leading master's queries for the ID of a container image.
+
+The leader needs the ID to decide whether a cached task result is still valid. The image source is fake.
+"""
 
 import asyncio
 from collections.abc import Callable

@@ -1,4 +1,8 @@
-"""Tests of pod leases: a pod stops by the agent's deadline, and before the masters give up on the agent."""
+"""Tests that a Kubernetes pod stops its steps in time after it loses contact with its agent.
+
+The pod's time limit is its lease. The pod must stop by the agent's deadline, and before the masters give up on the
+agent (the agent lease).
+"""
 
 from random import Random
 

@@ -1,4 +1,4 @@
-"""Tests of parsing subordinate ID ranges from /etc/subuid."""
+"""Tests of parsing /etc/subuid, whose user ID ranges rootless containers need."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Tests of supervisor protocol frames: they survive any chunk boundaries, and other output is rejected."""
+"""Tests of the framed protocol between the agent and the supervisor, Pistage's helper program inside containers.
+
+Frames survive any chunk boundaries, and other output is rejected.
+"""
 
 from contextlib import suppress
 from random import Random

@@ -1,4 +1,7 @@
-"""Tests of health checks for services that the supervisor runs, with a fake service."""
+"""Tests of health checks for service containers (sidecars such as databases), with a fake service.
+
+The supervisor, Pistage's helper program inside containers, runs these services.
+"""
 
 import asyncio
 from collections.abc import Sequence

@@ -1,4 +1,7 @@
-"""Tests of reading debug shell frames from the supervisor, which is untrusted because a step can replace it."""
+"""Tests of reading the protocol frames of an interactive debug shell in a step's container.
+
+They come from the supervisor, a helper program in the container, which is untrusted because a step can replace it.
+"""
 
 import random
 import struct

@@ -1,4 +1,8 @@
-"""Tests of separating a command's output from the trailer in which the supervisor reports its exit code."""
+"""Tests of finding a command's exit code at the end of its output stream, without altering the output.
+
+The supervisor, Pistage's helper program inside containers, appends the exit code in a trailer that starts with a
+marker.
+"""
 
 import random
 

@@ -1,7 +1,7 @@
-"""Tests of keys in the wrong place in a pipeline file.
+"""Tests of the diagnostics for keys in the wrong place in a pipeline file.
 
 A command or a guard (such as `when` or `approve`) that would have no effect is an error. A harmless unknown key is only
-a warning.
+a warning, except in a strict project (one with safer defaults). A stored file is one that the server accepted earlier.
 """
 
 import json

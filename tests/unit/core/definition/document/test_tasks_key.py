@@ -1,4 +1,7 @@
-"""Tests of the `tasks` key, which is accepted wherever its older name `uses` is."""
+"""Tests of a pipeline file's `tasks` key, which is accepted wherever its older name `uses` is.
+
+A stored file is one that the server accepted earlier, and must keep its meaning.
+"""
 
 import re
 

@@ -1,6 +1,7 @@
-"""Tests of unknown keys in pipeline files.
+"""Tests of detecting typos and unknown keys in pipeline files.
 
-Misspellings and keys of other CI tools are rejected on submission. Keys that only annotate the file are accepted.
+Misspellings and keys of other CI tools are rejected on submission, with a suggestion, as are similar slips in values.
+Keys that only annotate the file are accepted. A stored file is one that the server accepted earlier.
 """
 
 import json

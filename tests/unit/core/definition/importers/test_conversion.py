@@ -1,4 +1,8 @@
-"""Tests of properties of all importers: the result passes `lint` or has a `todo`, is bounded, and preserves strings."""
+"""Tests of guarantees that hold for every importer of other CI tools' pipeline files.
+
+The converted file passes `lint` or has a `todo` key that marks what must be ported by hand. Its size is bounded, and
+strings are preserved.
+"""
 
 import json
 from random import Random

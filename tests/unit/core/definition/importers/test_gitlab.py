@@ -1,4 +1,7 @@
-"""Tests of importing GitLab CI files and crontabs: the result behaves like the original or has a `todo`."""
+"""Tests of converting GitLab CI files and crontabs to Pistage pipeline files.
+
+The result must behave like the original, or have a `todo` key that marks what must be ported by hand.
+"""
 
 import json
 from random import Random

@@ -1,4 +1,7 @@
-"""Tests of diagnostics for files and syntax from other tools, which suggest the Pistage equivalent."""
+"""Tests of the diagnostics for a file or syntax that belongs to another tool, such as GitHub Actions or Kubernetes.
+
+They identify the tool and suggest the Pistage equivalent, without false alarms for valid pipeline files.
+"""
 
 import pytest
 

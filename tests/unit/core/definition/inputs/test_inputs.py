@@ -1,4 +1,8 @@
-"""Tests of pipeline inputs: declarations, validation of supplied values, and the JSON Schema."""
+"""Tests of a pipeline's typed parameters (`inputs`): their declarations, validation of values, and JSON Schema.
+
+A `dep` step calls an action (a reusable pipeline) and supplies its inputs. The `with` key sets parameter values inside
+the file.
+"""
 
 import json
 import re

@@ -1,4 +1,7 @@
-"""Tests of the `pull` key: its inheritance, the versions that it requires, and its import from GitLab CI."""
+"""Tests of the image pull policy (the `pull` key of a pipeline file).
+
+They cover its inheritance, the master and agent versions that it requires, and its import from GitLab CI.
+"""
 
 import pytest
 

@@ -1,4 +1,8 @@
-"""Tests of the settings shared by pipelines, tasks and steps: valid values, and that the nearest setting wins."""
+"""Tests of the settings that a pipeline file can give a pipeline, task or step, such as resources, retries and volumes.
+
+They cover valid values and inheritance: the setting nearest to the step wins. A `dep` step calls an action, which is a
+reusable pipeline.
+"""
 
 import pytest
 

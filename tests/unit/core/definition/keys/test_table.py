@@ -1,4 +1,7 @@
-"""Tests of the table of pipeline keys, for declaration mistakes that would silently drop a value."""
+"""Consistency tests of the table that declares every key of a pipeline file.
+
+They catch declaration mistakes that would silently drop a value on its way into the plan (the expanded pipeline).
+"""
 
 from collections import Counter
 from dataclasses import fields

@@ -1,4 +1,8 @@
-"""Tests of expanding actions into steps, images and containers, and of conditions evaluated during planning."""
+"""Tests of expanding a pipeline file into its plan: the steps that run, with their images, containers and conditions.
+
+A `dep` step calls an action (a reusable pipeline), and is replaced by the action's steps. `when` is a step's condition,
+and `on` sets its retries and hooks.
+"""
 
 import pytest
 
@@ -40,7 +44,7 @@ def test_actions_are_expanded_recursively_and_pinned() -> None:
     assert all(len(pin.sha256) == 64 and pin.version == 1 for pin in plan.pins)
 
 
-def test_step_with_both_dep_and_run_is_rejected_but_a_stored_file_uses_dep() -> None:
+def test_step_with_both_dep_and_run_is_rejected_unless_the_file_was_accepted_earlier() -> None:
     text = group("{dep: Two Steps, run: never}")
     assert [one["code"] for one in refused(text, ACTIONS)] == ["dep-wins"]
     result = make_plan(text, actions=library(ACTIONS), is_stored=True)
@@ -55,7 +59,7 @@ def test_sixteen_levels_of_actions_are_allowed() -> None:
     assert only_step(group("dep: L1"), levels).script == "deep"
 
 
-def test_dep_image_replaces_only_that_of_the_first_step_of_each_task() -> None:
+def test_image_of_a_dep_step_overrides_only_the_first_step_of_each_action_task() -> None:
     (task,) = plan_of(group("{dep: Two Steps, image: mine}"), ACTIONS).tasks
     assert runs(task) == [("mine", "c1", "a"), ("debian", "c2", "b")]
     (task,) = plan_of(group("{dep: Two Groups, image: mine}"), ACTIONS).tasks
@@ -93,7 +97,7 @@ def test_step_after_a_dep_continues_in_the_container_of_the_actions_main_task() 
     assert runs(task)[-1] == ("debian", "c2", "after")
 
 
-def test_from_key_selects_the_action_task_in_whose_container_a_step_continues() -> None:
+def test_from_key_continues_a_step_in_the_container_of_the_named_action_task() -> None:
     task = only_task(group("dep: Two Groups", "{run: after, from: two}"), ACTIONS)
     assert runs(task)[-1] == ("two", "c2", "after")
     task = only_task(group("dep: Sides", "{run: after, from: side}"), ACTIONS)

@@ -1,4 +1,7 @@
-"""Tests of task dependency graphs, and of the resources that a task reserves."""
+"""Tests of the task dependency graph (`needs`), and of the peak CPU and memory that a task's steps reserve.
+
+Both are computed when a pipeline file is expanded into its plan. A layer is a set of tasks that can run in parallel.
+"""
 
 from pistage.core.definition.planner.graph import layers_of, upstream_of
 from pistage.core.plans.plan import Resources, When

@@ -1,4 +1,8 @@
-"""Tests of action isolation: an action can use secrets bound to it only if it shares nothing with its caller."""
+"""Tests of deciding whether an action (a reusable pipeline) is isolated from the pipeline that calls it.
+
+An action can use the secrets that are restricted to it only if it shares nothing, such as a container or a volume, with
+its caller.
+"""
 
 from tests.support.cases import each
 from tests.support.core.definition.documents import plan_of

@@ -1,4 +1,8 @@
-"""Tests of the pipeline JSON format, with keys in camelCase and snake_case."""
+"""Tests of reading "pipeline JSON", the JSON alternative to YAML pipeline files.
+
+Its keys may be in camelCase or snake_case. A start node names the task at which a run starts, and co-located tasks run
+on the same agent.
+"""
 
 import json
 

@@ -1,4 +1,11 @@
-"""Tests of linting with missing parameters or actions, of planning examples, and of pipeline names."""
+"""Tests of the planner's two entry points: `lint` checks a pipeline file, and planning expands it into a runnable plan.
+
+Unlike planning, `lint` tolerates parameters and actions (reusable pipelines, called with `dep`) that are not available
+yet.
+
+The basic forms of a file (its name, single-step tasks and YAML anchors) and all shipped examples and predefined actions
+must be accepted.
+"""
 
 import pytest
 

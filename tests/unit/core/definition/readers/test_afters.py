@@ -1,4 +1,4 @@
-"""Tests of the `after` key, which starts a downstream run: valid and invalid values."""
+"""Tests of parsing a pipeline file's `after` key, which starts the pipeline when a run of another pipeline finishes."""
 
 import pytest
 

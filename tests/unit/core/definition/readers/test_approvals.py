@@ -1,4 +1,8 @@
-"""Tests of the `approve` key in YAML, pipeline JSON and actions, and of approval inputs."""
+"""Tests of parsing a pipeline file's `approve` key, which makes a task wait for a manual approval.
+
+They cover YAML, the JSON file format, actions (reusable pipelines), and the inputs that an approver fills in. A stored
+file is one that the server accepted earlier.
+"""
 
 import json
 

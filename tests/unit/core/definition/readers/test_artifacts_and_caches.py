@@ -1,4 +1,8 @@
-"""Tests of the `artifacts`, `files`, `reports` and `cache` keys: planning, errors and runtime expressions."""
+"""Tests of parsing the pipeline file keys for artifacts, test reports and caches.
+
+`artifacts` and `reports` store a task's files, `files` fetches the artifacts of other tasks, and `cache` keeps
+directories between runs. A runtime expression is a template that is evaluated during the run.
+"""
 
 import json
 

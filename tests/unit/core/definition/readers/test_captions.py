@@ -1,4 +1,7 @@
-"""Tests of run captions: the title and the parameters that run lists display."""
+"""Tests of a run's caption, the short label that distinguishes it in lists of runs.
+
+It consists of the pipeline's `title` and the supplied parameters, and never shows a secret.
+"""
 
 import random
 from typing import Any

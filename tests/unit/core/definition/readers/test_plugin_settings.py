@@ -1,4 +1,4 @@
-"""Tests of the `settings` key, which passes PLUGIN_* variables to plugin images built for other CI tools."""
+"""Tests of a step's `settings` key, which configures Drone and Woodpecker plugin images through PLUGIN_* variables."""
 
 import pytest
 

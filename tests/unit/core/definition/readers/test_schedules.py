@@ -1,4 +1,8 @@
-"""Tests of the `schedule` key: valid and invalid values."""
+"""Tests of parsing a pipeline file's `schedule` key, which runs the pipeline on a cron schedule.
+
+`catch_up` decides which times missed during an outage are run later (`last` or `all`), and `overlap` what happens while
+the previous run is still active.
+"""
 
 import pytest
 
@@ -55,7 +59,7 @@ def test_several_schedules_get_different_names() -> None:
     }
 
 
-def test_catch_up_without_a_mode_catches_up_the_last_time() -> None:
+def test_catch_up_mode_defaults_to_last() -> None:
     (one,) = schedules_of("{cron: '@daily', catch_up: {window: 1d}}").values()
     assert (one.catch_up, one.window_ms) == (CatchUp.LAST, 86_400_000)
 
@@ -70,7 +74,7 @@ def test_catch_up_without_a_mode_catches_up_the_last_time() -> None:
         ("{mode: all, limit: 100, window: 1d}", 100, 24),
     ],
 )
-def test_catch_up_all_queues_and_has_the_widest_bounds_by_default(catch_up: str, limit: int, hours: int) -> None:
+def test_catch_up_all_defaults_to_queueing_and_the_widest_limits(catch_up: str, limit: int, hours: int) -> None:
     (one,) = schedules_of(f"{{cron: '@hourly', catch_up: {catch_up}}}").values()
     assert one.overlap is Overlap.QUEUE
     assert (one.catch_up_bounds[0], one.catch_up_bounds[1] // 3_600_000) == (limit, hours)

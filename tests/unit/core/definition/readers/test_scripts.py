@@ -1,4 +1,7 @@
-"""Tests of the `script` key: the program, image and requirements of a script step."""
+"""Tests of parsing script steps (the `script` key), which run a program in a language such as Python or Node.js.
+
+They cover the code, its input, the default image of its language, and its package requirements.
+"""
 
 import base64
 import json
@@ -91,7 +94,7 @@ def test_language_image_is_used_only_if_no_other_is_set(steps: str, contexts: li
     assert [(context.image, context.language) for context in plan.tasks[0].contexts] == contexts
 
 
-def test_a_task_of_scripts_only_does_not_need_its_languages_image() -> None:
+def test_task_with_only_scripts_can_use_the_agents_interpreters_instead_of_images() -> None:
     plan = plan_of("name: a\nuses: {main: [{script: x, language: sh}, {script: y, language: python}]}\n")
     assert why_not(plan, "docker") == []
     assert why_not(plan, "sandbox", languages=("python", "sh")) == []

@@ -1,6 +1,8 @@
-"""Tests of the `secrets` key: it takes names only, and is merged like `env`.
+"""Tests of parsing a pipeline file's `secrets` key, which passes stored secrets to steps by name.
 
-The plan also records whether an action or its caller requests each secret, because a secret can be bound to an action.
+It is merged like `env`. A secret can be restricted to one action (a reusable pipeline), so each use is attributed
+either to the action or to its caller. It counts as the action's only if the action is isolated: its caller shares and
+changes nothing.
 """
 
 import json
@@ -118,5 +120,5 @@ def test_extra_mounts_mark_the_secrets_of_a_plan_as_exposed() -> None:
         assert [(one.is_exposed, one.action) for one in step.secrets] == [(is_exposed, "" if is_exposed else "Release")]
 
 
-def test_plan_with_secrets_requires_command_version_2() -> None:
+def test_plan_with_secrets_requires_upgraded_masters() -> None:
     assert versions.version_of(SubmitRun(run_id="r", project="p", owner="o", plan=plan_of(RELEASE), source="")) == 2

@@ -1,4 +1,7 @@
-"""Tests of the `services` key, including that the rules for mounts and secrets of steps also apply to services."""
+"""Tests of parsing a pipeline file's `services` key, which declares service containers such as databases.
+
+The rules for the mounts and secrets of steps also apply to services.
+"""
 
 import json
 
@@ -98,7 +101,7 @@ def test_services_and_shared_memory_are_reserved() -> None:
 
 
 @pytest.mark.parametrize("text", [*map(document, NEW_KEYS), document("", "shm_size: 1g")])
-def test_new_service_keys_need_upgraded_masters_and_agents_and_allow_untrusted_runs(text: str) -> None:
+def test_newer_service_keys_require_upgraded_masters_and_agents(text: str) -> None:
     assert Feature.SERVICES in demand_of(text).features
     assert max(versions_in(plan_of(text))) == 5
     assert not confined(plan_of(text), receivers=(), is_queue_open=True)[0].refusal

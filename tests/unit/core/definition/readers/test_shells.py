@@ -1,4 +1,8 @@
-"""Tests of the `shell`, `compat` and `todo` keys, relative `workdir`, and mappings as matrix values."""
+"""Tests of the pipeline file features that ease migration from other CI tools.
+
+`shell` chooses the shell of `run` steps, `compat` provides another tool's environment variables, and `todo` marks
+unported work and blocks the run. The tests also cover a relative `workdir` and mappings as matrix values.
+"""
 
 import json
 
@@ -65,7 +69,7 @@ def test_a_relative_workdir_is_below_the_workspace(written: str, path: str) -> N
         "tasks: {a: [{todo: port it, may_fail: true}]}",
     ],
 )
-def test_todo_is_the_only_error_in_lint_run_and_push(text: str) -> None:
+def test_todo_key_is_reported_as_a_single_error_by_lint_run_and_push(text: str) -> None:
     text = f"name: a\n{text}"
     assert [one.message for one in lint(text, actions=None).errors] == ["todo: port it"]
     assert [one["code"] for one in refused(text)] == ["todo"]
@@ -74,7 +78,7 @@ def test_todo_is_the_only_error_in_lint_run_and_push(text: str) -> None:
 
 @pytest.mark.parametrize("key", ["todo", "TODO", "todos", "compat", "title"])
 @pytest.mark.parametrize("note", ["a note", "[a]", "'{{ x'"])
-def test_new_key_used_as_a_comment_in_earlier_releases_changes_nothing(key: str, note: str) -> None:
+def test_older_file_that_used_a_new_key_as_a_comment_keeps_its_meaning(key: str, note: str) -> None:
     for text in ("run: x\nKEY", "KEY\nuses: {a: [{run: x}]}", "uses: {a: {KEY, steps: [{command: x, KEY}]}}"):
         noted, plain = (f"name: a\n{text.replace('KEY', f'{one}: {note}')}" for one in (key, "x-note"))
         assert plan_of(noted).tasks == plan_of(plain).tasks

@@ -1,4 +1,8 @@
-"""Tests of the `on` and `paths` keys: which Git events start a run of a pipeline file."""
+"""Tests of which Git events (pushes, tags, pull requests) start a run of a pipeline file.
+
+The `on` key selects events and refs, and `paths` selects changed files. A skip marker is text such as `[skip ci]` in a
+commit message.
+"""
 
 import pytest
 

@@ -1,4 +1,9 @@
-"""Tests of pipeline files in a repository: their names, checkouts, and `dep` references to other files."""
+"""Tests of the rules for pipeline files that live in a Git repository: default names, checkouts and calling other
+files.
+
+The `dep` key calls another file in the repository, or an action (a reusable pipeline) registered on the server. A
+stored file is one that the server accepted earlier.
+"""
 
 import pytest
 

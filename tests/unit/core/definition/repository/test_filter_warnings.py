@@ -1,4 +1,6 @@
-"""Tests of warnings about `on` and `paths` filters that are unlikely ever to match."""
+"""Tests of warnings about a pipeline's branch, tag and path filters (`on` and `paths`) that are unlikely ever to
+match.
+"""
 
 import pytest
 

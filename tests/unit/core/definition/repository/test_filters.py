@@ -1,4 +1,7 @@
-"""Tests of ref and path filters against a naive matcher, and of their bounded cost."""
+"""Tests of the glob patterns that filter Git events by branch, tag and changed path.
+
+Matching must agree with a naive reference implementation, and its cost must be bounded.
+"""
 
 from fnmatch import fnmatchcase
 from random import Random

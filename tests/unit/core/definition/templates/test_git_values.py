@@ -1,6 +1,6 @@
-"""Tests of `.git` in templates.
+"""Tests of the `.git` values in pipeline templates, which describe a run's repository, ref, commit and event.
 
-The Git context cannot be overridden. Its free text (arbitrary strings such as a commit message) never becomes code.
+This Git context cannot be overridden. Its free text (arbitrary strings such as a commit message) never becomes code.
 """
 
 import shlex

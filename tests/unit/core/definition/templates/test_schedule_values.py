@@ -1,4 +1,7 @@
-"""Tests of `.schedule` values in templates, and of inputs of type `date`."""
+"""Tests of dates in pipelines: the `.schedule` template values, which give a run's scheduled time, and `date` inputs.
+
+They include date arithmetic and parsing. An occurrence is one scheduled time of a cron schedule.
+"""
 
 import random
 from datetime import date, datetime, timedelta

@@ -1,4 +1,9 @@
-"""Tests of parameter scopes: which value wins, and which origin is recorded."""
+"""Tests of parameter scoping in pipelines: where a parameter is visible, which value wins, and which origin is
+recorded.
+
+Values come from the run, from defaults and from the `with` key. A `dep` step calls an action (a reusable pipeline),
+which has its own scope.
+"""
 
 import pytest
 

@@ -1,6 +1,7 @@
-"""Tests against script injection from values that a user with the `runner` role or a webhook payload supplies.
+"""Tests of protection against script injection through parameter values in pipeline templates.
 
-A value is rejected only where a shell would read it as code, or where it would choose an image's publisher.
+The values come from a webhook payload, or from a user who may start runs but not edit pipelines (the `runner` role). A
+value is rejected only where a shell would read it as code, or where it would choose an image's publisher.
 """
 
 import json

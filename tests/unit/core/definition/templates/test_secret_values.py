@@ -1,4 +1,7 @@
-"""Tests that the values of secret inputs never appear in a plan or a message."""
+"""Tests that the values of secret pipeline inputs never appear in an error message or in the stored plan of a run.
+
+A secret input is a parameter that is declared as secret. A stored secret is kept on the server and referred to by name.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests of templates: syntax, rendered values, and limits on time and size."""
+"""Tests of the `{{ … }}` templates in pipeline files: syntax, rendered values, and limits on time and size."""
 
 import time
 

@@ -1,4 +1,8 @@
-"""Tests that free-text inputs from the user who starts a repository's pipeline cannot choose which code runs."""
+"""Tests that a user who starts a repository's pipeline manually cannot use its inputs to choose which code runs.
+
+That user may lack push access. "Free text" is an input that accepts any string, unlike a list of options, a number or a
+version.
+"""
 
 import json
 from typing import Any

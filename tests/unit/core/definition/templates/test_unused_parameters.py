@@ -1,4 +1,6 @@
-"""Tests of unused parameters: misspelt ones are rejected, and others get a warning."""
+"""Tests of parameters that are passed to a pipeline but never used: misspelt ones are rejected, and others get a
+warning.
+"""
 
 import json
 

@@ -1,4 +1,7 @@
-"""Tests of choosing a platform from an image's manifest list, and of malformed registry documents."""
+"""Tests of parsing image manifests and configurations from a container registry.
+
+They cover choosing the platform from a manifest list, and malformed documents.
+"""
 
 import contextlib
 import json

@@ -1,7 +1,7 @@
 """Tests of the heartbeats that agents send to the leading master.
 
 The leader acknowledges them only after it has confirmed that it is still the Raft leader. An agent that reports that it
-is leaving (shutting down) gets no new work.
+is leaving (draining) gets no new work.
 """
 
 import asyncio

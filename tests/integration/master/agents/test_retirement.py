@@ -84,7 +84,7 @@ async def test_agent_is_not_retired_while_a_task_needs_its_volumes(tmp_path, is_
         assert (await own.call("GET", "/agent/v1/session"))[0] == (410 if is_once else 400)
 
 
-async def test_one_task_agent_gets_no_task_after_a_restore_from_backup(tmp_path):
+async def test_restore_retires_a_one_task_agent_that_the_backup_shows_as_unused(tmp_path):
     agent_id = wire.new_id()
     async with a_master(tmp_path / "old", lease=600) as api:
         await join(api, await a_line(api, is_once=True), agent_id)

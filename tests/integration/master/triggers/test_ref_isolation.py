@@ -130,7 +130,7 @@ async def test_repository_can_run_forks_without_approval(api: Api) -> None:
     assert (run["is_untrusted"], [task["state"] for task in run["tasks"]]) == (True, ["queued"])
 
 
-async def test_run_can_be_approved_by_the_repository_owner_but_not_by_its_pusher(api: Api) -> None:
+async def test_user_who_added_the_repository_can_approve_but_the_pusher_cannot(api: Api) -> None:
     ada, bob = [await a_user(api, name, default="admin") for name in ("ada", "bob")]
     async with api.master.context.replica.reader.snapshot() as snapshot:
         known = await repository_queries.named(snapshot, "default", NAME)

@@ -1,4 +1,4 @@
-"""Tests of the report after a restore from backup, which lists access and runs that the restore brings back."""
+"""Tests of the report that warns an administrator which access rights and runs a restore from backup brings back."""
 
 from contextlib import closing
 

@@ -1,4 +1,8 @@
-"""Tests of detecting diverged states with digests, even if two nodes are never at the same index at once."""
+"""Tests of detecting state corruption in Raft nodes by comparing digests (hashes) of their states.
+
+A node that differs from the majority is damaged and stops. Detection must work even if two nodes are never at the same
+log index at once.
+"""
 
 from dataclasses import replace
 

@@ -1,4 +1,6 @@
-"""Tests of compression codecs: data round-trips, corruption is detected, and output never exceeds the size limit."""
+"""Tests of the compression codecs (zlib, zstd): data round-trips, corruption is detected, and output size is
+limited.
+"""
 
 import random
 import tracemalloc

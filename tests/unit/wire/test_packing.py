@@ -1,4 +1,7 @@
-"""Tests of msgpack packing: the optimized packers match plain msgpack, and unpackable values are rejected."""
+"""Tests of serializing Raft commands and messages with msgpack.
+
+The optimized packers must match plain msgpack, and values that cannot be serialized are rejected.
+"""
 
 from random import Random
 

@@ -1,4 +1,8 @@
-"""Tests of the setting changes that the audit log shows: every command, column and field must be classified."""
+"""Tests of how the audit log records the old and new values of changed settings.
+
+Every Raft command, table column and field must be classified as shown or not shown, which keeps credentials out of the
+log.
+"""
 
 from dataclasses import fields
 from typing import get_args

@@ -1,6 +1,7 @@
-"""Tests of commit statuses in the state machine during a rolling upgrade.
+"""Tests of tracking the commit statuses that are posted to Git providers, during a rolling upgrade of the masters.
 
-Masters of release 0.3.0 apply the same log, so the old rules stay in force until all masters are upgraded.
+Masters of release 0.3.0 apply the same Raft log, so the old rules (command version 4) stay in force until all masters
+are upgraded (version 5).
 """
 
 from dataclasses import replace

@@ -1,4 +1,8 @@
-"""Tests of state machine edge cases: unknown, repeated and outdated commands, master records and command versions."""
+"""Tests that the masters' replicated state machine handles unusual Raft commands safely.
+
+The commands are unknown, repeated, outdated or oversized, remove a master, or need a newer command version than older
+masters understand. An attempt is one execution of a task.
+"""
 
 from dataclasses import dataclass, replace
 from typing import Any, cast

@@ -1,4 +1,10 @@
-"""Tests of the state machine's basic commands: their effects on the tables, and when they are rejected."""
+"""Tests of the basic life cycle of runs, tasks and agents in the masters' replicated state machine.
+
+They check the effects of each Raft command on the tables, and when it is rejected.
+
+An attempt is one execution of a task, and its fencing token identifies the valid assignment. An agent's epoch grows
+with each restart or return. A request key makes a submission idempotent.
+"""
 
 import json
 

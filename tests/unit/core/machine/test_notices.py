@@ -1,4 +1,8 @@
-"""Tests of notifications about finished runs in the state machine: creation, delivery attempts and limits."""
+"""Tests of queuing notifications about finished runs in the masters' replicated state machine.
+
+They cover creation, delivery attempts and limits. A channel is a destination for notifications, and a notification is
+"given up" when no more attempts will be made.
+"""
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -110,7 +114,7 @@ def test_delivery_attempts_are_recorded_once_and_in_order(state: State) -> None:
         state.record("r", 3, NoticeState.WAITING, due_at=9)
 
 
-def test_only_a_waiting_notification_has_a_due_time_and_it_must_have_one() -> None:
+def test_due_time_is_required_for_waiting_notifications_and_forbidden_for_others() -> None:
     for verdict, due_at in ((NoticeState.WAITING, None), (NoticeState.DELIVERED, 5), (NoticeState.GIVEN_UP, 5)):
         with pytest.raises(ValueError, match="due"):
             c.RecordTry(at=1, run_id="r", position=1, number=1, verdict=verdict, due_at=due_at)

@@ -1,4 +1,7 @@
-"""Tests of offboarding: everything that depends on a user's role stops with the role or passes to a successor."""
+"""Tests of offboarding a user who is removed or loses a role.
+
+The runs, tokens and notification channels that depend on the role stop, or pass to a successor (another user).
+"""
 
 import re
 from dataclasses import replace

@@ -1,4 +1,8 @@
-"""Tests of projects in the state machine: quotas, dedicated agents, stored bytes and removal."""
+"""Tests of projects (tenants) in the masters' replicated state machine: quotas, dedicated agents, storage and removal.
+
+A join token registers an agent, and can dedicate it to certain projects. An untrusted run is one that an external
+contributor may have caused.
+"""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -130,7 +134,7 @@ def test_agent_projects_are_deleted_with_the_last_credential(cluster: Cluster) -
     assert projects_of(cluster, "a2") is None
 
 
-def test_join_token_with_projects_requires_command_version_4() -> None:
+def test_join_token_with_projects_requires_upgraded_masters() -> None:
     plain = c.InviteAgents(digest="d", owner="o", age_ms=1, agents_max=1)
     assert (versions.version_of(plain), versions.version_of(replace(plain, projects=("web",)))) == (2, 4)
 

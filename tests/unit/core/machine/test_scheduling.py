@@ -1,4 +1,10 @@
-"""Tests of scheduling in the state machine: concurrency groups, queues, timeouts, memory, retries and drains."""
+"""Tests of the scheduling rules that the masters' replicated state machine enforces.
+
+They cover concurrency groups, queues, timeouts, memory, retries, and draining or removing agents.
+
+A group's `overflow` policy decides what happens to runs over its limit. Co-located tasks must run on the same agent. A
+retry "carries over" a succeeded task instead of running it again.
+"""
 
 from dataclasses import replace
 from typing import Any

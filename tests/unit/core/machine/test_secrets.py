@@ -1,4 +1,7 @@
-"""Tests of secrets in the state machine: versions, and that a data key exists exactly while a secret uses it."""
+"""Tests of storing encrypted secrets in the masters' replicated state machine: versions, limits and encryption keys.
+
+A data key encrypts secrets, and exists exactly while a secret uses it.
+"""
 
 from collections.abc import Iterator
 from random import Random

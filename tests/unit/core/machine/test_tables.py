@@ -1,4 +1,6 @@
-"""Tests of schema migration: released schemas are upgraded, and others are rejected with a reason."""
+"""Tests of migrating the masters' database schema: released schemas are upgraded, and others are rejected with a
+reason.
+"""
 
 import re
 import sqlite3

@@ -1,4 +1,8 @@
-"""Tests of timings in the state machine: wait time and duration of attempts, and the time of the last backup."""
+"""Tests of the time measurements that the masters record: a task's wait time and duration, and the age of the last
+backup.
+
+An attempt is one execution of a task.
+"""
 
 from collections.abc import Iterator
 from contextlib import closing

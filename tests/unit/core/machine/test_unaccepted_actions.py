@@ -1,4 +1,8 @@
-"""Tests of which tasks are influenced by a registered action that no admin has accepted."""
+"""Tests of finding the tasks that an unreviewed action (a reusable pipeline that no admin has accepted) can influence.
+
+An action influences the task that calls it, and every task that receives that task's artifacts or outputs. An isolated
+action shares nothing with its caller.
+"""
 
 import hashlib
 from contextlib import closing

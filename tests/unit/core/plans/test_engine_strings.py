@@ -1,4 +1,8 @@
-"""Tests against option injection: the planner and the agent reject strings that a container engine would re-parse."""
+"""Tests of protection against option injection into a container engine (Docker or Podman).
+
+The engine may parse strings such as mount paths again, so both the pipeline planner and the agent reject unsafe
+characters.
+"""
 
 import csv
 from random import Random

@@ -1,4 +1,7 @@
-"""Tests of $PISTAGE_ENV, the directory whose files become variables: which tasks get it, and which files are valid."""
+"""Tests of passing environment variables to later steps through files in the `$PISTAGE_ENV` directory.
+
+They cover which tasks need this agent feature, and which files are valid.
+"""
 
 import re
 

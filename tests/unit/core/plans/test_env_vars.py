@@ -1,4 +1,8 @@
-"""Tests of size limits for parameters in a step's environment, and of steps that are too large to start."""
+"""Tests of the kernel's size limits on a step's environment variables and arguments.
+
+Parameters are passed as variables, and are omitted if they are too long. A step that is still too large to start is
+rejected.
+"""
 
 import pytest
 

@@ -1,4 +1,6 @@
-"""Tests that the names of external volumes and networks in an engine are unique per project."""
+"""Test that projects cannot collide on the names of external (persistent) volumes and networks in a container
+engine.
+"""
 
 import re
 

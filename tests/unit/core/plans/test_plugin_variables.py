@@ -1,4 +1,7 @@
-"""Tests of the `CI_*` and `DRONE_*` variables that plugins get from a run and its parameters."""
+"""Tests of the `CI_*` and `DRONE_*` environment variables that Drone and Woodpecker plugin images expect.
+
+Their values come from the run, its ID and its parameters.
+"""
 
 import re
 from dataclasses import replace

@@ -1,4 +1,6 @@
-"""Tests of normalizing registry hosts, and of finding the registry from which an engine pulls an image."""
+"""Tests of matching container images to registry logins: normalizing hosts, finding an image's registry, and user
+names.
+"""
 
 import pytest
 

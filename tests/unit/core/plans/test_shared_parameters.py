@@ -1,4 +1,7 @@
-"""Tests that parameters shared by steps are stored once in a plan, and expanded for every step for the agent."""
+"""Tests of an optimization that keeps plans (expanded pipelines) small: parameters shared by steps are stored once.
+
+They are copied back to every step before a task is sent to an agent.
+"""
 
 import json
 

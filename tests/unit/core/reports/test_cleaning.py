@@ -1,4 +1,6 @@
-"""Tests of normalizing report files: decoding them, and removing color codes and characters that XML forbids."""
+"""Tests of cleaning up test report files before parsing: decoding, and removing color codes and characters invalid in
+XML.
+"""
 
 from random import Random
 

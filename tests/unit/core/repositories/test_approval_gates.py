@@ -1,4 +1,7 @@
-"""Tests of the commit check for runs whose deployments wait for approval, against randomly generated run histories."""
+"""Test of the commit status (check) of a run whose deployment waits for a manual approval.
+
+It uses randomly generated histories of runs and retries.
+"""
 
 import json
 from random import Random

@@ -1,4 +1,7 @@
-"""Tests of which commits in GitHub's merge queue may contain code from a fork."""
+"""Tests of detecting which commits in GitHub's merge queue may contain untrusted code from a fork.
+
+Each queue entry is a branch with one pull request, merged onto the entries ahead of it.
+"""
 
 from pistage.core.plans.git import PullRequest
 from pistage.core.repositories.comparison import ObservedHead

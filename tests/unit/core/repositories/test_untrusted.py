@@ -1,4 +1,7 @@
-"""Tests of which branches and authors of a repository cause untrusted runs."""
+"""Tests of deciding which pushes and pull requests get an untrusted run (one with restricted access).
+
+The decision depends on the branch and the author. A strict project is a project with safer defaults turned on.
+"""
 
 from typing import Any
 

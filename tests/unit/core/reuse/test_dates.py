@@ -1,4 +1,7 @@
-"""Tests of which `PISTAGE_SCHEDULE_*` variables a task with `reuse` gets."""
+"""Tests of which date variables (`PISTAGE_SCHEDULE_*`) a task gets if its result may be cached (`reuse`).
+
+These variables become part of the task's cache key.
+"""
 
 import pytest
 

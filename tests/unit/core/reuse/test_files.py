@@ -1,4 +1,7 @@
-"""Tests that the digest of a commit's files changes exactly when the checkout for the given `paths` may change."""
+"""Tests of the digest of a task's input files, which decides whether its cached result (`reuse`) is still valid.
+
+The digest must change exactly when the files that the task's `paths` patterns select from a commit may change.
+"""
 
 import fnmatch
 import random

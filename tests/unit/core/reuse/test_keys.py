@@ -1,4 +1,8 @@
-"""Tests that a reuse key changes with every task field and every input, except those known not to matter."""
+"""Tests of the cache key that decides whether a task can reuse an earlier result (`reuse`).
+
+The key must change with every task field and every input, except those known not to matter, and the change must be
+explained to the user.
+"""
 
 import random
 from collections.abc import Iterator, Mapping

@@ -1,4 +1,7 @@
-"""Tests of the `reuse` key: its values, and which tasks cannot be reused."""
+"""Tests of parsing a pipeline file's `reuse` key, which lets a task use a cached result instead of running.
+
+A task with side effects cannot be reused; an action (a reusable pipeline) declares them with the `effects` key.
+"""
 
 import json
 

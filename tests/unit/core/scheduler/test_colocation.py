@@ -1,4 +1,7 @@
-"""Tests of co-located tasks, which need an agent large enough for each, also after a retry raises one's memory."""
+"""Test of scheduling co-located tasks, which must all run on the same agent.
+
+The agent must be large enough for each of them, also after a retry raises the memory of one.
+"""
 
 from dataclasses import replace
 

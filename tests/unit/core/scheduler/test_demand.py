@@ -1,4 +1,4 @@
-"""Tests of the cost of computing the demand for agents from waiting tasks."""
+"""Test that computing the autoscaling demand (how many waiting tasks need more agents) stays cheap with many runs."""
 
 import cProfile
 import gc

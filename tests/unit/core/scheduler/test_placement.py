@@ -1,4 +1,8 @@
-"""Tests of task placement: which agent the scheduler chooses for a task, and when."""
+"""Tests of task placement: which agent the scheduler chooses for a task, and in which order tasks start.
+
+They cover resources, labels, priorities, fair shares and concurrency limits. Co-located tasks must run on the same
+agent, and a backfill runs a schedule for past dates.
+"""
 
 import pytest
 

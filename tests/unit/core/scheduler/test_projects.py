@@ -1,4 +1,8 @@
-"""Tests of projects in the scheduler: quotas, dedicated agents, per-project queue limits and priorities."""
+"""Tests of how the scheduler separates projects (tenants): quotas, dedicated agents, queue limits and priorities.
+
+A starving task has waited so long that capacity is reserved for it. An untrusted run is one that an external
+contributor may have caused.
+"""
 
 from collections import Counter
 from random import Random
@@ -142,7 +146,7 @@ def test_quota_is_reserved_for_a_starving_task(desk: Desk) -> None:
     assert desk.places().keys() == {"small"}
 
 
-def test_quota_reserved_for_a_task_goes_to_higher_priorities_and_ends_with_the_task(desk: Desk) -> None:
+def test_reserved_quota_is_released_only_for_a_higher_priority_or_when_its_task_is_gone(desk: Desk) -> None:
     starve(desk)
     desk.task("urgent", project="web", priority=100, resources=cores(1))
     desk.places()
@@ -212,7 +216,7 @@ def test_project_uses_shared_agents_only_if_allowed(desk: Desk) -> None:
     assert desk.places() == {"b": "a1"}
 
 
-def test_explanation_reports_that_a_colocated_tasks_agent_left_its_project() -> None:
+def test_wait_reason_reports_that_the_required_agent_stopped_serving_the_project() -> None:
     desk = Desk()
     desk.agent("home")
     desk.task("first", run_id="r", gang="g", project="web")

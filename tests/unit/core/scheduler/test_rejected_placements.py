@@ -1,4 +1,8 @@
-"""Tests of the scheduler when the state machine rejects its placements."""
+"""Tests that the scheduler keeps concurrency limits correct when one of its task assignments is rejected.
+
+The scheduler proposes each assignment of a task to an agent (a placement), and the masters' state machine may reject
+it.
+"""
 
 from pistage.core import changes as ch
 from tests.support.core.scheduler.views import Desk

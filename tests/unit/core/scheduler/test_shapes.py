@@ -1,4 +1,7 @@
-"""Tests that the scheduler retries tasks for which no agent had capacity once capacity appears."""
+"""Test that the scheduler notices new agent capacity for a kind of task that found no capacity earlier.
+
+Tasks with the same project and agent requirements are one kind, called a "shape".
+"""
 
 from pistage.core import changes as ch
 from tests.support.core.scheduler.views import Desk, needs_label

@@ -1,4 +1,7 @@
-"""Tests of webhook expressions: paths into a payload, which cannot compute, loop or fail."""
+"""Tests of the expressions that select a value from a webhook's JSON payload.
+
+An expression is a path with an optional default, and cannot compute, loop or fail.
+"""
 
 import json
 import random

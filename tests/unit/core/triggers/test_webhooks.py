@@ -1,4 +1,7 @@
-"""Tests of evaluating webhook payloads: conditions, inputs, and whether the run is untrusted."""
+"""Tests of evaluating an incoming webhook's payload: whether it starts a run, with which inputs, and with what trust.
+
+An untrusted run, such as one from a fork, has restricted access. A delivery is one incoming request.
+"""
 
 import json
 import random
@@ -68,7 +71,7 @@ def test_all_conditions_must_match_one_of_their_values() -> None:
         ({"pr.fork": True, "by": ["x", "y"]}, {"by": "y"}, True),
     ],
 )
-def test_delivery_is_untrusted_unless_every_untrusted_condition_is_false(
+def test_delivery_is_trusted_only_if_all_conditions_for_distrust_are_false(
     untrusted: Any, payload: dict[str, Any], expected: bool
 ) -> None:
     webhook = parse_webhook(inputs={}, parameters={}, when={}, events=[], window_s=None, untrusted=untrusted)

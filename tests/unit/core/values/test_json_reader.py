@@ -1,4 +1,6 @@
-"""Tests of the JSON reader: tabs, escapes, positions, and the fallback to YAML for almost-JSON."""
+"""Tests of the JSON parser for pipeline files: tabs, escapes, source positions, and the fallback to YAML for
+almost-JSON.
+"""
 
 import json
 import random

@@ -1,4 +1,7 @@
-"""Tests of device codes for terminal logins: lookup, expiry and limits."""
+"""Tests of device login: `pistage login` shows a code that the user confirms in a browser.
+
+They cover the lookup, expiry and limits of these codes. The terminal identifies itself with a separate secret.
+"""
 
 import re
 
@@ -9,7 +12,7 @@ from pistage.master.access import device_codes
 from pistage.master.access.device_codes import DeviceCodes
 
 
-def test_code_is_found_in_any_spelling_but_is_not_the_secret() -> None:
+def test_code_lookup_ignores_case_and_separators_but_the_code_cannot_replace_the_secret() -> None:
     codes = DeviceCodes(lambda: 0.0)
     made, secret = codes.add("192.0.2.1", None)
     assert re.fullmatch("[B-Z]{4}-[B-Z]{4}", made.code)

@@ -1,5 +1,6 @@
-"""Tests of counting rejected requests for the audit log: memory and rows are bounded, and a flood hides no other
-sender.
+"""Tests of summarizing rejected API requests for the audit log.
+
+Memory and log rows stay bounded, and a flood of requests from one sender hides no other sender.
 """
 
 from dataclasses import replace

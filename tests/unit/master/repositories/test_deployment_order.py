@@ -1,4 +1,8 @@
-"""Tests of how the leader decides that a deployment is superseded, against a model that compares every pair."""
+"""Tests of deciding whether a deployment is superseded, so that an older commit never replaces a newer one.
+
+The leading master decides from the Git history. The result is compared with a model that compares every pair of
+deployments.
+"""
 
 from dataclasses import dataclass, replace
 from random import Random

@@ -1,4 +1,7 @@
-"""Tests that, in strict projects, roles from SSO groups expire some days after the user's last login."""
+"""Tests that roles granted through single sign-on (SSO) groups expire some days after the user's last login.
+
+This applies only in strict projects, which are projects with safer defaults turned on.
+"""
 
 from collections.abc import Iterator
 

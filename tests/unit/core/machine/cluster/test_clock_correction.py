@@ -1,4 +1,8 @@
-"""Tests of how the state machine moves the Raft log's time back after a clock was ahead."""
+"""Tests of correcting the cluster's time after a master's clock was ahead.
+
+The state machine moves the Raft log's time back, and shifts all deadlines with it. An occurrence is one scheduled time
+of a cron schedule, and a request key makes a submission idempotent.
+"""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -91,7 +95,7 @@ def test_occurrence_that_ran_early_does_not_run_again(cluster: Cluster) -> None:
     assert fence(cluster)
 
 
-def test_missed_occurrences_that_include_one_that_ran_early_create_no_second_run(cluster: Cluster) -> None:
+def test_occurrence_that_ran_early_gets_no_second_run_as_part_of_a_missed_range(cluster: Cluster) -> None:
     new = c.NewSchedule(id="id-night", name="night", schedule=Schedule(cron="0 * * * *"))
     given = {"project": "default", "owner": "o", "definition": "night", "source": "x"}
     cluster.apply(c.PutSchedules(at=NOW, since=NOW, schedules=(new,), **given))

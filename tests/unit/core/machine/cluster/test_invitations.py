@@ -1,4 +1,8 @@
-"""Tests of admitting agents with join tokens in the state machine."""
+"""Tests of registering agents with join tokens, in the masters' replicated state machine.
+
+An agent exchanges a join token ("invitation" in identifiers) for its own credential. Alternatively, it can use the
+shared cluster token.
+"""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -74,7 +78,7 @@ def test_agent_id_belongs_to_the_first_credential_until_revoked(cluster: Cluster
     assert take(cluster, "third", "") is None
 
 
-def test_id_of_a_cluster_token_agent_is_free_after_its_removal(cluster: Cluster) -> None:
+def test_agent_id_used_with_the_cluster_token_is_free_after_the_agent_is_removed(cluster: Cluster) -> None:
     invite(cluster, agents=9)
     cluster.register()
     assert take(cluster, "other", "") is Code.CONFLICT
@@ -84,7 +88,7 @@ def test_id_of_a_cluster_token_agent_is_free_after_its_removal(cluster: Cluster)
     assert take(cluster, "other", "", "a2") is None
 
 
-def test_credential_without_agent_or_join_token_is_deleted(cluster: Cluster) -> None:
+def test_credential_is_deleted_once_its_agent_and_join_token_are_gone(cluster: Cluster) -> None:
     invite(cluster, agents=9)
     cluster.register("of a")
     assert [admit(cluster, digest) for digest in ("a", "b")] == [None, None]
@@ -117,7 +121,7 @@ def test_join_token_stays_revoked_if_the_old_cluster_token_is_restored(cluster: 
         assert admit(cluster, digest) is outcome
 
 
-def test_join_token_with_grants_requires_command_version_4() -> None:
+def test_join_token_with_grants_requires_upgraded_masters() -> None:
     plain = c.InviteAgents(digest="i1", owner="o", age_ms=1, agents_max=1)
     granting = [
         replace(plain, **one) for one in ({"name": "n"}, {"labels": {"a": "b"}}, {"maker": "m"}, {"token": "t"})

@@ -1,4 +1,6 @@
-"""Tests of browser logins in the state machine: expiry, single-use login links, and limits."""
+"""Tests of browser login sessions in the masters' replicated state machine: expiry, single-use login links, and
+limits.
+"""
 
 from collections.abc import Iterator
 

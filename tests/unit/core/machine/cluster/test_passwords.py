@@ -1,4 +1,8 @@
-"""Tests of passwords in the state machine: who can have one, and which sessions end when it is set."""
+"""Tests of user passwords in the masters' replicated state machine: who can have one, and which sessions end when it is
+set.
+
+An invitation link lets a user set a password.
+"""
 
 from collections.abc import Iterator
 

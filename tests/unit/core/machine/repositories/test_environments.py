@@ -1,6 +1,9 @@
-"""Tests of deployments to environments: the lock, superseding, rollbacks, restores and history.
+"""Tests of deployments to environments such as production: locking, ordering, rollbacks and history.
 
-The state machine runs together with the leader's deployment decisions.
+One deployment at a time holds an environment's lock, and a deployment is superseded (skipped) if a newer one overtakes
+it. A restore is a restore of the cluster from a backup, and `may_fail` allows a task to fail.
+
+The masters' state machine runs together with the leader's deployment decisions.
 """
 
 from collections.abc import Iterator
@@ -202,7 +205,9 @@ async def test_a_rollback_changes_no_other_environment(shop: DeployingCluster) -
     assert list(shop.states("r4").values()) == ["skipped", "queued", "pending"]
 
 
-async def test_run_holding_the_lock_is_cancelled_if_the_run_it_waits_for_needs_the_lock(shop: DeployingCluster) -> None:
+async def test_deadlock_of_environment_lock_and_concurrency_group_cancels_the_lock_holder(
+    shop: DeployingCluster,
+) -> None:
     group = Concurrency(group="one")
     shop.submit(replace(a_plan(ship()), concurrency=group), "r1")
     shop.submit(replace(a_plan(a_task("test"), ship()), concurrency=group), "r2")

@@ -1,4 +1,9 @@
-"""Tests of approvals in the state machine: when a task waits, who may decide, and what follows."""
+"""Tests of manual approvals of tasks in the masters' state machine: when a task waits, who may decide, and what
+follows.
+
+The `runner` role may start runs, and `may_fail` allows a task to fail. A run's idle time is the time that it spends
+only waiting for approvals.
+"""
 
 import json
 from collections.abc import Iterator
@@ -194,7 +199,7 @@ def test_automatic_retry_needs_no_new_approval(cluster: Cluster) -> None:
     assert (cluster.states()["deploy"], cluster.kinds().count("approval_asked")) == ("queued", 1)
 
 
-def test_retry_needs_a_new_approval_from_a_user_who_started_none_of_its_runs(cluster: Cluster) -> None:
+def test_retry_needs_a_new_approval_from_a_user_who_neither_started_nor_retried_the_run(cluster: Cluster) -> None:
     cluster.apply(c.AddUser(name="cy", is_operator=True, owner="cluster"))
     ask(cluster)
     for earlier, run_id, owner in (("r1", "r2", "bob"), ("r2", "r3", "ada")):

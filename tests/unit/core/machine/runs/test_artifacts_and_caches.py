@@ -1,4 +1,7 @@
-"""Tests of artifacts, caches and test reports in the state machine."""
+"""Tests of recording and deleting artifacts, caches and test reports in the masters' replicated state machine.
+
+An attempt is one execution of a task, and a stale fencing token shows that the attempt has been replaced.
+"""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,7 @@
-"""Tests of cancelling runs and tasks in the state machine, and of the cleanup that follows."""
+"""Tests of cancelling runs and tasks in the masters' state machine, and of the cleanup that follows.
+
+Cleanup tasks (`when: always`) still run after a cancel, for a limited time. A final cancel stops them too.
+"""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -33,7 +36,7 @@ def always(name: str, *needs: str) -> Task:
     return a_task(name, needs=needs, when=When.ALWAYS, retry=retrying(lost=1))
 
 
-def test_always_tasks_clean_up_after_a_cancel(cluster: Cluster) -> None:
+def test_tasks_with_when_always_run_after_a_cancel(cluster: Cluster) -> None:
     cluster.submit(a_plan(a_task("make"), a_task("use", needs=("make",)), always("unmake", "use")))
     fence = int(str(cluster.assign("make").value["fence"]))
     until = cluster.now + TIME_MS

@@ -1,4 +1,7 @@
-"""Tests of log bookkeeping in the state machine: sizes, pins, retention settings, dropping and archiving."""
+"""Tests of log retention records in the masters' state machine: log sizes, retention settings, deletion and archiving.
+
+Logs are "dropped" when retention deletes them, and a user can pin a run to prevent that.
+"""
 
 from collections.abc import Iterator
 

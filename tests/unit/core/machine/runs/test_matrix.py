@@ -1,4 +1,7 @@
-"""Tests of matrix jobs in the state machine: they are created during the run and determine their task's result."""
+"""Tests of running matrix jobs in the masters' state machine: parallelism, failures, cancellation and retries.
+
+A task with a `matrix` expands into its jobs during the run, and they determine the task's result.
+"""
 
 from dataclasses import replace
 

@@ -83,7 +83,7 @@ def test_removals_are_remembered_for_a_limited_time(cluster: Cluster) -> None:
     assert cluster.db.execute("SELECT id FROM removed_run").fetchall() == [("r2",)]
 
 
-def test_run_history_retention_requires_command_version_2() -> None:
+def test_run_history_retention_requires_upgraded_masters() -> None:
     said = {"at": 1, "project": "default", "name": "*"}
     assert versions.version_of(c.PutRetention(**said, retention=Retention())) == 1
     assert versions.version_of(c.PutRetention(**said, retention=Retention(history_runs_max=5))) == 2

@@ -1,5 +1,6 @@
-"""Tests of tasks with runtime expressions in the state machine: they wait until the leader resolves them, once per
-run.
+"""Tests of scheduling tasks that have runtime expressions, which are templates that read the outputs of earlier tasks.
+
+In the masters' state machine, such a task waits until the leader evaluates ("resolves") its expressions, once per run.
 """
 
 from dataclasses import replace

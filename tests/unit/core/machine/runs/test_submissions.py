@@ -1,4 +1,8 @@
-"""Tests of batch submissions in the state machine: they equal single submissions and are idempotent per request key."""
+"""Tests of submitting many runs in one batch to the masters' state machine.
+
+A batch must equal single submissions, be atomic, and be idempotent per request key (a client's idempotency key). Large
+submissions must also stay cheap to process.
+"""
 
 from collections.abc import Iterator
 from dataclasses import replace

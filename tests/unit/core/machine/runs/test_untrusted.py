@@ -1,7 +1,8 @@
-"""Tests of untrusted runs in the state machine.
+"""Tests of the restrictions on untrusted runs, such as those for pull requests from forks.
 
-An external contributor's pipeline may name only resources that allow untrusted runs, and these runs do not use up the
-limits of trusted runs.
+Their pipelines may name only the notification channels, queues and other resources that allow untrusted runs, and they
+do not use up the limits of trusted runs. Every field of a plan (an expanded pipeline) must be classified as allowed or
+forbidden.
 """
 
 from collections.abc import Iterator

@@ -1,4 +1,7 @@
-"""Tests of `after` rules in the state machine: each finished run starts a downstream run exactly once."""
+"""Tests of pipeline chaining (`after` rules) in the masters' state machine.
+
+A rule starts a downstream run of one pipeline, exactly once, when a run of another pipeline finishes.
+"""
 
 from collections.abc import Iterator
 from typing import Any, cast
@@ -195,7 +198,7 @@ def test_cycle_of_pipelines_is_rejected_with_their_names(
     assert cluster.db.execute("SELECT COUNT(*) FROM after_rule").fetchone() == (len(there),)
 
 
-def test_rules_without_a_cycle_are_accepted_also_after_breaking_one(cluster: Cluster) -> None:
+def test_rules_are_accepted_whenever_they_form_no_cycle(cluster: Cluster) -> None:
     for definition, *pipelines in (("b", "a"), ("c", "a", "b"), ("d", "c", "b")):
         assert put(cluster, definition, *pipelines).error is None
     assert put(cluster, "b", "d").error is not None

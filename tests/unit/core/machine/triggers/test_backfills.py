@@ -1,4 +1,8 @@
-"""Tests of regular scheduled runs that a backfill has delayed in their concurrency group."""
+"""Tests that a backfill (running a schedule for past dates) does not cause the schedule's regular runs to be dropped.
+
+Both share a concurrency group, whose overflow policy rejects or cancels runs over the limit. The policy must spare
+regular runs that overlap only because the backfill delayed them.
+"""
 
 from dataclasses import replace
 
@@ -54,7 +58,7 @@ def displaced(cluster: Cluster) -> int:
 
 
 @pytest.mark.parametrize(("old_s", "regular_s", "limit"), [(6, 6, 1), (9, 9, 1), (41, 4, 1), (45, 8, 1), (35, 17, 2)])
-def test_backfill_causes_no_overflow_of_runs_that_would_have_finished_in_time(
+def test_regular_runs_delayed_only_by_a_backfill_are_not_dropped(
     cluster: Cluster, overflow: Overflow, old_s: int, regular_s: int, limit: int
 ) -> None:
     play(cluster, overflow, old_s=old_s, regular_s=regular_s, limit=limit)

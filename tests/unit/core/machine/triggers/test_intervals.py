@@ -1,4 +1,8 @@
-"""Tests of schedule history in the state machine: stored intervals, their upgrade, and removed or renamed schedules."""
+"""Tests of the run history of cron schedules in the masters' state machine.
+
+The history stores the time interval and the result of each scheduled run. It must survive an upgrade, and follow a
+schedule or pipeline file that is removed, recreated or renamed.
+"""
 
 from typing import Any
 

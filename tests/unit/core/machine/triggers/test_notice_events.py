@@ -1,4 +1,8 @@
-"""Tests of `fixed` and `missed` notifications: recovered pipelines, and occurrences that started no run."""
+"""Tests of two notification events: `fixed` (a failing pipeline passes again) and `missed` (a schedule did not run).
+
+An occurrence is one scheduled time of a cron schedule; it is missed or skipped if it starts no run. A channel is a
+destination that subscribes to events.
+"""
 
 import json
 import random
@@ -48,7 +52,9 @@ def retry(cluster: Cluster, run_id: str, of: str) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_run_counts_as_a_fix_if_it_turns_the_newest_branch_result_green(cluster: Cluster, seed: int) -> None:
+def test_run_is_a_fix_if_it_turns_the_latest_result_of_its_branch_from_failed_to_passed(
+    cluster: Cluster, seed: int
+) -> None:
     rng = random.Random(seed)
     commit_of: dict[str, tuple[str, int]] = {}
     running: list[str] = []
@@ -95,7 +101,7 @@ def test_a_failure_of_a_schedule_is_fixed_only_by_a_run_of_that_schedule(cluster
     assert fixes(cluster) == ["4"]
 
 
-def test_a_run_that_was_debugged_or_ran_nothing_fixes_nothing(cluster: Cluster) -> None:
+def test_debugged_or_entirely_skipped_run_is_not_a_fix(cluster: Cluster) -> None:
     for run_id, passes in (("1", False), ("2", True), ("4", True)):
         cluster.submit(run_id=run_id)
         cluster.db.execute("""UPDATE run SET debugged = '{"by":["ada"],"at":1,"run":"","task":""}' WHERE id = '2'""")
@@ -104,7 +110,7 @@ def test_a_run_that_was_debugged_or_ran_nothing_fixes_nothing(cluster: Cluster) 
     assert fixes(cluster) == ["4"]
 
 
-def test_fix_is_notified_once_and_on_always_does_not_include_missed_occurrences(cluster: Cluster) -> None:
+def test_channels_are_notified_once_and_only_of_their_subscribed_events(cluster: Cluster) -> None:
     put(cluster, "both", on=(End.SUCCEEDED,), on_events=(NoticeEvent.FIXED,))
     put(cluster, "failures", on=(End.FAILED,))
     for run_id, passes in (("1", False), ("2", True)):
@@ -130,7 +136,7 @@ def missed(cluster: Cluster) -> list[tuple[str | None, dict[str, Any]]]:
 
 
 @pytest.mark.parametrize(("is_stuck", "minutes"), [(True, [20, 1_400]), (False, list(range(20, 1_500, 60)))])
-def test_burst_of_skipped_occurrences_notifies_only_rarely(
+def test_notifications_about_repeatedly_skipped_occurrences_are_rate_limited(
     cluster: Cluster, is_stuck: bool, minutes: list[int]
 ) -> None:
     schedule(cluster)

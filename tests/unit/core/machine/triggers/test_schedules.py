@@ -1,5 +1,7 @@
-"""Tests of schedules in the state machine: whether each occurrence runs, is skipped or is missed, overlap, and
-pauses.
+"""Tests of cron schedules in the masters' state machine: starting runs, editing, pausing and removing schedules.
+
+An occurrence is one scheduled time; it starts a run, is skipped or is missed. The overlap policy applies if the
+previous run is still active.
 """
 
 import json

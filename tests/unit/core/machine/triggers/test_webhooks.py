@@ -1,4 +1,7 @@
-"""Tests of webhooks in the state machine: each delivery creates exactly one run."""
+"""Tests of incoming webhooks in the masters' state machine: their configuration, and deduplication of deliveries.
+
+Each delivery (one incoming request) creates exactly one run, even if it is repeated within the webhook's time window.
+"""
 
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,4 +1,7 @@
-"""Tests of the ring buffer of recent changes from which listeners of the cluster feed catch up."""
+"""Tests of the buffer of recent changes from which clients of the cluster's live event feed catch up.
+
+A listener is such a client, and its position is the index of the last Raft log entry that it has seen.
+"""
 
 import pytest
 

@@ -1,4 +1,8 @@
-"""Tests of the queries for the artifacts, checkpoints and caches that a task starts with, and for their retention."""
+"""Tests of the database queries that find the artifacts, checkpoints and caches that a task starts with.
+
+They also check that retention spares files that are still needed. A checkpoint is an artifact from which a retry
+resumes, and a carried-over task is a succeeded task that a retry does not run again.
+"""
 
 import sqlite3
 from collections.abc import Iterator

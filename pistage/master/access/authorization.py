@@ -49,7 +49,10 @@ class LoginDigests(Protocol):
         """Return the digest of a session cookie's secret."""
 
     def note_used(self, digests: Iterable[str]) -> None:
-        """Record, with a short delay, that the credentials with these digests were used."""
+        """Record that these login sessions or API tokens, identified by their digests, were just used.
+
+        The record is written after a short delay.
+        """
 
 
 class _Admission(Mutable, kw_only=False, eq=False):

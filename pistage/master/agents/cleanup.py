@@ -24,11 +24,13 @@ _SEEN_EVERY_MS = 86_400_000
 
 
 class Cleanup:
-    """Removes runs that exceed the history retention limits, and lost agents.
+    """Removes runs that exceed the history retention limits, and agents that have been lost for a long time or have
+    left.
 
     Run `serve` while this master is the leader.
 
-    `earliest_ms` returns a time (ms UTC) that has certainly passed, however wrong the clocks are.
+    Age is measured with `earliest_ms`, which returns a lower bound on the current time (ms UTC), however wrong the
+    clocks are.
     """
 
     def __init__(

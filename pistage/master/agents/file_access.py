@@ -100,9 +100,9 @@ class AgentFileAccess:
         return attempt_id in self._readable and digest in self._readable[attempt_id].digests
 
     async def _bundles_of(self, attempt: Row) -> list[str]:
-        """Return the bundles (sets of stored files) that an attempt may read.
+        """Return the digests of the stored file sets that an attempt may download.
 
-        These are the files that the attempt starts with, and the caches that its steps may restore.
+        These are the input files and artifacts that the attempt starts with, and the caches that its steps may restore.
         """
         task = await self._task_of(attempt["id"])
         if task is None or not (task.files or task.artifacts or _cache_keys(task)):
@@ -155,7 +155,9 @@ class AgentFileAccess:
         return hmac.digest(self._key, b"pistage receipt " + agent.credential.encode() + digest, "sha256")
 
     def _receipts(self, agent: InvitedAgent, digests: Sequence[bytes]) -> dict[bytes, bytes]:
-        """Return a mapping from each block's digest to the digest of its receipt."""
+        """Map each block's digest to the digest of its upload receipt, the stored proof that this agent uploaded the
+        block.
+        """
         return {digest: block_of(self._receipt(agent, digest)).digest for digest in digests}
 
     # --- referencing files in events ---
@@ -251,7 +253,7 @@ def _cache_keys(task: Task | None) -> set[str]:
 
 
 async def _caches_of(snapshot: Snapshot, attempt: Row, task: Task) -> list[str]:
-    """Return the bundles of all caches that an attempt could restore, newest first."""
+    """Return the digests of all stored caches that an attempt's steps could restore, newest first."""
     storing = await file_queries.storing_attempt(snapshot, attempt["id"], attempt["fence"], None)
     found = [
         await file_queries.best_cache(snapshot, storing, key, files_hash)

@@ -67,7 +67,9 @@ class RequestAuditEntry:
         return entry
 
     def applied(self, index: int) -> None:
-        """Record that the command carrying the entry was applied at this Raft log index."""
+        """Note that this audit log entry is now stored, because the Raft command to which it was attached has been
+        applied at log index `index`.
+        """
         assert self._carried is not None, "the entry must have been attached to a command"
         self.written = replace(self._carried, replaces=self._carried.replaces or index)
 
@@ -94,7 +96,11 @@ class AuditRecorder:
     # --- changes -------------------------------------------------------------------------------------------------
 
     def witnessed_by(self, row: RequestAuditEntry | None) -> contextlib.AbstractContextManager[None]:
-        """Return a context manager in which the commands that the current task proposes carry this audit log entry."""
+        """Return a context manager that audits a request's changes.
+
+        Inside it, each Raft command that the current asyncio task proposes is stored together with the audit log entry
+        `row`.
+        """
         return contextlib.nullcontext() if row is None or self.is_trial else self._replica.witnessed_by(row)
 
     async def correct(self, written: AuditEntry, outcome: AuditOutcome) -> None:

@@ -92,7 +92,10 @@ class RejectionCounter:
         ]
 
     def written(self, entries: Sequence[AuditEntry], now_ms: int) -> None:
-        """Record that the entries which `due` returned at `now_ms` have been stored."""
+        """Mark the counted rejections in `entries` as written to the audit log, so that they are not reported again.
+
+        `entries` must be the result of calling `due` with the same `now_ms`.
+        """
         for entry in entries:
             tally = self._tallies[_kind_of(entry)]
             tally.count -= entry.count

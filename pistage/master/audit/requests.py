@@ -149,7 +149,10 @@ class _AuditedRequest(Mutable, kw_only=False):
                 await self.trail.write_or_keep(self._entry({}))
 
     def entry_for(self, command: c.Command) -> AuditEntry:
-        """Return the request's audit log entry for a command. On a public route, the user is taken from the command."""
+        """Build the audit log entry for a Raft command that this request proposes.
+
+        If the request has no authenticated caller, as on a public route, the user is taken from the command.
+        """
         return self._entry(details_of(command), None if CALLER in self.request else self._actor_of(command))
 
     def _actor_of(self, command: c.Command) -> tuple[str, str]:  # noqa: PLR0911 - one branch per command

@@ -179,7 +179,10 @@ class RestoredContents:
         restores.forget_caches(db, [one for one in caches if not (blocks / one[:2] / one).exists()])
 
     def _bring_bundle(self, bundle: str) -> str:
-        """Restore all available blocks of a bundle. Return the reason if it is incomplete, otherwise ""."""
+        """Restore all available data blocks of one artifact.
+
+        Return "" if it is complete, otherwise a description of what is missing.
+        """
         try:
             root = self._bring_block(bytes.fromhex(bundle))
             digests = [] if root is None else copies.blocks_of(root)

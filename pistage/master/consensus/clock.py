@@ -76,7 +76,7 @@ class MasterClock:
         self.update()
 
     async def serve(self) -> None:
-        """Keep this process on the agreed time, until cancelled."""
+        """Periodically resynchronize this process's time with the time that the masters agree on, until cancelled."""
         try:
             while True:
                 await asyncio.sleep(_UPDATE_EVERY_S)
@@ -85,7 +85,9 @@ class MasterClock:
             self._machine.go_by(None)
 
     def update(self) -> None:
-        """Recompute the agreed time from this machine's clock and the other masters' latest readings."""
+        """Recompute the cluster's common time from this machine's clock and the latest clock readings of the other
+        masters, and make this process use it.
+        """
         now = self._machine.boottime_ms()
         others = [one.base_ms for one in self._others().values()]
         self._base_ms = self._agreement.look(self._machine.own_base_ms(), others, now, witness=self._witness)
@@ -137,20 +139,22 @@ class MasterClock:
 
     @property
     def offset_ms(self) -> int:
-        """Return how far this machine's clock is ahead of the agreed time."""
+        """Return by how many milliseconds this machine's clock is ahead of the time that the masters agree on."""
         return self._machine.own_base_ms() - self._base_ms
 
     def offset_of(self, node_id: str) -> int | None:
-        """Return how far a master's clock is ahead of the agreed time, or None if unknown."""
+        """Return by how many milliseconds a master's clock is ahead of the time that the masters agree on, or None if
+        that is unknown.
+        """
         if node_id == self._replica.node_id:
             return self.offset_ms
         reading = self._others().get(node_id)
         return None if reading is None else reading.base_ms - self._base_ms
 
     def earliest_ms(self) -> int:
-        """Return a time that has certainly passed, for irreversible work such as deletion.
+        """Return a lower bound on the current time (ms UTC), for irreversible decisions such as deleting expired data.
 
-        A forward jump of the clock only affects the result after an hour.
+        If the clock jumps forward, the result follows only after an hour, in case the jump was a mistake.
         """
         # The base is the difference of two clock readings that were each rounded down, so it may be one millisecond too
         # high.

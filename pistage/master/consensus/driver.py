@@ -277,7 +277,9 @@ class Driver:
 
     @property
     def apply_s(self) -> float:
-        """Return how long the current batch has been applying, or 0 if there is none."""
+        """Return how many seconds have been spent so far on applying the current batch of Raft entries to the state, or
+        0 if none is being applied.
+        """
         return time.monotonic() - self._applying_since if self._is_applying else 0.0
 
     # --- events in, actions out ----------------------------------------------------------------------------------

@@ -24,10 +24,13 @@ _NO_SPACE_S: Final = 5.0
 
 
 class DueWork:
-    """A loop that performs work as soon as it becomes due. Run `serve` while this master is the leader.
+    """A background loop for work that state changes make necessary, such as starting downstream runs.
 
-    `do` performs some or all of the due work, and returns whether there was any. `is_new` returns whether a command's
-    outcome made work due. `waiting` is the log message for a delay caused by a rejected proposal.
+    Run `serve` while this master is the leader.
+
+    The callback `do` performs some or all of the pending work, and returns whether there was any. The callback `is_new`
+    receives the outcome of each Raft command, and returns whether to wake the loop. `waiting` is the message to log if
+    a rejected proposal delays the work.
     """
 
     def __init__(
@@ -55,10 +58,11 @@ class DueWork:
 
 
 class DueWorkers(Generic[K]):
-    """Performs due work with one worker per subject, so that a slow subject does not delay the others.
+    """Runs background work in one asyncio task per key, such as a run or an environment, so that slow work for one key
+    does not delay the others.
 
-    Run `serve` while this master is the leader. `due` lists the subjects that have due work. `do` performs the work for
-    one subject, and returns whether to check again at once.
+    Run `serve` while this master is the leader. The callback `due` lists the keys that have pending work. The callback
+    `do` performs the work for one key, and returns whether to check again at once.
     """
 
     def __init__(

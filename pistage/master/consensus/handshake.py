@@ -31,7 +31,10 @@ def hello_of(
     incarnation: str = "",
     cluster_keys: tuple[str, ...] = (),
 ) -> PeerHello:
-    """Build a master's hello message. `incarnation` identifies its process."""
+    """Build the handshake message with which a master introduces itself to other masters.
+
+    `incarnation` identifies the running process, to distinguish processes that have the same node id.
+    """
     return PeerHello(
         node_id=identity.node_id,
         group_id=identity.group_id,
@@ -47,7 +50,10 @@ def hello_of(
 
 
 async def fetch_hello(session: aiohttp.ClientSession, url: str) -> PeerHello | PistageError:
-    """Return the hello of the master at `url`, or the error that prevented fetching it."""
+    """Fetch the handshake message of the master at `url`, which identifies it and its cluster.
+
+    On failure, return the error instead of raising it.
+    """
     try:
         async with session.get(url + HELLO_PATH, timeout=aiohttp.ClientTimeout(total=_ANSWER_S)) as response:
             if response.status in {401, 403}:

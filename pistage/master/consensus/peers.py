@@ -114,7 +114,7 @@ class Peers:
                     link.url = url
 
     async def serve(self) -> None:
-        """Keep the links open until cancelled."""
+        """Maintain the connections to the other masters, until cancelled."""
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=_CONNECT_S)
         connector = aiohttp.TCPConnector(limit=0, ssl=self._tls or True)
         async with (
@@ -159,7 +159,7 @@ class Peers:
         self._on_duplicate = listener
 
     def on_clock(self, listener: Callable[[], None]) -> None:
-        """Set the callback for new readings in `clocks`."""
+        """Set the function to call whenever a new reading of another master's clock has been stored in `clocks`."""
         self._clock_read = listener
 
     def _note_duplicate(self, url: str) -> None:

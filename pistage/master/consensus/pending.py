@@ -38,7 +38,11 @@ class _Waiter(Mutable, kw_only=False, order=True):
 
 
 class PendingRequests:
-    """Matches the Raft core's replies and applied entries to waiting requests. Use it from one event loop only."""
+    """Tracks the proposals and reads that are waiting for Raft, and completes each when the Raft node replies or the
+    relevant log entry is applied.
+
+    Use it from one event loop only.
+    """
 
     def __init__(self) -> None:
         self._tokens = 0
@@ -67,7 +71,7 @@ class PendingRequests:
         return token, future
 
     def on_reply(self, reply: raft.Reply) -> None:
-        """Pass the core's reply to the handler of its request."""
+        """Pass a reply from the Raft node to the callback that was registered for its request."""
         self._reads.pop(reply.token, None)
         if answered := self._reply_handlers.pop(reply.token, None):
             answered(reply)
@@ -80,7 +84,11 @@ class PendingRequests:
             future.set_result(ready.index)
 
     def record_log_position(self, proposals: Sequence[Proposal], reply: raft.Reply) -> None:
-        """Record that `proposals` occupy consecutive log entries from `reply.index`, or fail them if rejected."""
+        """Handle the Raft node's reply to a batch of proposals.
+
+        If they were accepted, remember their log positions, which are consecutive from `reply.index`, so that each can
+        be completed when it is applied. If they were rejected, fail them.
+        """
         if reply.refusal is not None:
             refusal = refusal_of(reply)
             for proposal in proposals:
@@ -104,7 +112,11 @@ class PendingRequests:
         self._wake_through(entries[-1].index)
 
     def installed(self, index: int) -> None:
-        """Handle a snapshot installed at `index`, which leaves the outcomes of earlier proposals unknown."""
+        """Update the waiting requests after a Raft snapshot has brought the state to `index`.
+
+        Requests that waited for an index up to that one are woken. Proposals up to that index fail with "outcome
+        unknown", because the snapshot does not show their results.
+        """
         self._wake_through(index)
         for passed in [at for at in self._logged if at <= index]:
             fail_future(self._logged.pop(passed).proposal.answer, outcome_unknown())

@@ -202,9 +202,10 @@ class RaftLog:
         self._has_traces, self._unmoved_bytes = False, _CHECKPOINT_BYTES
 
     def _leave_no_trace(self) -> None:
-        """Make SQLite overwrite the data that this transaction deletes, and schedule the same for data deleted earlier.
+        """Make sure that deleted Raft entries cannot be recovered from the database file.
 
-        The `zeros` table is created as a marker, and exists until that earlier data has been overwritten.
+        SQLite overwrites the data that the current transaction deletes. Data that was deleted earlier is overwritten
+        later. Until then, the table `zeros` exists as a reminder of that work.
         """
         self._db.execute("PRAGMA secure_delete = ON")
         self._db.execute("CREATE TABLE IF NOT EXISTS zeros (filling BLOB NOT NULL)")

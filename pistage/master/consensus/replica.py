@@ -485,11 +485,15 @@ class Replica:
     # --- callbacks of the driver ------------------------------------------------------------------------------------
 
     def replied(self, reply: raft.Reply) -> None:
-        """Handle the Raft core's acceptance or rejection of a request."""
+        """Pass the Raft node's acceptance or rejection of a request, such as a proposal, to the caller that is waiting
+        for it.
+        """
         self._pending.on_reply(reply)
 
     def read_ready(self, ready: raft.ReadReady) -> None:
-        """Handle the Raft core's confirmation that a linearizable read may be served."""
+        """Resume a pending linearizable read, after the Raft node has confirmed the log index that the read must wait
+        for.
+        """
         self._pending.on_read_ready(ready)
 
     def applied(self, entries: Sequence[raft.Entry], outcomes: Sequence[Outcome]) -> None:

@@ -31,10 +31,10 @@ class LogTrimming:
         self._grown_bytes = self._bytes_kept
 
     def cut(self, log: Log, applied: Sequence[raft.Entry], *, durable: int, forgotten: int) -> int | None:
-        """Return the index up to which the Raft log should be compacted, or None if no compaction is due.
+        """Return the index up to which old Raft log entries should be deleted, or None if no compaction is due.
 
-        `applied` holds the entries that were just applied. The state is durable up to index `durable`. Entries up to
-        index `forgotten` must be removed in any case.
+        `applied` holds the entries that were just applied. `durable` is the index up to which the state is safely on
+        disk. Entries up to the index `forgotten` must be deleted regardless of the size limits.
         """
         self._grown_bytes += sum(len(entry.payload) for entry in applied)
         base, through = log.base.index, durable - self._entries_kept

@@ -25,9 +25,11 @@ _COMPARE_EVERY_S: Final = 3_600.0  # object stores charge for listing
 
 
 class BlockArchiver:
-    """Synchronizes artifact blocks with the archive. Run `lead` while this master is the leader.
+    """Copies artifact data to the archive (an object store), and deletes data there that no artifact needs.
 
-    A block stays in the archive for at least `kept_s` seconds.
+    Run `lead` while this master is the leader.
+
+    Uploaded data stays in the archive for at least `kept_s` seconds.
     """
 
     def __init__(self, replica: Replica, blocks: BlockStore, *, url: str, kept_s: float) -> None:

@@ -95,7 +95,10 @@ class BundleReader:
         await self._blocks.refuse_unless_there([block.digest for block in blocks])
 
     async def refuse_unless_whole(self, root: BundleRoot) -> None:
-        """Raise PistageError `not_found` if any block of the bundle is lost."""
+        """Check that an artifact or cache is still stored completely.
+
+        Raises PistageError `not_found` if any of its data blocks is lost.
+        """
         await self._blocks.refuse_unless_there([block.digest for block in (*root.contents, *root.entries)])
 
     async def contents(self, root: BundleRoot, start: int, end: int) -> AsyncGenerator[memoryview, None]:
@@ -115,9 +118,11 @@ class BundleReader:
 
 
 def _placed(entries: list[BundleEntry], offset: int) -> tuple[dict[str, PlacedEntry], int]:
-    """Compute the content offset of each bundle entry, starting at `offset`.
+    """Compute where each file's data starts in the concatenated content of an artifact or cache.
 
-    Returns a mapping from path to entry and offset, and the offset just after the last entry.
+    The first of `entries` starts at `offset`.
+
+    Returns a mapping from path to file entry and offset, and the offset just after the last file.
     """
     placed = {}
     for entry in entries:

@@ -25,7 +25,7 @@ _USE_KNOWN_MS: Final = 6 * 3_600_000  # a cache's use is recorded at most once i
 class FileRetention:
     """Removes expired artifacts and least recently used caches. Run `serve` while this master is the leader.
 
-    `earliest_ms` returns a time (ms UTC) that has certainly passed.
+    Expiry is checked against `earliest_ms`, which returns a lower bound on the current time (ms UTC).
     """
 
     def __init__(self, replica: Replica, quotas: FileQuotas, earliest_ms: Callable[[], int]) -> None:

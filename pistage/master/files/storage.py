@@ -24,9 +24,12 @@ from pistage.master.state.layout import MasterPath
 
 
 class FileStorage:
-    """A master's artifact and cache storage. The constructor opens the block directory; call `close` on shutdown.
+    """A master's artifact and cache storage.
 
-    `earliest_ms` returns a time (ms UTC) that has certainly passed, however wrong the clocks are.
+    The constructor opens the data directory's block storage; call `close` on shutdown.
+
+    Artifacts expire by the time from `earliest_ms`, which returns a lower bound on the current time (ms UTC), however
+    wrong the clocks are.
     """
 
     def __init__(self, settings: MasterConfig, replica: Replica, peers: Peers, earliest_ms: Callable[[], int]) -> None:

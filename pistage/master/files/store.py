@@ -50,7 +50,10 @@ class BlockTransport(Protocol):
         """Read a block from the master `node_id`; return None if it does not have the block."""
 
     async def held(self, node_id: str, digests: Sequence[bytes]) -> Collection[bytes]:
-        """Return the digests of the blocks that the master has, and renew their timestamps there."""
+        """Ask the master `node_id` which of these blocks it has, and return their digests.
+
+        That master timestamps those blocks as newly uploaded, which postpones their garbage collection.
+        """
 
 
 class BlockStore:
@@ -256,7 +259,10 @@ class BlockStore:
         return await self._in_parts(self._files.renew, digests)
 
     async def mark_here(self, digests: Sequence[bytes]) -> list[bytes]:
-        """Return the digests of the blocks that are on this master, and timestamp them as referenced."""
+        """Check which of these blocks of artifact or cache data are on this master's disk, and return their digests.
+
+        Each block that is found is marked as still referenced, which protects it from garbage collection.
+        """
         return await self._in_parts(self._files.mark, digests)
 
     async def _in_parts(self, look: Callable[[Sequence[bytes]], list[bytes]], digests: Sequence[bytes]) -> list[bytes]:
@@ -270,7 +276,11 @@ class BlockStore:
         return await self.run(self._files.present, digests)
 
     async def remove_here(self, before_s: float, marked_s: float | None = None) -> int:
-        """Delete local blocks that are older than the given Unix times; see `BlockFiles.remove_before`."""
+        """Garbage collect blocks of artifact and cache data on this master's disk, and return how many were deleted.
+
+        A block is deleted if its last upload was before `before_s`, and it was last marked as referenced before
+        `marked_s`. Both are Unix times; see `BlockFiles.remove_before`.
+        """
         return await self.run(self._files.remove_before, before_s, marked_s)
 
     async def run(self, work: Callable[..., T], *arguments: Any) -> T:

@@ -116,9 +116,10 @@ class BlockSweeper:
         return not unread
 
     async def _uploading_s(self) -> float:
-        """Return the longest time, in seconds, for which an upload may have been in progress.
+        """Return an upper bound, in seconds, on the age of any upload that is still in progress.
 
-        Only running attempts that store files can be uploading.
+        Only running attempts that store artifacts or caches can be uploading, so the bound is derived from the oldest
+        of them.
         """
         async with self._replica.reader.single() as snapshot:
             first_ms = await file_queries.storing_since(snapshot)

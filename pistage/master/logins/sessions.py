@@ -125,7 +125,10 @@ class Logins:
     # --- usage tracking ------------------------------------------------------------------------------------------
 
     def note_used(self, digests: Iterable[str]) -> None:
-        """Queue these digests of sessions or API tokens for the next usage report."""
+        """Note that these login sessions or API tokens, identified by their digests, were used.
+
+        They are included in the next periodic report to the leader.
+        """
         self._used |= dict.fromkeys(digests)
         while len(self._used) > limits.LOGINS_MAX:
             self._used.pop(next(iter(self._used)))
@@ -143,9 +146,10 @@ class Logins:
                 log.info("reporting login usage failed; will retry: %s", error or type(error).__name__)
 
     async def report(self) -> None:
-        """Send the queued usage to the leader.
+        """Report to the leader which login sessions and API tokens were used since the last report.
 
-        On the leader, record the usage instead, and remove expired sessions and lapsed SSO group memberships.
+        On the leader itself, this records that usage in the state, and removes expired sessions and lapsed SSO group
+        memberships.
         """
         used = list(self._used)[: limits.LOGIN_USES_AT_ONCE]
         if self._replica.is_leading:

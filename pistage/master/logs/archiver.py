@@ -78,7 +78,7 @@ class Archiver:
             Archive(url)
 
     def wake(self) -> None:
-        """Trigger a pass immediately instead of waiting for the next interval."""
+        """Make the log archiver check for work now, instead of at its next interval."""
         self._wake_up.set()
         self._wake_up = asyncio.Event()
 
@@ -162,7 +162,9 @@ class Archiver:
             stop.set()  # shutdown or loss of leadership must not wait for a slow upload
 
     async def _bring_back(self) -> None:
-        """Restore the index of each archived run for which no master has any log data."""
+        """Download the log index from the archive for each archived run whose logs no master has any more, so that they
+        can be read again.
+        """
         last = ""
         while self._replication is not None:
             async with self._replica.reader.single() as snapshot:
@@ -254,7 +256,9 @@ class Archiver:
 
 
 def fetch_stubs(url: str, name: str, into: Path) -> None:
-    """Recreate the log directory of the run archived as `name` at `into`, with its index and a stub per attempt.
+    """Recreate an archived run's local log directory at `into`. `name` is the run's location in the archive at `url`.
+
+    Only the log index is downloaded. Each attempt gets a small file that points to its logs in the archive.
 
     Raises PistageError `storage` if the archive has lost any of the files, or `unavailable` if the archive or the disk
     fails temporarily.
@@ -325,7 +329,10 @@ def _delete(url: str, name: str) -> None:
 
 
 def _stub_if_same(path: Path, url: str, name: str) -> bytes:
-    """Return the stub for a compacted file if the archive has the same logs, otherwise b""."""
+    """Check that the archive has the same logs as the local compressed file at `path`.
+
+    If so, return the content of a small pointer file that can replace the local one. Otherwise, return b"".
+    """
     stub, stored = stub_of(url, name)
     # Compare the streams rather than the files, because another master may have used a different codec.
     if CompactedFile.open(path).streams == stored:

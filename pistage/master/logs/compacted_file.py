@@ -311,7 +311,11 @@ def _read_directory(path: Path, fd: int, size: int) -> tuple[tuple[str, str] | N
 
 
 def _parse_directory(path: Path, directory: bytes) -> dict[StepStream, _StreamEntry]:
-    """Parse a file's directory and check that each stream has all its blocks, since it may come from another master."""
+    """Parse the table of contents of a compressed log file.
+
+    The file may come from another master, so this also checks that each stream lists the right number of compressed
+    blocks for its length.
+    """
     streams: dict[StepStream, _StreamEntry] = {}
     at = 0
     while len(directory) - at >= _STREAM.size:

@@ -139,7 +139,10 @@ class LogCompactor:
         self.sealed_count = 0
 
     def on_applied(self, outcome: Outcome) -> None:
-        """Queue the attempts that finished in this outcome for compaction."""
+        """Queue the logs of newly finished attempts for compression.
+
+        Call this with the outcome of each applied Raft command.
+        """
         for change in outcome.changes:
             if isinstance(change, AttemptEnded):
                 self._enqueue(change.attempt_id, self._delay_s)

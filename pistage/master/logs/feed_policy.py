@@ -19,9 +19,10 @@ _QUIET_S: Final = 0.5
 
 
 class FeedPolicy(Mutable, kw_only=False):
-    """Decides when each follower is sent log data during one Raft term. `feeds` is keyed by follower id.
+    """Decides which followers receive new log data at once, and which later, during one Raft term.
 
-    Call `offer_postponed` a few times a second.
+    `feeds` holds the sender for each follower, by node id. Call `offer_postponed` a few times a second to send the
+    delayed data.
     """
 
     slow_follower_s: float  # after this long without progress, the other followers are fed too
@@ -44,7 +45,9 @@ class FeedPolicy(Mutable, kw_only=False):
                 self._postponed.setdefault(run.run_id, (run, time.monotonic()))
 
     def offer_all(self, run: ReplicatedRun) -> None:
-        """Send every follower the log data of the run that it lacks."""
+        """Bring every follower up to date with this run's logs, including the followers whose updates were
+        postponed.
+        """
         self._postponed.pop(run.run_id, None)
         for feed in self.feeds.values():
             feed.offer(run)
@@ -72,10 +75,10 @@ class FeedPolicy(Mutable, kw_only=False):
             feed.forget(run_id)
 
     def _first_followers(self, run: ReplicatedRun, others_needed: int, voters: frozenset[str]) -> set[str]:
-        """Return the followers to feed immediately.
+        """Choose the followers that receive a run's new log data immediately, so that it can be acknowledged.
 
-        The choice varies by run to spread the load. Failing followers are included only if there are too few healthy
-        ones.
+        The choice varies by run to spread the load. Followers that are currently failing are included only if there are
+        too few healthy ones.
         """
         healthy = sorted(node_id for node_id, feed in self.feeds.items() if node_id in voters and not feed.last_error)
         if len(healthy) < others_needed:

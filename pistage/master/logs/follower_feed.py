@@ -65,7 +65,8 @@ class UnstoredFrame(Frozen, kw_only=False):
 
 
 class UnreplicatedFrame(Frozen, kw_only=False):
-    """A log frame that is durable locally and waits for enough replicas.
+    """A chunk of log output that is on this master's disk, but cannot be acknowledged until enough other masters have
+    it.
 
     `since` is when it was stored (monotonic seconds).
     """
@@ -88,9 +89,9 @@ class FollowerPosition(Mutable, kw_only=False):
 class ReplicatedRun(Mutable, kw_only=False):
     """The leader's replication state for one run's logs, during one Raft term.
 
-    `caught_up` is set once this master has all log data that previous leaders acknowledged. `is_open` is set after
-    that, by the first write of the term. It means that the index has the record that marks the start of this term (the
-    barrier), and that the run's logs are being sent to the followers.
+    A new leader prepares each run in two stages. `caught_up` is set once it has all log data that previous leaders
+    acknowledged. `is_open` is set after that, by the first write. From then on, the log index has a record that marks
+    the start of this term, and the run's logs are sent to the followers.
     """
 
     run_id: str
@@ -110,7 +111,9 @@ class ReplicatedRun(Mutable, kw_only=False):
 
     @property
     def is_idle(self) -> bool:
-        """Return whether the run has no pending frames and is not catching up."""
+        """Return whether replication has no work in progress for this run: no log chunk is waiting to be stored or
+        acknowledged, and none is being fetched from other masters.
+        """
         return not (self.unstored or self.unreplicated or self.writing_count or self.is_catching_up)
 
     def position_of(self, node_id: str) -> FollowerPosition:
@@ -166,7 +169,7 @@ class FollowerFeed:
         self._sent_alone = ""
 
     def offer(self, run: ReplicatedRun) -> None:
-        """Queue a run, so that the follower is sent the records that it lacks."""
+        """Schedule sending this follower the records that it lacks from a run's log."""
         self.due[run.run_id] = run
         self._has_due.set()
 
@@ -175,7 +178,10 @@ class FollowerFeed:
         self.due.pop(run_id, None)
 
     async def serve(self) -> None:
-        """Send the logs of the runs in `due`, until cancelled."""
+        """Send the follower the log records that it lacks, for each queued run, until cancelled.
+
+        Failures are retried with backoff.
+        """
         backoff = BackoffDelay(self._timing.backoff_first_s, self._timing.backoff_max_s)
         while True:
             await self._has_due.wait()

@@ -30,7 +30,10 @@ class StreamAmount(Mutable, kw_only=False):
 
 
 class IndexBlock(Mutable, kw_only=False):
-    """A summary of consecutive index records: the data per stream, and the earliest and latest timestamp (ms UTC)."""
+    """A summary of a group of consecutive log index records, which lets readers skip the group without reading it.
+
+    It holds the byte and line counts of each log stream, and the earliest and latest timestamp (ms UTC).
+    """
 
     at_min: int = 1 << 63
     at_max: int = 0
@@ -38,7 +41,7 @@ class IndexBlock(Mutable, kw_only=False):
     gaps: int = 0
 
     def add(self, record: FrameRecord) -> None:
-        """Add a record to the summary."""
+        """Include one more log index record in this summary's byte counts, line counts and time range."""
         if record.is_barrier:
             return
         self.at_min, self.at_max = min(self.at_min, record.at), max(self.at_max, record.at)
@@ -51,7 +54,7 @@ class IndexBlock(Mutable, kw_only=False):
 
 
 def block_of(records: Iterable[FrameRecord]) -> IndexBlock:
-    """Return the summary of these index records."""
+    """Summarize log index records: their byte and line counts per stream, and their time range."""
     block = IndexBlock()
     for record in records:
         block.add(record)
@@ -80,9 +83,10 @@ def read(path: Path) -> list[IndexBlock]:
 
 
 def each(path: Path) -> Iterator[IndexBlock]:
-    """Yield the index block summaries in a file one at a time, to save memory.
+    """Read a file of log index summaries, each of which describes one group of index records, and yield them one at a
+    time.
 
-    In a run with thousands of streams, a summary can be as large as the records that it describes.
+    This saves memory: in a run with thousands of streams, a summary can be as large as the records that it describes.
     """
     return (block for block, _, _ in each_checked(path))
 

@@ -8,10 +8,12 @@ from pistage.wire.log_replication import Extent
 
 
 def differing_runs(ours: Sequence[Extent], theirs: Sequence[Extent], page_runs: int) -> tuple[dict[str, int], str]:
-    """Return the runs whose logs differ, newest first, each with its record count on the other master.
+    """Compare one page of this master's log inventory with the same page from another master, and find the runs whose
+    logs differ.
 
-    Both pages list up to `page_runs` runs, newest first. The second return value is the `before` cursor of the next
-    page, or "" if this was the last page.
+    `ours` and `theirs` each list up to `page_runs` runs, newest first. Returns two values. The first maps each
+    differing run, newest first, to its record count on the other master. The second is the run id before which the next
+    page starts, or "" if this was the last page.
     """
     pages = [{extent.run_id: extent.rank for extent in extents} for extents in (ours, theirs)]
     # A full page gives no information about runs older than its last entry.

@@ -277,7 +277,10 @@ class ReplicationLeader:
                 await self._pause(self._timing.check_interval_s)
 
     async def _pause(self, seconds: float) -> None:
-        """Sleep for `seconds`. In a single-master cluster, wait for a role or membership change instead."""
+        """Wait between two rounds of background replication work, normally for `seconds`.
+
+        With no other masters there is nothing to replicate, so this waits for a role or membership change instead.
+        """
         if self._others:
             await asyncio.sleep(seconds)
         else:

@@ -133,7 +133,7 @@ class OutputRemover:
         self._has_due.set()
 
     async def serve(self) -> None:
-        """Delete dropped logs, until cancelled."""
+        """Delete from this master's disk the logs that the leader has marked for deletion, until cancelled."""
         while True:
             self._has_due.clear()
             try:

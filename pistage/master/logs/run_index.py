@@ -187,7 +187,10 @@ def all_records(index: Path) -> Iterator[FrameRecord]:
 
 
 def extent(index: Path) -> tuple[int, int]:
-    """Return the number of records in an index and the term of the last one, without validating them."""
+    """Return the number of records in a run's log index, and the Raft term of the last one.
+
+    The records are not validated.
+    """
     try:
         count = index.stat().st_size // RECORD_BYTES
     except FileNotFoundError:
@@ -223,7 +226,11 @@ def first_of_term(index: Path, number: int) -> int:
 
 
 def is_preceded_by(index: Path, number: int, expected: bytes) -> bool:
-    """Return whether the record before `number` equals `expected`. This is always true for record 0."""
+    """Check that two masters' log indexes agree just before record `number`.
+
+    Returns whether the local record `number - 1` equals `expected`, the other master's copy. This is always true if
+    `number` is 0.
+    """
     return number == 0 or read_raw(index, number - 1, 1) == expected
 
 
@@ -267,7 +274,10 @@ def is_compacted(directory: Path, attempt_id: str) -> bool:
 
 
 def open_compacted(directory: Path, attempt_id: str) -> CompactedFile | None:
-    """Return an attempt's compacted file or its stub, or None. Raises PistageError `storage` if it is damaged."""
+    """Open an attempt's compressed log file, or else the pointer to its copy in the archive.
+
+    Returns None if neither exists. Raises PistageError `storage` if the file is damaged.
+    """
     return _sealed_files.at(compacted_path(directory, attempt_id)) or _sealed_files.at(stub_path(directory, attempt_id))
 
 
@@ -310,7 +320,11 @@ def stored_length(directory: Path, key: StreamKey) -> int:
 
 
 def _find(directory: Path, key: StreamKey) -> FileIO | CompactedFile | None:
-    """Open a stream's plain file, or else the compacted file that contains it. Return None if neither exists."""
+    """Open the file that holds a log stream: its own uncompressed file if that exists, otherwise the attempt's
+    compressed log file.
+
+    Return None if neither exists.
+    """
 
     def look() -> FileIO | CompactedFile | None:
         try:
@@ -345,11 +359,13 @@ Stubs = tuple[tuple[str, bytes], ...]
 
 
 def read_batch(directory: Path, start: int, end: int, bytes_max: int) -> tuple[bytes, bytes, bytes, Stubs]:
-    """Read a replication batch: the record before `start`, records `start` to `end - 1`, their data, and stubs.
+    """Read a batch of a run's logs to send to another master, covering index records `start` to `end - 1`.
 
-    The batch has at most `bytes_max` bytes, but at least one record. Attempts that exist only in the archive are
-    represented by their stubs, which count towards the size. Raises PistageError `storage` if the files are shorter
-    than the index states.
+    Returns the record before `start`, the encoded records, their log data, and archive pointers. An attempt whose logs
+    exist only in the archive is sent as such a pointer instead of its data.
+
+    Data and pointers total at most `bytes_max` bytes, but at least one record is included. Raises PistageError
+    `storage` if the log files are shorter than the index states.
     """
     index = directory / "index"
     before = read_raw(index, start - 1, 1) if start else b""
@@ -377,7 +393,10 @@ def read_batch(directory: Path, start: int, end: int, bytes_max: int) -> tuple[b
 
 
 def _read_stub(directory: Path, attempt_id: str) -> bytes:
-    """Return the stub of an attempt that exists only in the archive, or b"" if its logs are on this master."""
+    """Return the content of the file that points to an attempt's logs in the archive.
+
+    Return b"" if the logs themselves are on this master, or there is no such file.
+    """
     if (directory / attempt_id).exists() or compacted_path(directory, attempt_id).exists():
         return b""
     try:

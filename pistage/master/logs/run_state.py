@@ -34,7 +34,7 @@ class Stream(Mutable, kw_only=False):
 
     @property
     def missing(self) -> int:
-        """Return the number of bytes that are missing because of gaps."""
+        """Return how many bytes were printed to this log stream but are not stored."""
         return self.end - self.kept
 
     def add(self, record: FrameRecord) -> None:
@@ -49,7 +49,7 @@ class Stream(Mutable, kw_only=False):
             self.tail += record.length
 
     def is_followed_by(self, record: FrameRecord) -> bool:
-        """Return whether the record starts exactly where the stream ends."""
+        """Return whether the data of a log index record starts exactly where this log stream currently ends."""
         return record.offset == self.end and record.place == self.kept
 
 
@@ -130,7 +130,11 @@ class OpenRun(Mutable, kw_only=False):
             self.block = IndexBlock()
 
     def add_block(self, block: IndexBlock, term: int) -> None:
-        """Update the counts from a block summary. It must have no gaps, because gaps are counted record by record."""
+        """Update the run's byte and record counts from the summary of a group of log index records, instead of reading
+        each record.
+
+        The group must not contain records of missing output, which can only be counted individually.
+        """
         for key, amount in block.streams.items():
             stream = self.streams.setdefault(key, Stream())
             stream.end += amount.size
@@ -229,7 +233,9 @@ class _StoredLengths:
         return self._known[key]
 
     def hold(self, run: OpenRun, block: IndexBlock) -> bool:
-        """Return whether the files contain all the bytes that the block summary counts."""
+        """Return whether the run's log files really contain all the bytes that `block`, the summary of its next group
+        of index records, accounts for.
+        """
         parts = block.streams.items()
         return all(not part.size or run.stream(key).kept + part.size <= self.of(key) for key, part in parts)
 
@@ -243,9 +249,9 @@ def _stored_length(directory: Path, key: StreamKey) -> int:
 
 
 def _unseal_beyond_index(run: OpenRun) -> bool:
-    """Expand compacted attempts that have more data than the index, so that they can be truncated.
+    """Decompress the log files that hold more data than the run's index describes, so that the excess can be truncated.
 
-    Returns False if an attempt's logs had to be moved aside.
+    Returns False if an attempt's file could not be decompressed, and was moved aside instead.
     """
     beyond = []
     for path in run.directory.glob("*.sealed"):

@@ -57,7 +57,7 @@ class OutputStore:
         self.signals = Signals()  # by run id: more logs are readable, or the run has finished
 
     async def serve(self) -> None:
-        """Write queued frames in batches, until cancelled."""
+        """Write queued log chunks to disk in batches, until cancelled."""
         loop = asyncio.get_running_loop()
         batch: list[_QueuedFrame | _QueuedJob] = []
         try:
@@ -97,10 +97,12 @@ class OutputStore:
     # --- for the leader -----------------------------------------------------------------------------------------
 
     async def append(self, run_id: str, frame: OutputFrame | OutputGap, *, term: int) -> asyncio.Future[AppendResult]:
-        """Queue a frame, waiting if the queue is full. Return a future that completes once it is durable locally.
+        """Queue a chunk of log output for writing, waiting if the queue is full.
 
-        The future raises PistageError `storage` while the disk is full (the sender retains the frame and retries), and
-        `conflict` if a later term was promised.
+        Return a future that completes once the chunk is durable on this master.
+
+        The future raises PistageError `storage` while the disk is full; the agent then retains the chunk and retries.
+        It raises `conflict` if this master has already accepted a leader with a Raft term above `term`.
         """
         if not (ids.is_id(run_id) and ids.is_id(frame.attempt_id) and frame.step.isascii() and frame.step.isdigit()):
             raise PistageError(Code.INVALID, "a frame must carry the ids of its run, attempt and step")
@@ -109,7 +111,10 @@ class OutputStore:
         return queued.answer
 
     async def promise(self, term: int) -> None:
-        """Promise to reject leaders of lower terms. Raises PistageError `conflict` if a higher term was promised."""
+        """Record on disk that this master rejects log writes from leaders of Raft terms below `term`.
+
+        Raises PistageError `conflict` if a higher term is already recorded.
+        """
         await self._run_job(lambda: self._writer.promise(term))
 
     async def begin_term(self, run_id: str, term: int) -> Extent:
@@ -122,11 +127,19 @@ class OutputStore:
     # --- also for requests from other masters ---
 
     async def survey(self, term: int, run_ids: Sequence[str]) -> tuple[Extent, ...]:
-        """Promise to reject earlier terms, then return each run's record count and last term."""
+        """Report to the leader of Raft term `term` how much of each run's log this master has: the number of index
+        records, and the term of the last one.
+
+        This master first promises durably to reject the leaders of earlier terms.
+        """
         return await self._run_job(lambda: self._writer.survey(term, run_ids))
 
     async def extend(self, term: int, batches: Sequence[RecordBatch]) -> tuple[Fit, ...]:
-        """Store batches from the leader, replacing conflicting local records. Pass at most one batch per run."""
+        """Store log records that the leader has replicated to this follower, replacing any local records that conflict
+        with them.
+
+        `batches` must contain at most one batch per run.
+        """
         return await self._run_job(lambda: self._writer.extend(term, batches))
 
     async def inventory(self, before: str, limit: int) -> tuple[Extent, ...]:
@@ -189,7 +202,10 @@ class OutputStore:
         return is_done
 
     async def archive(self, run_id: str, attempt_id: str, stub: bytes) -> bool:
-        """Replace an attempt's archived compacted file with a stub. Return False if there is no such file."""
+        """Replace an attempt's compressed log file with `stub`, a small file that points to its copy in the archive.
+
+        Return False if there is no such log file.
+        """
         return await self._run_job(lambda: self._writer.archive(run_id, attempt_id, stub))
 
     async def adopt(self, run_id: str, fresh: Path) -> bool:

@@ -150,7 +150,10 @@ class _BatchBuilder:
         return len(self.plans) - 1
 
     def count(self, index: int) -> None:
-        """Count one more run of the plan at `index`. Raises PistageError `too_large` if the batch exceeds a limit."""
+        """Add the size of one more run to the batch's totals. `index` identifies the plan that the run uses.
+
+        Raises PistageError `too_large` if the batch then exceeds a limit.
+        """
         self._entry_bytes += _RUN_BYTES
         self._rows_bytes += self._sizes[index] + self._source_bytes
         self._tasks += len(self.plans[index].tasks)

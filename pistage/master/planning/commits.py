@@ -61,7 +61,10 @@ async def plan_file(planner: Planner, commit: Commit, project: str) -> FileRun |
 
 
 async def lint_file(planner: Planner, commit: Commit, project: str) -> Lint:
-    """Lint `commit.git.file`, regardless of the event. `Finding.in_file` gives the location of each diagnostic."""
+    """Lint the pipeline file `commit.git.file`, whether or not the commit's event would trigger it.
+
+    Use `Finding.in_file` to get the location of each diagnostic.
+    """
     return await planner.lint(submission_of(commit), project)
 
 

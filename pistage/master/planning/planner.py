@@ -86,7 +86,9 @@ class SecretKeeper(Protocol):
     """Stores the secret values that are submitted with runs, under names derived from the values."""
 
     def name(self, value: str) -> str:
-        """Return the suffix, derived from the value, of the name under which a secret value is stored."""
+        """Derive an identifier from a secret value. It forms the last part of the name under which the value is
+        stored.
+        """
 
     async def keep(self, project: str, values: Mapping[str, str], owner: str) -> None:
         """Store secret values that are submitted with a run in `project`. `values` maps storage names to values."""
@@ -148,7 +150,10 @@ class Submission(Frozen, kw_only=False):
 
     @property
     def size(self) -> int:
-        """Return the amount of text that planning may have to read, not counting actions."""
+        """Return the length of the submitted text, as a measure of how expensive planning will be.
+
+        For a commit, all its loaded files count. The text of called actions is not included.
+        """
         return len(self.text) if self.commit is None else sum(map(len, self.commit.files.values()))
 
     @property
@@ -162,7 +167,11 @@ class Submission(Frozen, kw_only=False):
 
     @property
     def has_stored_text(self) -> bool:
-        """Return whether the pipeline file was stored earlier, so that its mistakes are not the submitter's."""
+        """Return whether the pipeline text comes from storage, such as a registered action, rather than from this
+        request.
+
+        If so, errors in it are not the requester's fault.
+        """
         return self.is_stored or self.action is not None
 
 
@@ -260,9 +269,11 @@ class Planner:
         self._check_paths: CheckPaths | None = None
 
     def check_paths_with(self, check: CheckPaths) -> None:
-        """Set the check for stale path patterns.
+        """Install the function that checks planned runs for stale path patterns, which used to match files but no
+        longer do.
 
-        It needs the repository mirrors, which are set up after the planner.
+        It cannot be passed to the constructor, because it needs the local Git clones, which are set up after the
+        planner.
         """
         self._check_paths = check
 
@@ -340,7 +351,10 @@ class Planner:
         return tree
 
     async def plan_run(self, submission: Submission, project: str, owner: str) -> tuple[PlanningResult, str]:
-        """Plan a run that the leader is about to create. In addition to `plan`, this stores its secret values."""
+        """Plan a run that the leader is about to create.
+
+        Unlike the method `plan`, this has a side effect: it stores the secret values that were submitted with the run.
+        """
         planned, text = await self.plan(submission, project)
         await self._keep(planned.secrets, project, owner)
         is_backfill = submission.scheduled is not None and submission.scheduled.is_backfill
@@ -466,9 +480,9 @@ class Planner:
         return await answer
 
     def _begin(self) -> None:
-        """Start threads for waiting jobs.
+        """Start worker threads for the queued planning jobs, up to the thread limit.
 
-        Small jobs are batched, so they share one thread handoff, and then often one Raft log write.
+        Small jobs are batched. That saves thread switches, and lets their runs often share one Raft log write.
         """
         while self._waiting and self._running < _THREADS:
             jobs = [self._waiting.popleft()]
@@ -479,7 +493,10 @@ class Planner:
             working.add_done_callback(partial(self._done, jobs))
 
     def _run_jobs(self, jobs: Sequence[_Job]) -> list[_Result]:
-        """Run jobs until the time slice expires, at least one, and return their results. Never raises."""
+        """Run planning jobs in order in a worker thread, and return their results. Never raises.
+
+        This stops early when the time slice expires, but always runs at least one job.
+        """
         until, results = time.monotonic() + _SLICE_S, []
         with ExitStack() as stack:
 

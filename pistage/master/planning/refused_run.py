@@ -43,7 +43,12 @@ async def plan_for(
 
 
 def plan_instead_of(plan: Plan, refusal: PistageError, replica: Replica) -> Plan | None:
-    """Return a failing plan to replace a `plan` that the state machine rejected, or None while a master is too old."""
+    """Return a replacement for a plan that the state machine rejected.
+
+    Its run fails at once with the error `refusal`, which makes the problem visible.
+
+    Returns None while some master is too old to support such plans.
+    """
     if replica.command_version == versions.FIRST:
         return None
     return plan.refused(str(refusal)[: limits.REASON_CHARS_MAX])

@@ -125,7 +125,10 @@ def _groups_read(spec: str) -> list[str]:
 
 
 def _resolve(due: Sequence[_DueTask]) -> Iterator[tuple[Resolution, ...]]:
-    """Evaluate the tasks, and return the results in groups that are each small enough for one Raft command."""
+    """Evaluate the runtime expressions of these tasks.
+
+    Return the results in groups that are each small enough for one Raft command.
+    """
     groups: list[list[Resolution]] = [[]]
     size = 0
     for one in due:

@@ -62,7 +62,10 @@ async def load_scheduled_submission(
 
 
 def last_past_time(row: Row) -> int:
-    """Return the latest scheduled time that users may run manually. Later times are left to the schedule itself."""
+    """Return the latest scheduled time for which a user may start a run of this schedule manually.
+
+    Later times are either in the future, or about to be run by the schedule itself.
+    """
     return min(wire.now_ms(), row["decided_until"]) if row["is_enabled"] else wire.now_ms()
 
 
@@ -81,9 +84,10 @@ def requested_time(row: Row, schedule: Schedule, at: str | None) -> ScheduledTim
 
 
 async def load_requested_time(replica: Replica, project: str, name: str, at: str | None) -> ScheduledTime:
-    """Return the logical date for a manual run of a schedule: now, or the period `at` in its stored timeline.
+    """Return the logical date for a run of a schedule that a user starts manually.
 
-    Raises PistageError `invalid` if `at` does not identify a past period.
+    If `at` is None, that is the current time. Otherwise, `at` is looked up in the schedule's stored history of periods.
+    Raises PistageError `invalid` if it does not identify a past period.
     """
     row, schedule = await load_schedule(replica, project, name)
     if at is None:

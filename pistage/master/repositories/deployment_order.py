@@ -23,7 +23,7 @@ class Ancestry(Protocol):
     """Read access to the commit history of one repository."""
 
     async def is_ancestor(self, commit: str, of: str) -> bool:
-        """Return whether `of` is `commit` or descends from it.
+        """Return whether `commit` is an ancestor of the commit `of`, or equal to it.
 
         Raises PistageError if that cannot be determined, with the code `not_found` if the failure is permanent.
         """

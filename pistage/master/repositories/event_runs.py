@@ -48,10 +48,11 @@ async def with_runs(
     commits: Sequence[Commit],
     skipper: PathFilter | None = None,
 ) -> list[HeadMove]:
-    """Plan the runs of an event, and return its ref updates with those runs attached.
+    """Plan the runs for a repository event, such as a push, and return the ref updates `moves` with those runs
+    attached.
 
-    Without a `skipper`, `paths` filters are not applied. Raises PistageError `unavailable` if a later retry may
-    succeed.
+    `skipper` applies `paths` filters; without it, they are ignored. Raises PistageError `unavailable` if a later retry
+    may succeed.
     """
     made: defaultdict[str, list[FileRun | FileSkip]] = defaultdict(list)
     reasons = [] if commits[0].pipelines else [f"it has no file {DIRECTORY}/*.yaml"]
@@ -115,9 +116,9 @@ def _covers(plan: Plan, other: Plan) -> bool:
 
 
 def for_version_4(moves: Sequence[HeadMove]) -> list[HeadMove]:
-    """Adapt ref updates for masters with command version 4.
+    """Downgrade ref updates for a cluster that still uses version 4 of the Raft command format.
 
-    That version allows only one run per commit status, so only the first run of each file is retained.
+    That version allows only one run per commit status, so only the first run of each pipeline file is retained.
     """
     first = {run.plan.git and run.plan.git.file: run.run_id for move in reversed(moves) for run in move.runs}
     kept = set(first.values())

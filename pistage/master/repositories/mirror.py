@@ -201,7 +201,9 @@ class MasterMirror:
         return [(found.decode(), _text(author, most), _text(subject, most)) for found, author, subject in entries]
 
     async def tidy(self, kept: Collection[str]) -> None:
-        """Delete all refs except those in `kept`, and run `git gc --auto`."""
+        """Free disk space in the local clone: delete all refs that are not listed in `kept`, then run `git gc
+        --auto`.
+        """
         with suppress(GitError):
             there = (await self._git("for-each-ref", "--format=%(refname)")).decode().split()
             if gone := set(there) - set(map(_local_name, kept)):

@@ -36,9 +36,9 @@ class MirrorSpace:
 
     @contextmanager
     def reading(self, repository_id: str) -> Iterator[None]:
-        """Protect a mirror from eviction while it is read without its lock.
+        """Prevent a repository's local clone from being deleted for disk space until the `with` statement exits.
 
-        A half-deleted mirror gives wrong results.
+        Use this when reading the clone without its lock, because a half-deleted clone gives wrong results.
         """
         with suppress(OSError):
             os.utime(self._directory / repository_id)
@@ -50,7 +50,7 @@ class MirrorSpace:
             self._readers -= Counter([repository_id])
 
     async def until_used(self) -> None:
-        """Wait until this master has mirrors, or is about to create one."""
+        """Wait until this master has a local clone of at least one repository, or is about to create one."""
         if not await run_in_thread(self._oldest_first):
             await self._is_used.wait()
 
@@ -74,9 +74,9 @@ class MirrorSpace:
                 await run_in_thread(self._remove, mirror)
 
     def _remove(self, mirror: Path) -> None:
-        """Delete a mirror.
+        """Delete the local clone of a repository, and increment `evictions`.
 
-        The eviction is counted here, in the thread, which finishes even if the caller is cancelled.
+        This runs in a thread. Counting here keeps the count correct even if the awaiting caller is cancelled.
         """
         (mirror / "HEAD").unlink(missing_ok=True)  # first, because without HEAD Git does not read the remaining files
         shutil.rmtree(mirror)

@@ -90,7 +90,10 @@ class StalePatterns:
 
 
 async def load_files(listing: Awaitable[bytes]) -> CommitFiles | PistageError:
-    """Return the files of a commit's listing, or the error that prevented it."""
+    """Await `listing`, which lists the files of a Git commit, and parse the result.
+
+    If it fails with PistageError, return that error instead of raising it.
+    """
     try:
         return CommitFiles(await listing)
     except PistageError as problem:
@@ -98,10 +101,14 @@ async def load_files(listing: Awaitable[bytes]) -> CommitFiles | PistageError:
 
 
 def passes_to_compare(passes: Sequence[LastPass], task: str, empty: Sequence[str]) -> dict[LastPass, list[str]]:
-    """Group a task's `empty` patterns by the pass to compare them with.
+    """Choose the earlier successful run to compare with for each path pattern that now matches no file.
 
-    A task without a pass may have been renamed, so it borrows one. A pass in which the pattern selected files comes
-    first, because the latest pass may be that of an unrelated task after the move.
+    `empty` lists those patterns, and `passes` records the latest successes of tasks. The result groups the patterns by
+    the chosen record.
+
+    The task's own record is used if there is one. Otherwise the task may have been renamed, so another task's record is
+    used. One in which the pattern matched files is preferred, because the latest one may come from an unrelated task
+    that ran after the files were moved.
     """
     candidates = [one for one in passes if one.task == task][:1] or passes
     found: dict[LastPass, list[str]] = {}
@@ -112,7 +119,10 @@ def passes_to_compare(passes: Sequence[LastPass], task: str, empty: Sequence[str
 
 
 def with_failures(plan: Plan, failures: Mapping[str, str]) -> Plan:
-    """Return the plan in which these tasks fail. A failure for the whole file applies to every task."""
+    """Return a copy of the plan in which the tasks named in `failures` fail with the given messages.
+
+    A message under the key `WHOLE_FILE` applies to every other task.
+    """
     of_file = failures.get(WHOLE_FILE, "")
     return replace(plan, tasks=tuple(replace(one, refusal=failures.get(one.name, of_file)) for one in plan.tasks))
 

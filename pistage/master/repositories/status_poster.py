@@ -54,7 +54,11 @@ class _Due(Frozen, kw_only=False):
 
     @property
     def untold(self) -> list[CommitStatus]:
-        """Return the statuses to post. The check comes first, so that a deployment alone cannot turn a commit green."""
+        """Return the commit statuses that the Git provider may not have received yet.
+
+        The pipeline's own status comes before those of its deployments, so that a deployment alone cannot turn a commit
+        green.
+        """
         told = [set() if one.problem else set(one.posted.split("\n")) for one in self.parts]
         return [one for one in (self.status, *self.deployments) if any(self._line_of(one) not in its for its in told)]
 

@@ -54,8 +54,10 @@ class ServerSlots(Frozen, kw_only=False):
 class Watch:
     """Polls one repository and posts its commit statuses.
 
-    Run `serve` while this master is the leader and the repository exists. The watch registers itself in `by_run` for
-    each run whose status may still change.
+    Run `serve` while this master is the leader and the repository exists.
+
+    `by_run` is a shared mapping from run id to `Watch`. This object adds itself to it for each of its runs whose commit
+    status may still change.
     """
 
     def __init__(

@@ -78,7 +78,10 @@ class Watcher:
                     await watch.refresh()
 
     def history_of(self, repository: StoredRepository) -> CommitHistory:
-        """Return a `CommitHistory` for one round of queries about a repository."""
+        """Return an object for querying a repository's commit history.
+
+        It does not repeat failed fetches, so use it for one batch of queries only.
+        """
         return CommitHistory(self._parts, repository)
 
     async def sweep(self) -> None:
@@ -98,7 +101,7 @@ class Watcher:
             await self._parts.mirror_space.make_room()
 
     async def lead(self) -> None:
-        """Run a watch for every repository, until cancelled."""
+        """Watch every repository for new commits, until cancelled. Run this while this master is the leader."""
         self._is_leading = True
         try:
             async with aclosing(HeadLister()) as lister, asyncio.TaskGroup() as group:

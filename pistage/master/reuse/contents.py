@@ -124,7 +124,10 @@ class ContentDigests:
         return known
 
     async def refuse_unless_whole(self, bundles: Iterable[str]) -> None:
-        """Raise PistageError unless the masters have every block of these artifacts. File contents are not read."""
+        """Check that these artifacts are still stored completely, without reading their file contents.
+
+        Raises PistageError if any data is lost.
+        """
         for bundle in bundles:
             await self._bundles.refuse_unless_whole(await self._bundles.root(bundle))
 

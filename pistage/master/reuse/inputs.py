@@ -168,7 +168,9 @@ class KeyMaker:
 
 
 def resolved_task(due: Row) -> Task:
-    """Return a due task with its runtime expressions evaluated."""
+    """Build a `Task` from the database row of a task that awaits a reuse decision, with the values of its runtime
+    expressions filled in.
+    """
     task = with_runtime_values(codec.from_json(Task, due["spec"]), json.loads(due["late"] or "[]"))
     return replace(task, name=due["name"], constraints=demands.from_json(due["demand"]).constraints)
 

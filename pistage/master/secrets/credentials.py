@@ -67,7 +67,10 @@ class Credentials:
             return await self._replica.propose(command)
 
     async def put_receiver(self, command: PutReceiver) -> Outcome:
-        """Propose a notification channel, with its credentials encrypted if every master can decrypt them."""
+        """Create or update a notification channel through Raft.
+
+        Its credentials are encrypted, provided that every master can decrypt them.
+        """
         name, receiver = SECRET_OF_RECEIVER + command.name, command.receiver
         async with self._store.sealing(command.project, name) as seal:
             if seal is not None:

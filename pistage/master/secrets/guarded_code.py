@@ -21,9 +21,12 @@ from pistage.master.state.queries import action_queries, approval_queries
 
 
 async def refuse_unless_guarded(snapshot: Snapshot, attempt: Row, use: StepSecret, rule: SecretRule) -> None:
-    """Raise PistageError `forbidden` if the secret is bound and an unaccepted action can influence the task.
+    """Deny a restricted secret to a task that could be influenced by an action version that no admin has accepted.
 
-    Otherwise an editor alone could choose the code that runs with the secret.
+    Raises PistageError `forbidden` in that case.
+
+    This applies to secrets that are bound to repositories or actions. Without the check, an editor alone could choose
+    the code that runs with such a secret.
     """
     if not rule.repositories and not rule.actions:
         return

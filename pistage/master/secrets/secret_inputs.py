@@ -45,9 +45,11 @@ class SecretInputStore:
         return self._store.name_given(value)
 
     async def keep(self, project: str, values: Mapping[str, str], owner: str) -> None:
-        """Store these values under their names.
+        """Encrypt and store secret values that are submitted with a run or pipeline file.
 
-        Call this on the leader, before a run or pipeline file refers to them.
+        `values` maps storage names to values.
+
+        Call this on the leader, before the run or pipeline file that refers to them is stored.
         """
         if not values:
             return
@@ -80,7 +82,10 @@ class SecretInputStore:
         return changed
 
     async def may_take_passwords(self) -> bool:
-        """Return whether all masters and agents support password references, and all masters have the cluster key."""
+        """Return whether registry passwords in pipeline files can be replaced with references to encrypted copies.
+
+        That requires all masters and agents to support such references, and all masters to have the cluster key.
+        """
         if self._replica.command_version < versions.SINCE[KeepGiven] or not self._store.is_shared:
             return False
         async with self._replica.reader.single() as snapshot:

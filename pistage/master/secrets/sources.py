@@ -94,7 +94,11 @@ def _document(place: str) -> str:
 
 
 def _value_in(read: str | Mapping[str, Any] | PistageError, place: str) -> str:
-    """Extract a source's value from the result of reading it. Raises PistageError if a step cannot use the value."""
+    """Extract and validate a secret's value from `read`, the response of an external secret source at the address
+    `place`.
+
+    Raises PistageError if the read failed, or if the value is empty, too long or contains a NUL character.
+    """
     if isinstance(read, PistageError):
         raise read
     value = read if isinstance(read, str) else _field_in(read, place)
@@ -105,7 +109,10 @@ def _value_in(read: str | Mapping[str, Any] | PistageError, place: str) -> str:
 
 
 def _field_in(fields: Mapping[str, Any], place: str) -> str:
-    """Return the field that `place` names, or the only field. A non-string value is encoded as JSON."""
+    """Select one field of a Vault secret. `place` is the secret's address, such as `vault:team/app#password`.
+
+    The `#FIELD` suffix may be omitted if the secret has only one field. A non-string value is encoded as JSON.
+    """
     document, _, name = place.partition("#")
     value = fields.get(name or (next(iter(fields)) if len(fields) == 1 else ""))
     if value is None:

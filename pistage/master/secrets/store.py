@@ -327,7 +327,11 @@ class SecretStore:
 
 
 def open_data_key(keys: dict[str, ClusterKey], key_id: str, wrapped: str, wrapped_by: str) -> bytes:
-    """Decrypt a data key with one of the cluster keys. Raises PistageError `usage` with the needed fingerprint."""
+    """Decrypt a data key, the key with which secrets are encrypted, using the cluster key whose fingerprint is
+    `wrapped_by`.
+
+    Raises PistageError `usage`, naming that fingerprint, if that cluster key is not in `keys`.
+    """
     if wrapped_by not in keys:
         raise wrong_key("the secrets of this cluster are encrypted with", wrapped_by, keys)
     return unseal(keys[wrapped_by].derive(_WRAPS), wrapped, "data key", key_id)

@@ -92,7 +92,11 @@ class PasswordMigration:
         return count
 
     def _next(self, of: TextOf, after: int) -> _Found | None:
-        """Return the next batch from the rows after `after`, or None if there are no more."""
+        """Read the next batch of stored pipeline files or tasks that contain plaintext passwords, and rewrite them in
+        memory without the passwords.
+
+        Reading continues after the database row `after`. Returns None if there are no more rows.
+        """
         found, size = _Found(after), 0
         with closing(connect_reader(self._replica.reader.path)) as db:
             for row, text, owner, *key in secret_queries.texts_with_passwords(db, of, after):

@@ -51,7 +51,11 @@ class SsoFlows:
         self._key, self._now_ms = key.encode(), now_ms
 
     def begin(self, secret: str, page: str) -> SsoFlow:
-        """Start a flow for the browser with this secret. `page` must come from `checked_page`."""
+        """Start an SSO login, and return the values that protect it.
+
+        `secret` comes from the browser's cookie, and ties the login to that browser. `page` is the path to open after
+        the login, and must have been validated by `checked_page`.
+        """
         said = f"{self._now_ms() + 1000 * FLOW_S} {secrets.token_urlsafe(16)} {page}"
         return self._flow(secret, _encoded(said.encode()), page)
 

@@ -49,7 +49,11 @@ class TraceExporter:
         self._cursor = 0
 
     async def open(self) -> None:
-        """Initialize the cursor at startup. Without a replicated cursor, export starts with the next run to finish."""
+        """Set the initial export position to the latest event, when the master starts.
+
+        Unless a leader has saved an export position in the replicated state, the first trace is therefore that of the
+        next run to finish.
+        """
         async with self._replica.reader.single() as snapshot:
             self._cursor = await trace_queries.last_event(snapshot)
 

@@ -62,7 +62,7 @@ class AfterRunsTrigger:
         )
 
     async def serve(self) -> None:
-        """Start the runs that are due, until cancelled."""
+        """Start downstream runs as the runs that they follow finish, until cancelled."""
         await self._work.serve()
 
     async def _fire_due(self) -> bool:

@@ -30,9 +30,9 @@ _READ_AT_ONCE: Final = 8  # stored periods loaded per query
 
 
 class BackfillTrigger:
-    """Starts the runs of backfills. Run `serve` while this master is the leader.
+    """Starts the runs of backfills, which run a schedule for past dates. Run `serve` while this master is the leader.
 
-    After a leader change, the new leader continues at each backfill's cursor.
+    Each backfill's progress is replicated, so a new leader continues where the previous one stopped.
     """
 
     def __init__(self, replica: Replica, planner: Planner, *, refuse_unless_space: Callable[[], None]) -> None:

@@ -1,4 +1,6 @@
-"""Back-pressure for schedules with `catch_up: all`, so that the state machine skips none of their occurrences."""
+"""Slows down a schedule that is catching up on missed runs (`catch_up: all`), so that its queue does not overflow and
+cause runs to be skipped.
+"""
 
 from __future__ import annotations
 
@@ -57,6 +59,6 @@ class Backlog:
         return schedule_id not in self._group_of or self._room[self._group_of[schedule_id]] > 0
 
     def take(self, schedule_id: str) -> None:
-        """Count a new run of a schedule against its queue's capacity."""
+        """Reserve one slot in a schedule's run queue, for a run that is about to be started."""
         if schedule_id in self._group_of:
             self._room[self._group_of[schedule_id]] -= 1

@@ -55,9 +55,9 @@ class _Entry(Mutable, kw_only=False):
 
 
 class _SizedPlan(Frozen, kw_only=False):
-    """A schedule's plan with its encoded size.
+    """A schedule's plan with its encoded size, which counts towards the size limit of a Raft command.
 
-    `plan.source` holds the pipeline file, unless the schedule stores that file itself.
+    `plan.source` holds the text of the pipeline file, unless that text is already stored with the schedule.
     """
 
     plan: FirePlan
@@ -76,7 +76,10 @@ class _Batch(Mutable, kw_only=False):
     tasks: int = 0
 
     def add(self, fire: Fire, made: _SizedPlan | None) -> None:
-        """Add an occurrence with its plan. An occurrence without a plan starts no run."""
+        """Add one due time of a schedule to the batch, with the plan `made` for its run.
+
+        If `made` is None, that time is recorded without starting a run.
+        """
         if made is None:
             self.fires.append(fire)
             return
@@ -89,7 +92,9 @@ class _Batch(Mutable, kw_only=False):
         self.tasks += len(made.plan.plan.tasks)
 
     def has_room(self, made: _SizedPlan | None) -> bool:
-        """Return whether the batch has capacity for one more occurrence with this plan."""
+        """Return whether one more scheduled run, with the plan `made`, can be added without exceeding the limits of one
+        Raft command.
+        """
         size, tasks = (0, 0) if made is None else (made.size, len(made.plan.plan.tasks))
         return not self.fires or (
             len(self.fires) < limits.FIRES_AT_ONCE
@@ -98,7 +103,7 @@ class _Batch(Mutable, kw_only=False):
         )
 
     def part(self, fires: Sequence[Fire]) -> _Batch:
-        """Return a new batch with only these occurrences and their plans."""
+        """Return a smaller batch that contains only the scheduled runs in `fires`, and the plans that they use."""
         numbers = sorted({fire.plan for fire in fires if fire.plan is not None})
         at = {number: place for place, number in enumerate(numbers)}
         kept = [fire if fire.plan is None else replace(fire, plan=at[fire.plan]) for fire in fires]
@@ -331,7 +336,11 @@ class CronTrigger:
         timelines: dict[str, Timeline],
         now: int,
     ) -> None:
-        """Propose the occurrences, oldest first, because schedules of one pipeline may share a concurrency group."""
+        """Start the due runs of these schedules by proposing Raft commands.
+
+        The runs of all schedules are merged and started oldest first, because schedules of one pipeline may share a
+        concurrency group.
+        """
         backlog, fires = Backlog(self._replica), []
         for entry, one in due:
             admitted = await self._admitted(backlog, entry, one, made.get(entry.about.id), now)

@@ -132,7 +132,10 @@ class WebhookInbox:
 
 
 def _remove_file(path: Path, is_kept: bool) -> int:
-    """Delete the file, or rename it if `is_kept`, and return its size."""
+    """Remove a webhook delivery's file from the inbox, and return its size in bytes.
+
+    If `is_kept` is set, the file is renamed with the suffix `.failed` instead of being deleted.
+    """
     try:
         size = path.stat().st_size
         if is_kept:

@@ -13,7 +13,10 @@ from pistage.value import Frozen
 
 
 class LineStart(Frozen, kw_only=False):
-    """The current line of a stream: it starts at file offset `place`, and extends to the end of the record `last`."""
+    """The location of a log stream's last, unfinished line.
+
+    It starts at offset `place` in the stream's file, and extends to the end of the data of the index record `last`.
+    """
 
     place: int
     last: FrameRecord
@@ -25,9 +28,10 @@ class LineStart(Frozen, kw_only=False):
 
 
 def line_starts_of(directory: Path, keys: Collection[StreamKey], before: int) -> dict[StreamKey, LineStart]:
-    """Return the current line of each stream just before record `before` of the run in `directory`.
+    """Find where the current line of each log stream starts, for a reader that starts in the middle of a run's logs.
 
-    Streams with no earlier record are omitted.
+    `directory` holds the run's logs, and `before` is the number of the first index record to be read. Streams with no
+    earlier record are omitted.
     """
     candidates: dict[StreamKey, list[int]] = {key: [] for key in keys}
     for number, streams in _streams_by_block(directory, before):
@@ -77,7 +81,9 @@ class _BackwardSearch:
 
 
 def _streams_by_block(directory: Path, before: int) -> Iterator[tuple[int, dict[StreamKey, int]]]:
-    """Yield the number of each index block, with its newline count per stream."""
+    """Yield `(group number, newline count by log stream)` for each fixed-size group of log index records, up to record
+    number `before`.
+    """
     number = 0
     for block in index_blocks.each(directory / "blocks"):
         if (number + 1) * BLOCK_RECORDS > before:

@@ -63,9 +63,12 @@ class _BlockSum(Frozen, kw_only=False):
 
 
 class SelectionLayout:
-    """A snapshot of the sizes and line counts of selected logs, used for seeking. It reads files, so use a thread.
+    """A snapshot of the sizes and line counts of the log streams being read, used to seek in them.
 
-    `directories` are the log directories of the source runs, and `readable` is how many records of each may be shown.
+    It reads files, so use it in a thread.
+
+    The logs can span several runs. For each run, `directories` gives its log directory, and `readable` gives how many
+    of its index records may be shown.
     """
 
     def __init__(self, selection: StreamSelection, directories: Sequence[Path], readable: Sequence[int]) -> None:
@@ -144,8 +147,10 @@ class SelectionLayout:
         return self.end
 
     def end_in_time(self, source: int) -> int:
-        """Return the record number at which reading a source run can stop, because all later records are after the
-        selected time range.
+        """Return the index record number at which reading can stop, because all later logs are after the query's time
+        range.
+
+        `source` is the index of the run being read.
         """
         until = self._selection.query.until
         if until == FOREVER:
@@ -156,7 +161,10 @@ class SelectionLayout:
         return min(number * BLOCK_RECORDS, self.counts[source])
 
     def open_lines(self) -> dict[tuple[int, StreamKey], LineStart]:
-        """Return the unfinished lines, by source and stream."""
+        """Find each log stream's last line, if it has no newline yet.
+
+        The result is keyed by the index of the run and the stream.
+        """
         if self._open_lines is None:
             self._open_lines = {}
             for source, count in enumerate(self.counts):
@@ -192,7 +200,10 @@ class SelectionLayout:
         return _BlockSum(size, lines, block.at_min, block.at_max)
 
     def _amount(self, unit: OutputUnit, source: int, number: int) -> int:
-        """Return how many selected bytes or lines of an index block are in the selected time range."""
+        """Count the bytes or lines that match the query, including its time range, in one group of log index records.
+
+        `source` is the index of the run, and `number` is the index of the group.
+        """
         part, query = self._sums[source][number], self._selection.query
         if part.at_max < query.since or part.at_min >= query.until:
             return 0
@@ -239,7 +250,10 @@ class SelectionLayout:
         return self.end
 
     def _find_record(self, source: int, record: int) -> OutputPosition:
-        """Return the position of a record, which does not have to exist yet."""
+        """Convert a log index record number into a read position, including its line number.
+
+        `source` is the index of the run that holds the record. The record does not have to exist yet.
+        """
         if source >= len(self.counts):
             return self.end
         lines = sum(part.lines for sums in self._sums[:source] for part in sums)

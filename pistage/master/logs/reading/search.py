@@ -89,7 +89,10 @@ class _Chunk(Frozen, kw_only=False):
         return self.pieces[-1].place + self.pieces[-1].kept - self.place
 
     def search(self, pattern: LinePattern, count_max: int, start: int = 0) -> _ChunkMatches:
-        """Search the chunk from byte `start`, which must be 0 or directly follow a newline."""
+        """Search this range of log data for up to `count_max` lines that match `pattern`.
+
+        The search starts at byte `start`, which must be 0 or directly follow a newline.
+        """
         data = read_whole(self.directory, self.pieces[0].record.key, self.place, self.size)
         first, last = data.find(b"\n"), data.rfind(b"\n")
         if first < 0:
@@ -109,7 +112,11 @@ class _Chunk(Frozen, kw_only=False):
         return found
 
     def _newlines(self, data: bytes, places: Sequence[int]) -> Iterator[_Newline]:
-        """Yield a `_Newline` for each of these offsets, which must be in ascending order."""
+        """Locate newlines for line numbering: for each offset in `places`, yield the log chunk that contains that
+        newline, and its position there.
+
+        The offsets refer to `data` and must be in ascending order.
+        """
         starts = array("Q", (piece.place - self.place for piece in self.pieces))
         here, at, count = -1, 0, 0
         for place in places:
@@ -124,7 +131,8 @@ class _Chunk(Frozen, kw_only=False):
 class _Newline(Frozen, kw_only=False):
     """The location of a newline in a log stream.
 
-    `count` is its index among the newlines of the chunk `piece`, and `place` is its offset in the stream's file.
+    `piece` is the log chunk that contains it, and `count` is the number of newlines before it in that chunk. `place` is
+    its offset in the stream's file.
     """
 
     piece: OutputPiece
@@ -133,7 +141,7 @@ class _Newline(Frozen, kw_only=False):
 
     @property
     def order(self) -> tuple[int, int]:
-        """Return a key that sorts the newlines of a source run in order of arrival."""
+        """Return a key that sorts the newlines in one run's logs in the order in which they arrived."""
         return self.piece.number, self.count
 
     def line(self, place: int, length: int, data: bytes | None) -> LineSpan:
@@ -173,9 +181,10 @@ _OrderedLine = tuple[tuple[int, int], LineSpan]
 
 
 class LineSearch:
-    """Searches the selected logs for matching lines, starting at position `start`.
+    """Searches logs for lines that match a pattern, starting at position `start`.
 
-    Pass the batches of a `RecordWalk` to `found`. Then use `matches` to check the lines that are still unfinished.
+    To use it, pass the batches of log chunks from a `RecordWalk` to the method `found`, which yields the complete lines
+    that match. Afterwards, check any lines that still lack a newline with `matches`.
     """
 
     def __init__(
@@ -195,7 +204,7 @@ class LineSearch:
 
     @property
     def streams(self) -> Collection[Key]:
-        """Return the streams that have been seen so far."""
+        """Return the keys of the log streams, such as a step's stdout, that this search has encountered so far."""
         return self._open_lines.keys()
 
     def unfinished(self) -> dict[Key, LineSpan]:
@@ -249,7 +258,11 @@ class LineSearch:
                 task.cancel()
 
     async def _search_halves(self, pieces: PieceBatch) -> AsyncGenerator[list[_OrderedLine], None]:
-        """Search a batch that has too many matches for one task, by halving it. A single item is searched in steps."""
+        """Search a batch of log chunks that has too many matches to return at once, by recursively splitting it in
+        half.
+
+        A single chunk cannot be split, so its search is resumed repeatedly instead.
+        """
         if len(pieces) == 1:
             task = self._start_task(pieces)
             more = None if await task.is_whole() else await task.more()
@@ -426,9 +439,9 @@ class _SearchTask:
         return all([(await found).more is None for _, found in self.steps if found is not None])
 
     async def more(self) -> tuple[_Chunk, int]:
-        """Return the chunk and the offset to continue from.
+        """Return where to resume a search that stopped at its match limit: the range of log data, and the offset in it.
 
-        The task must have a single, incompletely searched chunk.
+        Call this only if the task searches a single range, and did not reach its end.
         """
         ((chunk, found),) = self.steps
         assert isinstance(chunk, _Chunk) and found is not None, "it has more"

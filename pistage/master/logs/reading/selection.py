@@ -38,9 +38,12 @@ class OutputQuery(Frozen):
 
 
 class StreamSelection:
-    """The log streams that match a query. Call `set_attempts` initially, and again whenever there are new attempts.
+    """The log streams of a run that match a client's query.
 
-    `sources` are the runs that hold the logs (see `output_sources`). More may be added until the run finishes.
+    Call `set_attempts` initially, and again whenever there are new attempts.
+
+    A run can reuse task results from earlier runs, so its logs may be stored under several runs. `sources` lists them
+    (see `output_sources`), and can grow until the run finishes.
     """
 
     def __init__(self, run_id: str, sources: Sequence[str], query: OutputQuery) -> None:

@@ -1,4 +1,7 @@
-"""Iterates over the chunks of selected logs from a position, with stages that sort, split, limit and load them."""
+"""Iterates over the chunks of a run's logs, starting at a given position.
+
+Further generators sort the chunks by time, split large ones, apply limits, and load their data.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +26,10 @@ _SORTED_AT_ONCE = 1 << 16  # records buffered for sorting; about 30 MB
 
 
 class OutputPiece(Frozen, kw_only=False):
-    """A chunk of a log stream: `kept` bytes of an index record, starting at byte `skip`.
+    """A reference to a chunk of log output that is being read.
 
-    If `missing` is set, the chunk is a gap. `lines` is the number of newlines in the selection before it.
+    It covers `kept` bytes of the data of one log index record, starting at byte `skip`. If `missing` is set, it marks
+    output that was not stored instead. `lines` is the number of newlines before it in the streams being read.
     """
 
     source: int
@@ -162,7 +166,10 @@ class RecordWalk(Mutable, kw_only=False):
     def _select(
         self, source: int, number: int, records: Sequence[FrameRecord], lines: int, skipped: OutputPosition
     ) -> tuple[PieceBatch, int]:
-        """Return the selected chunks among these records, and the selection's newline count after the last record."""
+        """Filter log index records by the client's query, and return the matching ones as chunks to read.
+
+        Also returns the running line count: `lines` plus the newlines that these records add to the selected streams.
+        """
         batch: PieceBatch = []
         query = self.selection.query
         is_timed = query.is_timed and not self.has_all_times
@@ -239,7 +246,10 @@ async def limit_batches(
 
 
 async def split_large(batches: AsyncIterator[PieceBatch], bytes_max: int) -> AsyncGenerator[PieceBatch, None]:
-    """Split log chunks larger than `bytes_max` bytes. `lines` is correct only in the first part of each."""
+    """Split each log chunk that is larger than `bytes_max` bytes into smaller ones.
+
+    All parts retain the original chunk's starting line number (`lines`), so it is correct only for the first part.
+    """
     async for batch in batches:
         yield [
             replace(piece, skip=piece.skip + at, kept=min(bytes_max, piece.kept - at))

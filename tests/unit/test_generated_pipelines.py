@@ -1,5 +1,6 @@
-"""Tests that the CI simulator's random pipeline generator covers every key of a pipeline file, and every pair of
-keys.
+"""Tests of the coverage of the random pipeline generator that the simulation tests use.
+
+It must generate every key of a pipeline file, and every pair of keys.
 """
 
 import pytest

@@ -1,5 +1,4 @@
-"""Simulation tests of the CI workflow: commit statuses, deployments and cached task results (`reuse`) under random
-events.
+"""Simulation tests of commit statuses, deployments and cached task results (`reuse`) under random CI events.
 
 The simulator uses a few seeds by default and 100,000 events nightly, and compares runs with an independent reference
 interpreter. It must also detect ("kill") each mutant, which is a deliberate bug patched into the source.

@@ -1,6 +1,4 @@
-"""Browser tests for managing actions (reusable pipelines) in the web console: finding, registering, editing,
-deleting.
-"""
+"""Browser tests for finding, registering, editing and deleting actions (reusable pipelines) in the web console."""
 
 import pytest
 from playwright.async_api import Page, expect

@@ -1,5 +1,6 @@
-"""End-to-end test of disaster recovery: three masters with TLS and an archive are restored with the manual's
-commands.
+"""End-to-end test of disaster recovery after all masters have lost their disks.
+
+Three masters with TLS and an archive (an object store for old runs) are restored with the manual's commands.
 """
 
 from __future__ import annotations

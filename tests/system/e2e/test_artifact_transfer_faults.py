@@ -1,5 +1,6 @@
-"""End-to-end test that an artifact arrives completely or not at all while masters and agents are killed
-mid-transfer.
+"""End-to-end test of artifact transfers during which masters and agents are killed.
+
+An artifact must arrive completely or not at all.
 """
 
 import asyncio

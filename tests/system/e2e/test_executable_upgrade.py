@@ -1,5 +1,6 @@
-"""End-to-end test of a rolling upgrade from the last release to the single-file executable, followed by rolling
-kills.
+"""End-to-end test of a rolling upgrade from the last release to the single-file executable.
+
+Afterwards, the processes are killed one at a time.
 """
 
 import asyncio

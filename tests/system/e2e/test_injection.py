@@ -1,5 +1,6 @@
-"""End-to-end tests against path traversal and injection: names in pipeline files and log output are never
-interpreted.
+"""End-to-end tests of protection against path traversal and injection.
+
+Names in pipeline files and log output are never interpreted.
 """
 
 import json

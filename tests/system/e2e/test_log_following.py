@@ -1,5 +1,6 @@
-"""End-to-end test of following logs with `pistage run` and `pistage logs -f` while the leader of three masters is
-killed.
+"""End-to-end test of following live logs while the leader of three masters is killed.
+
+It uses `pistage run` and `pistage logs -f`.
 """
 
 from pathlib import Path

@@ -1,5 +1,6 @@
-"""End-to-end test that slow, stalled or disconnected log readers do not block a step or use much of a master's
-memory.
+"""End-to-end test that slow, stalled or disconnected log readers do no harm.
+
+They must not block a step or use much of a master's memory.
 """
 
 from __future__ import annotations

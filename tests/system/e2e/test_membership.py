@@ -1,5 +1,6 @@
-"""End-to-end tests of membership changes under load: transferring leadership, and removing, rejoining and adding
-masters.
+"""End-to-end tests of changing a cluster's set of masters under load.
+
+They cover transferring leadership, and removing, rejoining and adding masters.
 """
 
 from __future__ import annotations

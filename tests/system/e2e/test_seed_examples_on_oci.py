@@ -1,7 +1,6 @@
-"""End-to-end test that the example pipelines from the project's original specification run unchanged on the `oci`
-runtime.
+"""End-to-end test that the original example pipelines run unchanged on the daemonless `oci` runtime.
 
-The examples are called seed examples, and are in tests/support/seeds.
+These "seed examples" come from the project's original specification, and are in tests/support/seeds.
 """
 
 import asyncio

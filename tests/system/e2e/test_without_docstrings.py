@@ -1,5 +1,6 @@
-"""End-to-end test that a master serves the same API under `PYTHONOPTIMIZE=2`, which strips docstrings and
-assertions.
+"""End-to-end test that a master serves the same API when Python strips docstrings and assertions.
+
+It runs with `PYTHONOPTIMIZE=2`.
 """
 
 import asyncio

@@ -1,5 +1,6 @@
-"""Raft simulator tests of storage damage without other faults: it is detected in bounded time under load, and
-repaired.
+"""Simulation tests that Raft detects damaged storage in bounded time under load, and that it is repaired.
+
+The simulator injects no other faults.
 """
 
 import pytest

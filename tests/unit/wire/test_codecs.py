@@ -1,5 +1,6 @@
-"""Tests of the compression codecs (zlib, zstd): data round-trips, corruption is detected, and output size is
-limited.
+"""Tests of the compression codecs (zlib and zstd).
+
+Data round-trips, corruption is detected, and output never exceeds the size limit.
 """
 
 import random

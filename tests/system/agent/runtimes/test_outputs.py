@@ -1,7 +1,7 @@
-"""Tests of how steps pass on values: task outputs (`PISTAGE_OUTPUTS`) and environment variables (`PISTAGE_ENV`).
+"""Tests of how steps pass on values: task outputs, and environment variables for later steps.
 
-A step sets either by writing a file to the directory that the variable names. The tests run on every runtime, and also
-cover the `TRACEPARENT` variable for tracing.
+A step sets a value by writing a file to the directory `$PISTAGE_OUTPUTS` or `$PISTAGE_ENV`. The tests run on every
+runtime, and also cover the `TRACEPARENT` variable for tracing.
 """
 
 import json

@@ -1,5 +1,6 @@
-"""Fuzz tests of the cron parser: a random string is rejected, or parses to an expression whose next time is found
-quickly.
+"""Fuzz tests of the cron parser.
+
+A random string is rejected, or parses to an expression whose next time is found quickly.
 """
 
 import random

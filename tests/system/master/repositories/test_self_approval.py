@@ -1,5 +1,6 @@
-"""Tests against a real Gitea with a protected `main` that the user who caused a run cannot approve it, but another user
-can.
+"""Test that self-approval is prevented: the user who caused a run cannot approve it, but another user can.
+
+It runs against a real Gitea with a protected `main` branch.
 """
 
 import asyncio

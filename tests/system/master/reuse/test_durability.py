@@ -1,8 +1,7 @@
-"""Tests that cached task results (`reuse`) stay usable through leader changes, restores and retention, or are
-discarded.
+"""Tests of the durability of cached task results (`reuse`) across leader changes, restores and retention.
 
-A task that reuses an earlier result instead of running must never succeed without its files. A miss means that the task
-runs again. The masters are real, and so are most agents.
+A result either survives or is not reused: a task that reuses it must never succeed without its files. A miss means that
+the task runs again. The masters are real, and so are most agents.
 """
 
 import shutil

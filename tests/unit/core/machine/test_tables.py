@@ -1,5 +1,6 @@
-"""Tests of migrating the masters' database schema: released schemas are upgraded, and others are rejected with a
-reason.
+"""Tests of migrating the masters' database schema.
+
+Released schemas are upgraded, and others are rejected with a reason.
 """
 
 import re

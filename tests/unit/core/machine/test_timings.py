@@ -1,5 +1,4 @@
-"""Tests of the time measurements that the masters record: a task's wait time and duration, and the age of the last
-backup.
+"""Tests of the timings that the masters record: a task's wait time and duration, and the last backup's age.
 
 An attempt is one execution of a task.
 """

@@ -1,5 +1,6 @@
-"""Test that projects cannot collide on the names of external (persistent) volumes and networks in a container
-engine.
+"""Test that different projects never get the same Docker name for an external volume or network.
+
+An external volume or network outlives a run.
 """
 
 import re

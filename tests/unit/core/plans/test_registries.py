@@ -1,5 +1,6 @@
-"""Tests of matching container images to registry logins: normalizing hosts, finding an image's registry, and user
-names.
+"""Tests of matching container images to registry logins.
+
+They cover normalizing registry hosts, finding the registry of an image, and validating user names.
 """
 
 import pytest

@@ -1,5 +1,6 @@
-"""Tests of cleaning up test report files before parsing: decoding, and removing color codes and characters invalid in
-XML.
+"""Tests of cleaning up test report files before they are parsed.
+
+The files are decoded, and color codes and characters that XML forbids are removed.
 """
 
 from random import Random

@@ -1,5 +1,6 @@
-"""Tests of the JSON parser for pipeline files: tabs, escapes, source positions, and the fallback to YAML for
-almost-JSON.
+"""Tests of the JSON parser for pipeline files.
+
+They cover tabs, escapes, source positions, and the fallback to YAML for text that is almost JSON.
 """
 
 import json

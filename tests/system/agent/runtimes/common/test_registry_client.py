@@ -1,5 +1,6 @@
-"""Tests of the image registry client against a real registry, and against proxies that imitate other registries'
-faults.
+"""Tests of the client that reads container image metadata from registries.
+
+It runs against a real registry, and against proxies that imitate other registries' faults.
 """
 
 import asyncio

@@ -1,5 +1,6 @@
-"""Tests of pipeline features on a real Kubernetes cluster: images, users, services, volumes, files, limits and
-rejections.
+"""Tests that pipeline features work on the `kubernetes` runtime, or are clearly rejected.
+
+They use a real cluster, and cover images, users, services, volumes, files and limits.
 """
 
 import json

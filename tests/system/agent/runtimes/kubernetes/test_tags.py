@@ -1,5 +1,6 @@
-"""Tests that a Kubernetes node runs a tag's current image, or its cached copy if the agent cannot reach the
-registry.
+"""Test of image pulls on Kubernetes after a tag has moved to a new image.
+
+The node runs the new image, or its cached copy if the agent cannot reach the registry.
 """
 
 import asyncio

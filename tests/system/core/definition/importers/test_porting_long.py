@@ -1,6 +1,4 @@
-"""Fuzz tests that `pistage lint` never crashes on other CI tools' pipeline files with random values under their
-keys.
-"""
+"""Fuzz test that `pistage lint` never crashes on other CI tools' pipeline files with random values."""
 
 import random
 

@@ -1,5 +1,4 @@
-"""Tests of the rules for pipeline files that live in a Git repository: default names, checkouts and calling other
-files.
+"""Tests of the rules for pipeline files in a Git repository: default names, checkouts and calling other files.
 
 The `dep` key calls another file in the repository, or an action (a reusable pipeline) registered on the server. A
 stored file is one that the server accepted earlier.

@@ -1,6 +1,4 @@
-"""Tests of warnings about a pipeline's branch, tag and path filters (`on` and `paths`) that are unlikely ever to
-match.
-"""
+"""Tests of warnings about branch, tag and path filters (`on` and `paths`) that are unlikely ever to match."""
 
 import pytest
 

@@ -1,8 +1,7 @@
-"""Tests of parameter scoping in pipelines: where a parameter is visible, which value wins, and which origin is
-recorded.
+"""Tests of parameter scoping in pipelines: where a parameter is visible, and which value wins.
 
-Values come from the run, from defaults and from the `with` key. A `dep` step calls an action (a reusable pipeline),
-which has its own scope.
+Values come from the run, from defaults and from the `with` key, and their origin is recorded. A `dep` step calls an
+action (a reusable pipeline), which has its own scope.
 """
 
 import pytest

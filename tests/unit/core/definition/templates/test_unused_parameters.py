@@ -1,5 +1,6 @@
-"""Tests of parameters that are passed to a pipeline but never used: misspelt ones are rejected, and others get a
-warning.
+"""Tests of detecting parameters that are passed to a pipeline but never used.
+
+Misspelt ones are rejected, and others get a warning.
 """
 
 import json

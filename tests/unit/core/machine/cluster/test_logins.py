@@ -1,6 +1,4 @@
-"""Tests of browser login sessions in the masters' replicated state machine: expiry, single-use login links, and
-limits.
-"""
+"""Tests of browser login sessions in the masters' state machine: expiry, single-use login links, and limits."""
 
 from collections.abc import Iterator
 

@@ -1,7 +1,7 @@
-"""Tests of user passwords in the masters' replicated state machine: who can have one, and which sessions end when it is
-set.
+"""Tests of user passwords in the masters' state machine.
 
-An invitation link lets a user set a password.
+They cover who can have a password, and which sessions end when it is set. An invitation link lets a user set a
+password.
 """
 
 from collections.abc import Iterator

@@ -1,5 +1,4 @@
-"""Tests of manual approvals of tasks in the masters' state machine: when a task waits, who may decide, and what
-follows.
+"""Tests of manual approvals in the masters' state machine: when a task waits, who may decide, and what follows.
 
 The `runner` role may start runs, and `may_fail` allows a task to fail. A run's idle time is the time that it spends
 only waiting for approvals.

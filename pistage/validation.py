@@ -308,7 +308,11 @@ def _constrained(limits: Meta, value: Any) -> Any:
 
 @cache
 def _readers_of(kind: Any) -> list[tuple[str, tuple[str, ...], _Reader, bool]]:
-    """Return a tuple for each field of a model: its name, its input keys, its reader, and whether it is required."""
+    """Prepare the validation of a model class.
+
+    For each field, return its name, the keys that may supply it in the input, the function that validates its value,
+    and whether it is required.
+    """
     readers = []
     for one in fields(kind):
         keys = next(

@@ -78,9 +78,11 @@ class KeywordOnly(StructMeta):
 
 
 class _OfKind(KeywordOnly):
-    """Metaclass of `Tagged`. It exposes the tag as the attribute `kind` and accepts `kind` as a constructor argument.
+    """Metaclass of `Tagged`, the base class for members of a tagged union.
 
-    The class option `since` is stored as `first_version`.
+    It exposes a class's tag as the attribute `kind`, and lets a constructor call select the member with `kind=...`.
+
+    It also stores the class option `since`, the version that introduced the member, as the attribute `first_version`.
     """
 
     def __new__(mcs, name: str, bases: tuple[type, ...], namespace: dict[str, Any], **options: Any) -> Any:

@@ -32,7 +32,7 @@ class ArtifactEntry(TypedDict, total=False):
 
 
 class ArtifactEntries(Artifact, total=False):
-    """An artifact with a page of its entries."""
+    """An artifact with one page of the list of its files, directories and symbolic links."""
 
     items: list[ArtifactEntry]
     next: str | None

@@ -231,12 +231,13 @@ class ProjectRole(TypedDict, total=False):
 
 
 class BrowserSession(TypedDict, total=False):
-    """The identity of the caller and the expiry of their session.
+    """The response that describes who the caller is and when their session expires.
 
-    `expires_at` is null for the cluster token and for clusters that require no login. The response to a login has only
-    the first three keys. `kind` is local, sso or service, or null if the caller is not a user. `project` is the default
-    project for requests that specify none. `is_invited` is present, also in the response to a login, as long as a
-    session that started from an invitation link has not set a password.
+    `expires_at` is null for the cluster token and for clusters that require no login. `kind` is the type of account
+    (local, sso or service), or null if the caller is not a user. `project` is the default project for requests that
+    specify none. `is_invited` is present while a user who arrived through an invitation link has not set a password.
+
+    The response to a login has only `owner`, `expires_at`, `needs_login` and, if it applies, `is_invited`.
     """
 
     owner: str

@@ -61,7 +61,10 @@ class AioNetwork:
         return await asyncio.to_thread(work, *arguments)
 
     def another(self) -> AioNetwork:
-        """Return a new network with the same CA certificates and its own session."""
+        """Return a new `AioNetwork` for another client.
+
+        It trusts the same CA certificates, and has its own aiohttp session.
+        """
         return AioNetwork(self._authorities)
 
     async def close(self) -> None:

@@ -108,7 +108,10 @@ async def _save_once(transport: Transport, request: Request, path: Path) -> int:
 
 
 class _File:
-    """A snapshot file being downloaded. The last bytes received are not hashed yet, as they may be the checksum."""
+    """Writes a state snapshot to disk during its download, and verifies the checksum at its end.
+
+    Hashing lags a few bytes behind the download, because the last bytes are the checksum itself.
+    """
 
     def __init__(self, path: Path) -> None:
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)

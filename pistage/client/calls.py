@@ -122,9 +122,10 @@ class Calls:
         await self._transport.fetch_text(Request(method="DELETE", path=API + path, parameters=parameters or {}))
 
     async def _delete_used(self, path: str, *, is_forced: bool) -> list[dict[str, Any]]:
-        """Delete the object at `path`, and return the objects that used it.
+        """Delete the object at the API path `path`, such as an action, and return the resources that referred to it,
+        such as schedules.
 
-        If it is in use, the request fails unless `is_forced` is true.
+        If there are any, the deletion is rejected unless `is_forced` is true.
         """
         parameters = {} if is_forced else {"unused": "1"}
         answer = await self._transport.fetch_json(Request(method="DELETE", path=API + path, parameters=parameters))

@@ -352,9 +352,11 @@ class Client(
         return cast(dict[str, Any], await self._transport.fetch_json(request))
 
     async def accept_action(self, name: str, sha256: str) -> None:
-        """Accept the newest version of a registered action as reviewed, which lets it use bound secrets.
+        """Mark the newest version of a registered action as reviewed, which lets it use the secrets that are restricted
+        to that action.
 
-        Raises PistageError `conflict` if that version's SHA-256 is not `sha256`.
+        `sha256` is the hash of the text that was reviewed. Raises PistageError `conflict` if the newest version has a
+        different hash.
         """
         await self._send("POST", f"/actions/{quoted(name)}/accept", {"sha256": sha256})
 
@@ -390,7 +392,11 @@ class Client(
         return await self._page("/secrets", {"limit": limit, "cursor": cursor})
 
     async def put_secret(self, name: str, body: Mapping[str, Any]) -> dict[str, Any]:
-        """Create or update a secret from {value, actions, repositories, …}. Omitted keys keep their values."""
+        """Create or update a secret.
+
+        `body` holds its `value` and its restrictions, such as the `actions` and `repositories` that may use it. Omitted
+        keys keep their current values.
+        """
         return cast(dict[str, Any], await self._send("PUT", f"/secrets/{quoted(name)}", body))
 
     async def delete_secret(self, name: str) -> None:

@@ -140,7 +140,9 @@ class Output:
         return number
 
     async def _next_piece(self, selection: Selection) -> int:
-        """Return the number that the next log chunk will have."""
+        """Return the sequence number just after the last stored log chunk. Reading from there yields only new
+        output.
+        """
         last = await self._fetch_one(selection, PiecePosition(-1))
         return 0 if last is None else int(last["number"]) + 1
 

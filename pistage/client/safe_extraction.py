@@ -137,7 +137,11 @@ class ArtifactExtractor:
         os.replace(self._unfinished, name, src_dir_fd=self._parent_fd, dst_dir_fd=self._parent_fd)
 
     def _enter(self, path: str) -> str:
-        """Open the parent directory of `path`, creating missing directories. Return the path's last component."""
+        """Make the parent directory of `path` the one in which the extractor creates files, creating missing
+        directories on the way.
+
+        Return the last component of `path`, which is relative to that directory.
+        """
         parent, _, name = path.rpartition("/")
         if parent != self._parent:
             fd = os.dup(self._root_fd)

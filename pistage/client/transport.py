@@ -171,9 +171,10 @@ class Transport:
             self._tell("lost the connection to the master; reconnecting")
 
     def patience(self, seconds: float | None = None) -> RetryDeadline:
-        """Return a new retry deadline that is `seconds` away.
+        """Start a timer that limits how long a request is retried, by default according to whether a master has ever
+        responded to this client.
 
-        By default, the deadline is short as long as no master has ever responded, and long afterwards.
+        The default is short until the first response and long afterwards. `seconds` overrides it.
         """
         usual_s = self._patience_s if self._has_answered else self._first_patience_s
         return RetryDeadline(seconds or usual_s, self.network.sleep)
@@ -267,7 +268,11 @@ class Transport:
         return is_news
 
     async def _refusal(self, answer: Response) -> PistageError:
-        """Convert an error response to a PistageError, by its HTTP status if it came from a proxy or other server."""
+        """Convert an HTTP error response to a PistageError.
+
+        A master's response carries its own error code. For any other response, such as a proxy's error page, the code
+        is derived from the HTTP status.
+        """
         try:
             text = (await answer.read()).decode("utf-8", "replace")
         except CONNECTION_ERRORS:

@@ -14,10 +14,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Triggers(ClientValue):
-    """The triggers registered for a pipeline: its schedules, and its `after` rule if it has one.
+    """The triggers that were set up for a pipeline: its schedules, and the rule that starts it after another pipeline
+    (`after`), if it has one.
 
-    `changes` lists the differences from the triggers that they replaced. It is None if there were no earlier triggers,
-    or if the master does not report changes.
+    `changes` lists how they differ from the pipeline's previous triggers. It is None if there were none, or if the
+    master does not report changes.
     """
 
     schedules: list[Schedule]

@@ -68,9 +68,9 @@ class Worker:
 
 
 class Workers:
-    """A group of worker threads that are stopped when the `with` block exits.
+    """Runs several API calls concurrently, each in its own thread, and stops the threads when the `with` block exits.
 
-    Read their results with `told_until`, which also re-raises their errors.
+    The caller iterates over `told_until` to receive the threads' results. An error in a thread is re-raised there.
     """
 
     def __init__(self, client: Client) -> None:

@@ -51,7 +51,10 @@ class _Finder:
 
 
 class _Loader:
-    """An import loader that runs the real module, if it still exists, and adds a `__getattr__` for its former names."""
+    """An import loader that keeps a module's names from earlier releases working.
+
+    It executes the real module, if that still exists, and adds a `__getattr__` that resolves the old names.
+    """
 
     def __init__(self, own: Any) -> None:
         self._own = own

@@ -1,4 +1,7 @@
-"""Compatibility shims for the queries of release 0.3.0 about the runs of a ref, which `runs_of_head` replaced."""
+"""Keeps working the functions with which release 0.3.0 queried the runs of a Git ref.
+
+Current code uses `runs_of_head` instead.
+"""
 
 from __future__ import annotations
 

@@ -62,7 +62,11 @@ def deployment_file(name: str) -> str:
 
 
 def _texts(kind: str) -> dict[str, str]:
-    """Return the contents of the YAML and JSON files in the shipped directory `kind`, by file name."""
+    """Read the YAML and JSON files in one of the directories that ship with Pistage, and return their text by file
+    name.
+
+    `kind` is the name of the directory.
+    """
     found = sorted(_directory(kind).iterdir(), key=lambda file: file.name)
     return {file.name: file.read_text(encoding="utf-8") for file in found if file.name.endswith(_SUFFIXES)}
 

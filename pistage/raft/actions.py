@@ -1,4 +1,7 @@
-"""The actions that the Raft core returns. The driver must execute them in order."""
+"""The actions that a Raft node returns, such as writing to disk or sending a message.
+
+The node performs no I/O itself, so the code that runs it (the driver) must execute them, in order.
+"""
 
 from __future__ import annotations
 
@@ -35,9 +38,10 @@ class Persist(Frozen):
 
 
 class Send(Frozen):
-    """A request to send a message once `Persist(after_seq)` is durable, or at once if `after_seq` is None.
+    """A Raft node's request to send a message to another node.
 
-    The message may be lost, but must not be altered.
+    If `after_seq` is set, the message must wait until the disk write (`Persist`) with that number is durable. Otherwise
+    it is sent at once. It may be lost, but must not be altered.
     """
 
     message: Message

@@ -56,7 +56,11 @@ class Digests:
             del self._ours[next(iter(self._ours))]
 
     def shown(self, index: int, digest: bytes, applied: int, tick: int) -> None:
-        """Record the leader's digest at `index` for comparison. This node has applied entries up to `applied`."""
+        """Compare this node's state with the leader's, given the leader's state `digest` at the log index `index`.
+
+        `applied` is the last index that this node has applied. If it has not reached `index` yet, the digest is stored
+        and compared later.
+        """
         if digest and (self._shown is None or self._shown[0] <= applied):
             self._shown = index, digest
         self._compare(tick)

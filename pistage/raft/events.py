@@ -1,6 +1,6 @@
-"""The events that the driver passes to the Raft core.
+"""The input events of a Raft node, such as a received message, a timer tick or a completed disk write.
 
-A `token` is the driver's id for a request, and is repeated in the response.
+Events that are requests have a `token`: an id that the caller chooses, and that the node repeats in its response.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ class Recv(Frozen):
 
 
 class Propose(Frozen):
-    """A request to append payloads to the log. The core replies at once with the first index or a rejection."""
+    """A client's request to the Raft node to append `payloads` to the log.
+
+    The node replies at once, with the index of the first new entry or with a rejection.
+    """
 
     token: int
     payloads: tuple[bytes, ...]
@@ -37,7 +40,11 @@ class Read(Frozen):
 
 
 class Durable(Frozen):
-    """The `Persist` with this `seq` and all earlier ones are synced. `term` and `last_index` are copied from it."""
+    """The event that reports to a Raft node that its write request (`Persist`) number `seq`, and all earlier ones, are
+    synced to disk.
+
+    `term` and `last_index` are copied from that request.
+    """
 
     seq: int
     term: int
@@ -62,9 +69,11 @@ class Compact(Frozen):
 
 
 class SnapInstalled(Frozen):
-    """A snapshot was fetched, verified and stored alongside the current state.
+    """The event that reports to a Raft node that the snapshot it requested was fetched, verified and stored alongside
+    the current state.
 
-    `base` and `digest` must be read from the snapshot file itself.
+    `base` is the snapshot's log position and membership, and `digest` is its state digest. Both must be read from the
+    snapshot file itself.
     """
 
     base: Base
@@ -103,7 +112,11 @@ class FaultKind(StrEnum):
 
 
 class DiskFault(Frozen):
-    """A `Persist` has failed. A `full` fault ends with the next `Durable`, and no write may be skipped."""
+    """The event that reports to a Raft node that a disk write (`Persist`) has failed.
+
+    If the disk is full, the same write must be retried, not skipped. The node considers the disk usable again at the
+    next `Durable` event.
+    """
 
     fault: FaultKind
 

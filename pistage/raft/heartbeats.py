@@ -28,7 +28,9 @@ def beat(node: NodeState, leadership: Leadership) -> None:
 
 
 def has_active_quorum(node: NodeState, leadership: Leadership, config: Membership) -> bool:
-    """Return whether a quorum of `config` has responded within the last election timeout."""
+    """Return whether the leader has heard from a majority of the voters in `config`, counting itself, within the last
+    election timeout.
+    """
     since = node.now - node.settings.election_ticks
     heard = {peer for peer, progress in leadership.followers.items() if progress.heard_tick > since}
     return config.is_quorum(heard | {node.id})

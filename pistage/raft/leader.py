@@ -45,7 +45,10 @@ def tick(node: NodeState, leadership: Leadership) -> None:
 def receive(
     node: NodeState, leadership: Leadership, message: m.AppendResp | m.AppendReject | m.HeartbeatResp | m.ReadIndex
 ) -> None:
-    """Handle a follower's message from the current term. Responses from non-members are ignored."""
+    """Handle a message that the leader received from a follower in the current term: a response or a forwarded read.
+
+    Responses from nodes that are not members of the cluster are ignored.
+    """
     if isinstance(message, m.ReadIndex):
         reads.on_read_index(node, leadership, message)
         return

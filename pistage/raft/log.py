@@ -22,7 +22,11 @@ class Base(Frozen):
 
 
 class Log:
-    """The Raft log entries from `base.index + 1` through `last_index`, with no gaps and non-decreasing terms."""
+    """A Raft node's in-memory log.
+
+    `base` describes the last entry that compaction discarded, and the entries after it run through `last_index`. Their
+    indexes are consecutive, and their terms never decrease.
+    """
 
     __slots__ = ("_configs", "_entries", "base")
 
@@ -52,7 +56,10 @@ class Log:
 
     @property
     def config_before(self) -> Membership:
-        """Return the membership that would take effect again if the latest one were truncated."""
+        """Return the cluster membership that preceded the current one.
+
+        It takes effect again if the entry with the latest membership change is removed from the log.
+        """
         return self._configs[-2 if len(self._configs) > 1 else -1][1]
 
     def term_of(self, index: int) -> int | None:
@@ -77,7 +84,11 @@ class Log:
         return self.term_of(index) == term
 
     def is_not_newer_than(self, last_index: int, last_term: int) -> bool:
-        """Return whether a log that ends at this index and term is at least as up to date as this one (§5.4.1)."""
+        """Return whether another node's log, which ends at `last_index` and `last_term`, is at least as up to date as
+        this log.
+
+        Raft requires this before granting a vote (§5.4.1).
+        """
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def entries(self, first: int, last: int, bytes_max: int | None = None) -> tuple[Entry, ...]:
@@ -93,7 +104,10 @@ class Log:
         return found
 
     def newest_at_most(self, term: int, up_to: int) -> int:
-        """Return the last index up to `up_to` whose term is at most `term`, or the base index if there is none."""
+        """Return the index of the last entry that is at or before `up_to` and whose term is at most `term`.
+
+        If there is none, return the index of the last compacted entry (`base`).
+        """
         within = min(max(up_to - self.base.index, 0), len(self._entries))
         return self.base.index + bisect_right(self._entries, term, 0, within, key=_term)
 

@@ -16,7 +16,10 @@ _ENTRY_BYTES: Final = 128
 
 
 class EntryKind(StrEnum):
-    """The type of a log entry. The core interprets only `config` entries, and other payloads are opaque to it."""
+    """The type of a Raft log entry: an application command, a new leader's no-op, or a membership change (`config`).
+
+    The Raft node interprets only the payloads of membership changes.
+    """
 
     NORMAL = "normal"
     NOOP = "noop"  # the first entry of each term (§8: a leader must commit one to learn the commit index)
@@ -149,7 +152,10 @@ class ReadIndex(_Message):
 
 
 class ReadIndexResp(_Message):
-    """The response to `ReadIndex`: the read for `ticket` may be served once `index` is applied."""
+    """The leader's response to a follower's `ReadIndex` request.
+
+    The follower may serve the read once it has applied the log up to `index`. `ticket` is the id from the request.
+    """
 
     ticket: int
     index: int

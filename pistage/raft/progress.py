@@ -79,7 +79,11 @@ class FollowerProgress:
             self.is_paused = True
 
     def acknowledged(self, index: int, first_index: int) -> None:
-        """Record that the follower stores the log through `index`. The leader's log starts at `first_index`."""
+        """Record that the follower has acknowledged the log up to `index`.
+
+        `first_index` is the oldest entry that the leader still has. Once the follower needs nothing older than that,
+        pipelined replication resumes.
+        """
         self.is_paused = False
         self.match = max(self.match, index)
         self.next = max(self.next, self.match + 1)
@@ -90,14 +94,21 @@ class FollowerProgress:
             self.next = self.match + 1
 
     def probe_from(self, index: int) -> None:
-        """Switch to probing at `index` after a log mismatch, but never at or below `match`."""
+        """Restart replication to this follower at `index` after it reported a log mismatch, sending one message at a
+        time until the logs match.
+
+        Entries that the follower has already acknowledged are never resent.
+        """
         self.feed = FeedMode.PROBE
         self.is_paused = False
         self._forget_in_flight()
         self.next = max(self.match + 1, index)
 
     def wait_for_snapshot(self, tick: int) -> None:
-        """Pause replication after offering a snapshot, because appends cannot help the follower."""
+        """Stop sending log entries to this follower while it fetches a snapshot.
+
+        The entries that it needs next were discarded by compaction.
+        """
         self.feed = FeedMode.SNAPSHOT
         self._forget_in_flight()
         self.offered_tick = tick

@@ -74,7 +74,10 @@ class Change(Frozen):
     node_id: str
 
     def of(self, config: Membership) -> Membership | None:
-        """Return `config` with this change applied, or None if the change is invalid for it."""
+        """Return the cluster membership that results from applying this change to `config`.
+
+        Return None if the change is not possible, such as promoting a node that is not a learner.
+        """
         is_voter, is_learner = self.node_id in config.voters, self.node_id in config.learners
         without = tuple(learner for learner in config.learners if learner != self.node_id)
         match self.kind:

@@ -43,15 +43,19 @@ def on_read_index_resp(node: NodeState, message: m.ReadIndexResp) -> None:
 
 
 def on_commit(node: NodeState, leadership: Leadership) -> None:
-    """Start a heartbeat round for the reads that were waiting for the first commit of this term."""
+    """Start serving the reads that had to wait until the new leader committed its first entry.
+
+    This sends the round of heartbeats with which the leader confirms that it is still the leader.
+    """
     if leadership.reads.waiting and not leadership.reads.confirming:
         _begin_round(node, leadership)
 
 
 def on_round(node: NodeState, leadership: Leadership, progress: FollowerProgress, number: int) -> None:
-    """Record that a follower acknowledged the heartbeat round `number`.
+    """Record that a follower acknowledged the round of heartbeats `number`, and serve the waiting reads once a majority
+    has.
 
-    This proves that it still followed this leader after the round started.
+    Such an acknowledgment proves that the follower still recognized this leader after the round started.
     """
     progress.round = max(progress.round, number)
     if leadership.reads.confirming:

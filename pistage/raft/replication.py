@@ -62,7 +62,10 @@ def feed_all(node: NodeState, leadership: Leadership, *, even_if_empty: bool = F
 
 
 def feed(node: NodeState, progress: FollowerProgress, peer: str, *, even_if_empty: bool = False) -> None:
-    """Send a follower the entries that it lacks. With `even_if_empty`, send an empty append if none can be sent."""
+    """Replicate to a follower the log entries that it does not have yet, as far as flow control allows.
+
+    With `even_if_empty`, send an AppendEntries message even if it can carry no entries.
+    """
     settings, log = node.settings, node.log
     if progress.feed is not FeedMode.SNAPSHOT and progress.next <= log.base.index:
         snapshots.offer(node, progress, peer)

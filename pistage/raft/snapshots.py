@@ -1,6 +1,7 @@
 """Log compaction and snapshots (§7 of the Raft paper).
 
-The core decides which member needs a snapshot and what the snapshot replaces. The driver transfers it.
+This module decides which node needs a snapshot, and which log entries the snapshot replaces. The code that runs the
+node transfers the snapshot file.
 """
 
 from __future__ import annotations
@@ -35,10 +36,12 @@ def offer_again(node: NodeState, progress: FollowerProgress, peer: str) -> None:
 
 
 def on_offer(node: NodeState, message: m.SnapOffer) -> None:
-    """Fetch an offered snapshot, unless this node is already past it or is fetching one.
+    """Handle the leader's request to fetch a snapshot.
 
-    A newer offer, after the leader has compacted again, does not restart the fetch, because under load it would never
-    finish. If the entries after the fetched snapshot are gone by then, the leader sends another offer.
+    Start the fetch, unless this follower is already up to date or is fetching one.
+
+    A request for a newer snapshot does not restart a fetch in progress, because under load it would then never finish.
+    If the fetched snapshot turns out to be too old, the leader sends another request.
     """
     if node.commit >= message.index:
         node.promise(m.AppendResp(src=node.id, dst=message.src, term=node.term, match_index=node.commit))

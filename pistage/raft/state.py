@@ -1,4 +1,8 @@
-"""The state of a Raft node, and the actions that it collects during a step. Other modules implement the rules."""
+"""The mutable state of a Raft node, including the actions (writes, messages and so on) that it collects while it
+processes an event.
+
+The Raft rules that change this state are in the other modules.
+"""
 
 from __future__ import annotations
 
@@ -102,7 +106,7 @@ class NodeState:
         self._out.append(a.Reply(token=token, refusal=refusal, leader=self.leader))
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Append entries to the log, and include them in this step's write."""
+        """Append entries to the in-memory log, and queue them for the next disk write."""
         self.log.append(entries)
         self._new_entries.extend(entries)
 
@@ -113,7 +117,10 @@ class NodeState:
         self._truncate_from = index
 
     def write(self, *, install: Base | None = None, base: Base | None = None) -> int:
-        """Emit one `Persist` with all changes of this step so far, and return its `seq`."""
+        """Request one disk write (`Persist`) for all changes to the log, term and vote since the previous one.
+
+        Return the write's sequence number.
+        """
         hard_state = HardState(term=self.term, vote=self.vote)
         changed = hard_state if hard_state != self._written else None
         seq = self.writes.issue(self.log.last_index, self.now)
@@ -163,7 +170,11 @@ class NodeState:
         self._fatal = self._fatal or a.Fatal(reason=reason, is_state_damaged=is_state_damaged)
 
     def _finish(self) -> list[a.Action]:
-        """Return this step's actions: the write first, then dependent messages, entries to apply and the role."""
+        """Return the actions that result from the event just processed, in the order in which they must be executed.
+
+        The disk write comes first. It is followed by the messages that depend on it, the entries to apply, and any
+        change of role.
+        """
         if self._fatal is not None:
             return [self._fatal]
         if self._new_entries or self._truncate_from is not None or self._has_new_hard_state:

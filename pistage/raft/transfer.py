@@ -41,7 +41,10 @@ def transfer_to_best_follower(node: NodeState, leadership: Leadership) -> None:
 
 
 def proceed(node: NodeState, leadership: Leadership) -> None:
-    """Send `TimeoutNow` to the transfer's target once it has the whole log."""
+    """Complete a pending leadership transfer if the chosen follower has caught up with the leader's log.
+
+    `TimeoutNow` is sent to make that follower start an election.
+    """
     handover = leadership.transfer
     if handover is None:
         return

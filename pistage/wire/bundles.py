@@ -99,7 +99,10 @@ def block_of(data: bytes | bytearray | memoryview) -> FileBlock:
 
 
 def unpack_root(packed: bytes) -> BundleRoot:
-    """Deserialize a bundle's root. Raise `PistageError` (`invalid`) if it is malformed."""
+    """Deserialize the top-level index (`BundleRoot`) of a stored artifact or cache.
+
+    Raise `PistageError` (`invalid`) if it is malformed.
+    """
     match _value(packed):
         case [int(version), list(contents), list(entries), int(files), int(size), *rest] if version == _VERSION:
             top = _text(rest[0]) if rest and isinstance(rest[0], bytes) else ""
@@ -111,7 +114,7 @@ def unpack_root(packed: bytes) -> BundleRoot:
 
 
 def pack_entries(entries: Sequence[BundleEntry]) -> Iterator[bytes]:
-    """Serialize a bundle's entries, and yield them as blocks."""
+    """Serialize the file list of an artifact or cache, and yield it in blocks that can be stored like file contents."""
     for begin in range(0, len(entries), _ENTRIES_AT_ONCE):
         yield from _packed([_row(entry) for entry in entries[begin : begin + _ENTRIES_AT_ONCE]])
 
@@ -127,7 +130,8 @@ def _packed(rows: list[list[Any]]) -> Iterator[bytes]:
 
 
 def unpack_entries(blocks: Iterable[bytes]) -> list[BundleEntry]:
-    """Deserialize the entries in `blocks`, and check that each is safe to extract into a directory.
+    """Deserialize the file list of an artifact or cache from `blocks`, and check that it is safe to extract into a
+    directory.
 
     Every path must be relative, normalized and unique, and must not pass through a symlink. Raise `PistageError`
     (`invalid`) otherwise.

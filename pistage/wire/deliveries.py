@@ -30,11 +30,16 @@ class AcceptedDelivery(Frozen):
     address: str = ""  # the sender's address, for the audit log
 
     def proven(self, secret: str) -> AcceptedDelivery:
-        """Return a copy of the delivery with `proof` set to an HMAC under `secret`."""
+        """Sign this webhook delivery, so that the leader can see that a master verified it.
+
+        Return a copy whose `proof` is an HMAC under the webhook's `secret`.
+        """
         return replace(self, proof=self._proof(secret))
 
     def is_proven(self, secret: str) -> bool:
-        """Return whether the delivery's `proof` is a valid HMAC under `secret`."""
+        """Return whether a master has signed this forwarded webhook delivery, that is, whether `proof` is a valid HMAC
+        under the webhook's `secret`.
+        """
         return hmac.compare_digest(self.proof.encode(), self._proof(secret).encode())
 
     def _proof(self, secret: str) -> str:
@@ -45,7 +50,7 @@ class AcceptedDelivery(Frozen):
 
 
 def pack_accepted(accepted: AcceptedDelivery) -> bytes:
-    """Serialize a delivery as JSON."""
+    """Serialize a verified webhook delivery as JSON, in order to store it or forward it to the leader."""
     return codec.to_json(AcceptedDelivery, accepted).encode()
 
 

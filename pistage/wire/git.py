@@ -36,9 +36,10 @@ class CheckoutRequest(Frozen):
 
 
 class CheckoutAccess(Frozen):
-    """The remote and credentials for an attempt's checkout.
+    """The Git URL and credentials with which an agent checks out an attempt's repository.
 
-    Attempts share a Git mirror only if they have the same `repository_id` and `stranger`.
+    Two attempts may share the agent's local copy of a repository only if they have the same `repository_id` and the
+    same external contributor (`stranger`, which is "" for trusted runs).
     """
 
     remote: GitRemote

@@ -60,13 +60,19 @@ class Fit(Frozen, kw_only=False):
 
 
 class Extents(Frozen, kw_only=False):
-    """The response to `Survey` and `Inventory`, with how much of each run's logs the master has."""
+    """A master's report to the leader of how much of each run's step logs it has.
+
+    It is the response to `Survey` and `Inventory`.
+    """
 
     extents: tuple[Extent, ...]
 
 
 class Copied(Frozen, kw_only=False):
-    """The response to `Copy`, with one `Fit` for each batch."""
+    """A master's response when the leader sends it step logs to store (`Copy`).
+
+    For each batch of records, a `Fit` reports whether the batch matched the master's own copy.
+    """
 
     fits: tuple[Fit, ...]
 
@@ -84,7 +90,9 @@ class Fetched(Frozen, kw_only=False):
 
 
 class Survey(Frozen, kw_only=False):
-    """The leader's request for how much of these runs' logs a master has."""
+    """The leader's request to another master to report how much of the step logs of the runs in `run_ids` it has
+    stored.
+    """
 
     term: int
     run_ids: tuple[str, ...]
@@ -134,7 +142,10 @@ def pack_copy_question(group_id: str, question: CopyQuestion) -> bytes:
 
 
 def unpack_copy_question(raw: bytes) -> tuple[str, CopyQuestion]:
-    """Return the group id and the request in an HTTP body. Raise `PistageError` (`invalid`) if it is malformed."""
+    """Deserialize a log replication request from an HTTP body, and return the sender's Raft group id and the request.
+
+    Raise `PistageError` (`invalid`) if the body is malformed.
+    """
     match unpack_value(raw):
         case [0, str(group_id), int(term), [*run_ids]] if all(isinstance(run_id, str) for run_id in run_ids):
             return group_id, Survey(term, tuple(run_ids))
@@ -159,7 +170,10 @@ def pack_copy_answer(answer: CopyAnswer) -> bytes:
 
 
 def unpack_copy_answer(question: CopyQuestion, raw: bytes) -> CopyAnswer:
-    """Deserialize the response to `question`. Raise `PistageError` (`invalid`) if it is malformed."""
+    """Deserialize another master's response to the log replication request `question`.
+
+    Raise `PistageError` (`invalid`) if it is malformed.
+    """
     match question, unpack_value(raw):
         case Survey() | Inventory(), [*extents]:
             return Extents(tuple(_extent(extent) for extent in extents))

@@ -45,9 +45,10 @@ def pack_value(value: Any) -> bytes:
 
 
 def pack_with_bytes(values: Sequence[Any], data: bytes) -> bytes:
-    """Return the equivalent of `pack_value([*values, data])` for at most 14 values.
+    """Serialize up to 14 `values` followed by a large byte string as one msgpack list, with less copying than msgpack
+    needs.
 
-    This copies `data` once, whereas msgpack copies it four times.
+    The result is equivalent to `pack_value([*values, data])`, but `data` is copied once instead of four times.
     """
     head = pack_value(list(values))
     count = bytes([head[0] + 1])  # an array of up to 15 items starts with 0x90 plus its length

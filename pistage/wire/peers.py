@@ -126,7 +126,10 @@ def unpack_peer_message(raw: bytes) -> Message:
 
 @cache
 def _types_of(code: int) -> tuple[type[Any], ...]:
-    """Return the field types of a message kind. The Raft core relies on this module to validate them."""
+    """Return the field types of the Raft message with the wire code `code`.
+
+    Received messages are checked against these types here, because the Raft node does not check them itself.
+    """
     hints = get_type_hints(_KINDS[code])
     return tuple(get_origin(hints[name]) or hints[name] for name in _NAMES_OF[code])
 

@@ -105,10 +105,11 @@ class GapReason(StrEnum):
 
 
 class OutputGap(Tagged, tag="log_gap"):
-    """A report that `length` bytes of a log stream from `offset` on are permanently missing.
+    """An agent's report that `length` bytes of a step's log output, starting at `offset`, are permanently missing.
 
-    `length` is 0 if the agent does not know it. A gap is part of the stream like a frame, so the next frame starts at
-    `offset + length`.
+    `length` is 0 if the agent does not know it.
+
+    The missing bytes count toward the stream's offsets, so the next chunk of output starts at `offset + length`.
     """
 
     attempt_id: str
@@ -121,7 +122,9 @@ class OutputGap(Tagged, tag="log_gap"):
 
     @property
     def data(self) -> bytes:
-        """Return empty bytes, so that frames and gaps can be handled alike."""
+        """Return empty bytes, so that a report of missing output can be handled like a chunk of output
+        (`OutputFrame`).
+        """
         return b""
 
 
@@ -166,9 +169,10 @@ class HeartbeatAck(Tagged, tag="heartbeat_ack"):
 
 
 class StoredFiles(Frozen):
-    """A bundle of files on the masters, and the workspace subdirectory to extract it to.
+    """Stored files, such as an artifact, that an agent must extract into a task's workspace.
 
-    If `directory` is "", the files go to their original location.
+    `bundle` is the digest that identifies the files on the masters. `directory` is the subdirectory to extract them to,
+    or "" for their original location.
     """
 
     directory: str
@@ -207,7 +211,11 @@ class Assign(Tagged, tag="assign"):
 
 
 class UnknownAssign(Tagged, tag="assign"):
-    """A placeholder for an `Assign` that this version cannot fully decode. `part` names the unsupported field."""
+    """A task assignment (`Assign`) that this agent cannot run, because it has a field that this version of Pistage does
+    not understand.
+
+    `part` names that field.
+    """
 
     attempt_id: str
     fence: int
@@ -215,10 +223,11 @@ class UnknownAssign(Tagged, tag="assign"):
 
 
 class Cancel(Tagged, tag="cancel"):
-    """The leader's request to stop an attempt, with a stop signal, a grace period and then a kill.
+    """The leader's request to an agent to stop an attempt: first with a stop signal, and after a grace period with a
+    kill.
 
-    The agent reports `Finished` once the processes are certainly gone. Cleanup steps may take `cleanup_s` from then on.
-    If several requests arrive, the shortest time applies.
+    The agent reports `Finished` once the processes are certainly gone. `cleanup_s` is the number of seconds allowed for
+    cleanup steps from then on. If several requests arrive, the shortest limit applies.
     """
 
     attempt_id: str
@@ -243,9 +252,10 @@ class Recall(Tagged, tag="recall"):
 
 
 class EndHold(Tagged, tag="end_hold"):
-    """The leader's request to end pause `number` of a failed step with `outcome`, on behalf of user `by`.
+    """The leader's request to an agent to end the debugging pause of a failed step.
 
-    The agent confirms with `HoldEnded`.
+    `number` identifies the pause within the attempt, `outcome` is what happens to the step, and `by` is the user who
+    decided that. The agent confirms with `HoldEnded`.
     """
 
     attempt_id: str
@@ -306,9 +316,11 @@ class OutputAck(Tagged, tag="log_ack"):
 
 
 class OutputRefused(Tagged, tag="log_refused"):
-    """The master's report that it cannot store a log stream, for example on a full disk. The agent retries later.
+    """A master's report to an agent that it cannot store a step's log output, for example because its disk is full.
 
-    `is_final` means that the attempt does not belong to the agent, so the step ends with this reason.
+    The agent normally retries later.
+
+    `is_final` means that the attempt is not assigned to this agent. The step then ends with `reason`.
     """
 
     attempt_id: str
@@ -325,7 +337,10 @@ class Release(Tagged, tag="release"):
 
 
 class AskImages(Tagged, tag="ask_images"):
-    """The leader's request to resolve image names for result reuse. The agent responds with `ImageIds`.
+    """The leader's request to an agent to resolve container image names to image ids, which the leader needs to decide
+    whether a task can reuse an earlier result.
+
+    The agent responds with `ImageIds`.
 
     It is only sent to agents with `Feature.REUSE`.
     """

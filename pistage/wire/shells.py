@@ -32,7 +32,10 @@ class ShellOrder(StrEnum):
 
 
 class ShellAnswer(StrEnum):
-    """The types of frame that a debug shell's client receives: `BEGUN` first, and `EXIT` or `ERROR` last."""
+    """The types of message that a client receives from a debug shell, such as its output.
+
+    The first is always `BEGUN`, and the last is `EXIT` or `ERROR`.
+    """
 
     BEGUN = "B"
     STDOUT = "1"  # also carries stderr if the shell has a terminal

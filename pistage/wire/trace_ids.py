@@ -14,9 +14,9 @@ def trace_id_of(run_id: str) -> str:
 
 
 def span_id_of(owner_id: str, part: str | int = "") -> str:
-    """Return the 8-byte span id, in hex, of a run or an attempt, or of one `part` of it.
+    """Return the OpenTelemetry span id (8 bytes, in hex) of the run or attempt with the id `owner_id`.
 
-    A part is a task's position in a run, or a step's id in an attempt.
+    With `part`, return that of a task in the run, given by position, or of a step in the attempt, given by id.
     """
     return hashlib.sha256(f"{owner_id}/{part}".encode()).hexdigest()[:16]
 

@@ -51,10 +51,11 @@ def _commit_prefix(text: str) -> str:
 
 
 class WorkingTreeBody(Body):
-    """The local Git working tree of a submitted pipeline file.
+    """Describes the Git working tree on the user's machine from which a pipeline file was submitted.
 
-    `file` is the pipeline file's path, and `files` holds other files of the tree. Only a local cluster accepts working
-    trees.
+    Only a local cluster accepts this.
+
+    `file` is the path of the pipeline file, and `files` maps the names of other files in the tree to their contents.
     """
 
     directory: _AbsolutePath
@@ -197,7 +198,11 @@ class RetentionBody(Body):
     history_runs_max: Annotated[int, Meta(ge=1, le=RUNS_MAX)] | None = None
 
     def bounds(self, known: Retention) -> Retention:
-        """Return the new retention settings. Run history limits that the body omits keep their values from `known`."""
+        """Convert this request body to a `Retention` policy.
+
+        If the body omits `history_age_s` or `history_runs_max`, that limit keeps its value from `known`, the policy
+        currently stored.
+        """
         given = self.model_fields_set
         history_age_ms, history_runs_max = _ms(self.history_age_s), self.history_runs_max
         return Retention(

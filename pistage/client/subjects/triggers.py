@@ -38,7 +38,11 @@ class TriggerCalls(Calls):
         return await self._page(f"/schedules/{quoted(name)}/fires", {"limit": limit, "cursor": cursor})
 
     async def put_schedule(self, name: str, body: Mapping[str, Any]) -> Schedule:
-        """Create or replace a schedule: `body` is {"action" or "definition", "schedule": {"cron", …}}."""
+        """Create or replace a cron schedule.
+
+        `body` specifies what to run, as an `action` name or a pipeline file's text (`definition`), and when to run it,
+        as `"schedule": {"cron": ...}`.
+        """
         return cast("Schedule", await self._send("PUT", f"/schedules/{quoted(name)}", body))
 
     async def enable_schedule(self, name: str, *, is_enabled: bool) -> Schedule:
@@ -51,9 +55,10 @@ class TriggerCalls(Calls):
         await self._delete(f"/schedules/{quoted(name)}")
 
     async def start_backfill(self, name: str, body: Mapping[str, Any]) -> Backfill:
-        """Run a schedule for past dates.
+        """Start a backfill, which runs a schedule for past dates.
 
-        `body` is {"from", "to", "only", "parallel", "dry_run", "stop_on_failure", "resume"}.
+        `body` gives the date range as `from` and `to`. Its other keys are the options `only`, `parallel`, `dry_run`,
+        `stop_on_failure` and `resume`.
         """
         headers = {"Idempotency-Key": new_idempotency_key()}
         return cast("Backfill", await self._post(f"/schedules/{quoted(name)}/backfill", body, headers=headers))
@@ -139,7 +144,10 @@ class TriggerCalls(Calls):
         await self._delete(f"/forges/{quoted(name)}")
 
     async def put_repository(self, name: str, body: Mapping[str, Any]) -> AddedRepository:
-        """Add a repository, or update it and repair its webhook. `body` is {"forge", "path", …} or {"url", …}."""
+        """Add a Git repository, or update an existing one and repair its webhook.
+
+        `body` identifies the repository either by its Git provider (`forge`) and its `path` there, or by its `url`.
+        """
         return cast("AddedRepository", await self._ask_through_forge("PUT", f"/repositories/{quoted(name)}", body))
 
     async def delete_repository(self, name: str) -> RemovedRepository:

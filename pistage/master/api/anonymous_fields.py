@@ -43,7 +43,11 @@ def _page_of(items: FieldFilter) -> FieldFilter:
 
 
 def _steps(steps: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Filter steps and replace each name with the step's number, because an unnamed step is named after its command."""
+    """Reduce steps to the fields that visitors of a public project may see.
+
+    Each name becomes "step" plus the step's id. An unnamed step is named after its command, which visitors must not
+    see.
+    """
     return [_STEP(step) | {"name": f"step {step['id']}"} for step in steps]
 
 

@@ -36,7 +36,11 @@ class Callers(Frozen):
         return caller
 
     def owner_of(self, request: web.Request) -> str:
-        """Return the caller's name, or `cluster_owner` on routes that need no credential."""
+        """Return the name to record as the owner of what a request creates.
+
+        This is the caller's name, or the cluster's default owner name (`cluster_owner`) on routes that need no
+        credential.
+        """
         caller = request.get(CALLER)
         return self.cluster_owner if caller is None else caller.name
 

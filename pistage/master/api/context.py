@@ -131,7 +131,10 @@ class ApiContext(Masters, kw_only=False):
         )
 
     def why_waiting(self, run_id: str, position: int) -> tuple[str, bool]:
-        """Return a one-line reason why a queued task is waiting, and whether any known agent could ever run it."""
+        """Ask the scheduler why a queued task has not started.
+
+        Return a one-line reason, and whether any known agent could ever run the task.
+        """
         explanation = self.dispatcher.explain((run_id, position))
         return ("", True) if explanation is None else (explanation.brief, explanation.is_placeable)
 

@@ -42,9 +42,10 @@ class By(Enum):
 
 
 class PageOf(Frozen, kw_only=False):
-    """Declares a paginated list as the response type of a route.
+    """Declares that a route responds with a paginated list of `item` objects.
 
-    `cursor` is the type of the `next` field. If `has_index` is true, the response includes `applied_index`.
+    `cursor` is the type of the response's `next` field. If `has_index` is true, the response also has `applied_index`,
+    the Raft log index of the state that it was read from.
     """
 
     item: Any

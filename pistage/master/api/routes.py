@@ -169,10 +169,10 @@ def _handler_of(route: declaration.Route, owner: object, context: ApiContext) ->
 
 
 def _confirmed(handler: Handler) -> Handler:
-    """Wrap `handler` so that the caller's access is checked again just before it runs.
+    """Wrap a request handler so that the caller's access is checked a second time, just before the handler runs.
 
-    The first check may have used stale state: while the request waited for a leader, this master may have learned that
-    the access was already revoked.
+    The first check may have used outdated state. While the request was waiting for a leader, this master may have
+    learned that the access was revoked.
     """
 
     async def answer(request: web.Request) -> web.StreamResponse:

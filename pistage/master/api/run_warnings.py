@@ -35,7 +35,9 @@ async def without_missing_secrets(replica: Replica, planned: PlanningResult, pro
 
 
 async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str) -> list[FindingAnswer]:
-    """Return a warning for each secret that the plans' steps use but would not receive if they started now."""
+    """Warn about secrets that the steps in `plans` would not receive if they started now, for example because a secret
+    does not exist or needs an approval.
+    """
     asking = {
         (use.name, use.shared, task.approval is not None): (plan.name, task.name, plan.git and plan.git.repository)
         for plan in plans

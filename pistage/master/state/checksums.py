@@ -124,11 +124,13 @@ class PageChecksums:
         return mark
 
     def opened(self, *, timeout_s: float = 5.0, cached_statements: int = 128) -> ChecksummedConnection:
-        """Open a connection for writing. Call `verify` first, and close the connection with `close`.
+        """Open a writable SQLite connection to the checksummed database.
 
-        The `unix-excl` VFS locks out other processes, which could otherwise empty the WAL when they close the file. It
-        also keeps the WAL index in memory: as a memory-mapped file, the index would crash this process with SIGBUS when
-        the disk is full.
+        Call `verify` first, and close the connection with `close`.
+
+        The connection uses SQLite's `unix-excl` VFS for two reasons. It locks out other processes, which could empty
+        the write-ahead log (WAL) when they close the file. It also keeps the WAL index in memory: as a memory-mapped
+        file, the index would crash this process with SIGBUS when the disk is full.
         """
         db = sqlite3.connect(
             f"{self.path.absolute().as_uri()}?vfs=unix-excl",

@@ -277,9 +277,11 @@ def _command_in(entry: raft.Entry) -> tuple[Command, AuditEntry | None]:
 
 
 def _digest(before: bytes, entry: raft.Entry, outcome: Outcome) -> bytes:
-    """Extend the hash chain over all commands and their outcomes by one entry.
+    """Return the state digest after applying a Raft entry: a hash of the previous digest (`before`), the entry and its
+    outcome.
 
-    The digest is the same on every master at a given index.
+    All masters must compute the same digest at a given log index, so a difference reveals that their states have
+    diverged.
     """
     result = [dict(outcome.value), outcome.error and [outcome.error.code, outcome.error.message]]
     head = b"%d.%d." % (entry.index, entry.term)

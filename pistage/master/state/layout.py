@@ -19,8 +19,9 @@ class OnRepair(Enum):
 class MasterPath(Enum):
     """The top-level files and directories in a master's data directory.
 
-    Each member has a file name, its treatment during a repair, and optionally a glob pattern for related files. Code
-    that writes to the data directory must get the top-level path from here, and may choose any names below it.
+    Each member has a file name, how `cluster join`, `restore` and `recover` treat it, and optionally a glob pattern for
+    related files. Code that writes to the data directory must get the top-level path from here, and may choose any
+    names below it.
     """
 
     LOCK = "lock", OnRepair.REUSE
@@ -63,7 +64,10 @@ def state_path(data_dir: Path, generation: int) -> Path:
 
 
 def find_states(data_dir: Path) -> list[Path]:
-    """Return the paths of the existing state databases of all generations."""
+    """Return the path of every `state.db` in a master's data directory.
+
+    There may be several, one in each numbered subdirectory, of which only one is current.
+    """
     return sorted(MasterPath.STATE.within(data_dir).glob("*/state.db"))
 
 

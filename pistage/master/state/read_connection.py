@@ -39,7 +39,10 @@ class LoopTurn:
 
 
 class ReadConnection:
-    """A read-only SQLite connection that the event loop and a thread use in turn, so both see the same transaction."""
+    """A read-only SQLite connection that runs short queries on the event loop and long ones in a thread.
+
+    Both use the same connection, one at a time, so they see the same transaction.
+    """
 
     def __init__(self, db: sqlite3.Connection, thread: aiosqlite.Connection, turn: LoopTurn) -> None:
         self._db, self._thread, self._turn = db, thread, turn

@@ -45,9 +45,10 @@ class Snapshots:
         self._newest: Manifest | None = None
 
     def offer(self, state_path: Path, index: int) -> Manifest:
-        """Return the manifest of a snapshot at `index` or later.
+        """Provide a snapshot for another master that covers the Raft log at least up to `index`, and return its
+        manifest (its description and checksums).
 
-        Blocks while it creates a new snapshot, if one is needed.
+        If the existing snapshot is too old, this blocks while it creates a new one.
         """
         with self._lock:
             if self._newest is None or self._newest.index < index:

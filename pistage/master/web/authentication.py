@@ -50,11 +50,13 @@ def require_token(
     *,
     gate: ClientAuthorizer | None = None,
 ) -> Middleware:
-    """Return middleware that responds 401 to a missing credential and 403 to an insufficient one.
+    """Return the middleware that authenticates requests.
 
-    The check happens before the body is read. Routes between masters accept only the masters' credential, so that no
-    client can impersonate a master. Instead of the cluster token, a browser may send a session cookie (checked by
-    `logins`), an agent its own secret (checked by `agents`), and a user an API token (checked by `gate`).
+    It responds 401 to a missing credential and 403 to an insufficient one, before the body is read.
+
+    `token` is the cluster token. Instead of it, a browser may send a session cookie, an agent its own secret, and a
+    user an API token. These are verified by `logins`, `agents` and `gate`, respectively. Routes between masters accept
+    only the masters' credential, so that no client can impersonate a master.
 
     If `token` is None, no credential is required, and browsers must use a loopback address or a host name in `names`.
     """

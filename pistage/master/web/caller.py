@@ -92,7 +92,10 @@ def project_named(request: web.Request, caller: Caller) -> str:
 
 
 def new_token(request_digest: str = "") -> tuple[str, str]:
-    """Generate an API token, and return its id and secret string. The same `request_digest` produces the same id."""
+    """Generate an API token, and return its id and its secret string.
+
+    If `request_digest` is given, the id is derived from it, so that a retried request gets the same token id.
+    """
     token_id = request_digest[: 2 * _ID_BYTES] or secrets.token_hex(_ID_BYTES)
     return token_id, f"{TOKEN_PREFIX}{token_id}_{secrets.token_urlsafe(_SECRET_BYTES)}"
 

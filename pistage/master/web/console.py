@@ -90,10 +90,12 @@ class _Console(Frozen, kw_only=False):
 
 
 def console_routes(is_outsider: Callable[[web.Request], bool] = lambda _: False) -> list[tuple[str, str, Handler]]:
-    """Return the routes of the web console. They need no login, because all data comes from the authenticated API.
+    """Return the routes that serve the web console's pages and static files.
 
-    Some pages make the browser preload their data from the API. This is omitted if `is_outsider` reports that the
-    browser has no access to the default project, because the preload would be rejected.
+    They need no login, because all data comes from the authenticated API.
+
+    Some pages have a header that makes the browser preload their API data. The callback `is_outsider` returns whether a
+    request has no access to the default project. If so, that header is omitted, because the preload would be rejected.
     """
 
     async def send_page(request: web.Request) -> web.Response:

@@ -70,7 +70,9 @@ class AuditHandlers(ClientHandlers, kw_only=False):
 
 
 def audited_routes(routes: Sequence[Route]) -> Mapping[Handler, AuditedRoute]:
-    """Return the route metadata that audit logging needs, keyed by handler."""
+    """Map each request handler to what the audit log needs to know about its route, such as the name of the action and
+    whether it changes anything.
+    """
     return {
         route.handler: AuditedRoute(
             action=action_of(route.method, route.template),

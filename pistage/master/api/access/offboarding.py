@@ -63,9 +63,11 @@ class DependentTransfer(Frozen, kw_only=False):
     request: web.Request
 
     async def answer(self, command: c.RemoveUser | c.RemoveMember) -> web.Response:
-        """Remove the user or role, then issue new credentials for the transferred resources.
+        """Handle a request to remove a user or a project role with ?transfer_to=, and respond with the transferred
+        resources and their new credentials.
 
-        The removal comes first, so that any resource that does not get a new credential stays stopped.
+        The user or role is removed before any credential is issued. A resource that fails to get a new credential
+        therefore stays stopped.
         """
         leaver, heir = self.request.match_info["name"], self.request.query["transfer_to"]
         if not heir:
@@ -83,9 +85,12 @@ class DependentTransfer(Frozen, kw_only=False):
         return http.answer(UserDependents(items=items), status=201, headers={"Cache-Control": "no-store"})
 
     async def _renewed(self, one: Dependent, heir: str, tokens: Mapping[str, Row]) -> UserDependent:
-        """Issue a new credential for a transferred resource, and return the secret or the problem.
+        """Give a webhook or API token a new secret after its transfer to the user `heir`.
 
-        A failure is returned, not raised, because this response has the only copy of the other resources' new secrets.
+        Return the new secret, or the error message if that fails.
+
+        A failure is not raised, because the HTTP response must still be sent: it has the only copy of the other
+        resources' new secrets.
         """
         if not one.is_transferable or one.kind not in _RENEWED:
             return {}

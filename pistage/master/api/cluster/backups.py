@@ -124,5 +124,7 @@ class BackupHandlers(Mutable, kw_only=False):
 
 
 def restore_view(mark: RestoreMark) -> UnconfirmedRestore:
-    """Convert the marker of an unconfirmed restore to its API form."""
+    """Describe for the API a restore from backup that has not been confirmed yet: when it happened, how old the
+    restored state is, and whether it is a test restore.
+    """
     return {"at": rfc3339(mark.at), "state_at": rfc3339(mark.state_at), "is_trial": mark.is_trial}

@@ -133,7 +133,10 @@ def demand_values(found: Iterable[Shortage]) -> dict[str, Samples]:
 
 @lru_cache(maxsize=1024)
 def agent_label(demand_json: str) -> str:
-    """Return the value of the metric label `agent`: the task's agent label selectors, sorted."""
+    """Format a task's requirements on agent labels as a sorted, comma-separated string.
+
+    Metrics use it as the value of their `agent` label.
+    """
     demand: Demand | None = codec.from_json_or_none(Demand, demand_json)
     return "" if demand is None else ",".join(sorted(map(constraint_text, demand.constraints)))
 

@@ -136,7 +136,11 @@ class ClusterFeed:
         return batch
 
     async def wait(self, position: FeedPosition, status: FeedStatus) -> bool:
-        """Wait for changes after `position` or for a status change. Returns False if a heartbeat is due first."""
+        """Wait until a client of the change feed has something new to receive: a change after its `position`, or a
+        cluster status other than the `status` that it knows.
+
+        Returns False if it is time to send the client a heartbeat instead.
+        """
         if self._told.number > position.number or self.status != status or self.is_over:
             return True
         place: asyncio.Future[None] = asyncio.get_running_loop().create_future()

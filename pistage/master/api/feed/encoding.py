@@ -19,7 +19,10 @@ _NAMED: Final[dict[str, Literal["agent", "schedule"]]] = {"agent": "agent", SCHE
 
 
 async def encode_changes(snapshot: Snapshot, changes: Sequence[RecentChange], ring: RecentChanges) -> None:
-    """Set the event of each change, based on the current state of the changed object."""
+    """Encode each change of the change feed as a server-sent event, and store the event in the buffer `ring`.
+
+    An event describes the changed object as it is now in `snapshot`.
+    """
     by_kind: dict[str, list[RecentChange]] = {}
     for change in changes:
         if change.is_gone:

@@ -44,7 +44,10 @@ class RecentChange(Mutable, kw_only=False):
 
 
 class RecentChanges:
-    """Stores the latest change to each object. A newer change replaces an older one, whose state is obsolete."""
+    """A bounded buffer of recent cluster changes, from which the change feed is sent to clients.
+
+    It holds only the latest change to each object, such as a run or an agent, because that makes earlier ones obsolete.
+    """
 
     def __init__(self, index: int) -> None:
         self._changes: OrderedDict[ChangedObject, RecentChange] = OrderedDict()
@@ -67,7 +70,10 @@ class RecentChanges:
         self.newest = FeedPosition(self.newest.number, index)
 
     def restart(self, index: int) -> None:
-        """Discard all changes, because the changes up to `index` are unknown."""
+        """Empty the change feed's buffer and continue from the Raft log index `index`.
+
+        Use this when the changes up to that index are unknown, so that clients cannot resume from an earlier position.
+        """
         self._changes.clear()
         self._bytes = 0
         self.newest = self._oldest = FeedPosition(self.newest.number + 1, index)

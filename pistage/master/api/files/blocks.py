@@ -106,7 +106,11 @@ class AgentFileHandlers(Mutable, kw_only=False):
 
 
 class PeerBlockHandlers(Mutable, kw_only=False):
-    """The routes with which other masters replicate blocks. They access only this master's own disk."""
+    """The routes with which other masters upload and download blocks, the chunks in which artifacts and caches are
+    stored.
+
+    They access only this master's own disk.
+    """
 
     replica: Replica
     files: FileStorage

@@ -43,7 +43,10 @@ _TYPES: Final = mimetypes.MimeTypes()  # ignores the machine's MIME types, so th
 
 
 class PreviewHandlers(Mutable, kw_only=False):
-    """The route /files/{ticket}/{path}, which serves an artifact file to the holder of a signed URL."""
+    """The route /files/{ticket}/{path}, which shows a file of an artifact in a browser.
+
+    `ticket` is a signed value that grants access without a login.
+    """
 
     replica: Replica
     directory: Directory
@@ -103,10 +106,12 @@ class PreviewHandlers(Mutable, kw_only=False):
                 assert_never(other)
 
     async def _is_kept(self, bundle: str, holder: TicketHolder | None) -> bool:
-        """Return whether an artifact still has the files (`bundle`) that a signed URL refers to.
+        """Return whether the files behind a signed URL still belong to an existing artifact.
 
-        Only the project of the URL's `holder` is checked, so that the response does not reveal that another project has
-        the same files.
+        `bundle` is the digest of these files.
+
+        Only the project that the URL was issued for (`holder`) is checked, so that the response does not reveal that
+        another project has the same files.
         """
         async with self.replica.reader.single() as snapshot:
             return await artifact_queries.has_bundle(snapshot, bundle, None if holder is None else holder.project)

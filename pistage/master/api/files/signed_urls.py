@@ -35,7 +35,10 @@ class HolderKind(StrEnum):
 
 
 class TicketHolder(Frozen, kw_only=False):
-    """The credential and project for which a signed URL was issued. `digest` identifies the credential in the state."""
+    """Who a signed artifact URL was issued to: the project, and the API token or browser session that requested it.
+
+    `digest` is the hash under which that credential is stored.
+    """
 
     kind: HolderKind
     digest: str
@@ -43,7 +46,11 @@ class TicketHolder(Frozen, kw_only=False):
 
 
 def holder_of(caller: Caller, project: str) -> TicketHolder | None:
-    """Return the holder for a caller's signed URLs, or None for the cluster token or a cluster without login."""
+    """Return the credential and project to embed in a caller's signed artifact URLs, so that the URLs stop working when
+    the caller loses access.
+
+    Return None if the caller uses the cluster token, or if the cluster requires no login.
+    """
     if caller.token is not None:
         return TicketHolder(HolderKind.TOKEN, caller.token.digest, project)
     if caller.session is not None:
@@ -98,5 +105,8 @@ class FileTickets:
 
 
 def invalid_ticket_error() -> PistageError:
-    """Build the error for an invalid ticket, which is the same for every cause."""
+    """Build the error for a signed artifact URL that is invalid or has expired.
+
+    The message is the same for every cause.
+    """
     return PistageError(Code.FORBIDDEN, "this file link is invalid or has expired", hint="open the artifact again")

@@ -65,7 +65,10 @@ class LineWriter:
 
 
 def encode_events(json_format: JsonFormat, item: OutputPiece, data: bytes) -> Iterator[tuple[str, int, str]]:
-    """Split a log chunk into events. Yields each event's id, its end offset within the chunk, and its data."""
+    """Split a log chunk into server-sent events of limited size.
+
+    For each event, yield its id, the offset within the chunk at which it ends, and its JSON data.
+    """
     at, size = 0, _PART_BYTES
     while True:
         part = data[at : at + size]

@@ -91,7 +91,10 @@ class EventCache:
 
 
 class RunEvents:
-    """Loads and encodes the log events of one run. Concurrent followers that need the same page share one read."""
+    """Reads one run's logs and encodes them as server-sent events, on behalf of all clients that are following the run.
+
+    Clients that need the same records at the same time share one read.
+    """
 
     def __init__(self, cache: EventCache, selection: StreamSelection) -> None:
         self.selection = selection
@@ -119,10 +122,12 @@ class RunEvents:
         return self._cache.page(self._name_of(source), start)
 
     def _name_of(self, source: int) -> str:
-        """Return the cache key for the logs of a source, which is this run or another run whose logs it shows.
+        """Return the cache key for the logs of the run at index `source` in the selection.
 
-        The encoded events contain the index of their source, which differs between runs. Two runs that show the same
-        logs therefore cannot share cached pages.
+        That is either the run being followed, or an earlier run whose logs are shown with it.
+
+        An earlier run's logs are cached separately for each run that shows them, because the encoded events contain the
+        `source` index, which differs between those runs.
         """
         run_id = self.selection.sources[source]
         return run_id if run_id == self.selection.run_id else f"{run_id} in {self.selection.run_id}"
@@ -130,9 +135,11 @@ class RunEvents:
     async def page(
         self, source: int, start: int, live: LiveRuns, news: asyncio.Event, count: int | None
     ) -> EventPage | None:
-        """Return the page that starts at record `start`, or None if that record does not exist yet.
+        """Return a page of log records that starts at record number `start`, from the cache or else from disk.
 
-        `count` is the source's total number of records, if known.
+        Return None if that record does not exist yet.
+
+        `source` is the index of the run to read, and `count` is that run's total number of records, if known.
         """
         page = self.cached_page(source, start)
         if page is None:

@@ -42,7 +42,9 @@ class EventStream:
         self._sent_at = time.monotonic()
 
     async def write(self) -> None:
-        """Send the whole stream, including the final `end` event."""
+        """Stream a run's logs to the client as server-sent events until the run has finished, then send the final `end`
+        event.
+        """
         while self._source < len(self._selection.sources):
             self._run_events.include(self._selection)
             begins_at = self._at
@@ -57,9 +59,10 @@ class EventStream:
         await self._sender.end_events()
 
     async def _write_source(self) -> None:
-        """Send the logs of the current source, which is this run or another run whose logs it shows.
+        """Stream the logs of the next run in the selection, which is either the requested run or an earlier run whose
+        logs are shown with it.
 
-        For this run's own logs, continue until it finishes.
+        For the requested run, continue to send new output until it finishes.
         """
         run_id = self._selection.sources[self._source]
         is_growing = self._selection.is_growing(self._source)

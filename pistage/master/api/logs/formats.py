@@ -29,7 +29,10 @@ class JsonFormat:
         self._origins: dict[StreamKey, str] = {}
 
     def piece(self, item: OutputPiece, data: bytes) -> str:
-        """Encode a log chunk. `data` holds some or all of its bytes, starting at `item.skip`."""
+        """Encode a log chunk, or a part of one, as a JSON object.
+
+        `data` holds the bytes to encode, and `item.skip` is their offset within the chunk.
+        """
         try:
             content = f'"text": {quoted(data.decode())}'
         except UnicodeDecodeError:
@@ -50,7 +53,10 @@ class JsonFormat:
         )
 
     def line(self, line: LineSpan, data: bytes, *, is_cut: bool) -> str:
-        """Encode a line, or part of a long line."""
+        """Encode a log line as a JSON object.
+
+        `is_cut` marks it as a part of a long line that continues in the next object.
+        """
         record = line.record
         marks = (', "is_cut": true' if is_cut else "") + (', "is_open": true' if line.is_open else "")
         return (
@@ -81,14 +87,21 @@ class TextFormat:
         self._is_at_start = True  # the output is at the start of a line
 
     def piece(self, record: FrameRecord, data: bytes) -> str:
-        """Return the text of a chunk. An incomplete character is held back until the stream's next chunk."""
+        """Decode a chunk of step output to text.
+
+        If the chunk ends in the middle of a multi-byte character, those bytes are buffered until the next chunk of the
+        same log stream.
+        """
         stream = self._streams.get(record.key)
         if stream is None:
             stream = self._streams[record.key] = PlainBytes(has_controls=self._has_controls)
         return self._note_line_end(stream.feed(data))
 
     def gap(self, record: FrameRecord, missing: MissingOutput) -> str:
-        """Return the stream's buffered text, followed by a bracketed line that describes the gap."""
+        """Return a text notice, in brackets and on its own line, that some log output is missing.
+
+        Any text still buffered for that log stream precedes the notice.
+        """
         stream = self._streams.pop(record.key, None)
         rest = "" if stream is None else self._note_line_end(stream.feed(b"", is_last=True))
         return rest + self._note_line_end(f"{'' if self._is_at_start else chr(10)}[{missing.text}]\n")

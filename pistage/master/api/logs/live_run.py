@@ -106,9 +106,10 @@ class LiveRunStatus(Frozen):
         return [(record, missing) for record, missing in found if selection.query.includes_time(record.at)]
 
     async def refuse_if_lost(self, selection: StreamSelection) -> None:
-        """Raise PistageError `storage` if any of the selected logs are lost.
+        """Raise PistageError `storage` if any of the requested logs are lost because the masters that stored them are
+        gone.
 
-        This is for responses that would otherwise be empty without an explanation.
+        Call this before sending an empty response, which would otherwise suggest that there was no output.
         """
         for source in range(len(selection.sources)):
             if lost := await replace(self, has_gaps=True).lost(selection, source):
@@ -143,9 +144,9 @@ class LiveRunStatus(Frozen):
         ]
 
     def is_read(self, selection: StreamSelection, source: int) -> bool:
-        """Return whether the response includes the logs of the run at index `source` of the selection.
+        """Return whether to send the logs of the run `selection.sources[source]`.
 
-        The requested run's own logs are always included. The logs of tasks that it reuses from earlier runs are
-        included only if the client asked for them.
+        The requested run's own logs are always sent. Logs from earlier runs, whose task results it reuses, are sent
+        only if the client asked for them.
         """
         return self.includes_kept or selection.sources[source] == selection.run_id

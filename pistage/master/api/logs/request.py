@@ -75,9 +75,10 @@ class LogRequestOptions(Frozen):
 
     @property
     def is_simple_stream(self) -> bool:
-        """Return whether the request is for an unlimited event stream that starts at a given chunk number.
+        """Return whether the request asks for server-sent events from a given log chunk number on, without a limit or a
+        start time.
 
-        The start position of such a stream needs no search.
+        Such a stream can start at once, without searching the logs for its start position.
         """
         is_all = self.by is OutputUnit.PIECE and self.offset >= 0 and self.limit == WITHOUT_LIMIT
         return self.form is LogResponseFormat.EVENTS and is_all and not self.query.since

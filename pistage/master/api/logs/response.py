@@ -99,7 +99,11 @@ class LogResponse:
         self._layout: SelectionLayout
 
     async def prepare(self) -> None:
-        """Find the start position. Raises PistageError if this master cannot serve the request."""
+        """Find where in the run's logs the response starts.
+
+        Call this before `write`, so that an error can still be reported: it raises PistageError if this master cannot
+        serve the request.
+        """
         if self._options.is_simple_stream:  # fast path: a thousand such requests may arrive at once
             await self._live.readable(self._selection.run_id)
             self._start = OutputPosition(*divmod(self._options.offset, SOURCE_RECORDS_MAX), self._options.part)
@@ -133,7 +137,7 @@ class LogResponse:
             self._start = max(self._start, layout.find_first_in_time())
 
     async def write(self) -> None:
-        """Write the whole response to `sender`."""
+        """Send the requested logs to the client, in the format that it asked for."""
         if self._options.has_hits:
             return await self._write_hits()
         if self._options.has_lines:

@@ -124,7 +124,10 @@ class LogHandlers(Mutable, kw_only=False):
             del self._unreadable[next(iter(self._unreadable))]
 
     async def _selection(self, request: web.Request, options: LogRequestOptions) -> tuple[StreamSelection, str]:
-        """Return the selection of the run's log streams, and the run's display name, such as CI#12."""
+        """Determine which logs a request asks for.
+
+        Return a `StreamSelection` that describes them, and the run's display name, such as CI#12.
+        """
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot, task=options.query.task)
             sources = await log_queries.output_sources(snapshot, run_id, options.query.task)

@@ -25,9 +25,10 @@ async def write_hits(
     total: int,
     listed_max: int,
 ) -> None:
-    """Count the `found` lines, and stream the line numbers of the first `listed_max` of them.
+    """Stream the result of a log search that returns only line numbers and a count.
 
-    The response also reports progress: how many of the `total` lines have been `searched`.
+    `found` yields the matching lines. All are counted, and the numbers of the first `listed_max` are sent. The response
+    also reports progress: the callback `searched` gives the number of lines searched so far, out of `total`.
     """
     count, listed, last = 0, 0, -1
     numbers: list[int] = []

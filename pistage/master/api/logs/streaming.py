@@ -110,7 +110,11 @@ class SlicedResponse:
         await self.add(f"{f'id: {event_id}{chr(10)}' if event_id else ''}event: {kind}\ndata: {data}\n\n")
 
     async def end_events(self) -> None:
-        """Add the event that ends the stream. A client that reconnects later gets `http.no_more_events`."""
+        """Add the final `end` event to a stream of server-sent events.
+
+        If the client reconnects afterwards, it gets a 204 response (`http.no_more_events`), which stops it from trying
+        again.
+        """
         await self.event(str(http.LAST_EVENT), "end", "{}")
 
     async def end(self) -> web.StreamResponse:

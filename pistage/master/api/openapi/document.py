@@ -37,10 +37,12 @@ def openapi(routes: Sequence[Route]) -> dict[str, Any]:
 
 
 def _query(routes: Sequence[Route]) -> list[dict[str, Any]]:
-    """Return the OpenAPI query parameters of the routes on one path, each with the HTTP methods that use it.
+    """Return the OpenAPI description of the query parameters that `routes` accept.
 
-    The parameters are declared on the path instead of its operations, so that the operations stay as they were in the
-    documents of earlier releases.
+    The routes share one URL path, and each parameter lists the HTTP methods that accept it.
+
+    Parameters are declared on the path instead of on its operations, so that the operations look the same as in the
+    OpenAPI documents of earlier releases.
     """
     methods: dict[str, list[str]] = {}
     for route in routes:

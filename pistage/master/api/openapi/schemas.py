@@ -75,7 +75,11 @@ class Components:
         return self._with_parts_apart(JsonDefinition.__name__, json.loads(text))
 
     def _with_parts_apart(self, name: str, made: Schema) -> Schema:
-        """Move a schema's `$defs` to components named NAME.PART, and return the rest of the schema."""
+        """Turn each nested definition in the `$defs` of the schema `made` into its own OpenAPI component, named
+        `<name>.<definition>`.
+
+        Return the schema without `$defs`.
+        """
         self.schemas |= {f"{name}.{part}": schema for part, schema in made.pop("$defs", {}).items()}
         return made
 

@@ -122,9 +122,12 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
         return repository if secret and is_signed else None
 
     async def _fresh_signer(self, request: web.Request, delivery: Delivery) -> StoredRepository:
-        """Catch up with the leader, then verify the delivery's signature again and return its repository.
+        """Retry the signature check of a Git provider's webhook request after catching up with the leader.
 
-        A test delivery can arrive immediately after the repository is added, before this master knows about it.
+        Return the repository whose secret signed it.
+
+        This is needed because a test request can arrive immediately after the repository is added, before this master
+        knows about it.
         """
         try:
             async with asyncio.timeout(_LEADER_WAIT_S):

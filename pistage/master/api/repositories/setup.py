@@ -176,7 +176,10 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
 
     @asynccontextmanager
     async def _alone_with(self, project: str, name: str) -> AsyncIterator[StoredRepository | None]:
-        """Lock a repository and yield it. Without the lock, concurrent requests would create two webhooks."""
+        """Serialize changes to one repository: hold its lock during the block, and yield the stored repository or None.
+
+        Without the lock, concurrent requests would create two webhooks at the Git provider.
+        """
         lock = self._changing.setdefault((project, name), asyncio.Lock())
         async with lock:
             yield await self._load(project, name)
@@ -296,7 +299,11 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         return ForgeHook.of(at_forge, self.masters, self.settings.public_url, project, name, former_id=former_id)
 
     async def _about_checkouts(self, repository: StoredRepository, until: float) -> list[str]:
-        """Return a warning if the project is strict and would deny agents the checkout credentials."""
+        """Check that agents could get credentials to clone a repository in a strict project, and return a warning if
+        they could not.
+
+        The check gives up at the deadline `until`.
+        """
         async with self.replica.reader.single() as snapshot:
             if not await strictness_queries.is_strict(snapshot, repository.project):
                 return []

@@ -207,7 +207,11 @@ def _cancelled_with_run(row: Row, facts: _RunFacts) -> Cancellation | None:
 
 
 async def _name_runs(snapshot: Snapshot, tasks: list[ExplainedTask], project: str) -> None:
-    """Replace the ids of the project's runs in the explanations with their names and numbers."""
+    """Make the explanations of why `tasks` are waiting easier to read, by replacing run ids with titles such as
+    `ci#42`, in place.
+
+    Only runs of `project` are replaced.
+    """
     waiting = [task["waiting"] for task in tasks if task["waiting"] is not None]
     with_titles = await run_queries.run_titles(
         snapshot, (text for one in waiting for text in (*one["holds"], one["brief"])), project

@@ -167,9 +167,11 @@ def _record_of(sent: BackfillBody, row: Row, schedule: Schedule, owner: str, bac
 
 
 def _page_of_days(timeline: Timeline, first: date, last: date, until: int) -> tuple[list[ScheduleDay], str | None]:
-    """Return the days from `last` back to `first`, and the cursor date for the next page.
+    """Build one page of a schedule's results by day, going back from the date `last` to `first`.
 
-    The page ends early when it reaches the limit on occurrences.
+    Return the days, and the date at which the next page starts.
+
+    The page ends early if it would exceed the limit on the number of occurrences.
     """
     items: list[ScheduleDay] = []
     day, room = last, limits.BACKFILL_TIMES_MAX

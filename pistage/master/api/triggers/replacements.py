@@ -119,10 +119,10 @@ def _text_of(parameters: Mapping[str, Any], name: str) -> str:
 
 
 def _without_secrets(values: list[str]) -> Iterator[str]:
-    """Yield the old and new values of a trigger's parameter for display.
+    """Yield the old and new values of a trigger's parameter in a form that is safe to display.
 
-    If one of them refers to a secret by name, a literal value in the other is hidden. Triggers store only the names of
-    secrets, but the literal value that such a name replaces may be the secret itself.
+    If one value refers to a secret by name and the other is a literal, the literal is shown as "(hidden)". It may be
+    the secret's own value, which the reference now replaces.
     """
     reference = f'{{"{FROM_SECRET}": '
     is_secret = any(reference in value for value in values)

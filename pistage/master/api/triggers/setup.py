@@ -105,7 +105,9 @@ async def _check(
 
 
 def _overridden(given: Mapping[str, Any], schedules: Mapping[str, Schedule]) -> list[FindingAnswer]:
-    """Return a warning for each submitted parameter that a schedule's own `with` overrides."""
+    """Warn about submitted parameter values (`given`) that have no effect on a schedule, because the schedule sets the
+    same parameter under `with` in the pipeline file.
+    """
     return [
         finding_view(
             Finding(

@@ -41,7 +41,9 @@ _REFUSED: Final = "the delivery's signature is wrong, or there is no such webhoo
 
 
 class Proof(Frozen):
-    """A sender's proof that it knows the webhook secret: a signature or, if `is_secret` is true, the secret itself.
+    """The value with which a webhook request authenticates itself.
+
+    `text` is a signature, or the webhook's secret itself if `is_secret` is true.
 
     `signed_at` is the timestamp header as sent, or "" if the signature does not cover a timestamp.
     """
@@ -76,7 +78,9 @@ class Delivery(Frozen):
 
     @property
     def _signed_prefix(self) -> bytes:
-        """Return the bytes that precede the body in the signed message."""
+        """Return the bytes that the webhook signature covers ahead of the body: the timestamp and a dot, or nothing if
+        no timestamp is signed.
+        """
         return f"{self.signed_at}.".encode() if self.signed_at else b""
 
     def keys(self) -> tuple[str, ...]:
@@ -134,7 +138,12 @@ class BodySlots:
         self._large = asyncio.Semaphore(limits.WEBHOOKS_LARGE_AT_ONCE)
 
     def of(self, request: web.Request) -> AbstractAsyncContextManager[Any]:
-        """Return a context manager inside which the request's body may be read and verified."""
+        """Return a context manager that waits for permission to read a webhook request's body into memory.
+
+        Read and verify the body inside it.
+
+        Small and large bodies have separate limits on concurrent reads, and tiny ones never wait.
+        """
         size = request.content_length
         if size is not None and size <= limits.WEBHOOK_TINY_BYTES_MAX:
             return nullcontext()
@@ -142,7 +151,10 @@ class BodySlots:
 
 
 def rejection_response(error: PistageError) -> web.Response:
-    """Build the response to a rejected delivery. An unsigned delivery is challenged for a signature, not a token."""
+    """Build the error response for a rejected webhook request.
+
+    If the request was unsigned, the WWW-Authenticate header asks for an HMAC signature instead of a token.
+    """
     refusal = http.problem(error)
     if error.code is Code.UNAUTHENTICATED:
         refusal.headers["WWW-Authenticate"] = "HMAC-SHA256"

@@ -41,9 +41,10 @@ _UNPOSTED_MAX: Final = 5
 
 
 class RepositoryView(Frozen, kw_only=False):
-    """Builds API responses for one repository, from its row in `head_queries.repository`.
+    """Builds the API responses that describe one repository, its refs and its event history.
 
-    `public_url` is the cluster's public URL, or "" if none is configured.
+    `row` is the repository's database row, as returned by `head_queries.repository`. `public_url` is the cluster's
+    public URL, or "" if none is configured.
     """
 
     snapshot: Snapshot

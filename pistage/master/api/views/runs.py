@@ -189,7 +189,10 @@ async def approvals_of(snapshot: Snapshot, run_id: str) -> dict[int, Approval]:
 
 
 def is_waiting(approval: Approval | None) -> bool:
-    """Return whether `approval` exists and is still undecided."""
+    """Return whether a task's manual approval was requested and has not been decided yet.
+
+    None means that it was not requested.
+    """
     return approval is not None and approval["state"] == ApprovalState.WAITING
 
 

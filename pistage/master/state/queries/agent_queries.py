@@ -80,11 +80,11 @@ ORDER BY attempt.assigned_at, attempt.id
 
 
 async def lost_since(snapshot: Snapshot, ephemeral: int, other: int) -> dict[str, int]:
-    """Return the agents that were declared lost before a cutoff time, as a mapping from id to epoch.
+    """Return the agents that have been lost since before a cutoff time.
 
-    Draining agents are excluded.
+    `ephemeral` is the cutoff for ephemeral agents, and `other` for the rest. Draining agents are excluded.
 
-    `ephemeral` is the cutoff time for ephemeral agents, and `other` for the rest.
+    The result maps each agent's id to its `epoch` column.
     """
     return {row["id"]: row["epoch"] for row in await snapshot.rows(_LOST, (ephemeral, other))}
 

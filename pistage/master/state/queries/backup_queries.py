@@ -57,7 +57,7 @@ def runs_with_output(db: sqlite3.Connection) -> Iterator[RunWithOutput]:
 
 
 def artifacts(db: sqlite3.Connection) -> list[tuple[str, str]]:
-    """Return the display name and bundle digest of every artifact."""
+    """Return each artifact's display name and the digest that identifies its stored files."""
     return db.execute(_ARTIFACTS).fetchall()
 
 
@@ -90,7 +90,7 @@ def ended_runs(db: sqlite3.Connection) -> set[str]:
 
 
 def cache_bundles(db: sqlite3.Connection) -> list[str]:
-    """Return the bundle digests of all caches."""
+    """Return the digests that identify the stored files of all caches, without duplicates."""
     return _column(db, "SELECT DISTINCT bundle FROM cache ORDER BY bundle")
 
 

@@ -153,7 +153,10 @@ WHERE attempt.id = ?1 AND attempt.fence = ?2 AND attempt.agent_id = COALESCE(?3,
 
 
 async def artifact_bytes(snapshot: Snapshot, attempt: StoringAttempt, name: str) -> int:
-    """Return the total size of a run's artifacts, except the one that this attempt's artifact `name` replaces."""
+    """Return the total size of a run's other artifacts when `attempt` is about to upload the artifact `name`.
+
+    An earlier version of that artifact is not counted, because the upload replaces it.
+    """
     return int(await snapshot.value(_OTHER_BYTES, (attempt.run_id, attempt.position, name)))
 
 
@@ -163,9 +166,10 @@ _OTHER_BYTES: Final = "SELECT TOTAL(size) FROM artifact WHERE run_id = ? AND NOT
 async def unstored(
     snapshot: Snapshot, run_id: str, uploads: Mapping[tuple[str, str], int]
 ) -> dict[tuple[str, str], int]:
-    """Return the artifact uploads that are still pending: their attempt is running and has not stored the artifact yet.
+    """Filter a run's announced artifact `uploads` down to those that are still in progress: the attempt is running, and
+    the artifact is not stored yet.
 
-    `uploads` and the result map an attempt id and an artifact name to a size.
+    `uploads` and the result both map (attempt id, artifact name) to the upload's size.
     """
     if not uploads:
         return {}
@@ -263,9 +267,12 @@ ORDER BY {CACHE_KEY} LIMIT ?13
 
 
 async def bundles(reader: Reader) -> AsyncIterator[tuple[str, ArtifactKey | None]]:
-    """Yield the digest of every set of files (bundle) that an artifact or cache refers to.
+    """Yield a pair for each stored set of files (bundle) that is in use: the digest of the files, and the key of the
+    artifact that uses them.
 
-    Each digest comes with the key of the artifact, or with None for a cache. A digest may be yielded more than once.
+    The key is None if a cache uses them.
+
+    A digest may be yielded more than once.
     """
     for sql, first in ((_ARTIFACT_BUNDLES, ("", -1, "")), (_CACHE_BUNDLES, ("", *_BEFORE_ALL))):
         after: tuple[object, ...] = first

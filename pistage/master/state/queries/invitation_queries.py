@@ -108,7 +108,10 @@ OR EXISTS (SELECT 1 FROM agent_credential WHERE (agent_id = ?1 OR name = ?1) AND
 
 
 async def credential(snapshot: Snapshot, digest: str) -> Row | None:
-    """Return the `agent_id`, `revoked_at`, `granted_from` and `once` columns of an agent credential, or None."""
+    """Look up an agent's credential by the digest of its secret, or return None.
+
+    The row has `agent_id`, `revoked_at`, `granted_from` and `once`.
+    """
     return await snapshot.row(
         "SELECT agent_id, revoked_at, granted_from, once FROM agent_credential WHERE digest = ?", (digest,)
     )

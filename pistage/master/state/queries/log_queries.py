@@ -52,8 +52,9 @@ class AttemptOrigin(NamedTuple):
 
 
 async def attempts_with_output(snapshot: Snapshot, run_id: str) -> dict[str, AttemptOrigin]:
-    """Return the origin of each attempt shown in a run, including the original attempts of tasks that were carried
-    over.
+    """Map the id of each attempt whose logs are shown with a run to its `AttemptOrigin`, which identifies its task.
+
+    For tasks that a retry carried over, this includes the attempts of the earlier run.
     """
     return {row[0]: AttemptOrigin(*row[1:]) for row in await snapshot.rows(_ATTEMPTS_WITH_OUTPUT, (run_id,))}
 

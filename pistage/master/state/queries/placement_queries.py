@@ -69,9 +69,10 @@ async def agents_of_project(snapshot: Snapshot, project: str) -> list[AgentChang
 
 
 async def unplaced_work(snapshot: Snapshot) -> list[Shortage]:
-    """Count the attempts that are waiting for capacity on their assigned agents and could run on a new agent instead.
+    """Count the attempts that a new agent could take over: those that are assigned to an agent but are still waiting
+    for capacity there.
 
-    The counts are grouped by project and agent requirements.
+    The counts are grouped by project and by what the tasks require of an agent.
     """
     rows = await snapshot.rows(_UNPLACED)
     return [Shortage(project=project, demand=demands.from_json(demand), tasks=count) for project, demand, count in rows]

@@ -91,7 +91,9 @@ async def due_runs(snapshot: Snapshot) -> dict[str, bool]:
 
 
 async def due_tasks(snapshot: Snapshot, run_id: str, count: int) -> list[Row]:
-    """Return the next tasks of a run that await a reuse decision."""
+    """Return up to `count` tasks of a run for which the leader must decide whether to reuse an earlier result instead
+    of running them.
+    """
     return await snapshot.rows(_DUE_TASKS, (run_id, count))
 
 
@@ -101,13 +103,19 @@ async def first_run_id(snapshot: Snapshot, run_id: str) -> str:
 
 
 async def run(snapshot: Snapshot, run_id: str) -> Row:
-    """Return the columns of a run that reuse decisions need. The run must exist."""
+    """Load the details of a run that the leader needs to decide whether its tasks can reuse earlier results.
+
+    The run must exist.
+    """
     [row] = await snapshot.rows(_RUN, (run_id,))
     return row
 
 
 async def patterns_of(snapshot: Snapshot, run_id: str) -> list[tuple[str, ...]]:
-    """Return the distinct `reuse.paths` lists of a run's unfinished tasks."""
+    """Return the distinct `reuse.paths` lists of a run's unfinished tasks.
+
+    Each list has the patterns of the files that must be unchanged for a task to reuse an earlier result.
+    """
     return [tuple(json.loads(paths)) for (paths,) in await snapshot.rows(_PATTERNS, (run_id,))]
 
 

@@ -55,10 +55,12 @@ class RunFilter(Frozen):
 
 
 async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor: str | None) -> Sequence[Row]:
-    """Return the newest runs before the cursor that match a filter.
+    """Return up to `count` runs that match the filter `wanted`, newest first.
 
-    Runs are looked up by name or state if that is selective. Otherwise the project's index is scanned, which includes
-    the columns of most other conditions.
+    With a `cursor`, only runs with a lower id are returned.
+
+    The query uses the index on pipeline name or on state if that narrows the search enough. Otherwise it scans the
+    project's index, which includes the columns of most other conditions.
     """
     also = _conditions_of(wanted, cursor)
     if wanted.git is not None:
@@ -109,7 +111,10 @@ async def _newest_of_commits(
 
 
 def _index_for(git: GitFilter) -> str:
-    """Return the best index for a Git filter. Each candidate lists the runs of one event and state in id order."""
+    """Return the name of the SQL index to use for listing runs by Git repository or ref.
+
+    Within one Git event and run state, each of these indexes is ordered by run id.
+    """
     if git.ref is not None:
         return "run_by_ref_alone" if git.repository is None else "run_by_ref"
     return "run_by_event" if git.repository is None else "run_by_repository"
@@ -194,9 +199,9 @@ def _id_at(ms: int) -> str:
 async def _newest_of(
     snapshot: Snapshot, one_of: Sequence[Mapping[str, str]], also: _Conditions, count: int, *, source: str = "run"
 ) -> Sequence[Row]:
-    """Return the newest runs that meet the conditions `also` and at least one of the alternatives in `one_of`.
+    """Return the newest `count` runs that meet all SQL conditions in `also` and match at least one item of `one_of`.
 
-    Each alternative maps columns to their required values.
+    Each item maps columns to required values, for example `[{"state": "failed"}, {"state": "cancelled"}]`.
     """
     parts, values = [], []
     for one in one_of:

@@ -210,10 +210,11 @@ async def find_run(snapshot: Snapshot, reference: str, project: str, *, is_anywh
 
 
 async def _no_run(snapshot: Snapshot, reference: str, project: str) -> PistageError:
-    """Return the `not_found` error for a run reference that matches no run, with similar runs of the project as
-    `candidates`.
+    """Build the `not_found` error for a run reference, such as `ci#42`, that matches no run.
 
-    The master never picks a candidate itself, because a retried DELETE would then delete a second run.
+    The error suggests similar runs of the project as `candidates`.
+
+    The master never picks a candidate itself. If it did, a retried DELETE request would delete a second run.
     """
     match = _NUMBERED.fullmatch(reference)
     name = match["name"] if match else reference

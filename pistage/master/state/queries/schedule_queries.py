@@ -27,7 +27,7 @@ _READ_AT_ONCE: Final = 1_000
 
 
 class EnabledSchedule(Frozen, kw_only=False):
-    """A schedule that is not paused. Times are in milliseconds UTC."""
+    """An active (not paused) schedule, with what the leader needs to start its runs. Times are in milliseconds UTC."""
 
     id: str
     project: str
@@ -43,7 +43,9 @@ class EnabledSchedule(Frozen, kw_only=False):
 
 
 class DueBackfill(Frozen, kw_only=False):
-    """A backfill that can start another run, together with its schedule."""
+    """A backfill (a request to run a schedule for past dates) for which the leader can now start another run, together
+    with that schedule.
+    """
 
     record: Backfill
     project: str
@@ -149,7 +151,9 @@ async def has_schedules(snapshot: Snapshot, project: str, definition: str) -> bo
 
 
 async def of_definition(snapshot: Snapshot, project: str, definition: str) -> list[Row]:
-    """Return the schedules of the named pipeline, each with its `source`."""
+    """Return the schedules of the pipeline named `definition`, each with the text of the pipeline file that it runs
+    (`source`).
+    """
     sql = f"SELECT {_COLUMNS}, source FROM schedule WHERE project = ? AND definition = ? ORDER BY name"
     return await snapshot.rows(sql, (project, definition))
 
@@ -203,7 +207,9 @@ def _timeline_in(rows: Sequence[Row], schedule: Schedule) -> Timeline:
 
 
 async def load_dates(snapshot: Snapshot, schedule_id: str, schedule: Schedule, first: date, last: date) -> Timeline:
-    """Load a schedule's timeline for the dates from `first` to `last`."""
+    """Load the history of a schedule's occurrences and their results for the dates from `first` to `last`, in the
+    schedule's time zone.
+    """
     after, until = Recurrence(schedule.cron, schedule.timezone).bounds(first, last)
     return await load_timeline(snapshot, schedule_id, schedule, after - DRIFT_MS, until + DRIFT_MS)
 

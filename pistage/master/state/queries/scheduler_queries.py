@@ -36,7 +36,10 @@ _READ_AT_ONCE = 1_000  # rows per query; other tasks can run between queries
 
 
 async def changes(snapshot: Snapshot) -> AsyncIterator[list[Change]]:
-    """Yield the current state as batches of scheduler changes, from which a new leader builds its view."""
+    """Load the current queues, projects, agents, runs and tasks for a new leader's scheduler.
+
+    They are yielded as batches of `Change` events, from which the scheduler builds its in-memory state.
+    """
     queues = await snapshot.rows("SELECT name, priority, run_limit, placing FROM queue ORDER BY name")
     yield [QueueChanged(QueueSettings(name=row[0], priority=row[1], limit=row[2], placing=row[3])) for row in queues]
     yield [QueueScopeChanged(is_by_project=bool(await snapshot.value(f"SELECT {ARE_PROJECTS_ISOLATED}")))]

@@ -69,12 +69,14 @@ async def cluster_keys(snapshot: Snapshot) -> list[str]:
 
 
 async def data_keys(snapshot: Snapshot) -> list[Row]:
-    """Return all data keys, newest first."""
+    """Return all data keys, the keys with which secrets are encrypted, newest first."""
     return await snapshot.rows(f"{_DATA_KEYS} ORDER BY at DESC, id DESC")
 
 
 async def newest_data_key(snapshot: Snapshot) -> Row | None:
-    """Return the data key that encrypts new values, or None if there is none."""
+    """Return the newest data key, which is the one used to encrypt newly stored secrets, or None if there is none
+    yet.
+    """
     return await snapshot.row(f"{_DATA_KEYS} ORDER BY at DESC, id DESC LIMIT 1")
 
 

@@ -119,10 +119,12 @@ async def due_to_resolve(snapshot: Snapshot, count: int) -> list[Row]:
 
 
 async def needed_by(snapshot: Snapshot, due: Row, read: Sequence[str]) -> tuple[int, list[Row]]:
-    """Load the data for evaluating the runtime expressions of the task `due`.
+    """Load the upstream tasks whose outputs are needed to evaluate the runtime expressions of the task `due`.
 
-    Return the total length of the outputs of the tasks named in `read`, and the rows of the tasks that `due` depends
-    on. If that length exceeds the limit, no rows are returned.
+    `read` names the tasks whose outputs the expressions read.
+
+    Return the total length of those outputs, and the rows of the tasks that `due` depends on. No rows are returned if
+    that length exceeds the limit.
     """
     about = (due["run_id"], due["needs"], json.dumps(read))
     size = int(await snapshot.value(_READ_CHARS, about) or 0)

@@ -45,7 +45,10 @@ async def last_event(snapshot: Snapshot) -> int:
 
 
 async def events_after(snapshot: Snapshot, event_id: int, count: int) -> list[Row]:
-    """Return the next events of all runs after `event_id`. The column `is_end` marks the end of a run."""
+    """Return up to `count` run events with an id above `event_id`, across all runs, for exporting traces.
+
+    A row's `is_end` is true if the event reports that its run finished.
+    """
     sql = "SELECT id, run_id, at, kind = 'run_finished' AS is_end FROM event WHERE id > ? ORDER BY id LIMIT ?"
     return await snapshot.rows(sql, (event_id, count))
 

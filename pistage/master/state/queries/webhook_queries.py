@@ -27,9 +27,11 @@ async def webhook_with_id(snapshot: Snapshot, webhook_id: str) -> Row | None:
 
 
 async def signing(snapshot: Snapshot, project: str, name: str) -> Row | None:
-    """Return the columns needed to verify a delivery's signature.
+    """Load a webhook's secret and settings in order to verify the signature of an incoming request.
 
-    Unauthenticated requests trigger this query, so it does not read the pipeline file.
+    Return None if the webhook does not exist.
+
+    Anyone can trigger this query without logging in, so it does not read the webhook's pipeline file.
     """
     sql = "SELECT id, project, name, spec, secret FROM webhook WHERE project = ? AND name = ?"
     return await snapshot.row(sql, (project, name))

@@ -49,7 +49,11 @@ async def user(snapshot: Snapshot, name: str) -> Row | None:
 
 
 async def members(snapshot: Snapshot, project: str, after: str, count: int) -> list[Row]:
-    """Return a page of a project's members, ordered by name, each with `role_by_hand` and `role_by_group`."""
+    """Return a page of a project's members, ordered by name.
+
+    Each row has the role that was granted directly (`role_by_hand`) and the role that comes from single sign-on groups
+    (`role_by_group`).
+    """
     sql = f"{_MEMBERS} WHERE project = ? AND member.user > ? GROUP BY member.user ORDER BY member.user LIMIT ?"
     return await snapshot.rows(sql, (project, after, count))
 

@@ -19,5 +19,7 @@ async def is_taken(snapshot: Snapshot, name: str) -> bool:
 
 
 async def has_lapsed_groups(snapshot: Snapshot, at: int) -> bool:
-    """Return whether `LapseGroups` would remove any group-based role at this time."""
+    """Return whether any role granted through a single sign-on group has expired by the time `at`, so that the Raft
+    command `LapseGroups` would remove it.
+    """
     return await snapshot.row(group_expiry.DUE, (None, at)) is not None

@@ -37,7 +37,10 @@ ORDER BY agent.name, agent.id
 
 
 async def secret_rules(snapshot: Snapshot, project: str) -> list[Row]:
-    """Return the name and rule of each secret that a step can reference."""
+    """Return the name and access restrictions (`rule`) of each secret in a project.
+
+    Internal secrets, which steps cannot reference, are omitted.
+    """
     sql = "SELECT name, rule FROM secret WHERE project = ? AND NOT instr(name, ':') ORDER BY name"
     return await snapshot.rows(sql, (project,))
 

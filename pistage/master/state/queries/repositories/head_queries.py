@@ -79,7 +79,10 @@ async def repositories(snapshot: Snapshot, project: str, after: str, count: int)
 
 
 async def repository(snapshot: Snapshot, project: str, name: str) -> Row | None:
-    """Return the named repository with the same columns as `repositories`, or None."""
+    """Return the row of the named repository for display in the API, or None.
+
+    It has the same columns as the list that `repositories` returns.
+    """
     return await snapshot.row(f"{_REPOSITORIES} AND repository.name = ?", (project, name))
 
 

@@ -58,9 +58,10 @@ async def commits_of_heads(snapshot: Snapshot, repository_id: str) -> dict[str, 
 async def pusher_of(
     snapshot: Snapshot, repository_id: str, ref: str, commit: str, before: str | None = None
 ) -> str | None:
-    """Return the login of the account that pushed or merged a commit to a ref, or None if it is not yet known.
+    """Return the Git provider login of the account that pushed or merged `commit` to `ref`, or None if it is not yet
+    known.
 
-    If `before` is given, only a push from that commit counts.
+    If `before` is given, the push must have moved the ref from the commit `before`.
     """
     login: str | None = await snapshot.value(_PUSHER, (repository_id, ref, commit, before))
     return login

@@ -46,7 +46,9 @@ ORDER BY run_id DESC, project, pipeline, task, key
 
 
 class LastPass(Frozen):
-    """The ref and commit where a task last passed. For a working tree, `ref` is empty."""
+    """The run, Git ref and commit in which a task last succeeded. `ref` is empty if that run used a local working
+    tree.
+    """
 
     task: str | None  # None if the record belongs to a pipeline or key other than the requested one
     run_id: str
@@ -59,10 +61,11 @@ class LastPass(Frozen):
 async def last_passes(
     snapshot: Snapshot, repository_id: str, git: GitFacts, key: str, *, tree: tuple[str, str] = ("", "")
 ) -> list[LastPass]:
-    """Load the commits at which the tasks of a repository last passed.
+    """Load the commits at which a repository's tasks last succeeded, so that tasks whose files have not changed since
+    can be skipped.
 
-    The records for the ref of `git` come first, then those for the default branch, then those for any ref. Each group
-    is ordered newest first.
+    `git` is the Git context of the new run. Records for its ref come first, then those for the default branch, then
+    those for any ref. Each group is ordered newest first.
 
     For a local working tree, pass an empty `repository_id`, and the project and pipeline name as `tree`. Only that
     pipeline is then loaded.
@@ -85,10 +88,14 @@ async def last_passes(
 async def last_results(
     snapshot: Snapshot, repository_id: str, git: GitFacts, stands_for: Sequence[str] = ()
 ) -> dict[str, LastResult]:
-    """Return the latest result of each task in the pipeline file that `git` names.
+    """Return the latest known result of each task in a pipeline file, by task name.
 
-    A result comes from the ref of `git`, or from the default branch if that ref has none. `stands_for` lists other refs
-    that the new run also reports on. A task is omitted if it did not pass in a later run on one of those refs.
+    `git` is the Git context of a new run, and names the file and the ref.
+
+    A result comes from that ref, or from the default branch if the ref has none.
+
+    `stands_for` lists other refs for which the new run's result also counts. A task is omitted if it failed to pass in
+    a later run on one of them.
     """
     found = await _of_ref(snapshot, repository_id, BRANCHES + git.default_branch, git)
     found |= await _of_ref(snapshot, repository_id, git.ref, git)

@@ -39,9 +39,11 @@ ORDER BY task.position
 
 
 class OpenStatus(Frozen):
-    """One ref's part of a commit status. Several refs that point to the same commit share one status.
+    """The state of one ref's run, as input for a commit status that must be posted to the Git provider.
 
-    `posted` and `problem` describe the latest attempts to post the status to the Git provider.
+    If several refs point to the same commit, their states are combined into one status.
+
+    `posted` and `problem` record the outcome of the latest attempts to post the status.
     """
 
     run_id: str

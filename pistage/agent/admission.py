@@ -69,7 +69,9 @@ class Admission:
         self._close("journal", reason)
 
     async def resume_with(self, journal: Journal) -> None:
-        """Wait until the journal is writable again, then lift the suspension."""
+        """Wait until the agent can write to its write-ahead log again, then stop rejecting new tasks for that
+        reason.
+        """
         while True:
             await asyncio.sleep(_RETRY_S)
             with suppress(JournalError):
@@ -86,16 +88,19 @@ class Admission:
             self._close(of, trouble)
 
     def refusal_for_hello(self) -> str:
-        """Return the rejection reason for the hello message of a new session, and record it as reported."""
+        """Return why the agent currently rejects new tasks, or "", for the first message of a new connection to a
+        master.
+
+        The reason is remembered as reported, so that it is not sent a second time.
+        """
         self._told = self.refusal
         return self._told
 
     async def announce(self, send: Send) -> None:
-        """Notify the master whenever the agent's reason for rejecting tasks changes.
+        """Notify the master whenever the agent starts rejecting new tasks, or its reason for doing so changes.
 
-        A reason that the session's hello message already contained is not repeated. The method returns when the agent
-        accepts tasks again after a reason was reported. Returning ends the session, so that the agent registers as
-        available in a new one.
+        A reason that was already sent when connecting is not repeated. Return once the agent accepts tasks again. That
+        ends the connection, so that the agent reconnects and registers as available.
         """
         while self.is_closed or not self._told:
             if self.refusal != self._told:

@@ -43,9 +43,10 @@ _EVICTIONS_KEPT: Final = 10_000
 
 
 class DiskSpace(Frozen):
-    """The size and free space of a file system.
+    """The size and free space of a file system, in bytes.
 
-    If the fraction of free inodes is smaller than that of free bytes, `free` is scaled down to the inode fraction.
+    A shortage of inodes counts as a shortage of space. For example, if only 5% of the inodes are free, `free` is at
+    most 5% of `size`.
     """
 
     directory: Path
@@ -201,9 +202,10 @@ class Housekeeper:
         return min(_MINIMUM_BYTES, disk.size // 10) if self._free_min is None else self._free_min
 
     def _goal_of(self, disk: DiskSpace) -> float:
-        """Return the target amount of free space.
+        """Return how many bytes should be free on `disk` after cached items are evicted: the required minimum plus some
+        headroom.
 
-        An idle agent retains more cached items, since the next task may need them.
+        An idle agent may use less headroom, since the next task may need the cached items.
         """
         minimum = self._minimum_of(disk)
         return minimum + min(_HEADROOM_BYTES, disk.size // 2, math.inf if self._is_busy() else minimum // 2)

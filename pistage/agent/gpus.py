@@ -69,9 +69,9 @@ def _text(file: Path) -> str:
 
 
 def with_cdi_name(gpu: Gpu, described: Collection[str]) -> Gpu:
-    """Return `gpu` with its id replaced by its CDI (Container Device Interface) name.
+    """Return `gpu` with its id replaced by its CDI (Container Device Interface) name, if that name is available.
 
-    If `described` contains no CDI name of this GPU, return it unchanged.
+    `described` lists the available CDI device names. If none of them refers to this GPU, it is returned unchanged.
     """
     return next((replace(gpu, id=name) for name in _cdi_names(gpu) if name in described), gpu)
 
@@ -103,9 +103,10 @@ def gpus_to_offer(found: Sequence[Gpu], wanted: int | None) -> tuple[Gpu, ...]:
 
 
 def environment_of(gpus: Sequence[Gpu], has_any: Vendor | None) -> Mapping[str, str]:
-    """Return the environment variables that restrict a host process to `gpus`.
+    """Return the environment variables, such as CUDA_VISIBLE_DEVICES, that limit a step running directly on the host to
+    the given `gpus`.
 
-    `has_any` is the machine's GPU vendor.
+    `has_any` is the vendor of the machine's GPUs, or None if it has none.
     """
     match has_any:
         case "nvidia":
@@ -119,9 +120,12 @@ def environment_of(gpus: Sequence[Gpu], has_any: Vendor | None) -> Mapping[str, 
 
 
 class GpuPool:
-    """Allocates GPUs exclusively to named holders.
+    """Allocates this machine's GPUs, each to one container or group of host processes at a time.
 
-    Requests wait in a queue if too few GPUs are free, since a finished attempt may still be releasing its GPUs.
+    Each allocation has a name, its `holder`.
+
+    If too few GPUs are free, a request waits in a queue instead of failing, since a finished attempt may still be
+    releasing its GPUs.
     """
 
     def __init__(self, gpus: Sequence[Gpu] = ()) -> None:
@@ -144,7 +148,10 @@ class GpuPool:
         return tuple(gpu for gpu_id, gpu in self._gpus.items() if gpu_id not in held)
 
     def claim(self, holder: str, ids: Sequence[str]) -> None:
-        """Restore an allocation that an earlier agent process made. `ids` may contain CDI names."""
+        """Mark the GPUs `ids` as allocated to `holder`, to restore an allocation from before an agent restart.
+
+        A GPU may be given by its id or by its Container Device Interface (CDI) name.
+        """
         ids_of = {name: gpu.id for gpu in self._gpus.values() for name in _cdi_names(gpu)}
         self._holders[holder] = tuple(ids_of.get(one, one) for one in ids)
 
@@ -180,7 +187,7 @@ class GpuPool:
         return self.held_by(holder) or ()
 
     def release(self, holder: str) -> None:
-        """Release the GPUs of `holder`."""
+        """Free the GPUs that are allocated under the name `holder`, and give them to waiting requests."""
         self._holders.pop(holder, None)
         self._assign_waiting()
 

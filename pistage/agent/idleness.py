@@ -18,7 +18,10 @@ _CHECK_EVERY_S: Final = 1.0
 
 
 def disconnected_timeout_s(limit_s: float | None) -> float:
-    """Return how long an idle agent waits for a master before exiting. `limit_s` is `exit_when_idle`."""
+    """Return how many seconds an idle agent that cannot reach a master waits before it exits.
+
+    `limit_s` is the agent's `exit_when_idle` setting. With None, the agent waits forever.
+    """
     return math.inf if limit_s is None else max(limit_s, _ALONE_MIN_S)
 
 
@@ -43,9 +46,11 @@ class Idleness:
         return is_due and not self._has_work()
 
     async def until_alone(self, is_needed: Callable[[], bool]) -> None:
-        """Wait until the agent has been unneeded for the whole of `disconnected_timeout_s`.
+        """Wait until an agent with `exit_when_idle` has been idle for long enough to exit without the masters'
+        permission.
 
-        The timer restarts whenever the agent has a task or `is_needed` returns True.
+        The duration is given by `disconnected_timeout_s`. The timer restarts whenever the agent has a task or the
+        callback `is_needed` returns True.
         """
         needed_at = time.monotonic()
         while time.monotonic() - needed_at < disconnected_timeout_s(self._limit_s):

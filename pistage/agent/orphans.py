@@ -35,7 +35,11 @@ class OrphanFinder(Protocol):
         """
 
     async def remove_owned(self, owner: WorkOwner) -> None:
-        """Remove all resources with exactly this owner. Raises ExecutionError if any remain."""
+        """Remove all containers, networks and volumes that another agent left on this machine and that belong to
+        exactly this `owner`.
+
+        Raises ExecutionError if any remain.
+        """
 
 
 class OrphanSweeper:

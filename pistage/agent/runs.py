@@ -83,10 +83,12 @@ class LocalRuns:
             )
 
     def tidy(self, welcome: Welcome, attempts: Collection[str]) -> None:
-        """Remove the resources of finished runs in the background, at the start of a session with the leader.
+        """Start removing, in the background, the resources that finished runs left on this machine.
 
-        The leader's `welcome` message lists the active runs, so all other runs have finished. The resources of
-        `attempts` are preserved; see `sweep`.
+        Call this after connecting to the leader.
+
+        The leader's first message, `welcome`, lists the active runs, so any other run has finished. `attempts` is a
+        live view of the ids of the agent's attempts, whose resources are preserved.
         """
         self._live = set(welcome.live_runs)
         if welcome.cluster_id != self._cluster_id:
@@ -142,10 +144,11 @@ class LocalRuns:
             self._run_in_background(self._release(run_id))
 
     async def sweep(self, cluster_id: str, attempts: Collection[str]) -> None:
-        """Remove the resources that earlier agent processes left, except those of `attempts` and of the tracked runs.
+        """Remove the containers, networks and volumes that earlier agent processes left, unless they belong to a
+        current attempt or run.
 
-        `attempts` must be a live view of the agent's attempt ids, not a copy. Otherwise an attempt that arrives during
-        the sweep would be mistaken for a leftover.
+        `attempts` has the ids of the current attempts. It must be a live view, not a copy, or an attempt that arrives
+        meanwhile would be mistaken for a leftover.
         """
         runs = self._runs  # keep using this cluster's set if the agent connects to another one meanwhile
         await retry_until_done(lambda: self._runtime.sweep(cluster_id, attempts, runs), "sweep")

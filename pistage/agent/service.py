@@ -263,10 +263,12 @@ class AgentService:
                 self._journal.close()
 
     async def _open_runtime(self, group: asyncio.TaskGroup) -> asyncio.Task[None] | None:
-        """Open the runtime. If that is slow, connect to the masters meanwhile to report why no tasks are accepted.
+        """Initialize the runtime that runs steps, such as Docker.
 
-        Returns the session task if one was started. No session is started while the journal has attempts of an earlier
-        process, because it would renew the lease on attempts that cannot be supervised yet.
+        If that is slow, connect to the masters meanwhile, so that they learn why the agent accepts no tasks.
+
+        Return the asyncio task that maintains this early connection, or None. There is no early connection if an
+        earlier agent process left attempts, because it would extend their lease before the agent can monitor them.
         """
         opening = group.create_task(self._runtime.open(group))
         session = None
@@ -339,10 +341,10 @@ class AgentService:
         return [one.assign for one in (*self._entries.values(), *self._pending)]
 
     async def welcomed(self, welcome: Welcome, *, sent_s: float) -> None:
-        """Handle the start of a session.
+        """Synchronize with a master that has just accepted the agent's connection.
 
-        Resumes the attempts of an earlier agent process, abandons those that the masters reject, and resends
-        unacknowledged messages.
+        This resumes the attempts of an earlier agent process, discards the attempts that the masters no longer want,
+        and resends unacknowledged events and logs.
         """
         assert self._lease is not None, "the lease is created before any session"
         self._runs.refuse_other_cluster(welcome.cluster_id)
@@ -420,7 +422,10 @@ class AgentService:
                 pass  # the session handles Welcome, HeartbeatAck and Goodbye itself
 
     def pumps(self, send: Send) -> Sequence[Awaitable[None]]:
-        """Return the coroutines that send reports, logs, image ids and admission changes during a session."""
+        """Return the sending loops that run while the agent is connected to the leader.
+
+        They send attempt events, step logs, image ids, and changes in whether the agent accepts tasks.
+        """
         return [
             self._reports.pump(send),
             self._outbox.pump(send),
@@ -572,7 +577,11 @@ class AgentService:
         return 0.0 if self._lease is None else self._lease.left_s()
 
     def _fence(self, expiry: Expiry) -> None:
-        """Handle lease expiry: stop the attempts that must not run twice, before the masters reassign them."""
+        """Stop the agent's attempts because no master has responded in time, so that a task does not run twice when the
+        masters reassign it.
+
+        Tasks that are configured to continue during a network partition keep running.
+        """
         reason = f"no master answered for {expiry.unanswered_s:.0f} s, so the agent stopped it"
         for pending in self._pending:
             if pending.assign.task.on_partition is not OnPartition.CONTINUE:

@@ -126,14 +126,14 @@ async def connect(
     runtime: str | None = None,
     open_paths: Sequence[str] = (),
 ) -> AsyncIterator[Connection]:
-    """Connect a command to its cluster.
+    """Connect a CLI command to a cluster, and yield the connection.
 
-    A configured server takes precedence. Otherwise, connect to the process that owns the data directory. If there is no
-    owner, this process becomes the owner and starts an embedded cluster.
+    The configured server is used if there is one. Otherwise the command uses the local cluster that another `pistage`
+    process runs in the data directory, or starts one in this process.
 
-    - `needs_agent`: the command starts runs or waits for unfinished ones, so the cluster needs an agent.
-    - `may_found`: the command may create a new cluster if the data directory has never been used.
-    - `open_paths`: the directories that steps of a local cluster may mount.
+    Set `needs_agent` if the command starts runs or waits for unfinished ones, so that a local cluster has an agent.
+    `may_found` allows creating a new cluster in a data directory that has never been used. `open_paths` are the
+    directories that steps of a local cluster may mount.
     """
     settings = config.settings
     if settings.server:
@@ -190,7 +190,11 @@ class Target(NamedTuple):
 
 
 async def find(config: Config[ClientConfig]) -> Target | None:
-    """Return the cluster that `connect` would use, or None if `connect` would start an embedded one."""
+    """Return the URLs and credentials of an existing cluster: the configured server, or else a local cluster that
+    another process is running.
+
+    Return None if there is neither. Unlike `connect`, this never starts a cluster.
+    """
     settings = config.settings
     if settings.server:
         return Target(settings.server, read_token(settings), read_authority(settings))

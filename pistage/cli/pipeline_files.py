@@ -53,7 +53,9 @@ def submission(
 def inputs_of(
     parameters: dict[str, Any], start_node: str | None, mounts: Sequence[Mapping[str, object]] = ()
 ) -> dict[str, Any]:
-    """Build the fields of a run request that do not depend on the pipeline: parameters, start node and mounts."""
+    """Build the part of a request to start a run that has the user's options: the parameters, the task to start at
+    (`start_node`) and the directories to mount.
+    """
     body: dict[str, Any] = {}
     if parameters:
         from pistage.core.values.json_writer import to_request

@@ -176,9 +176,10 @@ class _Places(LinkedTree):
 
     @classmethod
     async def of(cls, step: Step, tree: FileTree, home: str) -> _Places:
-        """Create the tree for `step`.
+        """Create the object that reads and writes the files that `step` caches, within the file system `tree`.
 
-        `home` is the step's HOME variable, if set, which its shell uses to expand `~`.
+        `home` is the value of the step's HOME variable, which is used to expand `~` in cache paths. If it is empty, the
+        default home directory of `tree` is used.
         """
         return cls(step, tree, posixpath.normpath(posixpath.join(step.workdir, home)) if home else await tree.home())
 

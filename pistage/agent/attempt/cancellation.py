@@ -35,9 +35,11 @@ class Stop(Frozen):
     spares: Cases = NO_CASES
 
     def result(self, cases: Cases = NO_CASES) -> Result:
-        """Return the result to report for the stopped attempt or for one of its steps.
+        """Return the result to report for an attempt or a step that this request, such as a cancellation or a timeout,
+        has ended early.
 
-        For a step, pass its `when` conditions as `cases`. The reason then mentions if the step ran out of cleanup time.
+        For a step, pass its `when` conditions as `cases`. If they make it a cleanup step, the reason adds that the time
+        for cleanup ran out.
         """
         more = ", and the cleanup time ran out" if cases & self.spares else ""
         return Result(state=self.state, failure=self.failure, reason=self.reason + more)
@@ -82,9 +84,11 @@ class StopController:
         self._scopes: dict[asyncio.Timeout, Cases] = {}
 
     def request(self, stop: Stop, *, cleanup_s: float = 0.0) -> None:
-        """Stop the attempt by cancelling its current and future `scope` blocks.
+        """Request that the attempt end early.
 
-        The blocks of cleanup steps, such as those with `when: always`, are cancelled only after `cleanup_s` seconds.
+        All its interruptible work (code inside `scope`) is cancelled, including work that starts later.
+
+        Cleanup steps, such as those with `when: always`, get `cleanup_s` more seconds.
         """
         self.stop = self.stop or stop
         self._cleanup_until = min(self._cleanup_until, asyncio.get_running_loop().time() + cleanup_s)
@@ -106,7 +110,11 @@ class StopController:
         return self._end_of(cases) <= asyncio.get_running_loop().time()
 
     def _end_of(self, cases: Cases) -> float:
-        """Return the event loop time at which scopes with these `when` conditions are cancelled."""
+        """Return the event loop time at which a step with the `when` conditions `cases` must be interrupted.
+
+        That is infinity until the attempt is requested to end early. After that it is the end of the cleanup time for a
+        cleanup step, and 0 for any other step.
+        """
         if self.stop is None:
             return math.inf
         return self._cleanup_until if cases & self.stop.spares else 0.0

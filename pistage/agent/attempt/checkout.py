@@ -42,7 +42,11 @@ def note_of(entry: JournalEntry) -> str:
 
 
 def users_in(entry: JournalEntry) -> StepUsers:
-    """Return which users, besides the owner of its files, can use the attempt's Git checkout."""
+    """Return which operating system users, other than the owner of its files, the attempt's Git checkout was prepared
+    for.
+
+    This matters when the task's steps run as different users.
+    """
     return StepUsers(entry.read(_USERS) or StepUsers.NOBODY)
 
 

@@ -21,9 +21,11 @@ _NOTE = "variables:"  # journal key prefix, plus a step id: the variables that t
 
 
 class ExportedVariables:
-    """Collects the variables that steps set in $PISTAGE_ENV and provides them to later steps.
+    """Passes environment variables from one step to later steps.
 
-    Does nothing unless the task has `hands_on_variables`.
+    A step exports a variable by writing a file in $PISTAGE_ENV.
+
+    Does nothing unless the task's `hands_on_variables` flag turns this feature on.
     """
 
     def __init__(self, entry: JournalEntry, executor: Executor, title_of: Callable[[str], str]) -> None:

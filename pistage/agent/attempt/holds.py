@@ -35,7 +35,10 @@ class StepHold(Frozen):
 
 
 class AttemptHolds:
-    """Tracks the paused steps of one attempt. Does nothing unless the task sets `hold_s`."""
+    """Pauses the failed steps of one attempt so that a user can debug them, and tracks when each pause ends.
+
+    Does nothing unless the task has a maximum pause duration (`hold_s`).
+    """
 
     def __init__(
         self, entry: JournalEntry, brake: StopController, report: Callable[[AttemptEvent], Awaitable[None]]
@@ -61,7 +64,7 @@ class AttemptHolds:
 
     @property
     def open(self) -> tuple[StepHeld, ...]:
-        """Return the active pauses, oldest first."""
+        """Return the pause event of each step that is currently paused for debugging, oldest first."""
         return tuple(hold.event for hold in self._holds if hold.event.number not in self._ends)
 
     @property
@@ -71,7 +74,9 @@ class AttemptHolds:
 
     @property
     def is_pausing(self) -> bool:
-        """Return whether a paused step currently prevents other steps from starting."""
+        """Return whether new steps must wait, because a step of this attempt was paused for debugging and has neither
+        been resumed nor finished.
+        """
         return bool(self._pausing)
 
     def held_s(self) -> float:
@@ -85,7 +90,10 @@ class AttemptHolds:
         return held_ms / 1000
 
     def last_of(self, step: Step) -> StepHold | None:
-        """Return the step's most recent pause, whether or not it has ended."""
+        """Return the record of the last time that `step` was paused for debugging, even if that pause has ended.
+
+        Return None if it never was.
+        """
         return next((hold for hold in reversed(self._holds) if hold.event.step == step.id), None)
 
     def is_left_to_fail(self, node: Node) -> bool:
@@ -97,7 +105,12 @@ class AttemptHolds:
         return any(end is not None and not _is_resume(end) for end in ends)
 
     def may_hold(self, step: Step) -> bool:
-        """Return whether `step` would be paused if it failed at this point."""
+        """Return whether `step` would be paused for debugging if it failed now.
+
+        Pausing must be turned on for the task, and the step must be one that is not allowed to fail. No step is paused
+        while the attempt is stopping or the agent is draining, after an earlier pause ended without a resume, or once
+        the limit on pauses is reached.
+        """
         task = self._assign.task
         if not task.hold_s or self._is_drained or self._brake.stop is not None or len(self._holds) >= limits.HOLDS_MAX:
             return False

@@ -45,6 +45,9 @@ class ImageReports:
             raise ExecutionError(FailureClass.LOST, f"no master confirmed the digest of image {name}") from None
 
     def take_answer(self, name: str, digest: str) -> None:
-        """Deliver the digest that the masters recorded to the waiting `record` call."""
+        """Handle the masters' reply to the report of which digest the image `name` resolved to.
+
+        `digest` is the one that they recorded. It is passed to the `record` call that waits for it, if any.
+        """
         if (answer := self._answers.get(name)) is not None and not answer.done():
             answer.set_result(digest)

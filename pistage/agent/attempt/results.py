@@ -48,7 +48,11 @@ def failed(failure: FailureClass, reason: str, exit_code: int | None = None) -> 
 
 
 def with_complaints(result: Result, complaints: Iterable[str]) -> Result:
-    """Return `result` with further failure messages, such as those of services, appended to its reason."""
+    """Return `result` with more error messages, such as those of failed service containers, appended to its `reason`
+    text.
+
+    Duplicates are skipped.
+    """
     said = [result.reason, *(complaint for complaint in complaints if complaint not in result.reason)]
     return replace(result, reason="; ".join(filter(None, said))[: limits.REASON_CHARS_MAX])
 

@@ -1,4 +1,7 @@
-"""Records the actual inputs of a task with `reuse`, so that its result is never stored under the wrong key."""
+"""Records which files and images an attempt actually used, for a task whose result later runs may reuse (`reuse`).
+
+This ensures that a result is never reused for inputs other than those that produced it.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,11 @@ def note_failed_try(entry: JournalEntry) -> None:
 
 
 class InputObserver:
-    """Observes the files and images that an attempt actually uses. Does nothing unless the task has `reuse`."""
+    """Determines which files and images an attempt actually used, so that a later run with the same inputs can reuse
+    its result.
+
+    Does nothing unless the task opts in with `reuse`.
+    """
 
     def __init__(self, entry: JournalEntry, runtime: Runtime) -> None:
         self._entry, self._runtime, self._task = entry, runtime, entry.assign.task

@@ -153,7 +153,9 @@ class Runner:
 
     @property
     def shells_opened(self) -> list[ShellOpened]:
-        """Return one event for each user who opened a debug shell."""
+        """Return the recorded `ShellOpened` events of this attempt, one for each user who has opened a debug shell in
+        it.
+        """
         return [event for event in self._entry.events if isinstance(event, ShellOpened)]
 
     async def note_shell(self, step: str, by: str) -> None:
@@ -162,7 +164,9 @@ class Runner:
             await self._report(ShellOpened(at=now_ms(), attempt_id=self.attempt_id, fence=self.fence, step=step, by=by))
 
     def repeat_holds(self) -> None:
-        """Resend the events for all pauses of the attempt's steps."""
+        """Report again every start and end of a debugging pause in this attempt, in case the masters have lost them by
+        reverting to an older state.
+        """
         if self._assign.task.hold_s and not self.is_abandoned:
             for event in self._entry.events:
                 if isinstance(event, StepHeld | HoldEnded):
@@ -177,7 +181,9 @@ class Runner:
         self._brake.request(Stop(state=State.LOST, failure=FailureClass.LOST, reason=reason, is_ordered=True))
 
     def recall(self) -> None:
-        """Return the attempt to the masters if it is still waiting for capacity in the runtime."""
+        """Give up the attempt so that the masters can schedule it elsewhere, but only if it is still waiting for the
+        runtime to have capacity for it.
+        """
         if self._is_unplaced:
             self.evict(f"rescheduled before it started: {self._waits_for()}"[: limits.REASON_CHARS_MAX])
 
@@ -398,9 +404,11 @@ class Runner:
             self._fail_at_once(refused(problem))
 
     async def _lost_if_crowded_out(self, result: Result) -> Result:
-        """Convert a disk-full failure into a lost attempt, which is retried, if the machine was at fault.
+        """Return `result`, changed to `lost` if the attempt failed on a full disk through no fault of its own, so that
+        the task is retried.
 
-        The machine is at fault if a download ran out of space, or if the agent's unused caches occupied the space.
+        That applies if an image pull ran out of space, or if the agent's unused caches occupied the space and have now
+        been evicted. The task must also be safe to retry.
         """
         is_possible = result.failure in {FailureClass.FAILURE, FailureClass.PULL, FailureClass.LOST}
         if self._free_more is None or not is_possible or not hints.NO_SPACE.search(result.reason):

@@ -156,8 +156,10 @@ class AttemptSecrets:
         return self._values.values()
 
     def title_of(self, value: str) -> str:
-        """Return how messages refer to the secret with this value: by its name if it has one, otherwise by its
-        variable.
+        """Return a label that identifies the secret with this `value` in error messages without revealing it.
+
+        The label is the secret's name if it has one, otherwise its environment variable. Any other value is labeled as
+        a registry password.
         """
         for use in self._assign.task.secret_uses():
             if self._values.get(use.name) == value:

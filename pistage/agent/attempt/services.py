@@ -113,9 +113,9 @@ class AttemptServices:
         del self._failures[index]
 
     async def _refuse_dangling_links(self, service: Service) -> None:
-        """Raise ExecutionError if a workspace path that the service needs is unavailable.
+        """Raise ExecutionError if a service container asks for a workspace file or directory that cannot be provided.
 
-        Otherwise a database, for example, would silently start without its seed data.
+        Without this check, a database could silently start without its seed data, for example.
         """
         covered = [mount.target for context in self._task.contexts for mount in context.mounts]
         for source in (link.source for link in service.links):

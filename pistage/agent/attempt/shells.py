@@ -49,9 +49,9 @@ class AttemptShells:
         self._has_secrets = asyncio.Event()
 
     def note_secrets(self) -> None:
-        """Record that the attempt has fetched its secrets.
+        """Allow debug shells to open, now that the attempt has fetched its secrets.
 
-        After an agent restart, a shell may be requested before that.
+        A shell that is requested earlier, which can happen after an agent restart, waits for this call.
         """
         self._has_secrets.set()
 

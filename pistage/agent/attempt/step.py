@@ -133,17 +133,22 @@ class StepRunner:
         return any(step.id in self._started for step in _steps_of(node))
 
     def has_ended(self, node: Node) -> bool:
-        """Return whether all steps of `node` have finished."""
+        """Return whether every step has finished in `node`, which is a single step or a sequential or parallel group of
+        steps.
+        """
         return all(step.id in self._finished for step in _steps_of(node))
 
     def is_due(self, node: Node) -> bool:
-        """Return whether `node` has an unfinished step that the plan does not skip."""
+        """Return whether `node`, a step or a group of steps, has a step that is neither finished nor marked as skipped
+        in the run's plan.
+        """
         return any(step.id not in self._finished and step.skip_reason is None for step in _steps_of(node))
 
     def resume_stop(self) -> None:
-        """Restore the request to stop the attempt, if an earlier agent process recorded one in the journal.
+        """Continue ending the attempt early after an agent restart, if the previous process had saved such a request in
+        the write-ahead log.
 
-        If the masters requested the stop, they send their request again with the remaining cleanup time.
+        If the request came from the masters, they also send it again, with the remaining time for cleanup steps.
         """
         if (note := self._entry.read(_STOP)) is not None:
             stop, until = note
@@ -423,7 +428,11 @@ class StepRunner:
         return self._assign.task.context_of(step), self._command_of(step, key)
 
     def _deadline(self, step: Step, *, since: int | None = None) -> float | None:
-        """Return the step's deadline in event loop time, counted from its start or from the resume at `since`."""
+        """Return when the step times out, in event loop time, or None if it has no timeout.
+
+        The timeout counts from the step's start. For a step that was resumed after a debugging pause, pass the time of
+        the resume as `since`, in Unix milliseconds, to count from then.
+        """
         if step.timeout_s is None:
             return None
         if since is None and step.id in self._started:

@@ -74,7 +74,11 @@ class StepOutput:
                     await self._send(stream, stream.masker.finish())
 
     async def place(self) -> StepLogPosition:
-        """Wait until the master has stored the log, and return the current position. Call this between commands."""
+        """Wait until the master has stored the step's log so far, and return the position at its end, from which a
+        restarted agent can continue.
+
+        Call this only while none of the step's commands is running.
+        """
         await self.kept()
         return StepLogPosition(
             commands=self.commands,
@@ -83,7 +87,10 @@ class StepOutput:
         )
 
     def skip_to(self, place: StepLogPosition) -> None:
-        """Continue at a position that an earlier agent process recorded. Call this before any write."""
+        """Continue the step's log after an agent restart, from the position `place` that the previous process saved.
+
+        Call this before writing any output.
+        """
         self.commands = place.commands
         for stream, kept, last in zip(self._streams.values(), place.kept, place.last_bytes, strict=True):
             self._outbox.open(stream.key, is_new=False, kept=kept)
@@ -103,11 +110,17 @@ class StepOutput:
             self._outbox.reopen(key)
 
     def length_of(self, stream: int) -> int:
-        """Return how many bytes of the current command's `stream` have been accepted."""
+        """Return how many bytes of stdout or stderr (`stream`) have been captured so far from the step's current
+        command, before masking.
+        """
         return self._streams[stream].taken
 
     async def write(self, stream: int, offset: int, chunk: bytes) -> None:
-        """Accept output of the current command from byte `offset` on; bytes already accepted are skipped."""
+        """Add a chunk of the current command's stdout or stderr to the step's log, with secrets masked.
+
+        `offset` is the chunk's position in the command's output. Bytes that were already captured are skipped. Raises
+        ExecutionError if bytes before `offset` are missing.
+        """
         target = self._streams[stream]
         async with target.lock:
             skipped = target.taken - offset
@@ -118,9 +131,10 @@ class StepOutput:
             await self._send(target, target.masker.feed(fresh) if target.masker is not None else fresh)
 
     async def note_gap(self, stream: int, offset: int) -> None:
-        """Record a possible gap: the engine was unavailable after the command printed `offset` bytes.
+        """Mark in the log that output may be missing, because the container engine became unreachable after the command
+        had printed `offset` bytes.
 
-        A duplicate call is ignored.
+        A second call for the same offset is ignored.
         """
         target = self._streams[stream]
         async with target.lock:
@@ -144,7 +158,7 @@ class StepOutput:
             await self.kept()
 
     async def note_cut_off(self) -> None:
-        """Record a gap at the end of the log, where output may be missing."""
+        """Add a marker to the end of the step's log to show that further output may be missing."""
         await self.kept()  # only the master knows the streams' full length
         ends = {key: self._outbox.kept_of(key)[0] for key in self.keys}
         for key in [key for key, end in ends.items() if end] or list(ends)[:1]:

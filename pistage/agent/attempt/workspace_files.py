@@ -38,9 +38,11 @@ _LAST_CHECKPOINT_S: Final = 10.0  # minimum time for the final checkpoint of a s
 
 
 class WorkspaceFiles:
-    """Restores the input files of one attempt and stores its artifacts and checkpoints.
+    """Downloads the artifacts that one attempt needs into its workspace, and uploads the artifacts and checkpoints that
+    it produces.
 
-    `report` sends an event to the masters. `grace_s` is the time allowed for storing files after a requested stop.
+    The callback `report` sends an event to the masters. `grace_s` is the time allowed for uploads after the attempt was
+    requested to end early.
     """
 
     def __init__(
@@ -150,9 +152,10 @@ class WorkspaceFiles:
         return [one for one in self._assign.task.artifacts if self._entry.read(_STORED + one.name) is None]
 
     async def _store_after(self, result: Result) -> None:
-        """Store the artifacts that are configured for failures, and the final checkpoints of a stopped task.
+        """Upload what should be saved from an attempt that did not succeed. Upload errors only cause warnings.
 
-        Errors only cause warnings.
+        That covers the artifacts that are configured to be stored on failure and, if the attempt was stopped on
+        request, a final version of each checkpoint.
         """
         stop = self._brake.stop
         is_lost = result.state is State.LOST
@@ -170,7 +173,10 @@ class WorkspaceFiles:
                 self._remarks.add(f"artifact {artifact.name} was not stored: {reason}")
 
     async def _reason_not_to_store(self, artifact: Artifact, within_s: float | None, *, is_wanted: bool) -> str | None:
-        """Store an artifact, and return the reason if that fails. Finding no files is an error only if `is_wanted`."""
+        """Upload an artifact within `within_s` seconds. Return None on success, or the reason for the failure.
+
+        If no files match the artifact's paths, that is a failure only with `is_wanted`.
+        """
         try:
             async with asyncio.timeout(within_s) as self._last_chance:
                 await self._store(artifact, is_last=is_wanted)
@@ -230,9 +236,9 @@ class WorkspaceFiles:
         self._sizes[artifact.name] = {entry.path: entry.size for entry in entries}
 
     async def _found(self, artifact: Artifact, tree: FileTree) -> tuple[list[BundleEntry], str]:
-        """Return an artifact's entries and its root directory.
+        """Find the files that match an artifact's paths, and return them with the artifact's root directory.
 
-        Special files and escaping links are omitted with a warning.
+        Special files, such as sockets, and links that point outside the artifact are omitted with a warning.
         """
         found = await tree.find(Selection(artifact.paths, artifact.exclude))
         top = artifact_root(artifact.paths, found.entries)
@@ -306,9 +312,10 @@ def inner_target(link: BundleEntry, top: str, names: Sequence[str]) -> str | Non
 
 
 def _closed(entry: BundleEntry) -> BundleEntry:
-    """Return `entry` without write permission for the group and others.
+    """Return a file's entry with write permission removed for the group and others, for storing in an artifact.
 
-    A checkout has these permissions only so that steps that run as different users can write to it.
+    The agent may have added those permissions to the checkout only so that steps that run as different users can write
+    to it.
     """
     return entry if entry.kind is FileKind.LINK else replace(entry, mode=entry.mode & ~0o022)
 

@@ -1,4 +1,7 @@
-"""A staging area for the files of one checkout, independent of their source until they are written to a workspace."""
+"""Collects the files of one Git checkout in a temporary directory, from which they are later written to a workspace.
+
+The collected files are unaffected by later changes to the repository that they came from.
+"""
 
 from __future__ import annotations
 
@@ -37,11 +40,11 @@ def refusal(reason: str) -> ExecutionError:
 
 
 class CheckoutFiles:
-    """The staged entries of a checkout, keyed by workspace path.
+    """Collects the files, directories and links of a Git checkout before they are written to a workspace.
 
-    Contents are stored in `scratch`, which the caller creates and removes. A directory must be added before its
-    contents, and no path can be added twice, so nothing is ever written through a symbolic link. The methods that add
-    entries are blocking, and raise ExecutionError or OSError.
+    File contents are held in the temporary directory `scratch`, which the caller creates and removes. A directory must
+    be added before its contents, and no path can be added twice, so nothing is ever written through a symbolic link.
+    The methods that add entries are blocking, and raise ExecutionError or OSError.
     """
 
     def __init__(self, scratch: Path, *, bytes_max: int) -> None:
@@ -86,10 +89,10 @@ class CheckoutFiles:
         self._add(BundleEntry(path=path, size=len(content)))
 
     def add_file(self, path: str, source: str | Path, *, is_executable: bool = False, may_change: bool = False) -> None:
-        """Add a snapshot of a file.
+        """Add the current content of the file `source` to the checkout at `path`.
 
-        The file is copied if it `may_change` in place. Otherwise a hard link suffices, as for Git's files, which are
-        only replaced.
+        Set `may_change` if `source` might be modified in place, so that it is copied. Otherwise a hard link is used
+        where possible, which is safe for files that Git writes because it only ever replaces them.
         """
         kept = f"{self.scratch}/{len(self._entries)}"
         if may_change or not _is_linked(source, kept):

@@ -74,10 +74,12 @@ def read_shallow_commits(shallow: Path) -> frozenset[str]:
 
 
 async def history_of(git: RunGit, commit: str, depth: int, cut: frozenset[str], places: Sequence[str]) -> History:
-    """Return the history of `commit`, limited to `depth` generations as in `git clone --depth`.
+    """Determine which commits and refs a checkout of `commit` includes.
 
-    A `depth` of 0 selects the full history, and all refs whose names start with a prefix in `places`. `cut` lists the
-    commits whose parents the repository lacks, as returned by `read_shallow_commits`.
+    `depth` limits the history as in `git clone --depth`.
+
+    A `depth` of 0 selects the full history, plus all refs whose names start with a prefix in `places`. If the source
+    repository is itself shallow, `cut` lists its commits whose parents are missing.
     """
     if depth:
         return await _generations(git, commit, depth, cut)
@@ -133,7 +135,12 @@ async def write_history(git: RunGit, history: History, directory: Path) -> None:
 def add_history(
     files: CheckoutFiles, history: History, directory: Path, place: CheckoutRepository, submodules: Mapping[str, str]
 ) -> None:
-    """Add a `.git` directory built from the output of `write_history`. `submodules` maps names to URLs."""
+    """Add a repository's complete `.git` directory to the checkout `files`: HEAD, the configuration, the refs, the
+    index and the objects.
+
+    `directory` contains the pack and the index that `write_history` wrote. `submodules` maps each submodule's name to
+    its URL.
+    """
     top = f"{place.prefix}.git"
     for name in _DIRECTORIES:
         files.add_directory(top + name)

@@ -32,10 +32,11 @@ _TICK_S: Final = 0.01  # file timestamps can lag behind the clock by this much
 async def refresh_indexes(
     files: CheckoutFiles, written: Sequence[BundleEntry], tree: FileTree, *, has_mounts: bool
 ) -> None:
-    """Rewrite each index with the stat data that its files have in the workspace.
+    """Update each Git index in the workspace with the stat data of the checked-out files, so that Git does not report
+    them as modified.
 
-    The index gets the same mtime as its files. Git then treats them as "racily clean" and compares their contents, so
-    it also detects a same-size edit made in the same second.
+    The index gets the same modification time as those files. Git then compares their contents too ("racily clean"), so
+    it still detects a same-size edit made in the same second.
     """
     if has_mounts:  # mounts may be too large to list; Docker's API cannot query non-UTF-8 names
         found = await tree.look_at(

@@ -85,9 +85,11 @@ class LastCheckout:
         return pointers
 
     def add_to(self, files: CheckoutFiles, entries: Sequence[TreeEntry], prefix: str, lfs: Mapping[str, Path]) -> None:
-        """Add the checkout's files under `prefix`, replacing LFS pointers with the objects in `lfs`.
+        """Add the files of this cached checkout to a new checkout (`files`), under the directory `prefix`.
 
-        This call blocks.
+        This does blocking I/O.
+
+        `lfs` maps the paths of Git LFS files to their real contents, which are added in place of the pointer files.
         """
         for entry in entries:
             if entry.mode in {listing.DIRECTORY, listing.SUBMODULE}:

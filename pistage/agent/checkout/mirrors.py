@@ -46,10 +46,11 @@ class Mirrors:
 
     @asynccontextmanager
     async def held(self, access: CheckoutAccess, *, is_submodule: bool) -> AsyncIterator[Mirror]:
-        """Lock and yield the Git mirror of the repository that `access` refers to.
+        """Lock and yield the agent's cached copy of the Git repository that `access` refers to.
 
-        An external contributor gets a separate mirror, which starts as a copy of the mirror for trusted runs. The
-        mirror of a submodule starts empty instead, because the contributor may not be allowed to read the submodule.
+        Untrusted runs use a separate copy for each external contributor, such as the author of a fork's pull request.
+        It is seeded from the copy that trusted runs use. A submodule's copy starts empty instead, because the
+        contributor may not be allowed to read the submodule.
         """
         name, trusted = _name_of(access, access.stranger), _name_of(access, "")
         async with self._locked(name) as mirror:

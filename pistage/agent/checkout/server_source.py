@@ -58,7 +58,10 @@ class _Part(Frozen):
 
 
 class _Collection(Mutable, kw_only=False):
-    """A checkout in progress. In an untrusted run, submodules may only come from the servers in `allowed`."""
+    """The working state of a checkout while its repository and submodules are fetched from Git servers.
+
+    In an untrusted run, such as one for a fork's pull request, submodules may only come from the servers in `allowed`.
+    """
 
     checkout: Checkout
     files: CheckoutFiles
@@ -106,7 +109,11 @@ class ServerSource:
 
 
 def _redirected(work: _Collection, part: _Part, access: CheckoutAccess, redirect: RedirectError) -> _Part:
-    """Follow a submodule's redirect, but only to a URL that `.gitmodules` would have been allowed to contain."""
+    """Return the submodule `part` updated to be fetched from the URL that its Git server redirected to.
+
+    Raises an error if that URL would not have been allowed in `.gitmodules`, if there are too many redirects, or if
+    `part` is the main repository.
+    """
     if not part.url or len(part.redirects) == _REDIRECTS_MAX:
         raise redirect
     if (url := redirected_url(access.remote.url, redirect.location)) is None:

@@ -71,7 +71,10 @@ class LocalBlockCache:
         return {name: path for name in names if (path := self.find(name)) is not None}
 
     def keep(self, block: FileBlock, data: bytes | bytearray) -> None:
-        """Store a block if there is enough space."""
+        """Save a block of file data in the agent's disk cache, so that later tasks need not download it.
+
+        Do nothing if there is not enough space.
+        """
         path = self._directory / block.name
         if block.length > self._bytes_max or (block.name in self._sound and path.exists()):
             return

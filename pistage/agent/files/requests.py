@@ -56,7 +56,9 @@ class FileRequests:
         await self._ask("POST", "uploads", pack_fields(upload))
 
     async def missing(self, blocks: Sequence[FileBlock]) -> set[bytes]:
-        """Return the digests of the blocks that the masters do not have yet."""
+        """Ask the masters which of these `blocks` of artifact or cache data they lack, and return the digests of those
+        that must be uploaded.
+        """
         answer = await self._ask("POST", "blocks/missing", wire.pack_value([block.digest for block in blocks]))
         return set(unpack_digests(answer))
 

@@ -53,9 +53,10 @@ class StoredBundle(Frozen, kw_only=False):
 
 
 class FileTransfers:
-    """Transfers bundles of files between the steps' file trees and the masters. Its methods raise ExecutionError.
+    """Uploads artifacts and caches from the steps' file systems to the masters, and downloads them again.
 
-    With `is_kept`, blocks are also stored in the agent's local block cache.
+    Pass `is_kept` to a method to also cache the transferred data on the agent's disk. The methods raise ExecutionError
+    on failure.
     """
 
     def __init__(self, requests: FileRequests, kept: LocalBlockCache) -> None:
@@ -76,7 +77,10 @@ class FileTransfers:
         return self._kept.disk_cache()
 
     async def announce(self, upload: UploadRequest) -> None:
-        """Request permission for an upload. Raises RefusedFilesError with the reason if it is denied."""
+        """Ask the masters for permission to upload an artifact or a cache.
+
+        Raises RefusedFilesError with the reason if it is denied.
+        """
         await self._requests.announce(upload)
 
     async def cache(self, wanted: CacheRequest) -> FoundCache | None:
@@ -92,10 +96,12 @@ class FileTransfers:
         named: PathMapper | None = None,
         is_kept: bool = False,
     ) -> StoredBundle:
-        """Upload `entries` as a bundle. On return, the masters have stored it durably.
+        """Upload the files `entries` from `tree` as one set, such as an artifact or a cache.
 
-        If `top` is given, all entries must be under that directory, and are stored relative to it. Otherwise `named`
-        can map local paths to stored paths.
+        On return, the masters have stored it durably.
+
+        If `top` is given, all entries must be under that directory, and their paths are stored relative to it.
+        Otherwise the optional function `named` maps each local path to the path to store.
         """
         if top:
             named = lambda path: path[len(top) + 1 :]  # noqa: E731
@@ -130,7 +136,10 @@ class FileTransfers:
         return tuple(blocks)
 
     async def _looked_up(self, pieces: Sequence[bytes | bytearray]) -> tuple[list[FileBlock], set[bytes]]:
-        """Hash chunks into blocks. Return the blocks and the digests of those that must be uploaded."""
+        """Hash chunks of file data and ask the masters which of them they lack.
+
+        Return a block (digest and length) for each chunk, and the digests of the blocks that must be uploaded.
+        """
         try:
             blocks = await asyncio.gather(*(run_in_thread(block_of, piece) for piece in pieces))
             return blocks, await self._requests.missing(blocks)
@@ -139,9 +148,11 @@ class FileTransfers:
             raise
 
     async def _some(self, contents: Contents) -> list[bytes | bytearray]:
-        """Read the next few chunks of `contents`, as far as the memory limit allows. Return an empty list at the end.
+        """Read the next few chunks of file data to upload, as many as the memory limit allows.
 
-        Each chunk holds one slot of the semaphore that enforces the limit, until the chunk is stored.
+        Return an empty list at the end of `contents`.
+
+        A semaphore enforces the limit. Each chunk takes one slot, which must be released once the chunk is uploaded.
         """
         pieces: list[bytes | bytearray] = []
         while len(pieces) < _ASKED_AT_ONCE and not (pieces and self._room.locked()):
@@ -169,7 +180,10 @@ class FileTransfers:
     # --- downloads ------------------------------------------------------------------------------------------
 
     async def _read(self, bundle: str, is_kept: bool) -> tuple[BundleRoot, list[BundleEntry]]:
-        """Download a bundle's root and its list of entries."""
+        """Download the metadata of a stored artifact or cache, identified by the digest `bundle`.
+
+        Return its root record, which lists the data blocks, and its list of files.
+        """
         if _NAME.fullmatch(bundle) is None:  # the name comes from another agent and is used in local paths
             raise _damaged()
         try:
@@ -254,7 +268,10 @@ class FileTransfers:
             yield await self._piece(block.name, is_kept=True)  # another cache may have evicted the block meanwhile
 
     async def _piece(self, name: str, is_kept: bool) -> ContentChunk:
-        """Return a block's content from the local cache or from a master."""
+        """Return the block of artifact or cache data with the hex digest `name`, by downloading it from a master.
+
+        With `is_kept`, the agent's disk cache is tried first, and a downloaded block is added to it.
+        """
         if is_kept and (found := await run_in_thread(self._kept.find, name)) is not None:
             return found
         data = await self._requests.get(name)

@@ -107,7 +107,9 @@ class JournalEntry:
         self._notes[key] = note
 
     def notes(self, prefix: str) -> Iterator[tuple[str, Any]]:
-        """Return the (key, value) pairs whose keys start with `prefix`."""
+        """Return the (key, value) pairs that were saved for this attempt with `write` and whose keys start with
+        `prefix`.
+        """
         return iter([(key, note) for key, note in self._notes.items() if key.startswith(prefix)])
 
     async def flush(self) -> None:
@@ -219,7 +221,10 @@ class Journal:
         return entry
 
     async def flush(self) -> None:
-        """Wait until all records are durable. A failed flush is retried once in a new segment."""
+        """Wait until everything in the agent's write-ahead log is safely on disk.
+
+        If the fsync fails, the records are copied to a new file and flushed once more.
+        """
         with _translated():
             try:
                 await self._flush_segment()
@@ -248,7 +253,10 @@ class Journal:
         await self.flush()
 
     def forget(self, entry: JournalEntry) -> None:
-        """Mark all records of the entry as obsolete."""
+        """Remove an attempt from the write-ahead log, so that a restarted agent does not resume it.
+
+        If it was the last one, the file is truncated.
+        """
         self._entries.pop(entry.attempt_id, None)
         with suppress(OSError):  # if this is lost, the masters instruct the next process to abandon the attempt
             if not self._entries and not self._old:

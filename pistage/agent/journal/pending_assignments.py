@@ -78,7 +78,11 @@ class PendingAssignments:
             pending.stop = message
 
     def abandon(self, attempt_id: str) -> None:
-        """Mark a pending attempt as abandoned. Does nothing if the attempt is not pending."""
+        """Prevent an attempt that is assigned but not started yet from ever starting, because the masters have
+        discarded it.
+
+        Does nothing for any other attempt.
+        """
         if (pending := self._pending.get(attempt_id)) is not None:
             pending.is_abandoned = True
 

@@ -53,7 +53,9 @@ class Segment:
 
     @property
     def is_worthless(self) -> bool:
-        """Return whether the segment failed before any record was durable, so that it can be removed."""
+        """Return whether this write-ahead log file can be deleted without loss, because it had an I/O error before any
+        of its records were safely on disk.
+        """
         return self._failure is not None and not self._is_durable and self._flushing is None
 
     def append(self, record: list[Any]) -> None:
@@ -115,12 +117,15 @@ class Segment:
         self.file = file
 
     def clear(self) -> None:
-        """Truncate the file."""
+        """Remove all records from this write-ahead log file by truncating it to zero length."""
         os.ftruncate(self._descriptor, 0)
         self.size = 0
 
     def supersede(self) -> None:
-        """Remove the file after its live records have become durable in another segment."""
+        """Delete this write-ahead log file, and treat its records as flushed.
+
+        Call this once all records that are still needed are safely on disk in a newer file.
+        """
         self._flushed = self._appended
         self.discard()
 

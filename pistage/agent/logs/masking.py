@@ -59,10 +59,11 @@ class Masks:
         return bool(self._longest)
 
     def in_text(self, text: str, *, is_cut: bool = False) -> str:
-        """Return `text` with all secrets masked.
+        """Mask all secrets in a complete string, such as an error message, and return the result.
 
-        This includes secrets that only appear once control sequences are removed, and fragments next to a `…`. Set
-        `is_cut` if the string was truncated without that marker, possibly in the middle of a secret.
+        This also masks a secret that is interrupted by terminal control sequences, and part of a secret at a point of
+        truncation. Such a point is normally marked by `…`. Set `is_cut` if the string was truncated without that
+        marker.
         """
         if not self:
             return text
@@ -138,7 +139,11 @@ class Masks:
         return _replaced(data[:end], sorted([*spans, *self._beside_cuts(data[:end])])).decode(errors="replace")
 
     def _beside_cuts(self, text: bytes) -> Iterator[_Span]:
-        """Yield the spans of secret prefixes just before a `…`, and of secret suffixes just after one."""
+        """Find partial secrets that remain where `text` was truncated with `…`, and yield their (start, end) offsets
+        for masking.
+
+        They are the start of a secret just before the `…`, or the end of one just after it.
+        """
         borders = [0, *(border for cut in _CUT.finditer(text) for border in cut.span()), len(text)]
         for start, stop in zip(borders[::2], borders[1::2], strict=True):
             piece = text[start:stop]
@@ -158,7 +163,12 @@ class Masks:
         return by_end
 
     def _unfinished(self, text: bytes, start: int) -> int:
-        """Return the first offset from `start` where an encoding may start and extend beyond the end of `text`."""
+        """Return the offset at which `text` ends with what could be the start of a secret, in any of its encodings.
+
+        Return `len(text)` if it does not.
+
+        The search starts at `start`, and the earliest such offset is returned.
+        """
         at = max(start, len(text) - self._longest + 1)
         while (found := self._keys.search(text, at)) is not None:
             at = found.start()
@@ -220,7 +230,11 @@ def _with_long_rows_as_text(pieces: list[bytes]) -> list[bytes]:
 
 
 def _sought_of(encodings: set[bytes]) -> set[bytes]:
-    """Return the longest prefixes of `encodings` that the memory limit allows. Many encodings share a prefix."""
+    """Return the prefixes to search for in order to find the encoded secrets (`encodings`) in a log.
+
+    They are as long as the size limit of the search pattern allows. Shorter prefixes take less space, partly because
+    many encodings then share one.
+    """
     length = _SOUGHT_BYTES
     while True:
         sought = {encoding[:length] for encoding in encodings}

@@ -77,7 +77,10 @@ class Outbox:
 
     @property
     def held_bytes(self) -> int:
-        """Return the number of bytes awaiting acknowledgement, excluding tails."""
+        """Return how many bytes of step logs are buffered until the master acknowledges them.
+
+        The separately buffered last bytes of logs that exceed the size limit are not counted.
+        """
         return self._held
 
     # --- called by attempts ------------------------------------------------------------------------------------
@@ -124,7 +127,9 @@ class Outbox:
             self._held += stream.held - held
 
     def note_gap(self, key: StreamKey, offset: int, reason: GapReason) -> None:
-        """Record that an unknown amount of output is missing at `offset`, the current end of the stream."""
+        """Queue a marker that an unknown amount of output is missing from the log stream `key` at `offset`, which must
+        be its current end.
+        """
         stream = self._checked(key)
         stream.add_gap(offset, reason, at=now_ms())
         self._changed(stream, stream.held)
@@ -145,7 +150,9 @@ class Outbox:
             await self._change_of(stream)
 
     def kept_of(self, key: StreamKey) -> tuple[int, int]:
-        """Return the stream's acknowledged length, and how many bytes within that length are missing."""
+        """Return how far the master has stored the log stream `key`: the acknowledged length in bytes, and how many of
+        those bytes are recorded as missing.
+        """
         stream = self._streams.get(key)
         return (stream.acked, stream.missing) if stream else (0, 0)
 
@@ -161,7 +168,12 @@ class Outbox:
         return stream.refused_since + self._wait_s - time.monotonic()
 
     async def _enter(self, stream: OutputStream, length: int) -> int:
-        """Wait for buffer space in FIFO order, and return the number of bytes reserved."""
+        """Wait until the log send buffer has space for `length` bytes, and reserve it.
+
+        Waiting writers are served in order of arrival.
+
+        Return the number of bytes reserved, which is 0 if the stream stopped needing buffer space during the wait.
+        """
         waiting = _WaitingPut(stream.key, length)
         self._waiting_puts.append(waiting)
         try:

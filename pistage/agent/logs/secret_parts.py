@@ -85,7 +85,11 @@ class _Key(Enum):
 
 
 def parts_of(secret: str) -> set[str]:
-    """Return the secret and its sensitive parts, except those too short to be masked."""
+    """Return the strings to mask in logs for `secret`: the whole value, and parts that are sensitive on their own, such
+    as the password in a URL.
+
+    Strings that are too short to be masked are omitted.
+    """
     return {part for part in _of_secret(secret, _DEPTH_MAX) if len(part) >= limits.MASK_CHARS_MIN}
 
 
@@ -118,7 +122,8 @@ def _of_document(text: str, key: _Key, depth: int) -> set[str] | None:
 
 
 def _fields_of(node: object, key: _Key, seen: set[tuple[int, _Key]]) -> Iterator[tuple[_Key, str]]:
-    """Yield all strings under `node` with their classification.
+    """Yield every string in a secret that was parsed as JSON or YAML, paired with whether its field's name suggests a
+    secret, a setting or neither.
 
     A field with a neutral name counts as secret if its parent does, as in `passwords: {ada: …}`.
     """
@@ -136,7 +141,11 @@ def _fields_of(node: object, key: _Key, seen: set[tuple[int, _Key]]) -> Iterator
 
 
 def _of_line(line: str, depth: int) -> set[str]:
-    """Return the line and its sensitive parts, or an empty set for a harmless line."""
+    """Return the strings to mask in logs for one line of a multi-line secret: the line itself and any sensitive values
+    in it.
+
+    Return an empty set for a harmless line, such as `kind: Config`.
+    """
     if _FORM.fullmatch(line) or (
         (title := _SECTION.fullmatch(line) or _COMMENT.fullmatch(line)) and _is_name(title[1])
     ):
@@ -160,7 +169,11 @@ def _of_line(line: str, depth: int) -> set[str]:
 
 
 def _of_field(key: _Key, value: str, depth: int) -> set[str]:
-    """Return a field's value and its sensitive parts, or an empty set for a harmless value."""
+    """Return the strings to mask in logs for one field of a structured secret: its value and any sensitive parts of it.
+
+    `key` is what the field's name suggests: a secret, a setting or neither. Return an empty set if the value appears
+    harmless, such as a region name in a setting.
+    """
     if _NO_VALUE.fullmatch(value):
         return set()
     if depth and value.startswith(("[", "{")) and (parts := _of_document(value, key, depth - 1)) is not None:

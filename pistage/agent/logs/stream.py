@@ -26,7 +26,9 @@ _UNDER_WAY_MAX = 16
 
 
 class StreamSendState(StrEnum):
-    """The protocol state of a log stream with respect to the current master."""
+    """The stage that sending one log to the master has reached: asking how much the master already has, sending data,
+    or stopped for good.
+    """
 
     UNASKED = "unasked"  # the master must be queried for its length before data is sent
     ASKED = "asked"
@@ -62,7 +64,7 @@ class QueuedChunk(Mutable, kw_only=False):
         return self.offset + self.length
 
     def add(self, data: bytes) -> None:
-        """Append bytes."""
+        """Append `data` to this range of log output that is waiting to be sent."""
         self.pieces.append(data)
         self.length += len(data)
 
@@ -232,9 +234,9 @@ class OutputStream:
                 self.held_back -= excess
 
     def end_tail(self, at: int) -> None:
-        """Queue the tail for sending, preceded by a gap that marks the omitted bytes.
+        """Queue the last bytes of an oversized log for sending, preceded by a marker for the bytes that were omitted.
 
-        The tail is the end of the output that was printed after the master's size limit was reached.
+        Once a log reaches the master's size limit, the agent retains only the end of the further output.
         """
         assert self.tail is not None, "the stream is not full"
         base = self._waiting[-1].end if self._waiting else self.acked
@@ -269,7 +271,10 @@ class OutputStream:
                 return None
 
     def _next_due(self) -> float | None:
-        """Return when the first queued item may be sent, or None if it cannot be sent yet."""
+        """Return the monotonic time at which the first queued log message may be sent.
+
+        Return None if the queue is empty, or if the message must wait for the master to acknowledge earlier ones.
+        """
         is_alone = bool(self._under_way) and isinstance(self._under_way[0], QueuedGap)
         if not self._waiting or is_alone or len(self._under_way) >= _UNDER_WAY_MAX:
             return None
@@ -283,9 +288,10 @@ class OutputStream:
         return None if self._under_way else max(self._retry_at, first.due)
 
     def take(self, *, at: int, now: float) -> OutputFrame | OutputGap:
-        """Return the next message to send.
+        """Return this log's next message for the master, and record it as sent.
 
-        `at` is the current UTC time in milliseconds, and `now` is monotonic seconds.
+        The message is log data, a marker for missing output, or an empty message that asks how much the master already
+        has. `at` is the current UTC time in milliseconds, and `now` is monotonic seconds.
         """
         self._sent += 1
         self._sent_at = now
@@ -313,7 +319,9 @@ class OutputStream:
         return OutputFrame(attempt_id=attempt_id, step=step, stream=stream, offset=offset, at=at, data=data)
 
     def _rewind(self) -> None:
-        """Requeue all unacknowledged messages."""
+        """Move the log messages that were sent but not acknowledged back to the front of the queue, so that they are
+        sent again.
+        """
         self._waiting.extendleft(reversed(self._under_way))
         self._under_way.clear()
         self._stale = self._sent
@@ -332,7 +340,12 @@ class OutputStream:
         self._retry_at = 0.0
 
     def on_ack(self, ack: OutputAck, *, at: int) -> None:
-        """Handle an acknowledgement that the master has stored `ack.length` bytes."""
+        """Handle the master's acknowledgement that it has stored the first `ack.length` bytes of this log, and drop
+        them from the buffer.
+
+        The acknowledgement may also show that data must be resent, that stored data was lost, or that the log has
+        reached its size limit.
+        """
         self._answered += 1
         if ack.length > self.acked:
             self.refusal = ""
@@ -384,10 +397,9 @@ class OutputStream:
         self._retry_at = now + retry_s
 
     def _forget(self, ack: OutputAck) -> None:
-        """Drop the data that the master has acknowledged.
+        """Remove from the send queues the log output that the master has acknowledged in `ack`.
 
-        A gap (a marker for missing output) of unknown length counts as acknowledged once the data after it is
-        acknowledged.
+        A marker for an unknown amount of missing output is removed once the data after it is acknowledged.
         """
         self.acked, self.missing = ack.length, ack.missing
         for queue in (self._under_way, self._waiting):
@@ -402,9 +414,10 @@ class OutputStream:
                 queue.popleft()
 
     def _lose(self, ack: OutputAck, at: int) -> None:
-        """Queue a gap for data that was acknowledged earlier but that the master lacks.
+        """Handle an acknowledgement that shows less of the log than was acknowledged before, by queuing a marker for
+        the missing bytes.
 
-        This happens if the masters that stored the data were lost.
+        This happens if the masters that stored those bytes were lost.
         """
         self._rewind()
         first = self._waiting[0] if self._waiting else None

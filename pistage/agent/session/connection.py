@@ -64,16 +64,25 @@ class SessionOwner(Protocol):
     """
 
     def hello(self) -> Hello:
-        """Return the hello message, with the agent's description and its current attempts."""
+        """Return the first message to send after connecting to a master.
+
+        It describes the agent and lists its current attempts.
+        """
 
     async def welcomed(self, welcome: Welcome, *, sent_s: float) -> None:
-        """Handle the start of a session whose hello was sent at `sent_s`. Later messages go to this master."""
+        """Handle a master's acceptance (`welcome`) of the agent's new connection. Later messages go to this master.
+
+        `sent_s` is when the agent sent its first message on the connection.
+        """
 
     def id_taken(self, reason: str) -> None:
         """Switch to a new agent id because another process uses the current one. The next `hello` reports it."""
 
     def answered(self, sent_s: float) -> None:
-        """Handle the response to a heartbeat that was sent at `sent_s`, measured by `boottime_s`."""
+        """Handle a master's response to one of the agent's heartbeats.
+
+        `sent_s` is when the heartbeat was sent, in seconds since boot.
+        """
 
     def received(self, message: ToAgent) -> None:
         """Handle a message from the master. This must not block, since a heartbeat response may be next."""

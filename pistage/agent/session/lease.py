@@ -44,9 +44,10 @@ class Expiry(Frozen):
 
 
 class Lease:
-    """The agent's lease. It starts with a master's first response, unless `resume` restores an earlier one.
+    """Tracks how long the agent may keep running tasks without a response from a master.
 
-    `on_end` is called at every check while the lease is expired.
+    The countdown starts with a master's first response, unless `resume` restores it from before a restart. Once it has
+    expired, every check calls the callback `on_end`.
     """
 
     def __init__(
@@ -132,7 +133,10 @@ class Lease:
                 self._keep()
 
     def _keep(self) -> None:
-        """Save the lease to its file, at most once a second. There is no fsync, since it need not survive a reboot."""
+        """Save when the agent's permission to run tasks (its lease) expires, so that a restarted agent knows it.
+
+        The file is written at most once a second. There is no fsync, since it need not survive a reboot.
+        """
         self._is_unkept = self._now() - self._kept_at < _KEPT_EVERY_S
         if self._is_unkept:
             return

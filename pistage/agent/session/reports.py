@@ -21,9 +21,10 @@ _OUTPUTS_CHARS_MAX = limits.MIB
 
 
 class Reports:
-    """The queue of uncommitted attempt events. Those at the front have been sent but not acknowledged.
+    """Queues attempt events, such as the start or end of a step, until the master confirms that it has committed them.
 
-    A report contains at most `REPORT_BATCH_MAX` events.
+    Events are sent in order, in batches of at most `REPORT_BATCH_MAX`. Sent events stay at the front of the queue until
+    they are confirmed.
     """
 
     def __init__(self) -> None:
@@ -51,7 +52,10 @@ class Reports:
         self._changed.set()
 
     def begin_session(self, first: Sequence[AttemptEvent] = ()) -> None:
-        """Requeue all unacknowledged events for a new session, preceded by the events in `first`."""
+        """Prepare to send all unconfirmed attempt events again, after the agent has connected to a master.
+
+        The events in `first` are sent before the others.
+        """
         if first:
             self._events = deque([*first, *(event for event in self._events if event not in first)])
         self._sent.clear()

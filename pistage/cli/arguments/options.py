@@ -96,7 +96,10 @@ def client_options(
 
 
 def local_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add `client_options` to a command that starts its own cluster, ignoring tokens saved by `pistage login`."""
+    """Add the connection options to a command that starts its own cluster.
+
+    Unlike other commands, it ignores tokens saved by `pistage login`.
+    """
     return client_options(function, has_login=False)
 
 

@@ -79,9 +79,11 @@ async def cluster(
     token: str | None = None,
     is_lasting: bool = False,
 ) -> AsyncIterator[Cluster]:
-    """Run a cluster in the data directory `home` during the block. The caller must hold the lock of `home`.
+    """Run a master and an agent in this process for the duration of the `async with` statement, and yield their URL and
+    token.
 
-    If `choice` is None, the cluster has no agent.
+    `home` is their data directory, which the caller must have locked. `choice` selects the agent's runtime. With None,
+    no agent is started.
     """
     from pistage.master.service import Master
 

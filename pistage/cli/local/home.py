@@ -56,7 +56,11 @@ class LocalDataDir:
         return self.master_dir.exists()
 
     def lock(self) -> AbstractContextManager[bool]:
-        """Try to take the owner's lock, yielding False if another process has it. Process exit also releases it."""
+        """Try to lock the data directory exclusively, which entitles this process to run the local cluster in it.
+
+        The context manager yields False if another process has the lock. The lock is also released if the process
+        exits.
+        """
         return self._locked("lock", fcntl.LOCK_EX)
 
     def guest_lock(self) -> AbstractContextManager[bool]:
@@ -105,9 +109,12 @@ class LocalDataDir:
         )
 
     def publish(self, endpoint: Endpoint) -> None:
-        """Publish the master's address to other processes. The caller must hold the lock.
+        """Write the local master's address to a file, so that other `pistage` processes can connect to it.
 
-        This also revokes the mount paths that guests granted to the previous owner's agent.
+        The caller must hold the data directory's lock.
+
+        This also clears the list of directories that steps may mount, which other commands granted while the previous
+        cluster ran.
         """
         close_paths(self.agent_dir)
         scratch = self._endpoint_file.with_suffix(".new")

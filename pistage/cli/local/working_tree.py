@@ -49,12 +49,17 @@ def read_tree(top: Path, named: str | None = None) -> Commit:
 
 
 def with_name(commit: Commit, agent_dir: Path) -> Commit:
-    """Return a copy of `commit` that includes the name of its working tree, as known to the agent in `agent_dir`."""
+    """Return a copy of `commit`, the description of a local working tree, with the tree's name filled in.
+
+    This is the name by which the local agent, whose data is in `agent_dir`, identifies the tree's directory.
+    """
     return replace(commit, git=replace(commit.git, tree=tree_name(agent_dir, Path(commit.git.directory))))
 
 
 def for_file(commit: Commit, file: str) -> Commit:
-    """Return `commit` with `file` set as the pipeline file to run."""
+    """Return a copy of `commit`, the description of a local working tree, that selects `file` as the pipeline file to
+    run.
+    """
     return replace(commit, git=replace(commit.git, file=file))
 
 
@@ -86,9 +91,11 @@ def body_of(commit: Commit) -> dict[str, Any]:
 
 
 async def _ask_git(top: Path) -> tuple[GitFacts, dict[str, str]]:
-    """Run Git, and return the Git context and the paths under `DIRECTORY` that are tracked or not ignored.
+    """Query Git about the working tree at `top`, and return its details (branch, commit, author and so on) and its
+    possible pipeline files.
 
-    Each path maps to its status tag from `git ls-files -t`.
+    The files are those under `.pistage/` that are tracked or not ignored, as a map from path to status tag in `git
+    ls-files -t`.
     """
 
     async def git(*words: str) -> str:

@@ -227,7 +227,11 @@ def _fit(level: list[TaskProgress], width: int) -> list[list[TaskProgress]]:
 
 
 def _visible_rows(task: TaskProgress) -> list[Row]:
-    """Return the rows of a task's panel. A long list is cut around the current step, and a reused task has none."""
+    """Return the rows of steps to show for a task in the live terminal view.
+
+    A long list is reduced to the rows around the current step. A task whose result was reused from an earlier run has
+    no rows.
+    """
     rows = [] if task.is_reused else list(task.rows)
     if len(rows) <= _STEPS_SHOWN:
         return rows
@@ -281,5 +285,8 @@ def _style(state: str) -> str:
 
 
 def _has_reason_to_show(task: TaskProgress) -> bool:
-    """Return whether to show the task's reason. A running task shows it only while its attempt waits to start."""
+    """Return whether the live view should show the text that explains a task's state.
+
+    For a running task, it does so only if the text explains why the attempt is still waiting to start.
+    """
     return bool(task.reason) and (task.state != "running" or task.reason.startswith("waits"))

@@ -48,9 +48,10 @@ class Printer:
         self._streams: dict[tuple[str, int, str, str], tuple[terminal.TerminalLines, Source]] = {}
 
     def lines(self, item: Chunk | Gap | Line) -> Iterator[str]:
-        """Add a log chunk, line or gap, and return the printable lines that are now complete.
+        """Process the next `item` of a run's logs, and return the lines that are now complete, formatted for printing.
 
-        Any timestamp in their prefix is that of `item`.
+        The item is a chunk of bytes, a line, or a marker for missing output. If timestamps are shown, all returned
+        lines get that of `item`.
         """
         lines = self._streams[item.origin][0] if item.origin in self._streams else terminal.TerminalLines(self._shown)
         self._streams[item.origin] = (lines, item)

@@ -92,7 +92,10 @@ async def _announce(
 
 
 def print_renewed(transferred: Sequence[UserDependent], *, fmt: str = "table") -> None:
-    """Print the new secrets of transferred objects, then raise PistageError if any secret could not be renewed."""
+    """Print the newly generated secrets of objects that were transferred from a removed user to a new owner.
+
+    Afterwards, raise PistageError if any object could not be given a new secret.
+    """
     for one in transferred:
         if "secret" in one and fmt == "table":
             stdio.print_message(f"{_described(one)} has a new secret, which is not shown again:")

@@ -50,9 +50,11 @@ async def remove_after(client: Client, *, name: str, fmt: str = "table") -> None
 
 
 def print_registered(after: Mapping[str, Any] | None, target: str, *, again: str = "", fmt: str = "table") -> None:
-    """Print a newly registered `after` trigger, if any, and suggest a command that runs the pipeline immediately.
+    """Confirm that a pipeline was registered to run after other pipelines (an `after` trigger), and suggest a command
+    that runs it immediately.
 
-    The suggestion is the command line `again` if given, otherwise `pistage run --now` with `target`.
+    `again` is the command line to suggest. Without it, `pistage run --now` is suggested for `target`, the pipeline as
+    the user named it. Does nothing if `after` is None.
     """
     if after is not None:
         stdio.print_message(f"{after['name']}: runs after {_afters(after)}")

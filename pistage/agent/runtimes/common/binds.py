@@ -16,9 +16,10 @@ _WITHOUT_ENGINE: Final = "the action 'Build and Push Image' needs no engine, and
 
 
 def allowed_bind(source: str, roots: Iterable[str]) -> tuple[str, str]:
-    """Return the entry of `roots` that contains `source`, and the normalized path.
+    """Check that a task may bind-mount the host path `source`, which must be under one of the allowed directories
+    `roots`.
 
-    Raises ExecutionError `refused` if mounting the path is not allowed.
+    Return that directory and the normalized path. Raises ExecutionError `refused` if the mount is not allowed.
     """
     path = posixpath.normpath(source)
     root = next((root for root in roots if path == root or path.startswith(root.rstrip("/") + "/")), None)

@@ -28,7 +28,11 @@ _CHECK_RETRIES: Final = 3
 
 
 class DirectoryOwner(StrEnum):
-    """Special values for the owner of a container's directories. Any other value is a user name or id."""
+    """Special values that can replace a user name or id as the owner of the directories created for a container's
+    steps.
+
+    `ROOT` means that all steps run as root, and `SEVERAL` that they run as different users.
+    """
 
     ROOT = ""
     SEVERAL = "*"

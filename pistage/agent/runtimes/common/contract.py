@@ -79,7 +79,10 @@ def refuse_too_many(count: int) -> None:
 
 
 class LaunchGate:
-    """Tracks whether a command may already be running. After `begin`, it must be stopped like a running command."""
+    """A flag that records whether a runtime may already have started a command.
+
+    Once it is set, cancelling the start is not enough: the command must be stopped as if it were running.
+    """
 
     __slots__ = ("has_begun",)
 
@@ -95,14 +98,17 @@ class LaunchGate:
 
 
 class StepCommand(Frozen, not_compared="launch"):
-    """A command to run in a context. `key` is unique within the attempt, such as "3" or "3-retry1".
+    """A command for a runtime to run for a step. `key` is unique within the attempt, such as "3" or "3-retry1".
 
-    A `script` runs with `/bin/sh -e`, and the runtime converts a `program` to an argv. If both are None, the image runs
-    with `entrypoint` and `command`, where None selects the image's own value. `env` is the complete environment.
+    There are three kinds. A `script` is shell code, which runs with `/bin/sh -e`. A `program` is a script in another
+    language, which the runtime converts to an argv. If both are None, the image runs with `entrypoint` and `command`,
+    where None selects the image's own value.
 
-    A program's files are supplied as an `archive` to unpack in the container, or as `binds`, which are pairs of a
-    directory and its read-only mount point. `input` is the path of the file that becomes stdin. `is_resumed` means that
-    an earlier agent process reported the command as started. The runtime calls `launch.begin` when it starts the
+    A program's files are supplied either as an `archive` to unpack in the container, or as `binds`, which are pairs of
+    a directory and its read-only mount point.
+
+    `env` is the complete environment, and `input` is the path of the file that becomes stdin. `is_resumed` means that
+    the command was reported as started before the agent restarted. The runtime calls `launch.begin` when it starts the
     command.
     """
 
@@ -173,18 +179,23 @@ class Sink(Protocol):
         """Return whether the sink discards everything, so that stored output does not have to be read."""
 
     async def write(self, stream: int, offset: int, chunk: bytes) -> None:
-        """Accept bytes of `stream` that start at `offset` of this command's output. Known bytes are skipped.
+        """Add `chunk` to the command's stdout or stderr, at the byte position `offset`.
 
-        Waits while the outbox is full. The caller then stops reading, which slows the command down (backpressure).
+        Bytes that were already received are skipped.
+
+        This waits while the agent's buffer of output for the masters is full. The caller then stops reading, which
+        slows the command down (backpressure).
         """
 
     def length_of(self, stream: int) -> int:
         """Return how many bytes of this command's `stream` have been accepted."""
 
     async def note_gap(self, stream: int, offset: int) -> None:
-        """Record a possible gap: the engine was unavailable after `offset` bytes. A duplicate call is ignored.
+        """Record that output may be missing from `stream` after `offset` bytes, because the container engine was
+        unavailable.
 
-        The amount of lost output is unknown, so the next output is written at `offset`.
+        The amount lost is unknown, so the output that follows is still written at `offset`. A duplicate call is
+        ignored.
         """
 
 
@@ -221,7 +232,7 @@ class ShellPipes(Protocol):
         """Return the next output from either stream, or b"" once the supervisor has exited or is unreachable."""
 
     async def close(self) -> None:
-        """Close both pipes, which terminates the supervisor and all its processes."""
+        """Close the connection in both directions, which ends the debug shell and all of its processes."""
 
 
 class ShellLauncher(Frozen):
@@ -335,7 +346,10 @@ class Executor(Protocol):
         """
 
     async def files_of(self, step: Step) -> FileTree:
-        """Return the file system that `step` sees, rooted at `/`. Call this before its context is retired."""
+        """Return access to the whole file system that `step` sees, rooted at `/`.
+
+        Call this before `retire` removes the step's container.
+        """
 
     async def forget_secrets(self, context: Context, command: StepCommand) -> None:
         """Remove the `secret_files` of a command that has exited. Raises ExecutionError on failure."""
@@ -352,7 +366,8 @@ class Executor(Protocol):
     async def kill(self) -> None:
         """Kill all processes of the attempt, leaving their output readable. This can be called repeatedly.
 
-        If the processes are unreachable, this returns once their lease has expired and they have stopped themselves.
+        If the processes are unreachable, as in a pod on a disconnected node, this waits until they must have stopped
+        themselves. They do so after a fixed time without contact with the agent.
         """
 
     async def close(self) -> None:
@@ -411,7 +426,10 @@ class Runtime(Protocol):
         """
 
     async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:
-        """Remove the resources that this agent left for this cluster, except those of `attempts` and `runs`."""
+        """Remove leftover resources, such as containers and volumes, that this agent created for the cluster.
+
+        Those that belong to the active attempts and runs, whose ids are in `attempts` and `runs`, are not removed.
+        """
 
     async def release(self, run_id: str) -> None:
         """Remove the networks and volumes of a finished run."""

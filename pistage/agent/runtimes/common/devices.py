@@ -80,7 +80,7 @@ class AttemptGpus:
 
 
 def release(pool: GpuPool, attempt_id: str) -> None:
-    """Release all GPUs of an attempt for which no `AttemptGpus` was created."""
+    """Return all GPUs of an attempt to `pool`. Use this if the attempt has no `AttemptGpus` object to do so."""
     for holder in pool.holders(f"{attempt_id}/"):
         pool.release(holder)
 

@@ -25,14 +25,19 @@ _RESOLVE_S: Final = 4.0  # below the leader's timeout; an engine that takes long
 
 
 class ImageQueryResponder:
-    """Resolves the leader's image queries concurrently while `pump` runs."""
+    """Responds when the leader asks which exact images some image names would resolve to on this agent.
+
+    `take` queues the queries, and `pump` processes several of them at a time.
+    """
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self._asked: asyncio.Queue[AskImages] = asyncio.Queue(_WAITING_MAX)
 
     def take(self, asked: AskImages) -> None:
-        """Queue a query, or drop it if the queue is full."""
+        """Queue the leader's request to resolve some image names. If the queue is full, the request gets no
+        response.
+        """
         with suppress(asyncio.QueueFull):
             self._asked.put_nowait(asked)
 

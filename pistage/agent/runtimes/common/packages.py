@@ -30,7 +30,11 @@ class Packages:
     async def ensure(
         self, key: str, holder: str, *, is_there: Callable[[], Awaitable[bool]], make: Callable[[], Awaitable[None]]
     ) -> None:
-        """Install the set with `make` unless it exists. It is protected from eviction until `holder` releases it."""
+        """Ensure that the packages with this cache `key` are installed, calling `make` to install them if they are not.
+
+        The callback `is_there` confirms that a cached installation still exists. The packages are protected from
+        eviction until `let_go` is called for the attempt `holder`.
+        """
         self._holders.setdefault(key, set()).add(holder)
         async with self._locks.setdefault(key, asyncio.Lock()):
             mark = self._mark(key)
@@ -54,7 +58,9 @@ class Packages:
                     del self._locks[key]
 
     async def list_unused(self) -> list[CachedItem]:
-        """Return all installed sets as evictable items. See `DiskCache`."""
+        """Return every cached package installation as a candidate for eviction, whether or not it is currently in
+        use.
+        """
         return [
             CachedItem(
                 name=f"packages={one.stem}", used_ns=one.stat().st_mtime_ns, evict=partial(self._evict, one.stem)

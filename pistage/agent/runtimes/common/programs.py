@@ -139,10 +139,10 @@ def packages_key(program: Program, where: Sequence[str], source: Interpreter) ->
 def install_argv(
     program: Program, command: Sequence[str], source: Interpreter, *, packages: str, index: str
 ) -> list[str]:
-    """Return the argv that installs the requirements into `packages`.
+    """Return the pip or npm command line that installs a script's required packages into the directory `packages`.
 
-    `index` is the path at which the installer sees `source.packages`. Raises ExecutionError if that directory lacks a
-    requirement.
+    The agent may be configured to install from a local directory, `source.packages`. In that case `index` is the path
+    at which the installer sees that directory, and ExecutionError is raised if it lacks a required npm package.
     """
     match program.installer:
         case Installer.PIP:
@@ -207,7 +207,11 @@ def unreadable(directory: Path, error: OSError) -> ExecutionError:
 async def install(
     program: Program, run: Callable[[Sink], Awaitable[Exit]], *, stop: Callable[[], Awaitable[None]] | None = None
 ) -> None:
-    """Run the installer through `run`. Raises ExecutionError if it fails or times out; a timeout also calls `stop`."""
+    """Install a script's packages within a time limit. Raises ExecutionError if the installation fails or times out.
+
+    The callback `run` runs the package manager and returns its exit status. On a timeout, the callback `stop` is called
+    first, if given.
+    """
     said = OutputTail()
     try:
         async with asyncio.timeout(limits.PACKAGES_TIMEOUT_S):

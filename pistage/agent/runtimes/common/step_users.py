@@ -32,9 +32,10 @@ def kinds_of_steps(task: Task) -> dict[tuple[str | None, str], Step]:
 
 
 async def users_of(task: Task, known_user: KnownUser) -> StepUsers:
-    """Return which users other than its owner work in the task's workspace.
+    """Determine whether any step runs as a different user than the first step, whose user owns the workspace.
 
-    An unknown user counts as a different user, and so does the same user name in another image.
+    The result distinguishes root from other such users. A user that cannot be determined counts as different, and so
+    does the same user name in another image.
     """
     if len(kinds := kinds_of_steps(task)) <= 1:
         return StepUsers.NOBODY

@@ -32,7 +32,9 @@ def physical_volume(volume: Volume, run_id: str, index: int) -> str:
 
 
 def volume_names(assign: Assign) -> dict[str, str]:
-    """Map the plan's name of each volume in an assignment to its name on the machine."""
+    """Return the actual name on this machine of each volume in the assignment, keyed by the name that the pipeline
+    uses.
+    """
     return {volume.name: physical_volume(volume, assign.run_id, index) for index, volume in enumerate(assign.volumes)}
 
 

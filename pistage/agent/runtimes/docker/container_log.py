@@ -154,7 +154,11 @@ class ContainerLog(Mutable, kw_only=False):
                 await self._cross(walk, sink)
 
     async def _cross(self, walk: _Walk, sink: Sink) -> None:
-        """Advance past an outage: write the output that the log lost, record a gap, and start a new line buffer."""
+        """Handle the point in a stream's log at which the container engine had an outage.
+
+        Write any output that the agent had received but the log lost, and then mark a gap in `sink`. Any incomplete
+        line is not continued after the gap.
+        """
         heard = self._absences[walk.crossed].heard[walk.stream]
         if (lacking := heard.length - walk.offset) > 0:
             # Write the bytes that the agent received but the engine's log lost. A restarted agent gets them from the

@@ -95,9 +95,11 @@ class EngineSource:
             return with_digest(name, await self._images.engine.fetch_digest(name, auth))
 
     async def _trace(self, name: str, auth: RegistryAuth | None, digest: str, on_answer: Callable[[], None]) -> bool:
-        """Check whether the local copy of an image exists in its registry, by pulling its digest.
+        """Return whether a local image came from its registry, as opposed to being built here, by trying to pull its
+        digest.
 
-        The result is stored, so that the check runs only once per image and registry user.
+        The first time that the registry lacks the digest, RegistryError is raised. The outcome is stored, so that the
+        check runs only once per image and registry user.
         """
         refused = f"{name} refused to {auth.username if auth else ''}"
         if self._known.get(refused) == digest:

@@ -49,9 +49,9 @@ _KILLED = frozenset({137, 143, 255})  # exit codes of containers that were runni
 
 
 class MainProcess:
-    """A running command that is the main process of its container.
+    """Follows a command that runs as the main process of its Docker container: streams its output and reports its exit.
 
-    `absences` is the number of engine outages that occurred before the container started.
+    `absences` is the number of container engine outages recorded before the container started, which are ignored.
     """
 
     def __init__(self, engine: Engine, log: ContainerLog, stream: Stream | None, *, absences: int = 0) -> None:
@@ -119,7 +119,9 @@ class MainProcess:
                 raise ExecutionError(FailureClass.LOST, f"its container is gone: {error.message}") from None
 
     async def _listen(self, sink: Sink) -> bool:
-        """Copy the attached stream to `sink`, and return whether the output is known to be complete."""
+        """Copy the container's live output from `docker attach` to `sink`, and return whether all of it is known to
+        have arrived.
+        """
         stream, self._stream = self._stream, None
         if stream is None:
             return False

@@ -73,7 +73,9 @@ def is_mounted_at_host_path(directory: Path) -> bool:
 
 
 def _mount_points() -> Iterator[tuple[Path, Path]]:
-    """Yield each mount's root within its file system, together with its mount point."""
+    """Yield a pair for each mount in /proc's mountinfo: the source directory within its file system, and the mount
+    point.
+    """
     text = Path("/proc/thread-self/mountinfo").read_text(encoding="utf-8", errors="surrogateescape")
     for line in text.splitlines():
         begin, point = (_ESCAPED.sub(lambda octal: chr(int(octal[1], 8)), field) for field in line.split()[3:5])

@@ -234,6 +234,10 @@ def may_be_id(network: str) -> bool:
 
 
 def refuse_unless_name(network: str, names: Collection[str]) -> None:
-    """Raise `ExecutionError` (`refused`) unless `network` is in `names`, the names of the engine's networks."""
+    """Raise `ExecutionError` (`refused`) unless `network` is one of `names`, the names of the container engine's
+    networks.
+
+    This prevents a task from referring to a network by its id.
+    """
     if network not in names:
         raise refused(f"the engine has no network with the name {network!r}; network ids are not accepted")

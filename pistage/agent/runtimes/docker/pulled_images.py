@@ -39,9 +39,10 @@ class OwnImages:
             self._pulled = msgspec.json.decode(file.read_bytes(), type=dict[str, tuple[set[str], int]])
 
     async def fetch_foreign_ids(self) -> set[str]:
-        """Return the ids of the engine's images that this agent did not pull.
+        """Return the ids of the container engine's images that this agent did not pull, and so must never remove.
 
-        Call this before a pull, because the pull may only add a name to an existing image.
+        Call this before a pull. The pull may only add a name to one of these images, which does not make it the
+        agent's.
         """
         known = set(self._pulled)
         there = await self._engine.image_ids()

@@ -44,7 +44,7 @@ class DockerPackages:
         return f"pistage-packages-{self._agent_id()}-{key}"
 
     async def is_there(self, key: str) -> bool:
-        """Return whether the volume for the package set `key` exists."""
+        """Return whether the volume that caches the script packages with this `key` exists."""
         return await self._engine.volume(self.volume_of(key)) is not None
 
     def installer_of(self, key: str) -> str:

@@ -165,10 +165,10 @@ class SharedContainer:
         await retry_during_shortage(lambda: self._engine.start(container))
 
     async def _inherited(self, fresh: str | None) -> str:
-        """Recover the container after an agent restart, and return its id.
+        """Take over the container that was in use before the agent restarted, and return its id.
 
-        `fresh` is the id of a newly created replacement, if any. The attempt is lost if commands had run in a container
-        that is gone.
+        If that container was gone and a replacement has just been created, `fresh` is the replacement's id. It is
+        accepted only if no command had run in the original. Otherwise `ExecutionError` (`lost`) is raised.
         """
         known = await self._engine.inspect(fresh or self._name)
         begun = (note.removeprefix("exec:").partition("-")[0] for note, _ in self._notebook.notes("exec:"))
@@ -283,7 +283,11 @@ class ExecProcess:
         raise ExecutionError(FailureClass.LOST, "its container stopped while the command was running")
 
     async def _listen(self, sink: Sink) -> Exit | None:
-        """Copy the exec's stream to `sink` until both trailers arrive. Return None if the stream ends before that."""
+        """Copy the command's live output from `docker exec` to `sink`, and return its exit status.
+
+        The status arrives in a final marker on both stdout and stderr. Return None if the connection ends before both
+        have arrived.
+        """
         stream, self._stream = self._stream, None
         assert stream is not None
         reader = TrailerReader(self._nonce, sink)
@@ -383,9 +387,11 @@ class ExecProcess:
 
 
 def _error_of(said: bytes) -> ExecutionError | EngineGoneError:
-    """Return the exception for an engine error that arrived instead of a helper's output.
+    """Return the exception to raise when `docker exec` printed the engine's error message `said` instead of the
+    expected output.
 
-    If the supervisor binary is missing, the error is permanent, because no retry can succeed.
+    If a step has deleted Pistage's step supervisor from the container, the result is a permanent `ExecutionError`,
+    because no retry can succeed. Otherwise it is an `EngineGoneError`.
     """
     if supervisor.PATH.encode() in said and b"no such file" in said.lower():
         reason = f"a step has removed {supervisor.PATH}, which is needed to run commands in its container"

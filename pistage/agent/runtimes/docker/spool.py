@@ -1,4 +1,7 @@
-"""Reads a command's spooled output from a stopped container. Execs cannot run there, so it uses the archive API."""
+"""Recovers a command's output from the files in which it was saved, after its container has stopped.
+
+`docker exec` does not work on a stopped container, so the files are downloaded through the engine's archive API.
+"""
 
 from __future__ import annotations
 

@@ -31,9 +31,11 @@ def needs_supervisor(service: Service, image: Mapping[str, Any]) -> bool:
 
 
 class ExecService(SupervisedService):
-    """A service that runs as an exec in a supervised container.
+    """A service whose command is started with `docker exec`, in a container whose main process is Pistage's step
+    supervisor.
 
-    It also implements `RunningCommand`, because only the reader of an exec's output learns when the exec exits.
+    The class also implements `RunningCommand`. The service's exit is only noticed by reading its output, so that
+    reading must go through this object.
     """
 
     def __init__(

@@ -48,9 +48,10 @@ class PodCommand:
         before: Sequence[bytes] = (),
         launch: LaunchGate | None = None,
     ) -> None:
-        """Start the command unless it was already started.
+        """Start the command line `words` in the pod's container, unless this command was already started.
 
-        `before` contains encoded requests that the supervisor executes first, for example to write the command's files.
+        `before` contains encoded setup requests, for example to write the command's files. The step supervisor in the
+        container executes them first.
         """
         about = start_arguments(words, env, key=self._key, nonce=self.nonce, workdir=workdir, stdin=stdin)
         start = order(SupervisorOrder.START, *about)
@@ -71,7 +72,10 @@ class PodCommand:
         await self._pod.persist(send)
 
     def let_go(self) -> None:
-        """Close the connection that started the command. Call this if its output will not be followed."""
+        """Close the connection through which the command was started. The command continues to run.
+
+        Call this if the command's output will not be streamed.
+        """
         if self._link is not None:
             self._pod.drop(self._link)
             self._link = None

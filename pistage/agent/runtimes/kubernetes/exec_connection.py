@@ -37,10 +37,12 @@ _SAID_BYTES: Final = 4_096
 
 
 class ContainerLink:
-    """A Kubernetes exec connection that sends requests to the supervisor in a container and reads its responses.
+    """A Kubernetes exec connection to the step supervisor, the helper process that runs commands inside a pod's
+    container.
 
-    Reading from it also renews the pod's lease. Methods raise `KubernetesGoneError` if the connection breaks. `on_over`
-    is called with the reason when the supervisor reports that the container has stopped running commands.
+    Reading from it also renews the pod's lease, the time for which commands may run without contact with the agent.
+    Methods raise `KubernetesGoneError` if the connection breaks. If the supervisor reports that the container no longer
+    runs commands, the callback `on_over` receives the reason.
     """
 
     def __init__(
@@ -122,9 +124,11 @@ class ContainerLink:
             raise KubernetesGoneError(f"the exec has ended: {_status_in(bytes(data))}")
 
     async def turn_into(self, *words: str, before: bytes = b"") -> None:
-        """Switch to a supervisor subcommand, such as a file operation or a shell.
+        """Run a subcommand of the step supervisor, such as a file listing or a debug shell, and dedicate this
+        connection to it.
 
-        From then on, the connection carries that subcommand's raw input and output.
+        `words` is the subcommand with its arguments, and `before` contains encoded requests to execute first. From then
+        on, the connection carries the subcommand's raw input and output.
         """
         self._is_verb = True
         await self.send(before, order(SupervisorOrder.VERB, *words))

@@ -140,7 +140,9 @@ class KubernetesExecutor:
         return True
 
     def _pinned_task(self) -> Task:
-        """Return the task with its pinned images and effective pull policies, as the pod will run it."""
+        """Return the task as its pod will run it, with image tags replaced by the resolved digests and with the
+        effective pull policies.
+        """
 
         def pinned(one: Container) -> Container:
             return replace(

@@ -19,7 +19,10 @@ from pistage.wire.bundles import BundleEntry
 
 
 class PodTree(SupervisorFileTree):
-    """A `SupervisorFileTree` for a pod's container. Reads are retried if the connection breaks."""
+    """Lists, reads and writes the files below `top` in one container of a pod.
+
+    Reads are retried if the connection breaks.
+    """
 
     def __init__(self, pod: AttemptPod, container: str, *, top: str, become: bytes = b"") -> None:
         super().__init__(top, spools=SPOOLS, become=become)

@@ -47,9 +47,10 @@ class NodeSource:
 
 
 class PodImages:
-    """Fetches and caches the image configurations of one pod's containers.
+    """Fetches and caches the image configurations, such as entrypoint and user, for one pod's containers.
 
-    `pin_of` returns the pinned reference for an image name, or "".
+    The callback `pin_of` returns the immutable reference that the attempt has chosen for an image name, or "" if there
+    is none.
     """
 
     def __init__(

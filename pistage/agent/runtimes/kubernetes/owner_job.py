@@ -24,7 +24,10 @@ _OVER: Final = frozenset({"Failed", "FailureTarget", "Complete"})
 
 
 class OwnerJob:
-    """The Job that owns all Kubernetes objects of one agent. `owner` is None until `renew` has succeeded."""
+    """Maintains a Kubernetes Job that owns all objects of one agent, so that they are deleted if the agent disappears.
+
+    The attribute `owner` identifies that Job for use in new objects. It is None until `renew` has succeeded.
+    """
 
     def __init__(self, api: KubernetesApi, agent_id: str, *, keep_s: float) -> None:
         self._api = api

@@ -74,8 +74,9 @@ class PodPlacement:
     ) -> PodState:
         """Create the pod, and return its state once all containers run. Raise `ExecutionError` if they never will.
 
-        `tell` receives the reasons that block the pod, so that the task can move to another agent. `tell_progress`
-        receives normal progress. `task` replaces the task in the assignment.
+        During the wait, the callback `tell` receives problems that block the pod, so that the task can be moved to
+        another agent. `tell_progress` receives ordinary progress messages. If `task` is given, the pod is built from it
+        instead of the assigned task.
         """
         self._assign = replace(self._assign, task=task or self._assign.task)
         self._tell, self._tell_progress = tell, tell and (tell_progress or tell)

@@ -159,8 +159,10 @@ class AttemptPod:
         await asyncio.sleep(wait_s)
 
     async def carry_out(self, container: str, *orders: bytes) -> None:
-        """Have the supervisor execute encoded requests, retrying on connection errors. The requests must be
-        idempotent.
+        """Send the encoded requests `orders` to the step supervisor in a container, and wait until it has executed
+        them.
+
+        They are sent again if the connection breaks, so they must be idempotent.
         """
         await self.persist(lambda: self.try_once(container, *orders))
 
@@ -259,9 +261,11 @@ class AttemptPod:
             await asyncio.sleep(_RETRY_MAX_S)
 
     async def lose(self, reason: str, *, is_cut_off: bool = False) -> ExecutionError:
-        """Stop the pod, wait until none of its processes run, and return the error to raise.
+        """Abandon the pod after a failure: stop it, wait until none of its processes run, and return the error for the
+        caller to raise.
 
-        If the pod was already stopping, the error carries the original reason instead of `reason`.
+        The error's message is `reason`, unless the pod was already stopping for another reason, which then takes
+        precedence.
         """
         self._is_to_kill |= not self._trouble
         self._end(reason)
@@ -328,7 +332,9 @@ class AttemptPod:
         await self._stopped.wait()
 
     def note_deletion(self) -> None:
-        """Stop renewing the lease, because the agent is about to delete the pod."""
+        """Record that the agent is about to delete the pod, so that it is treated as stopping and is no longer kept
+        alive by lease renewals.
+        """
         self._is_deleted = True
         self._end("its pod was removed")
 

@@ -23,9 +23,10 @@ _KILL_S: Final = 1.0
 
 
 class PodLease:
-    """The agent's view of a pod's lease. Times are event loop times.
+    """Tracks a pod's lease: the time for which its commands may continue to run without contact with the agent.
 
-    Each renewal grants `length_s`, but never more than `left_s`, the time remaining on the agent's own lease.
+    Each renewal grants `length_s` seconds, but never more than `left_s` returns, which is the time left on the agent's
+    own lease from the masters. All times are on the event loop's clock.
     """
 
     def __init__(self, length_s: float, left_s: Callable[[], float], now: Callable[[], float]) -> None:
@@ -42,9 +43,11 @@ class PodLease:
         return max(_RENEW_MIN_S, min(_RENEW_MAX_S, self._grant_s() / _RENEWALS))
 
     def renew(self, clock: int, *, asked_at: float) -> int | None:
-        """Return the new expiry time on the pod's clock, or None if renewals have stopped.
+        """Extend the time for which the pod's commands may run, and return the new expiry time for the caller to send
+        to the pod.
 
-        `clock` is the time that the pod reported. Both are in tenths of a second.
+        `clock` is the current time as the pod reported it. Both it and the result are in tenths of a second on the
+        pod's clock. Return None if the agent has stopped renewing the lease.
         """
         self.heard_at = self._now()
         if self.is_withheld:

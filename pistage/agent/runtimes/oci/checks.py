@@ -78,7 +78,10 @@ def _scratch(settings: AgentConfig) -> Iterator[Path]:
 
 
 async def _lend(lent: asyncio.Future[asyncio.TaskGroup]) -> None:
-    """Create a task group, publish it through `lent`, and keep it open until cancelled."""
+    """Provide a task group for the background tasks of a runtime under test, and keep it open until cancelled.
+
+    The caller receives the group as the result of the future `lent`.
+    """
     async with asyncio.TaskGroup() as group:
         lent.set_result(group)
         await asyncio.Event().wait()

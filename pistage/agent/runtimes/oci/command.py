@@ -118,7 +118,11 @@ class OciCommand:
             await asyncio.sleep(_AGAIN_S)  # the container is at its process limit
 
     async def _untold(self, *, has_spools: bool) -> Exit:
-        """Determine the exit status when the command's wrapper ended without writing a trailer."""
+        """Determine the exit status of a command whose output lacks the final marker that normally carries it.
+
+        `has_spools` is whether the files with the command's output still exist. Raise `ExecutionError` if the command
+        has no usable result, for example because its container stopped.
+        """
         container = self._container
         is_oom, runs = container.has_killed_for_memory, await container.answers()
         if is_oom and has_spools:
@@ -168,9 +172,9 @@ class OciCommand:
 
 
 class _Spool:
-    """Reads the spool file of one output stream from an offset.
+    """Reads the file in which a command's stdout or stderr is saved, starting at `offset`.
 
-    Steps can replace the file, so it is only opened if it is a regular file.
+    A step could replace the file with something else, so it is opened only if it is a regular file.
     """
 
     def __init__(self, directory: Path, stream: int, offset: int) -> None:

@@ -1,6 +1,6 @@
-"""Creates, starts and removes an OCI container and its bundle.
+"""Creates, starts and removes an OCI container and its bundle, the directory with its configuration and files.
 
-The supervisor is the container's first process, and starts all commands.
+The container's first process is the step supervisor, a small helper program that starts all commands for the agent.
 """
 
 from __future__ import annotations

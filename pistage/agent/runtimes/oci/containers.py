@@ -82,7 +82,11 @@ class AttemptContainers:
         return bool(self._notebook.read(_USED + name))
 
     def note_use(self, name: str) -> None:
-        """Record that the named container is in use. Call this before starting a command in it."""
+        """Record in the journal that commands may have run in the named container, so that it is never silently
+        recreated.
+
+        Call this before starting a command in it.
+        """
         if not self.is_used(name):
             self._notebook.write(_USED + name, True)
 
@@ -102,7 +106,7 @@ class AttemptContainers:
         await stop_containers(self._machine, self._attempt_id, self.named)
 
     async def remove(self) -> None:
-        """Remove everything of the attempt."""
+        """Stop and remove all of the attempt's containers, and release its other resources on this machine."""
         if self._removals:
             await asyncio.wait(self._removals.values())
         await remove_attempt(self._machine, self._attempt_id, self.named)

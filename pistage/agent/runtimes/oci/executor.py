@@ -113,9 +113,9 @@ class OciExecutor:
         return running
 
     async def _forward_ports(self, context: Context) -> None:
-        """Forward the services' ports into a context's container.
+        """Make the ports of the task's services reachable on localhost in a step container (`context`).
 
-        Repeated calls are safe, because the supervisor never starts a command twice.
+        Repeated calls are safe, because the forwarding process is started only once.
         """
         if words := forward_argv(supervisor.PATH, (route for one in self._services for route in one.routes())):
             forwarder = self._containers.command(context.id, "ports")
@@ -133,9 +133,10 @@ class OciExecutor:
         return ShellLauncher(pipes=SocketPipes(link.socket), env=command.env, workdir=command.workdir)
 
     async def _prepared(self, context: Context, command: StepCommand) -> tuple[StepCommand, list[bytes]]:
-        """Return the command with its full environment, and the supervisor requests to send before starting it.
+        """Return the command with its full environment, and the setup requests that must precede its start.
 
-        The requests write the command's files and switch to its user.
+        The requests make the step supervisor in the container write the command's script and secret files, and switch
+        to its user.
         """
         container, image = await self._opened(context), await self._image(context)
         command = output_files.with_directories(self._assign.task, command)

@@ -65,9 +65,9 @@ class NamespaceHolder(Frozen):
 
     @classmethod
     def start(cls, file: Path, argv: Sequence[str]) -> NamespaceHolder:
-        """Start a holder, and block until it signals readiness by writing a byte to stdout.
+        """Start `argv`, a process that keeps a namespace alive, and record its pid in `file`.
 
-        Raise `ToolError` if it does not become ready.
+        Block until it signals readiness by writing a byte to stdout. Raise `ToolError` if it does not become ready.
         """
         words = ["setsid", "--fork", "/bin/sh", "-c", _BEGIN, "sh", *argv]
         pipe, nothing = subprocess.PIPE, subprocess.DEVNULL
@@ -95,7 +95,7 @@ class NamespaceHolder(Frozen):
         return bool(self.birth) and _birth_of(self.pid) == self.birth
 
     def stop(self) -> None:
-        """Kill the holder and its children, and block until it has exited."""
+        """Kill the process that keeps the namespace alive, along with its children, and block until it has exited."""
         with contextlib.suppress(ProcessLookupError):
             if self.is_alive:
                 os.killpg(self.pid, signal.SIGKILL)

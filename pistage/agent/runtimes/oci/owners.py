@@ -1,6 +1,7 @@
-"""Finds the owners of running OCI containers without a data directory, to clean up orphans.
+"""Finds out which agent and attempt each running OCI container belongs to, so that orphaned ones can be stopped.
 
-Each runc process carries its container's owner in an environment variable.
+This works without access to that agent's data directory, because each runc process carries the ids in an environment
+variable.
 """
 
 from __future__ import annotations

@@ -145,9 +145,10 @@ def _file_in(directory: Path) -> Path:
 
 
 async def _new_namespace(file: Path) -> tuple[NamespaceHolder, str]:
-    """Create a user namespace with all ids that the user may have.
+    """Create a user namespace for rootless containers, mapping as many user and group ids as this user may have.
 
-    Return its holder, and the reason if mapping the subordinate ids failed.
+    Return the process that keeps the namespace alive, and a message that is normally "". If mapping the ranges from
+    /etc/subuid and /etc/subgid failed, the message explains why, and only root is mapped.
     """
     why = ""
     try:

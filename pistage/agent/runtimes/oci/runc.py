@@ -44,7 +44,10 @@ class Runc(Frozen):
 
     @property
     def words(self) -> list[str]:
-        """Return runc's command line up to the subcommand. It must be run with the `privileges` prefix."""
+        """Return the arguments that start every runc command line: the program and its state directory.
+
+        The caller appends the subcommand, and must prepend `privileges.prefix` so that runc runs as root.
+        """
         return [self.path, "--root", str(self.state)]
 
     def run(self, name: str, bundle: Path, image: StoredImage, mounts: Sequence[DirectoryMount], listener: int) -> int:

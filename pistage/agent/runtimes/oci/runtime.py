@@ -154,9 +154,11 @@ class OciRuntime:
             log.warning("%s", lack)
 
     async def _state(self) -> Path:
-        """Return runc's state directory, and remove those from earlier boots or from a copied data directory.
+        """Return the directory in which runc records its containers, and delete such directories from earlier boots or
+        from a copied data directory.
 
-        runc does not sync its state, and cannot delete a container whose state file is empty after a power loss.
+        Each boot needs a new one. runc does not sync its state files, and cannot delete a container whose file is empty
+        after a power loss.
         """
         state = self._root / f"runc-{self._root.stat().st_ino}-{boot_id()}"
         for other in set(self._root.glob("runc-*")) - {state}:

@@ -49,9 +49,12 @@ _QUOTA_MIN_US: Final = 1_000
 
 
 class DirectoryMount(Frozen):
-    """A host directory or file to mount into a container. `source` belongs to the agent or has been checked.
+    """A host directory or file to mount into a container.
 
-    An open `descriptor` is given if a task could rename a component of the path. Only that exact file is then mounted.
+    The path `source` is the agent's own, or has been checked as allowed.
+
+    If a task could swap part of that path after the check, `descriptor` is the already opened file. Only that exact
+    file is then mounted.
     """
 
     source: Path
@@ -88,9 +91,10 @@ class ContainerHost(Frozen):
 
 
 def specification_of(wish: OciContainerOptions, host: ContainerHost, *, name: str, hostname: str) -> dict[str, Any]:
-    """Return the config.json for container `name`. Raise `ExecutionError` (`refused`) for unsupported requests.
+    """Return the OCI config.json for the container `name`. Raise `ExecutionError` (`refused`) for unsupported options.
 
-    The bundle must contain the directories `root` and `home`, and `binds/N` for each mount that has a descriptor.
+    The config refers to directories that the caller must create next to it: `root`, `home`, and `binds/N` for each
+    mount that has an open file descriptor.
     """
     network = {"type": "network"} | ({"path": wish.endpoint.namespace} if wish.endpoint else {})
     kinds = ["pid", "mount", "ipc", "uts", *(["cgroup"] if host.groups is None or host.groups.is_unified else [])]

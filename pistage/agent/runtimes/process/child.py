@@ -151,7 +151,9 @@ class ChildProcess:
             self._offsets[number] += len(chunk)
 
     def _widen(self, number: int) -> None:
-        """Enlarge a pipe to hold a whole frame, so that the command and the agent wake each other less often."""
+        """Enlarge the kernel buffer of a stdout or stderr pipe, so that the command and the agent wake each other less
+        often.
+        """
         if self._transports[number].is_closing():  # the pipe was already read to its end
             return
         with suppress(OSError):  # the user's total pipe limit may be reached

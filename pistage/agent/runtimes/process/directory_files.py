@@ -20,7 +20,11 @@ _KINDS: Final = {stat.S_IFREG: FileKind.FILE, stat.S_IFDIR: FileKind.DIRECTORY, 
 
 
 class DirectoryTree:
-    """A `FileTree` made of local directories. If several `places` contain a path, the most specific one is used."""
+    """Lists, reads and writes a step's files in local directories. Implements `FileTree`.
+
+    Each of `places` maps a path that the step sees to a local directory. If several of them contain a file, the one
+    with the longest path is used.
+    """
 
     def __init__(self, places: Sequence[MappedDirectory], *, names: Sequence[str], home: str) -> None:
         self._places = sorted(places, key=lambda place: -len(place.path))

@@ -143,7 +143,11 @@ class ProcessExecutor(ABC):
     async def start_installer(
         self, words: Sequence[str], directory: Path, volumes: Sequence[tuple[Path, str, bool]]
     ) -> ChildProcess:
-        """Start a package installer. See `StartInstaller` for the arguments."""
+        """Start a package manager, such as pip, with the command line `words`.
+
+        `directory` is a private directory for it. Each of `volumes` is a local directory, its mount point, and whether
+        it is read-only.
+        """
 
     @abstractmethod
     def with_outputs(self, command: StepCommand, directory: Path) -> StepCommand:

@@ -85,7 +85,10 @@ class HostExecutor(ProcessExecutor):
         await super().kill()
 
     def _kill_inherited(self) -> None:
-        """Kill unguarded processes, which older agent versions recorded by pid and start time."""
+        """Kill the attempt's processes that an older version of the agent left running before a restart.
+
+        Those versions did not stop their children on exit, but recorded each one's pid and start time in the journal.
+        """
         if not self._notebook.is_inherited:
             return
         for _, (pid, started) in self._notebook.notes("process:"):

@@ -14,9 +14,11 @@ from pistage.core.plans.plan import FailureClass
 
 
 class Interpreters:
-    """The agent's script interpreters: the configured ones, and the default ones that are installed.
+    """Finds the interpreters, such as Python, with which this agent can run scripts without an image.
 
-    `path` is the search path for programs. `within` lists the directories that a script can see, or is None for all.
+    It considers both the configured interpreters and the default ones. `path` is the PATH in which to search. If
+    `within` is given, only interpreters under those directories count, because a sandboxed script cannot see any
+    others.
     """
 
     def __init__(self, settings: AgentConfig, *, path: str, within: Sequence[str] | None = None) -> None:

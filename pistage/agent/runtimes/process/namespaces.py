@@ -33,7 +33,11 @@ KERNEL = ("sys", "sysrq-trigger", "irq", "bus", "fs")
 
 
 class SandboxMounts(Frozen):
-    """The mounts of a sandbox: `directory`, which contains its workspace, /tmp and root, and additional volumes."""
+    """The local directories that are mounted in a sandbox.
+
+    `directory` contains the sandbox's workspace, its /tmp and its root directory. `volumes` lists any additional
+    mounts.
+    """
 
     directory: Path
     volumes: Sequence[tuple[Path, str, bool]] = ()  # (host directory, mount point, read-only)

@@ -141,7 +141,9 @@ class SandboxExecutor(ProcessExecutor):
         return replace(command, env=env, variables=directory)
 
     def places(self, directory: Path, step: Step) -> Sequence[MappedDirectory]:
-        """Return /tmp and the writable volumes."""
+        """Return the directories outside the workspace that a sandboxed step can write to: its /tmp and its writable
+        volumes.
+        """
         mounts = self._mounts(self._assign.task.context_of(step))
         volumes = [
             MappedDirectory(path=target.strip("/"), directory=source)

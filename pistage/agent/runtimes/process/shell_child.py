@@ -17,7 +17,10 @@ _END_S: Final = 10.0
 
 
 class ShellChild(SocketPipes):
-    """`ShellPipes` connected to a supervisor child process. The constructor raises OSError if it cannot be started."""
+    """Starts the helper program that serves a debug shell as a child process, and carries its input and output.
+
+    The constructor raises OSError if the program cannot be started.
+    """
 
     def __init__(self, spec: ProcessSpec) -> None:
         ours, theirs = socket.socketpair()

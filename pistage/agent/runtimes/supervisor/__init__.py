@@ -30,7 +30,10 @@ _MACHINES = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "armv8l": "
 
 @functools.cache
 def of_this_machine() -> Path:
-    """Return the path of the supervisor for this machine. Raises ExecutionError `refused` if there is none."""
+    """Return the path of the step supervisor binary for this machine's CPU architecture.
+
+    Raises ExecutionError `refused` if no binary is included for that architecture.
+    """
     return _found(_MACHINES.get(platform.machine(), platform.machine()))
 
 

@@ -50,10 +50,11 @@ class SupervisorLink(Protocol):
 
 
 class SupervisorFileTree(ListedTree):
-    """A `FileTree` for the directory `top` in a container, accessed through requests to its supervisor.
+    """Lists, reads and writes the files below `top` in a container, by sending requests to the step supervisor inside
+    it.
 
-    `become` is the request that switches to the user who should own new files. `spools` is the supervisor's own
-    directory in the container.
+    `become` is the encoded request that switches to the user who should own new files. `spools` is the supervisor's own
+    directory in the container, which is used for temporary files.
     """
 
     def __init__(self, top: str, *, spools: str, become: bytes = b"") -> None:
@@ -92,7 +93,10 @@ class SupervisorFileTree(ListedTree):
     async def write_by(
         self, link: SupervisorLink, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]
     ) -> None:
-        """Implement `FileTree.write` over the connection `link`."""
+        """Create the files, directories and links in `entries` in the container, using the open connection `link`.
+
+        `contents` yields the concatenated contents of the files. Subclasses call this to implement `FileTree.write`.
+        """
         batch, size = [self._become], 0
         async for one in self._orders(entries, _ContentCutter(contents)):
             batch.append(one)

@@ -73,7 +73,9 @@ def order(kind: SupervisorOrder, *words: object) -> bytes:
 
 
 def frame(kind: SupervisorOrder | SupervisorAnswer, data: bytes | bytearray | memoryview) -> bytes:
-    """Encode a frame with the payload `data`."""
+    """Encode one message of the protocol between agent and step supervisor: the type letter `kind`, the length, and
+    then `data`.
+    """
     return _HEAD.pack(kind.encode(), len(data)) + data
 
 

@@ -70,7 +70,10 @@ class ListedTree(ABC):
 
     @abstractmethod
     def broken(self, what: str) -> Exception:
-        """Build the error for a supervisor command that did not complete."""
+        """Build this runtime's error for a file listing or read in the container that was cut off.
+
+        `what` describes the problem.
+        """
 
     async def find(self, selection: Selection) -> FoundFiles:
         entries: list[BundleEntry] = []

@@ -20,7 +20,11 @@ def forward_argv(program: str, routes: Iterable[tuple[ServicePort, str]]) -> tup
 
 
 async def wait_until_forwarding(command: RunningCommand) -> None:
-    """Wait until the `forward` command is listening. Raises ExecutionError if it cannot listen."""
+    """Wait until the ports of the task's services are reachable on localhost in a container.
+
+    `command` is the started command that sets up the forwarding. Raises ExecutionError if it cannot listen on the
+    ports.
+    """
     if (await command.ended(said := OutputTail())).code != 0:
         text = said.text.decode(errors="replace").strip()
         raise ExecutionError(FailureClass.FAILURE, f"the 'ports' of services cannot be forwarded to localhost: {text}")

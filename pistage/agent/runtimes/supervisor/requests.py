@@ -18,7 +18,10 @@ PIECE_BYTES: Final = 256 * limits.KIB
 def start_arguments(
     words: Sequence[str], env: Mapping[str, str], *, key: str, nonce: str, workdir: str, stdin: str = ""
 ) -> list[object]:
-    """Return the arguments of a request that starts a command."""
+    """Return the arguments of the request that makes the step supervisor start the command line `words`.
+
+    `key` identifies the command in its container. `nonce` becomes part of the marker that ends the command's output.
+    """
     variables = [f"{name}={value}" for name, value in env.items()]
     return [len(variables), *variables, key, nonce, workdir, stdin or "/dev/null", *words]
 
@@ -64,7 +67,10 @@ def secret_removals(command: StepCommand) -> list[bytes]:
 
 
 def program_orders(program: Program, directory: str, packages: str) -> Iterator[bytes]:
-    """Yield the requests that write the files and links in a script's directory."""
+    """Yield the step supervisor requests that write a script's files into `directory` in a container.
+
+    They also create any symbolic links that the script needs to its installed packages, which are in `packages`.
+    """
     for name, content in programs.files_of(program).items():
         yield from file_orders(f"{directory}/{name}", content, 0o644)
     for name, target in programs.links_of(program, packages).items():

@@ -52,7 +52,10 @@ class SupervisedService(ABC):
 
     @abstractmethod
     async def launch(self, words: Sequence[str]) -> None:
-        """Start the service's command under `KEY`, unless it has already been started."""
+        """Start the service's main command, `words`, in its container, unless it has already been started.
+
+        The command gets the fixed id `KEY`.
+        """
 
     async def found(self) -> RunningCommand:
         """Return a handle to the service's already started command, even if it was started before the agent
@@ -97,10 +100,12 @@ class SupervisedService(ABC):
             raise await self._failure(f"was not ready within {limits.SERVICE_READY_TIMEOUT_S} s") from None
 
     async def _wait_until_healthy(self, check: HealthCheck, words: list[str], start_period_s: float) -> None:
-        """Run the health check until it passes. Raises ExecutionError if the service exits or stays unhealthy.
+        """Run the service's health check until it passes.
 
-        `retries` limits only a check from the pipeline file. As in Docker, failures during the image's start period do
-        not count.
+        Raises ExecutionError if the service exits or stays unhealthy.
+
+        A check that the pipeline file defines may fail only `check.retries` times, whereas the image's own check has no
+        such limit. As in Docker, failures during the image's start period do not count.
         """
         uncounted = int(start_period_s / check.interval_s) if check.interval_s else 0
         codes: asyncio.Queue[int] = asyncio.Queue(1)  # results are consumed one at a time

@@ -28,7 +28,11 @@ class ShellGoneError(PistageError):
 
 
 class SupervisedShell:
-    """A debug shell in a step's container. It sends request frames to the supervisor and reads its responses."""
+    """The agent's end of an interactive debug shell in a step's container.
+
+    It exchanges messages, such as input and output, with the step supervisor, the helper process that runs the shell
+    there.
+    """
 
     def __init__(self, place: ShellLauncher) -> None:
         self._place = place
@@ -51,7 +55,10 @@ class SupervisedShell:
         await self._place.pipes.write(_HEAD.pack(order.kind.encode(), len(order.data)) + order.data)
 
     async def receive(self) -> ShellFrame:
-        """Return the next response frame. Raises PistageError for an error frame, invalid data or closed pipes."""
+        """Return the next message from the debug shell, such as a chunk of its output.
+
+        Raises PistageError if the message reports an error, the data is invalid or the connection has closed.
+        """
         await self._fill(_HEAD.size)
         letter, length = _HEAD.unpack_from(self._buffer)
         if length > DATA_BYTES_MAX:  # not a frame: for example, an error message from the engine

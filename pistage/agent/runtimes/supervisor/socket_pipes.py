@@ -1,4 +1,4 @@
-"""`ShellPipes` for a supervisor that is connected through a socket."""
+"""Carries the input and output of a debug shell over a socket."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _READ_BYTES: Final = 131_072
 
 
 class SocketPipes:
-    """`ShellPipes` over a non-blocking socket, which it owns."""
+    """Carries the input and output of a debug shell over a non-blocking socket. `close` closes that socket."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection

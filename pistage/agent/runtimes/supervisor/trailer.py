@@ -20,7 +20,11 @@ _TOLD_BYTES_MAX: Final = 64
 
 
 def exit_in(line: bytes) -> Exit:
-    """Parse an exit status in the supervisor's format, `CODE[:oom][:HUNDREDTHS,KIB]`."""
+    """Parse the exit status that the step supervisor reports for a command, `CODE[:oom][:HUNDREDTHS,KIB]`.
+
+    `oom` marks an out-of-memory kill. HUNDREDTHS is the CPU time in hundredths of a second, and KIB is the memory
+    usage.
+    """
     code, *notes = line.split(b":")
     used = _USAGE.fullmatch(notes[-1]) if notes else None
     usage = StepUsage(cpu_ms=10 * int(used[1]), memory_bytes=1024 * int(used[2])) if used else None
@@ -87,7 +91,7 @@ class TrailerScanner:
 
     @property
     def code(self) -> int | None:
-        """Return the exit code, or None until the trailer has arrived."""
+        """Return the command's exit code, or None until the marker that carries it has appeared in the stream."""
         return None if self.exit is None else self.exit.code
 
     @property

@@ -64,9 +64,10 @@ class AttemptImages(Generic[Image_co]):
         self.pulls = AttemptPulls() if tags is None else tags.pulls
 
     async def resolve_tags(self) -> None:
-        """Pin the tags of locally present images (see `Executor.resolve_tags`).
+        """Choose the exact image that each of the attempt's tags refers to, for the images that are already on this
+        machine.
 
-        A missing image is resolved at its first use, because an earlier step may push it.
+        A missing image is not resolved until its first use, because an earlier step may push it.
         """
 
         async def resolve(tags: AttemptTags, name: str, auth: RegistryAuth | None) -> None:

@@ -65,7 +65,9 @@ class AttemptTags:
         return self.pin_of(name)
 
     async def note_pulled(self, name: str, digest: str) -> None:
-        """Record the digest that a Kubernetes node chose for an unpinned name."""
+        """Record which digest a Kubernetes node pulled for the image `name`, when the agent had not resolved the tag in
+        advance.
+        """
         if self.policies[name] not in {PullPolicy.MISSING, PullPolicy.NEVER}:
             self._store(name, with_digest(name, digest))
         await self.pulls.record(name, digest, False)

@@ -107,9 +107,12 @@ class RegistryClient:
     async def fetch_digest(
         self, reference: ImageReference, auth: RegistryAuth | None, known: str, on_moved: Callable[[], None]
     ) -> str:
-        """Resolve a name to a digest, without retries or caching. Raises RegistryError on failure.
+        """Ask the registry for the current digest of an image, without retries or caching.
 
-        See `ImageRepository.fetch_digest` for `known` and `on_moved`.
+        Raises RegistryError on failure.
+
+        `known` is the last known digest: if it is still current, a HEAD request is enough. `on_moved` is called as soon
+        as the registry reports a different one.
         """
         return await self._repository(reference, auth).fetch_digest(reference.digest or reference.tag, known, on_moved)
 

@@ -197,9 +197,10 @@ def read_contents(configuration: bytes, digest: str, blobs: Sequence[tuple[str, 
 async def resolve_manifest(
     content: bytes, platform: ImagePlatform, fetch: FetchBlob, fetch_blob: FetchBlob | None = None
 ) -> ImageManifest:
-    """Return the image manifest in `content`, or the best one for `platform` if it is a (nested) index.
+    """Return the manifest of the image to run on `platform`, starting from the downloaded manifest `content`.
 
-    As in containerd, the platform of an entry that declares none is read from its configuration. `fetch` retrieves
+    If `content` is a multi-platform index, possibly nested, the best matching entry is fetched. As in containerd, an
+    entry that declares no platform is judged by the platform in its image configuration. The callback `fetch` downloads
     manifests, and also configurations unless `fetch_blob` is given.
     """
     manifest, is_unsaid = read_document(ImageManifest, "its manifest", content), False

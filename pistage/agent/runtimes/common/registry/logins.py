@@ -41,7 +41,10 @@ class AttemptLogins:
             return None
 
     def explained(self, failure: ExecutionError) -> ExecutionError:
-        """Return a pull failure with the masters' reason for denying credentials appended, if there is one."""
+        """Return `failure`, extended with the reason why the masters withheld their stored registry login.
+
+        It is returned unchanged if it is not a pull failure, or if no login was withheld.
+        """
         if not self.refusal or failure.failure is not FailureClass.PULL:
             return failure
         reason = f"{failure.reason}; the stored registry login was not used: {self.refusal}"

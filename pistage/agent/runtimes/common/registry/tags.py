@@ -168,7 +168,11 @@ class ResolvingRuntime(Protocol):
 
 
 def _pause_after(status: int, spent_s: float) -> float:
-    """Return how long to avoid a registry after a failure. A fast failure, as during a restart, is retried soon."""
+    """Return for how many seconds to skip tag lookups in a registry after a request to it failed.
+
+    A rate limit gets the longest pause, and other 4xx statuses get none. Otherwise the pause grows with `spent_s`, the
+    time that the request took, so a registry that fails fast during a restart is retried soon.
+    """
     if status == HTTPStatus.TOO_MANY_REQUESTS:
         return _OUTAGE_S
     is_about_image = HTTPStatus.BAD_REQUEST <= status < HTTPStatus.INTERNAL_SERVER_ERROR

@@ -52,7 +52,9 @@ class UrgentReads:
 
     @contextlib.contextmanager
     def claim(self) -> Iterator[None]:
-        """Make other readers wait for the duration of the block."""
+        """Pause the reading of other containers' output for the duration of the `with` block, so that the caller's read
+        has priority.
+        """
         self._count += 1
         self._none.clear()
         try:

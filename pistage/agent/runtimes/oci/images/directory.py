@@ -164,7 +164,7 @@ class ImageDirectory:
         (self._holds / holder).unlink(missing_ok=True)
 
     def holders(self) -> list[str]:
-        """Return the ids of this agent's attempts that hold images."""
+        """Return the ids of this agent's attempts that currently protect images from eviction."""
         return [file.name for file in _listed(self._holds)]
 
     def evict(self, *, bytes_max: int, used_since: float) -> None:

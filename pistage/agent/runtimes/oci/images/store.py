@@ -74,10 +74,11 @@ _SYNC_AFTER_S: Final = 60.0
 
 
 class StoredImage(Frozen):
-    """An unpacked image that is ready to mount. `id` is the digest of its configuration.
+    """An unpacked image that is ready to mount with overlayfs. `id` is the digest of its configuration.
 
-    `layers` are unique names within `directory`, topmost first. With `directory` as the working directory, they form
-    the `lowerdir` of an overlay mount, which needs `userxattr` when rootless.
+    `layers` lists the subdirectories of `directory` that contain its layers, topmost first and without duplicates. They
+    form the mount's `lowerdir` option, so mount with `directory` as the working directory. A rootless mount also needs
+    `userxattr`.
     """
 
     id: str
@@ -242,11 +243,10 @@ class ImageStore:
                         self._directory.hold(holder, name, contents, is_given=False)
 
     async def is_there(self, holder: str, name: str) -> bool:
-        """Return whether an image is available without a registry.
+        """Return whether an image can be used without contacting a registry.
 
-        If so, protect it from eviction for the attempt `holder`.
-
-        Raise `RegistryError` if an archive is unreadable.
+        If it can, it is also protected from eviction on behalf of the attempt whose id is `holder`. Raise
+        `RegistryError` if an image archive is unreadable.
         """
         return await self._without_registry(holder, parse_reference(name)) is not None
 
@@ -366,7 +366,12 @@ class ImageStore:
         return image
 
     async def _give(self, holder: str, reference: ImageReference, contents: ImageContents) -> StoredImage | None:
-        """Grant an image to `holder` and return it, or None if a layer is missing. The caller checks access."""
+        """Record that the attempt `holder` may use an image, and return the image.
+
+        Return None if one of its layers is missing.
+
+        The caller must already have checked that the attempt is authorized to use the image.
+        """
         async with self._directory.locked():
             if (image := self._assembled(contents)) is not None:
                 self._directory.hold(holder, str(reference), contents, is_given=True)

@@ -37,7 +37,10 @@ class NetworkMember(Frozen):
     aliases: Mapping[str, Sequence[str]]
 
     def line_for(self, reader: NetworkMember) -> str:
-        """Return this member's line for the /etc/hosts of `reader`, with its aliases in their shared networks."""
+        """Return the /etc/hosts line through which another container, `reader`, can reach this one by name.
+
+        It includes this container's aliases only for the networks that both have joined.
+        """
         aliases = [alias for network, own in self.aliases.items() if network in reader.tables for alias in own]
         return name_resolution.host_line(self.address, [self.hostname, *aliases])
 
@@ -102,7 +105,12 @@ class NetworkMembers:
                     name_resolution.remove_host(self._home(member) / "hosts", address)
 
     def add(self, member: NetworkMember, resolver_settings: str) -> None:
-        """Write a new member's files, and add it to its neighbors' hosts files. Raise `OSError` on a full disk."""
+        """Register a container: write its hosts, resolv.conf and hostname files, and make its names known on its
+        networks.
+
+        Its names are added to /etc/hosts of every container that shares a network with it. Raise `OSError` on a full
+        disk.
+        """
         neighbours = self._neighbours_of(member)
         self._members[member.container] = member
         hosts = name_resolution.LOCAL_HOSTS + "".join(other.line_for(member) for other in [member, *neighbours])

@@ -94,7 +94,11 @@ END
 
 
 class Router:
-    """Controls the router namespace and slirp4netns, which both outlive the agent. Methods raise `ToolError`."""
+    """Controls the network namespace that routes traffic between OCI containers, and slirp4netns, which gives them
+    outbound access.
+
+    Both outlive the agent. Methods raise `ToolError` on failure.
+    """
 
     def __init__(self, holder: NamespaceHolder, subnet: IPv4Network, privileges: Privileges) -> None:
         self.subnet = subnet
@@ -172,7 +176,10 @@ class Router:
             await run_in_thread(self._slirp.stop)
 
     async def stop(self) -> None:
-        """Stop the router, which also destroys every namespace in which no container runs."""
+        """Shut down routing and outbound access for all containers.
+
+        This also destroys every container network namespace in which no container is running.
+        """
         await self.close_way_out()
         await run_in_thread(self._holder.stop)
 

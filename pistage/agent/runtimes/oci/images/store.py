@@ -428,8 +428,8 @@ class ImageStore:
     ) -> int:
         """Download and unpack an image layer, and return its size on disk.
 
-        A cached copy is reused only if `source` offers the layer and, if `source` is a remote one, has supplied that
-        layer before.
+        A cached copy is reused only if `source` confirms that it would send the layer. If `source` is a registry, it
+        must also have sent that layer before.
         """
         known, sender = self._directory.layer(layer), f"{source.origin} {layer.digest}"
         if known is not None and (not source.origin or sender in known.sources) and await source.offers(layer):

@@ -71,8 +71,8 @@ class PreparedMaster(Frozen):
 class RestoreChoices(Frozen):
     """Options for restoring a snapshot.
 
-    With `is_replacing`, an existing master's data is moved aside. `skipped_numbers` is how many run numbers to skip; it
-    is estimated if not set.
+    If `is_replacing` is set, an existing master's data is moved aside. `skipped_numbers` is how far to advance run
+    numbers, to avoid repeating those that were assigned after the snapshot. It is estimated if not set.
     """
 
     is_trial: bool = False

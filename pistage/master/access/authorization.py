@@ -56,7 +56,11 @@ class LoginDigests(Protocol):
 
 
 class _Admission(Mutable, kw_only=False, eq=False):
-    """A request in progress. `changes` is the value of `Directory.changes` when its permission was last checked."""
+    """An authorized request that is still in progress, tracked so that it can be disconnected if it loses its
+    permission.
+
+    `changes` is the value of the counter `Directory.changes` when the permission was last checked.
+    """
 
     request: web.Request
     credential: Credential

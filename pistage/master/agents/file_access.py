@@ -37,7 +37,9 @@ _ATTEMPTS_KEPT: Final = 1_000  # attempts whose readable blocks are cached; othe
 
 
 class _Readable(Mutable, kw_only=False):
-    """The bundles that an attempt may read, and the digests of all their blocks."""
+    """The stored file sets, such as artifacts and caches, that an attempt may download, with the digests of all their
+    data blocks.
+    """
 
     bundles: set[str] = field(default_factory=set)
     digests: set[bytes] = field(default_factory=set)

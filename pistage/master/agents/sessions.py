@@ -72,7 +72,10 @@ class Sessions:
         self._on_change = listener
 
     def on_left(self, listener: Callable[[str, int], None]) -> None:
-        """Call `listener` with the id and epoch of each agent that leaves permanently."""
+        """Register `listener` to be called when an agent leaves the cluster permanently.
+
+        It receives the agent's id and its epoch, the number that identifies the agent's registration.
+        """
         self._on_left = listener
 
     def open(self) -> None:

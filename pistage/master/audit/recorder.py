@@ -39,10 +39,10 @@ _REFUSED_BYTES_MAX: Final = 32 * limits.MIB  # enough to remember 16,000 denied 
 
 
 class RequestAuditEntry:
-    """The single audit log entry of a request.
+    """Builds the single audit log entry of a request that may propose several Raft commands.
 
-    Each Raft command of the request carries the entry, with all details collected so far, and replaces the previous
-    version.
+    Each command is stored with the entry, including all details collected so far, and that version replaces the
+    previous one.
     """
 
     def __init__(self, describe: Callable[[Command], AuditEntry]) -> None:
@@ -104,7 +104,8 @@ class AuditRecorder:
         return contextlib.nullcontext() if row is None or self.is_trial else self._replica.witnessed_by(row)
 
     async def correct(self, written: AuditEntry, outcome: AuditOutcome) -> None:
-        """Update the outcome of an entry whose request failed after making its change.
+        """Change the outcome in a stored audit log entry, because its request failed after its change had already been
+        recorded.
 
         If this master has lost leadership, the entry stays unchanged.
         """

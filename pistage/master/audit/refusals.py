@@ -83,7 +83,10 @@ class RejectionCounter:
         return self._tallies[kind]
 
     def due(self, now_ms: int, *, is_last: bool = False) -> list[AuditEntry]:
-        """Return the entries that are due to be written. With `is_last`, return entries for all counted rejections."""
+        """Return audit log entries for the counted rejections whose waiting period has passed.
+
+        If `is_last` is set, as on shutdown, all counted rejections are included regardless of the wait.
+        """
         self._forget(now_ms)
         return [
             replace(tally.entry, count=tally.count, first_at=tally.first_ms)

@@ -53,9 +53,10 @@ class AuditedRoute(Frozen):
 
     @property
     def is_witnessed(self) -> bool:
-        """Return whether an audit log entry is attached to the Raft commands that this route proposes.
+        """Return whether the Raft commands that this route proposes are stored together with an audit log entry.
 
-        Commands from an agent session have no such entry, and a webhook delivery writes its entry separately.
+        That is not the case for commands from an agent session, nor for webhook deliveries, which write their entries
+        separately.
         """
         return self.is_by_leader or self.permission not in {*INTERNAL, Permission.WEBHOOK}
 

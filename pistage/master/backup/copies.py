@@ -79,9 +79,10 @@ def _is_whole(directory: Path, key: StreamKey, length: int, sha256: str) -> bool
 
 
 def verify_archived_logs(directory: Path, *, reads_all: bool) -> None:
-    """Raise PistageError unless the archive has the logs that this directory's stub files refer to.
+    """Check that the archive still has a run's logs, and raise PistageError if not.
 
-    Reads only the end of each file, unless `reads_all` is set.
+    `directory` is the run's log directory, whose `.stub` files point to the archived files. Only the end of each
+    archived file is read, unless `reads_all` is set.
     """
     for path in directory.glob("*.stub"):
         if _is_archived(directory, path.stem):

@@ -138,9 +138,12 @@ class RestoredContents:
         return flaw, place
 
     def _place_in_archive(self, run_id: str) -> tuple[str, str] | None:
-        """Find the archive location of a run that was archived after the state was saved.
+        """Search the archive for a run's logs that were uploaded after the backup was taken.
 
-        The index is uploaded last, so it marks a complete copy.
+        Return their location, or None.
+
+        Only a location that has the log index counts: the index is uploaded last, so it proves that the copy is
+        complete.
         """
         if not self._url:
             return None

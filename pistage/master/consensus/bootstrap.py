@@ -282,7 +282,10 @@ def _group_of_all_founders(founder: Founder, hello: PeerHello, known: Mapping[st
 
 @asynccontextmanager
 async def _placeholder_server(founder: Founder, hello: PeerHello) -> AsyncIterator[None]:
-    """Listen on the master's port during bootstrap, serving hellos to peers and `unavailable` to clients."""
+    """Run a temporary HTTP server on the master's port while the cluster is being formed.
+
+    It serves the handshake message to other masters, and responds to clients with the error `unavailable`.
+    """
 
     async def introduce(request: web.Request) -> web.Response:
         return web.Response(body=pack_hello(hello), content_type="application/octet-stream")

@@ -57,7 +57,7 @@ class Observer(Protocol):
     """Receives callbacks from the Raft driver. They run on the event loop and must not call `step`."""
 
     def replied(self, reply: raft.Reply) -> None:
-        """Handle the Raft core's acceptance or rejection of a request."""
+        """Handle the Raft node's acceptance or rejection of a request, such as a proposal or a membership change."""
 
     def read_ready(self, ready: raft.ReadReady) -> None:
         """Handle the Raft node's confirmation that a pending linearizable read may be served."""

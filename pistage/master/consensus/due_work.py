@@ -45,7 +45,7 @@ class DueWork:
             self._has_new.set()
 
     async def serve(self) -> None:
-        """Perform work as it becomes due, until cancelled."""
+        """Call `do` repeatedly while there is pending work, and sleep while there is none. Runs until cancelled."""
         while True:
             self._has_new.clear()
             try:
@@ -80,7 +80,10 @@ class DueWorkers(Generic[K]):
         self._work = DueWork(replica, self._start_due, is_new=is_new, waiting=waiting)
 
     async def serve(self) -> None:
-        """Start workers for subjects as their work becomes due, until cancelled."""
+        """Start an asyncio task for each key, such as a run or an environment, that has pending work.
+
+        Runs until cancelled.
+        """
         self._busy.clear()
         async with asyncio.TaskGroup() as group:
             self._start = lambda subject: group.create_task(self._follow(subject))

@@ -95,9 +95,10 @@ def key_mismatch_error(ours: PeerHello, theirs: PeerHello) -> PistageError | Non
 
 
 async def has_duplicate(session: aiohttp.ClientSession, hello: PeerHello, url: str) -> bool:
-    """Return whether another process with the node id of `hello` responds at `url`.
+    """Return whether a different process with this master's node id responds at `url`, which means that one data
+    directory is a copy of the other.
 
-    That means that one data directory is a copy of the other.
+    `hello` is this master's own handshake message.
     """
     found = await fetch_hello(session, url) if hello.incarnation else None
     return isinstance(found, PeerHello) and (

@@ -156,7 +156,11 @@ class Members:
                 log.warning("%s cannot be reached to add this master: %s", url, why_unreachable(error))
 
     async def refuse_duplicate(self) -> None:
-        """Raise `PistageError` (`conflict`) if a process with this master's id runs at its previous URL."""
+        """Prevent this master from running on a copy of another live master's data directory.
+
+        Raises PistageError `conflict` if this master's URL has changed, and another process with the same node id
+        responds at the previous URL.
+        """
         await self._refresh()
         ours, registered = self._peers.hello(), self.registered.get(self._replica.node_id)
         known = self._replica.identity.founders.get(ours.node_id, "") if registered is None else registered.url
@@ -168,7 +172,11 @@ class Members:
         self._duplicate_path.unlink(missing_ok=True)
 
     async def watch_for_duplicate(self) -> None:
-        """Stop this master if the master from which its data directory was copied starts later."""
+        """Detect that this master runs on a copy of another master's data directory, even if the original starts later.
+
+        If this master's URL has changed, its previous URL is polled. If a process with the same node id responds there,
+        this master stops.
+        """
         while self._moved_from:
             await asyncio.sleep(_DUPLICATE_EVERY_S)
             if await has_duplicate(self._peers.http, self._peers.hello(), self._moved_from):
@@ -309,7 +317,9 @@ class Members:
         log.info("master=%s was removed", node_id)
 
     def _url_of(self, node_id: str) -> str | None:
-        """Return a member's registered URL, or else the URL from its hello."""
+        """Return a master's URL from the replicated state, or else the URL that it announced in its handshake, or None
+        if neither is known.
+        """
         if node_id == self._replica.node_id:
             return self._peers.hello().url
         return self.registered[node_id].url if node_id in self.registered else self._peers.url_of(node_id)

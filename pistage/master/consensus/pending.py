@@ -54,7 +54,10 @@ class PendingRequests:
         self._numbers = 0
 
     def register(self, answered: Callable[[raft.Reply], None]) -> int:
-        """Return a new token for a request to the core. `answered` is called with the reply."""
+        """Register a request that is about to be submitted to the Raft node, and return a new id for it.
+
+        The callback `answered` is called with the node's reply.
+        """
         self._tokens += 1
         self._reply_handlers[self._tokens] = answered
         return self._tokens

@@ -153,7 +153,10 @@ class RaftLog:
         return entries
 
     def release_entries(self) -> None:
-        """Free the memory of `entries` once the Raft core has loaded them."""
+        """Clear the in-memory list `entries` to save memory.
+
+        Call this once the Raft node has taken over the entries that were read at startup.
+        """
         self.entries = []
 
     def write(self, writes: Sequence[raft.Persist]) -> None:

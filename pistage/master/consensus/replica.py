@@ -102,7 +102,7 @@ class NoPeers:
     """The `PeerTransport` of a single-master cluster, which has no peers to send to."""
 
     def send(self, message: raft.Message) -> None:
-        """Drop the message."""
+        """Discard a Raft message, because a single-master cluster has no other master to send it to."""
 
     async def fetch_snapshot(self, source: str, index: int, path: Path) -> None:
         """Raise `PistageError`, because there is no other master."""
@@ -453,7 +453,10 @@ class Replica:
                 log.warning("leadership was not handed over: %s", error)
 
     async def _hand_over_if_apply_stalls(self) -> None:
-        """Transfer leadership if applying entries stalls. The Raft core only detects stalls of the log."""
+        """Transfer leadership to another master whenever applying Raft entries to the state database stalls.
+
+        This needs its own check, because the Raft node notices only stalled writes to the Raft log.
+        """
         while True:
             await asyncio.sleep(_APPLY_WAIT_S / 2)
             if self.node.leadership is not None and self._driver.apply_s > _APPLY_WAIT_S:

@@ -96,7 +96,10 @@ class BlockFiles:
         return None
 
     def _remove(self, path: Path, opened: BinaryIO) -> bool:
-        """Delete `path` if it is still the opened file and has not been rewritten. Return whether it was deleted."""
+        """Delete the block file at `path`, unless it has been replaced since it was opened as `opened`.
+
+        Return whether it was deleted.
+        """
         with self._removing:
             if not os.path.samestat(os.fstat(opened.fileno()), path.stat()):
                 return False
@@ -119,7 +122,10 @@ class BlockFiles:
         return found
 
     def mark(self, digests: Collection[bytes]) -> list[bytes]:
-        """Return the digests of the blocks that are on this disk, and timestamp them as referenced."""
+        """Check which of these blocks are on this disk, and return their digests.
+
+        Each block that is found is marked as still referenced, which protects it from garbage collection.
+        """
         found = []
         for digest in digests:
             path = self._path(digest)

@@ -103,9 +103,9 @@ class BlockStore:
                 raise outcome
 
     async def _put_once(self, masters: Iterator[str], digest: bytes, data: bytes) -> None:
-        """Store one copy on the first master that accepts it.
+        """Store one copy of a data block, trying the candidates in `masters` until one succeeds.
 
-        Concurrent calls share the `masters` iterator, so each copy goes to a different master.
+        To store several copies, concurrent calls share the same iterator, so that each copy goes to a different master.
         """
         refusal = PistageError(Code.UNAVAILABLE, "too few masters can store files now", hint="try again")
         for node_id in masters:
@@ -192,9 +192,11 @@ class BlockStore:
             log.warning("could not store a local copy of block %s: %s", digest.hex(), refusal)
 
     async def missing(self, digests: Collection[bytes]) -> list[bytes]:
-        """Return the digests of the blocks that too few masters have.
+        """Return the digests of those data blocks that are not stored on enough masters, and so still have to be
+        uploaded.
 
-        The existing copies are renewed, so they are retained for a while even if nothing references them.
+        The copies that do exist are timestamped as newly uploaded, so they are retained for a while even if nothing
+        references them.
         """
         wanted = list(dict.fromkeys(digests))
         members = self._group.membership.members
@@ -244,7 +246,10 @@ class BlockStore:
     # --- on this master ---
 
     async def put_here(self, digest: bytes, data: bytes) -> None:
-        """Store a block on this master's disk; see `BlockFiles.write`."""
+        """Store a block of artifact or cache data on this master's disk only, without replicating it.
+
+        Raises the same errors as `BlockFiles.write`.
+        """
         await self.run(self._files.write, digest, data)
 
     async def get_here(self, digest: bytes) -> bytes | None:

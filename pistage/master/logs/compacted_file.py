@@ -161,7 +161,10 @@ class CompactedFile:
     """
 
     def __init__(self, path: Path, fd: int) -> None:
-        """Take ownership of the file descriptor and read the directory. Callers use `open` instead."""
+        """Take ownership of the file descriptor `fd`, and read the log file's table of contents.
+
+        Do not call this directly; use `open`.
+        """
         self.path = path
         self._fd = fd
         self._number = next(_numbers)
@@ -172,7 +175,7 @@ class CompactedFile:
 
     @classmethod
     def open(cls, path: Path) -> CompactedFile:
-        """Open a compacted file and read its directory.
+        """Open an attempt's compressed log file and read its table of contents.
 
         Raises FileNotFoundError if it does not exist, or PistageError `storage` if it is damaged.
         """
@@ -372,7 +375,10 @@ def expand_compacted(path: Path, directory: Path) -> None:
 
 
 def stub_of(url: str, name: str) -> tuple[bytes, Mapping[StepStream, CompactedStream]]:
-    """Build a stub from the directory of a compacted file in the archive at `url`. Return the stub and the streams.
+    """Build the small pointer file that can replace the local copy of the archived log file `name`.
+
+    It includes the table of contents, which is read from the archive at `url`. Returns the pointer file's content, and
+    the length and digest of each log stream.
 
     Raises PistageError `storage` if the archived file is missing or damaged, or `unavailable` if the archive does not
     respond.

@@ -372,7 +372,10 @@ class LogCompactor:
     async def _seal_repaired(
         self, attempt: _EndedAttempt, streams: Mapping[StepStream, Stream], fresh: Path, damaged: Collection[StepStream]
     ) -> CompactionOutcome:
-        """Compact an attempt with its damaged streams fetched from another master, if their digests match."""
+        """Compress an attempt's logs, replacing the `damaged` streams with copies from another master.
+
+        Each master is tried in turn, until the copies match the digests that the agent reported.
+        """
         into, where = self._directory / f"{attempt.id}.mending", f"run={attempt.run_id} attempt={attempt.id}"
         is_hopeless = True
         try:

@@ -62,9 +62,9 @@ def block_of(records: Iterable[FrameRecord]) -> IndexBlock:
 
 
 def pack(block: IndexBlock, check: int) -> bytes:
-    """Encode an index block summary for the `blocks` file.
+    """Encode the summary of a group of log index records, for storage in the run's `blocks` file.
 
-    `check` is the CRC32 of the log index from its start to the end of this block.
+    `check` is the CRC32 of the log index from its start to the end of this group.
     """
     streams = b"".join(
         _STREAM.pack(_bytes_of(attempt_id), int(step), stream, amount.lines, amount.size)

@@ -1,4 +1,7 @@
-"""Persists the Raft term below which this master has promised to reject replicated logs, in the file `term`."""
+"""Stores the highest Raft term for which this master has accepted a leader's log replication, in the file `term`.
+
+The master rejects logs from the leaders of lower terms, even after a restart.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,10 @@ from pistage.master.state.directories import sync_directory
 
 
 def promised_term(directory: Path) -> int:
-    """Return the promised Raft term, or 0 if there is none. Raises PistageError `storage` if the file is damaged."""
+    """Read the Raft term below which this master rejects replicated logs, or return 0 if none is stored.
+
+    Raises PistageError `storage` if the file is damaged.
+    """
     path = directory / "term"
     try:
         return int(path.read_text())

@@ -107,7 +107,10 @@ def _write_attempt(answer: Fetched, index: Path, start: int, attempt_id: str, in
 
 
 def _write_archived(stub: bytes, into: Path) -> None:
-    """Download the archived logs that a stub points to, and write them as plain files."""
+    """Download an attempt's logs from the archive, and write them uncompressed into the directory `into`.
+
+    `stub` is the content of the local file that points to the archived logs.
+    """
     (into / "stub").write_bytes(stub)
     expand_compacted(into / "stub", into / "whole")
     for path in (into / "whole").iterdir():

@@ -128,10 +128,10 @@ class ReplicationLeader:
         return answer
 
     async def readable(self, run_id: str) -> int:
-        """Return how many records of the run's log index may be shown to readers.
+        """Return how many records of the run's log index are safe to show to clients.
 
-        These are the records that this leader had after catching up with the other masters, plus those replicated
-        since.
+        That covers the records from earlier Raft terms, which this leader first collects from the other masters, and
+        the records that it has replicated since.
         """
         run = self._run_of(run_id)
         if not run.caught_up.is_set():

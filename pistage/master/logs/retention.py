@@ -45,7 +45,7 @@ class OutputRetention:
         self._wake_up.set()
 
     async def serve(self) -> None:
-        """Check every pipeline once a minute, until cancelled."""
+        """Apply the log retention limits to every pipeline once a minute, until cancelled."""
         while True:
             self._wake_up.clear()
             try:
@@ -109,10 +109,10 @@ def _may_exceed(settings: RetentionSettings, pipeline: Pipeline, oldest: int, no
 
 
 class OutputRemover:
-    """Deletes dropped logs from the disk. Run `serve` on every master.
+    """Deletes from this master's disk the logs that retention has marked for deletion. Run `serve` on every master.
 
-    A sweep at startup and every ten minutes finds logs that were dropped while the master was down, or by a change that
-    arrived in a Raft snapshot.
+    Logs are normally deleted as soon as they are marked. A scan at startup and every ten minutes finds those that were
+    marked while the master was down, or by a change that arrived in a Raft snapshot.
     """
 
     def __init__(self, replica: Replica, store: OutputStore, replication: OutputReplication) -> None:
@@ -166,7 +166,9 @@ class OutputRemover:
 
 
 def dropped_runs_by(replica: Replica) -> FindDroppedRuns:
-    """Return a function that queries this master's state for which of the given runs have had their logs dropped."""
+    """Return an async function that takes run ids, and returns those whose logs are marked as deleted in this master's
+    state.
+    """
 
     async def dropped(run_ids: Sequence[str]) -> Collection[str]:
         async with replica.reader.single() as snapshot:

@@ -32,7 +32,9 @@ StreamKey = tuple[str, str, int]  # attempt, step, stream (1 stdout, 2 stderr)
 
 
 class RecordKind(IntEnum):
-    """The type of a log index record: log data, a term barrier, or a gap of missing data."""
+    """The type of a log index record: stored output, a marker for the start of a Raft term (barrier), or a marker for
+    missing output (gap).
+    """
 
     OUTPUT = 1
     BARRIER = 2  # the first record of a leader's term, without data; see `barrier`
@@ -50,11 +52,15 @@ _KIND_OF_GAP: Final = {reason: kind for kind, reason in _GAPS.items()}
 
 
 class FrameRecord(Frozen, kw_only=False):
-    """The index record of a log frame: `length` bytes that a step printed to a stream, starting at byte `offset`.
+    """One record of a run's log index.
 
-    `place` is the offset of these bytes in the stream's file. It differs from `offset` after a gap, which is a record
-    whose `length` bytes are not stored. `lines` is the number of newlines in the frame, `at` is the time in
-    milliseconds UTC, and `term` is the Raft term of the leader that accepted the frame.
+    It describes a chunk of output: `length` bytes that a step printed to stdout or stderr.
+
+    `offset` is the chunk's position in everything printed to that stream, and `place` is its position in the stream's
+    file. The two differ after a gap, which is a record whose `length` bytes are not stored.
+
+    `lines` is the number of newlines in the chunk, `at` is the time in milliseconds UTC, and `term` is the Raft term of
+    the leader that accepted the chunk.
     """
 
     attempt_id: str
@@ -84,7 +90,10 @@ class FrameRecord(Frozen, kw_only=False):
 
     @property
     def makes_room(self) -> bool:
-        """Return whether this is a gap caused by a log size limit, after which the stream's tail is still stored."""
+        """Return whether this record marks output that was omitted because of a log size limit.
+
+        The stream's final output is still stored after such a record.
+        """
         return self.kind is RecordKind.GAP_LIMIT and self.length > 0
 
     @property
@@ -97,7 +106,10 @@ class FrameRecord(Frozen, kw_only=False):
 
     @property
     def is_sound(self) -> bool:
-        """Return whether the record is valid. A power loss can leave zeros in the index, which refer to no file."""
+        """Return whether this log index record is well-formed.
+
+        It may not be after a power loss, which can leave zeros in the index file.
+        """
         if not ids.is_id(self.attempt_id) or self.lines > self.kept:
             return False
         return not self.length if self.is_barrier else self.stream in {1, 2} and self.step != "0"
@@ -282,7 +294,10 @@ def open_compacted(directory: Path, attempt_id: str) -> CompactedFile | None:
 
 
 def close_compacted(directory: Path) -> None:
-    """Close the cached compacted files under `directory`, each once its last reader is done."""
+    """Close the compressed log files under `directory` that are cached as open.
+
+    A file that is being read is closed when its last reader is done.
+    """
     _sealed_files.forget(directory)
 
 

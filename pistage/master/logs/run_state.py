@@ -109,11 +109,14 @@ class OpenRun(Mutable, kw_only=False):
         return self.kept_bytes + self.count * RECORD_BYTES
 
     def stream(self, key: StreamKey) -> Stream:
-        """Return the state of a stream, or an empty state if no data has arrived for it."""
+        """Return the current length of one of the run's log streams, such as a step's stdout, as a `Stream`.
+
+        It is empty if no data has arrived.
+        """
         return self.streams.get(key) or Stream()
 
     def add(self, record: FrameRecord) -> None:
-        """Update the counts with a record that is in the index or about to be written to it."""
+        """Update the run's byte and record counts with one log index record. This does not write the record to disk."""
         if not record.is_barrier:
             if record.key not in self.streams:
                 self.streams[record.key] = Stream()
@@ -168,10 +171,10 @@ class OpenRun(Mutable, kw_only=False):
 
 
 def recover_run(directory: Path) -> OpenRun:
-    """Load a run's state from its index, and truncate its files to match, since a crash can leave unindexed data.
+    """Load a run's log state from its index on disk. Log data that a crash left without an index record is truncated.
 
-    Where a block summary's checksum matches its records, the summary is used instead of the records. That loads a
-    million records in 0.1 s instead of 5 s.
+    For speed, a whole group of index records is loaded from its stored summary if the summary's checksum matches them.
+    That loads a million records in 0.1 s instead of 5 s.
     """
     index = directory / "index"
     run = OpenRun(directory)

@@ -143,9 +143,11 @@ class OutputStore:
         return await self._run_job(lambda: self._writer.extend(term, batches))
 
     async def inventory(self, before: str, limit: int) -> tuple[Extent, ...]:
-        """List up to `limit` runs with logs on this master, newest first, that are older than `before` ("" for all).
+        """List the runs that have logs on this master, newest first, each with its number of index records and the Raft
+        term of the last one.
 
-        The extents are read from the indexes without validation.
+        Returns up to `limit` runs that are older than the run id `before`, or starts at the newest if that is "". The
+        indexes are not validated.
         """
         return await asyncio.to_thread(self._inventory, before, limit)
 

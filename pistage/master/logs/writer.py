@@ -50,13 +50,13 @@ T = TypeVar("T")
 
 
 class AppendResult(Frozen, kw_only=False, not_compared="count"):
-    """The result of appending a log frame to a stream.
+    """The result of appending a chunk of output to a log stream.
 
     - `length`: the stream is durable up to this byte.
-    - `missing`: how many of those bytes are in gaps, and so are not stored.
-    - `is_gap`: the frame started past the end of the stream.
+    - `missing`: how many of those bytes were omitted or lost, and so are not stored.
+    - `is_gap`: the chunk started past the end of the stream.
     - `is_full`: a size limit was reached, so only the last part of the remaining output will be stored.
-    - `count`: once this many records of the run are replicated, so is the stream up to `length`.
+    - `count`: once this many index records of the run are replicated, so is the stream up to `length`.
     """
 
     length: int
@@ -110,7 +110,10 @@ class OutputWriter:
     # --- for this master as leader ------------------------------------------------------------------------------
 
     def write(self, batch: Sequence[IncomingFrame]) -> list[AppendResult | PistageError]:
-        """Append the frames and make them durable together. Return one result or error per frame."""
+        """Append chunks of log output to their runs' files, and sync them to disk together.
+
+        Return one result or error per chunk.
+        """
         touched: dict[str, OpenRun] = {}
         try:
             return self._durably(touched, lambda: [self._append(incoming, touched) for incoming in batch])

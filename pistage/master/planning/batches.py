@@ -163,7 +163,9 @@ class _BatchBuilder:
             raise _too_large(f"the runs have more than {limits.BATCH_TASKS_MAX:,} tasks together")
 
     def refuse_unless_plannable(self, times: int) -> None:
-        """Raise PistageError `too_large` if the pipeline file is too long to be planned this many times."""
+        """Limit the planning work for a batch of runs: raise PistageError `too_large` if the size of the pipeline file,
+        multiplied by `times`, exceeds the limit.
+        """
         _refuse_over(times * self._source_bytes, limits.BATCH_TEXT_BYTES_MAX, "of pipeline text to plan")
 
 

@@ -111,14 +111,17 @@ async def refusal_of_schedule(replica: Replica, schedule_id: str, refresh: Refre
 
 
 def scheduled_submission(commit: Commit, parameters: dict[str, Any]) -> Submission:
-    """Return the submission for a schedule in a commit's pipeline file, with the parameters from its `with`."""
+    """Return the planner's input for a schedule that is defined in a commit's pipeline file.
+
+    `parameters` are the values from the schedule's `with` key.
+    """
     return replace(submission_of(commit), parameters=parameters, is_stored=True, names_secrets=True)
 
 
 def submission_of(commit: Commit) -> Submission:
-    """Return the submission for `commit.git.file`.
+    """Return the planner's input for the pipeline file `commit.git.file`.
 
-    Its `text`, shown to users, is empty for a binary or oversized file.
+    Its `text`, which is shown to users, is empty if the file is binary or too large.
     """
     content, text = commit.files[commit.git.file], ""
     if len(content) <= limits.DOCUMENT_BYTES_MAX:

@@ -125,19 +125,22 @@ def _period_named(timeline: Timeline, schedule: Schedule, text: str, day: date) 
 
 
 def past_time(replica: Replica, schedule_id: str, period: Period) -> ScheduledTime:
-    """Return the logical date for a run of a schedule's past period.
+    """Return the logical date for a run that backfills a past period of a schedule.
 
-    The result uses an older format while some master is too old to support stored intervals.
+    While some master is too old to support stored schedule intervals, the result uses an older format.
     """
     is_stored = replica.command_version >= versions.INTERVALS_SINCE
     return period.scheduled_time(schedule_id, is_backfill=True, is_stored=is_stored)
 
 
 async def load_backfill(replica: Replica, record: Backfill, schedule: Schedule) -> tuple[Backfill, list[Period]]:
-    """Compute the range and run count of a new backfill. Return the updated record and the periods that it will run.
+    """Prepare a new backfill, which runs a schedule for past dates.
 
-    On input, `record.until` is the latest scheduled time that may be backfilled. Raises PistageError if the range is
-    too long, or if the backfill selects periods by earlier results that have been deleted.
+    Returns `record` with its exact time range and run count filled in, and the schedule periods that will run. On
+    input, `record.until` is the latest scheduled time that may be backfilled.
+
+    Raises PistageError if the range is too long, or if `--only` is used to select periods whose earlier results have
+    been deleted.
     """
     first, last = date.fromisoformat(record.first_day), date.fromisoformat(record.last_day)
     async with replica.reader.single() as snapshot:

@@ -31,7 +31,9 @@ class CommitReader(Frozen):
     is_rereading: bool = False  # no ref has moved, so only a missing commit is fetched
 
     def facts_of(self, event: RepositoryEvent, move: HeadMove) -> GitFacts:
-        """Return the Git context of a ref update, as far as it is known without reading the commit."""
+        """Return the repository, ref, commit and event information for the run of a ref update, as far as it is known
+        without reading the commit itself.
+        """
         kind, forge = kind_of(move.ref), self.at_forge
         facts = GitFacts(
             repository=self.name,

@@ -28,11 +28,14 @@ class Deployer:
         self._workers = DueWorkers(replica, self._due, self._follow, waiting="deployment decisions are delayed")
 
     async def serve(self) -> None:
-        """Decide on waiting deployments, until cancelled."""
+        """Decide whether each waiting deployment may proceed, until cancelled."""
         await self._workers.serve()
 
     async def decide_due(self) -> bool:
-        """Run one round of decisions for each environment in turn. Return whether a command was proposed."""
+        """Decide once, for each environment in turn, whether its waiting deployments may proceed.
+
+        Return whether any decision was proposed through Raft.
+        """
         return any([(await self._decide(place))[0] for place in await self._due()])
 
     async def _due(self) -> list[_Place]:

@@ -112,11 +112,11 @@ async def _as_named_now(case: DeploymentCase, ancestry: Ancestry | None) -> list
 
 
 async def _may_precede_unknown(case: DeploymentCase, rivals: Sequence[OrderedDeployment], ancestry: Ancestry) -> bool:
-    """Return whether this commit may be older than a deployment that was made before the known history starts
-    (`known_since`).
+    """Return whether this deployment could revert a newer one that is no longer on record.
 
-    The commit cannot be an ancestor of such a deployment if it was committed after that time. Nor can it be if it
-    descends from a commit that was deployed after that time, because that commit has passed this same check.
+    The environment's deployments are known only from the time `case.known_since`. The commit cannot be older than an
+    unknown deployment if it was committed after that time. Nor can it be if it descends from a commit that was deployed
+    after that time, because that commit has passed this same check.
     """
     own, known = case.own, [one for one in rivals if one.begun_at >= case.known_since]
     if not (case.known_since and case.begun) or any(one.is_rollback for one in (own, *known)):
@@ -136,13 +136,13 @@ async def _may_precede_unknown(case: DeploymentCase, rivals: Sequence[OrderedDep
 async def _superseded_by(
     own: OrderedDeployment, rivals: Sequence[OrderedDeployment], ancestry: Ancestry | None
 ) -> tuple[str, str]:
-    """Check whether another deployment to the same environment supersedes `own`. Return `(reason, doubt)`.
+    """Check whether the deployment `own` is obsolete because of another deployment to the same environment.
 
-    `reason` names the superseding deployment and explains why. If there is none, `doubt` names a deployment whose
-    commit can never be compared with this one. Either string may be "".
+    Returns two messages, either of which may be "". The first names the superseding deployment and explains why. If
+    there is none, the second names a deployment whose commit can never be compared with this one.
 
-    `rivals` are the other deployments, ordered by start time, latest first. The ordering of deployments is not
-    transitive, so all of them are checked, back to the last rollback.
+    `rivals` are the other deployments, latest start first. The ordering of deployments is not transitive, so all of
+    them are checked, back to the last rollback.
     """
     doubt = ""
     # Set once this commit is found to descend from another deployment's commit. That commit was not an ancestor of the

@@ -31,7 +31,10 @@ class EventRate:
         self._times: defaultdict[tuple[bool, bool], deque[float]] = defaultdict(deque)
 
     def admits(self, *, is_of_fork: bool, is_tag: bool) -> bool:
-        """Count an event and return True, or return False if the limit has been reached."""
+        """Return whether one more repository event, such as a push, is within the per-minute rate limit.
+
+        If so, the event is counted.
+        """
         times, now = self._times[is_of_fork, is_tag], time.monotonic()
         while times and times[0] <= now - 60:
             times.popleft()
@@ -84,11 +87,12 @@ async def _plan(
     skipper: PathFilter | None,
     made: Mapping[str, list[FileRun | FileSkip]],
 ) -> str:
-    """Plan one pipeline file for each ref of an event, and append the resulting run or skip to that ref's list in
-    `made`.
+    """Plan one pipeline file for a repository event. Return "" if it gets a run, otherwise the reason why not.
 
-    Returns the reason why the file gets no run, or "" if it gets one. The run for a push also covers the pull requests
-    of its branch, unless their conditions select additional steps.
+    An event can affect several refs, and `commits` has one item for each. The resulting run, or a record that the file
+    was skipped, is appended to that ref's list in `made`.
+
+    The run for a push also counts for the pull requests of its branch, unless their conditions select additional steps.
     """
     push: FileRun | None = None
     outcomes: list[FileRun | FileSkip] = []

@@ -19,10 +19,11 @@ _GONE: Final = re.compile("not our ref|unadvertised object")
 
 
 class CommitHistory:
-    """Commit history queries for one round of work, during which a failed fetch is not repeated.
+    """Answers queries about a repository's commit history from the local clone, fetching commits as needed.
 
-    Methods raise PistageError, with the code `not_found` if the server reports that it lacks a commit. A caller that
-    holds the mirror's lock must pass `may_fetch=False`.
+    A failed fetch is never repeated, so use an instance for one batch of queries only. Methods raise PistageError, with
+    the code `not_found` if the Git server reports that it lacks a commit. A caller that holds the clone's lock must
+    pass `may_fetch=False`.
     """
 
     def __init__(self, parts: PollContext, repository: StoredRepository, *, may_fetch: bool = True) -> None:
@@ -46,7 +47,10 @@ class CommitHistory:
         return await self._read(lambda mirror: mirror.list_files(commit), commit)
 
     async def list_earlier_files(self, commit: str, other: str | None) -> bytes:
-        """List the files of `commit`, or those of its merge base with `other`."""
+        """Return the `git ls-tree` listing of `commit`.
+
+        If the commit `other` is given, list the merge base of the two instead.
+        """
         if other is not None:
             commit = await self._read(partial(MasterMirror.merge_base, commit=commit, other=other), commit, other)
         return await self.list_files(commit)

@@ -130,7 +130,10 @@ class MasterMirror:
         return await self._git("ls-tree", "-r", "-z", commit, output_bytes_max=limits.BUNDLE_FILES_MAX * _CHANGE_BYTES)
 
     async def list_earlier_files(self, commit: str, other: str | None) -> bytes:
-        """List the files of `commit`, which is fetched if necessary, or those of its merge base with `other`."""
+        """Return the `git ls-tree` listing of `commit`, which is fetched if necessary.
+
+        If the commit `other` is given, list the merge base of the two instead.
+        """
         await self._ensure(commit)
         return await self.list_files(commit if other is None else await self.merge_base(commit, other))
 

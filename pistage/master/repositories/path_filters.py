@@ -66,7 +66,11 @@ class PathFilter:
     async def _check_patterns(
         self, plan: Plan, git: GitFacts, passes: Sequence[LastPass]
     ) -> tuple[Plan, dict[str, str]]:
-        """Return the plan with the results of the check for stale patterns, and the reason for each task that fails."""
+        """Check the plan's `paths` for stale patterns, which used to match files but no longer do.
+
+        Returns the updated plan, and an error message for each task that must fail. The plan also records which
+        patterns match files now, for later checks.
+        """
         if self._replica.command_version < versions.FAILED_ATTEMPTS_SINCE:
             return plan, {}
         self._files = self._files or await load_files(self._mirror.list_files(git.commit))

@@ -250,10 +250,10 @@ class RepositoryPoller:
     async def _catch_up(
         self, repository: StoredRepository, unread: Sequence[tuple[RepositoryEvent, PistageError]], cause: str
     ) -> None:
-        """Mark a restored repository as caught up.
+        """After a restore from backup, record that the repository's refs in the state are up to date again.
 
-        After a few polls, refs that still cannot be read are recorded without runs, so that they do not block all
-        others.
+        This is postponed while some refs cannot be read (`unread`). After a few polls, those refs are recorded without
+        runs, so that they do not block all others.
         """
         self._looks_since_restore += 1
         if unread and self._looks_since_restore < _RESTORE_LOOKS_MAX:

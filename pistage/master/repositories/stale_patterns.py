@@ -58,13 +58,22 @@ class StalePatterns:
         return ""
 
     def failure_if_unknown(self, key: str, patterns: Sequence[str], problem: PistageError) -> str:
-        """Return why a task must fail if `problem` hides what its patterns select, or "" if none can be stale."""
+        """Return the error message for a task whose path patterns could not be checked for staleness because of the
+        error `problem`.
+
+        Returns "" if none of the patterns can be stale anyway, for example because no task has passed before.
+        """
         if not self._passes or not checked_patterns(patterns):
             return ""
         return f"{key} could not be checked for stale patterns: {_explained(key, problem)}"
 
     async def failures(self, files: CommitFiles | PistageError, paths: Mapping[str, Sequence[str]]) -> dict[str, str]:
-        """Return the reason for each task that fails because of its `paths`. `files` are those of the run's commit."""
+        """Check each task's `paths` for stale patterns, which used to match files but no longer do.
+
+        Return an error message for each task that must fail.
+
+        `files` lists the files of the run's commit, or is the error that prevented listing them.
+        """
         found = {}
         for task, patterns in paths.items():
             key = "on.paths" if task == WHOLE_FILE else "paths"
@@ -78,9 +87,12 @@ class StalePatterns:
         return {task: failure for task, failure in found.items() if failure}
 
     async def _files_at(self, last: LastPass) -> CommitFiles:
-        """Return the files to compare with. Raise PistageError if they cannot be listed.
+        """Return the files of the commit in which a task last passed (`last`).
 
-        An older commit or another branch may never have had the files, so it is compared with the merge base.
+        Raise PistageError if they cannot be listed.
+
+        The run's own commit may be older than that one, or on another branch, and so may never have had those files. In
+        that case, the merge base of the two commits is listed instead.
         """
         may_be_older = self._git.event is GitEvent.MANUAL or "" < self._retry_of < last.run_id
         wanted = (last.commit, self._git.commit if last.ref != self._git.ref or may_be_older else None)
@@ -128,7 +140,10 @@ def with_failures(plan: Plan, failures: Mapping[str, str]) -> Plan:
 
 
 def failure_for(key: str, task: str, stale: Sequence[str], last: LastPass) -> str:
-    """Return a task failure reason that lists the `stale` patterns, or "" if there are none."""
+    """Format the error message for a task whose path patterns `stale` used to match files but no longer do.
+
+    Return "" if there are no such patterns.
+    """
     if not stale:
         return ""
     names = shortened(", ".join(f"'{one}'" for one in stale), 300)

@@ -33,11 +33,10 @@ _UNDER_WAY: Final = (StatusState.PENDING, StatusState.RUNNING)
 
 
 class _Due(Frozen, kw_only=False):
-    """The commit statuses that are due to be posted for one check: the check's own status, and those of its
+    """The commit statuses to post for one pipeline on one commit: the pipeline's own status, and those of its
     deployments.
 
-    Several runs can contribute to one check. `parts` holds the contributions whose final result has not been posted
-    yet.
+    Several runs can contribute to the same status. `parts` holds those whose final result has not been posted yet.
     """
 
     status: CommitStatus

@@ -17,7 +17,11 @@ _UNFILTERED: Final = (GitEvent.TAG, GitEvent.SCHEDULE, GitEvent.MANUAL)  # the `
 
 
 async def check_paths(parts: PollContext, project: str, plan: Plan, paths: Mapping[str, tuple[str, ...]]) -> Plan:
-    """Return the plan in which each task with a stale pattern in its `paths` fails."""
+    """Check the `paths` of a tag run, scheduled run or manual run for stale patterns, which used to match files but no
+    longer do.
+
+    Returns the plan, changed so that each task with such a pattern fails.
+    """
     if (git := plan.git) is None or git.event not in _UNFILTERED:
         return plan
     async with parts.replica.reader.snapshot() as snapshot:

@@ -99,11 +99,11 @@ class Watch:
         return answer
 
     async def read(self, read: Read[T], *, is_viewer: bool) -> T:
-        """Poll the repository, then call `read` on the result and return its value.
+        """Poll the repository for its current refs, then call `read` to get data from its commits, and return the
+        result.
 
-        The number of concurrent callers is limited.
-
-        Set `is_viewer` for read-only requests. These are served one at a time, and reuse the last poll if it is recent.
+        Raises PistageError `unavailable` if too many callers are waiting. Set `is_viewer` for requests that change
+        nothing. Those are served one at a time, and reuse the last poll if it is recent.
         """
         if self._readers >= limits.REPOSITORY_READERS_MAX:
             message = f"{self._readers} requests are already waiting to read {self._repository.name}"
@@ -115,7 +115,10 @@ class Watch:
             self._readers -= 1
 
     async def refresh(self) -> None:
-        """Trigger a poll and wait until its results are in the state. Do not wait if the last poll was slow."""
+        """Request an immediate poll of the repository, and wait until its results are recorded.
+
+        If the previous poll was slow, this returns without waiting.
+        """
         self._must_look.set()
         if not self._is_slow:
             await self._next_look_is_over.wait()

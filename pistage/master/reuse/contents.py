@@ -37,10 +37,12 @@ class SelectedFiles(Frozen):
 
 
 class ContentDigests:
-    """Computes digests of the files in commits, working trees and artifacts. Methods raise PistageError.
+    """Computes digests of the files in commits, working trees and artifacts, for result reuse.
 
-    Commits and bundles are immutable, so their digests are cached. `opened_trees` returns the working trees that may be
-    read.
+    Methods raise PistageError.
+
+    Commits and artifacts are immutable, so their digests are cached. The callback `opened_trees` returns the local
+    working trees that may be read.
     """
 
     def __init__(
@@ -82,7 +84,10 @@ class ContentDigests:
         return found
 
     async def list_earlier_files(self, repository: StoredRepository, commit: str, other: str | None) -> bytes:
-        """List the files of `commit`, or those of its merge base with `other`."""
+        """Return the `git ls-tree` listing of `commit`.
+
+        If the commit `other` is given, list the merge base of the two instead.
+        """
         return await self._history_of(repository).list_earlier_files(commit, other)
 
     async def changed(self, repository: StoredRepository, old: str, new: str, patterns: Patterns) -> list[str]:

@@ -39,7 +39,11 @@ from pistage.value import Frozen, field, replace
 
 
 class DueRun(Frozen):
-    """A run with tasks whose reuse keys are due. `patterns` holds the `reuse.paths` of all its unfinished tasks."""
+    """A run with tasks that are waiting for a decision on result reuse, and the data needed to compute their reuse
+    keys.
+
+    `patterns` holds the `reuse.paths` of all its unfinished tasks.
+    """
 
     row: Row
     git: GitFacts | None
@@ -52,9 +56,10 @@ class DueRun(Frozen):
 
 
 class KeyedTask(Frozen):
-    """A fully evaluated task with its reuse key.
+    """A task with its runtime expressions evaluated, and the key under which a reusable result is looked up.
 
-    For a working tree, `files` is the digest of the input files, which the agent must confirm.
+    If the run uses a local working tree instead of a commit, `files` is the digest of the input files, which the agent
+    must confirm.
     """
 
     task: Task

@@ -57,7 +57,10 @@ class ReuseDecider:
         await self._workers.serve()
 
     async def decide_due(self) -> bool:
-        """Run one round of decisions for each run in turn. Return whether a command was proposed."""
+        """Decide once, for each run in turn, whether its ready tasks can reuse earlier results.
+
+        Return whether any decision was proposed through Raft.
+        """
         return any([await self._decide(run_id) for run_id in await self._due()])
 
     async def _due(self) -> list[str]:
@@ -86,7 +89,9 @@ class ReuseDecider:
 
 
 class _Round:
-    """One round of reuse decisions, for the tasks of a run that are due at the same time."""
+    """Decides, for the tasks of one run that became ready at the same time, whether each can reuse an earlier
+    result.
+    """
 
     def __init__(self, replica: Replica, contents: ContentDigests, images: ImageCheck, run: DueRun) -> None:
         self._replica, self._contents, self._images, self._run = replica, contents, images, run.row
@@ -166,7 +171,9 @@ async def _load_run(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> DueR
 
 
 def _takes_untrusted(source: Row) -> bool:
-    """Return whether the agent that produced a result is known to accept untrusted runs."""
+    """Return whether the earlier task result `source` was produced by an agent that is known to accept untrusted
+    runs.
+    """
     return source["info"] is not None and not codec.from_json(AgentInfo, source["info"]).refuses_untrusted
 
 

@@ -38,10 +38,10 @@ async def refuse_unless_guarded(snapshot: Snapshot, attempt: Row, use: StepSecre
 
 
 async def action_for_token(snapshot: Snapshot, attempt: Row, use: StepSecret) -> str:
-    """Return the registered action that a step's identity token may name, or "" if there is none.
+    """Return the name of the registered action to include in the claims of a step's identity token, or "" for none.
 
-    If an unaccepted action can influence the task, the token names no action. In a repository's run, where the token
-    would name the ref, PistageError `forbidden` is raised instead.
+    No action is included if the task can be influenced by an action version that no admin has accepted. If that happens
+    in a run of a repository, whose token would also claim a Git ref, PistageError `forbidden` is raised instead.
     """
     name = next(
         (name for name, is_present in (await actions_requesting(snapshot, attempt, use)).items() if is_present), ""

@@ -16,7 +16,11 @@ def needed_keys(state: Path) -> tuple[str, ...]:
 
 
 def try_keys(state: Path, keys: Sequence[ClusterKey], *, lost: Sequence[str] = ()) -> None:
-    """Raise PistageError `usage` unless `keys` decrypt the state's secrets. Secrets under `lost` keys are skipped."""
+    """Check that the cluster keys `keys` can decrypt the secrets in the state database at `state`, and raise
+    PistageError `usage` if not.
+
+    `lost` lists the fingerprints of lost keys. Secrets that need those keys are skipped.
+    """
     known = {key.fingerprint: key for key in keys}
     for key_id, wrapped, wrapped_by in secret_queries.data_keys_in(state):
         if wrapped_by not in lost:

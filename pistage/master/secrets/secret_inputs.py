@@ -41,7 +41,10 @@ class SecretInputStore:
         self.has_passwords_left = True  # whether stored pipeline files may still contain plaintext passwords
 
     def name(self, value: str) -> str:
-        """Return the suffix of the name under which `value` is stored. Raises PistageError `conflict` without a key."""
+        """Derive an identifier from a secret value. It forms the last part of the name under which the value is stored.
+
+        Raises PistageError `conflict` if this master has no cluster key.
+        """
         return self._store.name_given(value)
 
     async def keep(self, project: str, values: Mapping[str, str], owner: str) -> None:
@@ -103,7 +106,10 @@ class SecretInputStore:
                 log.info("deleting unused secret inputs failed; will retry: %s", error)
 
     async def forget(self, since: int) -> None:
-        """Delete the values that nothing refers to, except those submitted after `since`."""
+        """Delete the submitted secret values that no run or pipeline file refers to any more.
+
+        Values submitted after the time `since` are retained.
+        """
         async with self._replica.reader.single() as snapshot:
             old = await secret_queries.given_until(snapshot, since)
         named = await asyncio.to_thread(_named_in, self._replica.reader.path) if old else set()

@@ -179,9 +179,10 @@ class SecretStore:
 
     @asynccontextmanager
     async def sealing(self, project: str, name: str) -> AsyncIterator[Seal | None]:
-        """Yield a function that encrypts the next version of a secret, which the block must then propose.
+        """Yield a function that encrypts a value as the next version of the secret `name`.
 
-        Yields None unless every master can decrypt the result.
+        The caller must propose the encrypted value through Raft before leaving the `async with` statement. Yields None
+        instead unless every master would be able to decrypt it.
         """
         if not self.is_shared:
             yield None

@@ -72,7 +72,9 @@ class AfterRunsTrigger:
         return bool(due)
 
     async def _due(self) -> list[_Due]:
-        """Return the oldest upstream runs that await a downstream run, grouped by rule."""
+        """Return the oldest finished runs for which an `after` rule has not started its downstream run yet, grouped by
+        rule.
+        """
         async with self._replica.reader.snapshot() as snapshot:
             due = await after_queries.due_runs(snapshot, limits.AFTERS_AT_ONCE)
         found = []

@@ -68,7 +68,10 @@ class _SizedPlan(Frozen, kw_only=False):
 
 
 class _Batch(Mutable, kw_only=False):
-    """The schedule occurrences of one Raft command. Each plan is included once, however many occurrences use it."""
+    """A batch of scheduled runs that are started with one Raft command.
+
+    Each plan is included once, however many of the runs use it.
+    """
 
     plans: list[FirePlan] = field(default_factory=list)
     fires: list[Fire] = field(default_factory=list)
@@ -212,7 +215,10 @@ class CronTrigger:
     # --- starting runs ---
 
     async def _fire_due(self) -> bool:
-        """Decide a batch of due occurrences. Return whether any were due."""
+        """Process one batch of schedules that are due: start their runs, or record why they do not run.
+
+        Return whether any schedule was due.
+        """
         now = self._now_ms()
         self._note_clock(now)
         entries = self._due_by(now)
@@ -367,9 +373,10 @@ class CronTrigger:
     async def _dated(
         self, about: EnabledSchedule, timeline: Timeline, fire: Fire, made: _SizedPlan | None
     ) -> tuple[Fire, _SizedPlan | None]:
-        """Add the logical date to a schedule's occurrence, and return the occurrence with its plan.
+        """Assign the logical date to a scheduled run (`fire`) that is about to start, and return that run with its
+        plan.
 
-        If the plan was built for another date, it is rebuilt for this one and retains its concurrency group.
+        If the plan `made` was built for another date, it is rebuilt for this one and retains its concurrency group.
         """
         if made is None:
             return fire, None
@@ -423,9 +430,10 @@ class CronTrigger:
     def _missed(
         self, entry: _Entry, known: Fire, missed: MissedOccurrences, made: _SizedPlan | PistageError | None
     ) -> tuple[Fire, _SizedPlan | None]:
-        """Return the record for a range of missed occurrences.
+        """Build the history record for a range of times at which a schedule should have run, but did not.
 
-        If the schedule has `catch_up: all` without explicit bounds, a failed run reports that occurrences were lost.
+        Also returns a plan, normally None. For a schedule with `catch_up: all` and default limits, it is the plan of a
+        run that fails at once, to alert users to the lost runs.
         """
         fire = replace(known, nominal=missed.first, until=missed.last, count=missed.count)
         if isinstance(made, _SizedPlan) and self._replica.command_version >= versions.CHATS_SINCE:

@@ -65,14 +65,14 @@ class FairShare:
         self._began = self._clock()
 
     def queue(self) -> asyncio.Future[None]:
-        """Join the end of the queue, and return a future to pass to `wait_for`."""
+        """Queue a log reader for a turn on the event loop, and return a future to pass to `wait_for`."""
         place: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._queue.append(place)
         self._schedule()
         return place
 
     def admit(self, waiting: TurnQueue) -> None:
-        """Append readers that were waiting for another event to the end of the queue."""
+        """Add log readers that have just been woken to the end of the queue for turns on the event loop."""
         self._queue.extend(waiting)
         self._schedule()
 
@@ -88,7 +88,10 @@ class FairShare:
         self._began = self._clock()
 
     def done(self, before_s: float = 0.0) -> None:
-        """Finish the turn. `before_s` is additional time to charge, for work done before the turn started."""
+        """End this log reader's turn on the event loop, and deduct the time that it used from the readers' budget.
+
+        `before_s` is additional time to deduct, for work done before the turn started.
+        """
         self._granted -= 1
         spent = self._clock() - self._began + _TURN_S + before_s
         self._began = self._clock()

@@ -74,7 +74,10 @@ class LineSplitter:
         return found
 
     def set_line_starts(self, source: int, line_starts: Mapping[StreamKey, LineStart]) -> None:
-        """Record where the current lines of these streams start."""
+        """Set where the current line of each log stream starts, when reading starts in the middle of those streams.
+
+        `source` is the index of the run that holds the streams.
+        """
         for key, line_start in line_starts.items():
             self._open_lines[source, key] = _OpenLine(
                 line_start.place, line_start.length, None, source, line_start.last

@@ -177,7 +177,10 @@ class SelectionLayout:
     # --- internals ---
 
     def _blocks(self, source: int, count: int) -> Iterator[IndexBlock]:
-        """Yield summaries of all readable records: those in the `blocks` file, then computed ones for the rest."""
+        """Yield a summary of each group of a run's first `count` log index records.
+
+        Summaries are read from the `blocks` file where available, and computed from the records otherwise.
+        """
         number = 0
         for block in index_blocks.each(self._directories[source] / "blocks"):
             if (number + 1) * BLOCK_RECORDS > count:

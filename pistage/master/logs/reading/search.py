@@ -150,11 +150,13 @@ class _Newline(Frozen, kw_only=False):
 
 
 class _ChunkMatches(Mutable, kw_only=False):
-    """The result of searching a chunk: its first newline, and the matching lines after that newline.
+    """The result of searching one range of log data for matching lines.
 
-    `before` (up to the first newline) and `after` (past the last newline) belong to lines that span chunks; each is
-    None if it is too long. `more` is the offset at which the search must continue, or None if the whole chunk was
-    searched.
+    `lines` holds the matches among the complete lines. The range may start and end in the middle of a line, so those
+    fragments are returned for the caller to join: `before` is the data up to the first newline (`first`), and `after`
+    is the data past the last one. Each is None if it is too long.
+
+    `more` is the offset at which the search must continue, or None if the whole range was searched.
     """
 
     first: _Newline | None
@@ -375,7 +377,11 @@ class LineSearch:
         return open_line.is_match
 
     async def _search_ahead(self, source: int, open_line: _OpenLine, size: int) -> None:
-        """Search a long line in parts, until it matches or at most `size` bytes remain unsearched."""
+        """Search a log line that is too long to buffer, in segments of `size` bytes.
+
+        This stops at the first match, or when at most `size` bytes remain unsearched. The progress and result are
+        stored in `open_line`.
+        """
         while open_line.length - open_line.searched > size and not open_line.is_match:
             end = open_line.searched + size
             task = partial(self._matches_part, source, open_line, end, is_last=False)
@@ -428,7 +434,7 @@ class _SearchTask:
             self.steps.append((_Chunk(self._directory, pieces), None))
 
     def start(self, search: Callable[[_Chunk], asyncio.Future[_ChunkMatches]]) -> None:
-        """Start searching all chunks."""
+        """Start searching all of this task's ranges of log data in parallel, by calling `search` for each."""
         self.steps = [(step, search(step) if isinstance(step, _Chunk) else None) for step, _ in self.steps]
 
     async def is_whole(self) -> bool:

@@ -61,10 +61,10 @@ class StreamSelection:
         self._included = {}
 
     def is_growing(self, source: int) -> bool:
-        """Return whether the run with index `source` may still add logs to this selection.
+        """Return whether a reader that follows the logs has to wait for more output from the run `sources[source]`.
 
-        Only the requested run can, and only while it is the last source. Runs whose results it reused are appended as
-        sources after the selected tasks have finished.
+        That is true only for the run that the client requested, and only while it is last in `sources`. Earlier runs
+        whose results it reused are appended to that list after the selected tasks have finished.
         """
         return self.sources[source] == self.run_id == self.sources[-1]
 
@@ -73,7 +73,10 @@ class StreamSelection:
         return self.attempts.get(attempt_id, _UNKNOWN)
 
     def includes(self, source: int, key: StreamKey) -> bool:
-        """Return whether the stream `key` of a source run is selected."""
+        """Return whether the log stream `key` matches the client's query.
+
+        `source` is the index of the run that holds the stream.
+        """
         is_included = self._included.get(key)
         if is_included is None:
             is_included = self._included[key] = self._matches_query(source, key)

@@ -97,10 +97,11 @@ PieceBatch = list[OutputPiece]
 
 
 class RecordWalk(Mutable, kw_only=False):
-    """Iterates over the index records of the selected logs, optionally following a live run.
+    """Iterates over the chunks of the logs that a client has selected, optionally following a run that is still in
+    progress.
 
-    `ends` gives the number of records to read from each source run. A live run that is being followed is read past that
-    number.
+    The logs can span several runs, and `ends` gives the number of index records to read from each. A run that is being
+    followed is read past that number.
     """
 
     files: OutputFiles

@@ -133,9 +133,11 @@ def _refusal_by_definition(who: Approver, terms: ApprovalTerms) -> PistageError 
 
 
 def satisfies_approved_by(who: Approver, terms: ApprovalTerms, approved_by: Sequence[str]) -> bool:
-    """Return whether an approval by `who` satisfies a secret's `approved_by` list.
+    """Return whether an approval by `who` gives a task access to a secret that requires one of the approvers in
+    `approved_by`.
 
-    The keys `by` and `self` in the pipeline file have no effect on this check.
+    `who` must be a human user on that list who did not cause the run. The keys `by` and `self` in the pipeline file
+    have no effect on this check.
     """
     return who.is_person and not who.is_named_in(terms.starters) and who.is_among(approved_by)
 

@@ -123,8 +123,8 @@ class HoldEnded(Tagged, tag="hold_ended", since=4):
 class ShellOpened(Tagged, tag="shell_opened", since=4):
     """Event: the user `by` opened their first debug shell in the attempt.
 
-    Masters normally know this already. The event only matters if their state was rolled back to before the
-    `MarkDebugged` command.
+    Masters normally record this before the shell opens, with the command `MarkDebugged`. The event repeats the fact in
+    case their state has since been restored to an earlier point.
     """
 
     at: Instant
@@ -174,10 +174,10 @@ class Finished(Tagged, tag="finished"):
 
 
 class ArtifactStored(Tagged, tag="artifact_stored", since=2):
-    """Event: an artifact has been stored on the masters' disks.
+    """Event: an attempt's artifact has been stored on the masters' disks.
 
-    `bundle` is the hex SHA-256 of its file index. The artifact is retained for `keep_ms`, or by default as long as the
-    logs of its run.
+    `bundle` identifies the stored files: it is the hex SHA-256 of their index. The artifact is retained for `keep_ms`,
+    or by default as long as the logs of its run.
     """
 
     at: Instant

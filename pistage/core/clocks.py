@@ -58,11 +58,12 @@ def preferred_reading(known: ClockReading | None, new: ClockReading) -> ClockRea
 
 
 class ClockAgreement:
-    """Chooses the clock that a machine follows: its own, unless a majority of the known clocks disagrees with it.
+    """Chooses which clock a machine trusts: its own, unless a majority of the known machines' clocks disagrees with it.
 
-    A clock is represented by its base, the time that it showed when this machine booted. If there is no majority, a
-    clock that jumped is trusted once it has been stable for `SETTLING_MS`. `held` is the base that was previously in
-    use, if the machine has not rebooted since.
+    If there is no majority, a clock that jumped is trusted once it has been stable for `SETTLING_MS`.
+
+    Each clock is represented by its base: the time that it showed when this machine booted. To continue with an earlier
+    choice, pass its base as `held`, provided that the machine has not rebooted since.
     """
 
     def __init__(self, held: int | None = None) -> None:
@@ -96,7 +97,11 @@ class ClockAgreement:
         return self._held
 
     def is_sure(self, now_ms: int) -> bool:
-        """Return whether the clock that `look` last chose is reliable enough to declare an earlier timestamp wrong."""
+        """Return whether the chosen clock is trustworthy enough to correct timestamps that disagree with it.
+
+        It is if a majority of the clocks agrees with it, or if it has not just jumped and the machine has not just
+        booted.
+        """
         return self._is_by_majority or (self._set_to is None and now_ms > STARTING_MS)
 
 

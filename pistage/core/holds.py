@@ -1,4 +1,7 @@
-"""A hint about pausing failed steps for debugging ("holds"), shared by the master and the CLI."""
+"""Builds the hint that shows users how to pause a failed step for debugging (a "hold").
+
+Both the master and the CLI print this hint.
+"""
 
 from __future__ import annotations
 

@@ -58,7 +58,10 @@ TRANSITIONS: Mapping[State, frozenset[State]] = {
 
 
 def check_transition(subject: str, old: State, new: State) -> None:
-    """Raise `AssertionError`, which indicates a bug in Pistage, unless `TRANSITIONS` allows `old` -> `new`."""
+    """Check that a run, task or attempt may change from the state `old` to `new`, according to `TRANSITIONS`.
+
+    If not, raise `AssertionError`, which indicates a bug in Pistage. `subject` names the object in the message.
+    """
     if new not in TRANSITIONS[old]:
         raise AssertionError(f"{subject}: no transition {old} -> {new}")
 

@@ -13,9 +13,10 @@ from pistage.core.values.structures import INSIDE, with_leaves
 
 
 def with_inner_secrets(variables: Mapping[str, str], *, is_plugin: bool) -> Mapping[str, str]:
-    """Insert nested secrets into the list and mapping variables that they belong to, and return the step's variables.
+    """Return a step's variables, with secrets inserted into the lists and mappings that contain them.
 
-    `variables` holds both the step's ordinary variables and its secrets.
+    `variables` holds both the step's ordinary variables and its secrets. A nested secret is named after its variable
+    and position: PLUGIN_LOGINS/0/1 becomes the second entry of the first item in PLUGIN_LOGINS.
     """
     inner: dict[str, dict[str, str]] = {}
     for name, value in variables.items():

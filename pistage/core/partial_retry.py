@@ -89,9 +89,10 @@ def _without(tasks: Sequence[RetryCandidate], begun: Sequence[str]) -> tuple[str
 
 
 def _replaced_before(tasks: Sequence[RetryCandidate], again: set[str]) -> set[str]:
-    """Return the superseded deployments that the tasks in `again` depend on, directly or indirectly.
+    """Return the deployment tasks that a retry must also rerun because a newer deployment superseded them.
 
-    Their results cannot be carried over, so they must run again too.
+    `again` holds the tasks that the retry reruns anyway. Only deployments that these depend on, directly or indirectly,
+    are returned: a superseded deployment has no result to carry over.
     """
     needs = {task.name: list(task.needs) for task in tasks}
     for task in tasks:
@@ -105,11 +106,13 @@ def _replaced_before(tasks: Sequence[RetryCandidate], again: set[str]) -> set[st
 
 
 def _run_again(tasks: Sequence[RetryCandidate], begun: Sequence[str]) -> set[str]:
-    """Return all tasks that must run again if the tasks in `begun` do.
+    """Return all tasks that a retry must rerun if it reruns the tasks in `begun`.
 
-    A task that runs again brings along the tasks that depend on it, the tasks that share networks or volumes with it,
-    and the producers of removed artifacts that it needs. Networks and volumes are recreated for the new run, so volumes
-    start empty.
+    Rerunning a task also requires rerunning:
+
+    - the tasks that depend on it;
+    - the tasks that share networks or volumes with it, because the new run gets new networks and empty volumes;
+    - the tasks that produced artifacts which it needs and which have since been removed.
     """
     after: dict[str, list[str]] = {}
     gangs: dict[str, list[str]] = {}

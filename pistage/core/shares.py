@@ -14,7 +14,10 @@ from pistage.errors import Code, PistageError
 
 
 def share_of(most: int, *, of_others: int) -> int:
-    """Return how much of the limit `most` one project may use while the other projects use `of_others` in total."""
+    """Return how much of the cluster-wide limit `most` one project may use: three quarters of what the others leave.
+
+    `of_others` is the amount that all other projects use.
+    """
     left = max(0, most - of_others)
     return left - left // 4
 

@@ -44,7 +44,7 @@ class StepLoad(Frozen):
 
     @classmethod
     def of(cls, usage: StepUsage, elapsed_ms: int) -> StepLoad:
-        """Compute the load of a step from its usage and its duration."""
+        """Compute a step's peak memory and average number of busy CPUs from its measured usage and its duration."""
         cpus = usage.cpu_ms / elapsed_ms if elapsed_ms >= _TELLING_MS else 0.0
         return cls(memory_bytes=usage.memory_bytes, cpus=cpus)
 
@@ -54,10 +54,11 @@ class StepLoad(Frozen):
 
 
 def usage_hint(own: StepLoad, reserved: Resources, most: StepLoad | None) -> str:
-    """Return a hint if a step came close to its resource limits or used far less than it reserved; otherwise "".
+    """Return advice to raise or lower a step's CPU or memory request, or "" if the request suits its usage (`own`).
 
-    `most` is the highest load among the task's steps with the same reservation, or None if some of them did not run.
-    Only the step with the highest load gets the hint to reserve less.
+    A step that came close to a limit is advised to raise it. The advice to lower a request goes only to the step with
+    the highest usage among the task's steps with that same request. `most` is that highest usage, or None if some of
+    those steps did not run.
     """
     hints = []
     if memory := reserved.memory_bytes:

@@ -250,7 +250,11 @@ def displayed(stored: str) -> str: ...
 @overload
 def displayed(stored: str | None) -> str | None: ...
 def displayed(stored: str | None) -> str | None:
-    """Return the display wording of a stored string. Unknown strings and None are returned unchanged."""
+    """Rewrite a reason or error message that the state machine stored into the wording that users should see.
+
+    Stored messages can never be edited, because masters of all releases must agree on them. Unknown messages and None
+    are returned unchanged.
+    """
     if not stored:
         return stored
     parts, position = [], 0
@@ -297,7 +301,11 @@ def displayed_error(error: PistageError) -> PistageError:
 
 
 def displayed_in_cli(reason: str) -> str:
-    """Reword the reason of a task that was skipped because of its `needs`, which the API must return as stored."""
+    """Rewrite the reason why a task was skipped because of its `needs` into the wording that the CLI shows.
+
+    The API must return this reason as it is stored, so the CLI does the rewriting. Other reasons are returned
+    unchanged.
+    """
     if (found := re.fullmatch(_UNMET_NEED, reason)) is None:
         return reason
     return f"{found[1]} failed" if found[2] == "failed" else f"{found[1]} was {found[2]}"
@@ -310,10 +318,11 @@ def actor_name(name: str) -> str:
 
 @cache
 def _compiled(initial: str) -> tuple[re.Pattern[str], dict[int, tuple[str, list[str]]]]:
-    """Compile one regular expression from all templates that can match a string whose first character is `initial`.
+    """Compile the regular expression that recognizes the stored messages in `WORDINGS` that start with the character
+    `initial`.
 
-    Each template becomes one capture group. Also return a mapping from the number of that group to the template's
-    displayed form and the names of its placeholders.
+    `WORDINGS` pairs each stored message template with the wording that users should see. Each template becomes one
+    capture group. The second result maps a group's number to that wording and to the names of its placeholders.
     """
     alternatives, rows, group = [], {}, 1
     for stored, shown in (row for row in WORDINGS if row[0][0] in {initial, "{"}):

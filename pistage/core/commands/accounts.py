@@ -52,9 +52,9 @@ class PutMember(Tagged, tag="put_member", since=4):
 
 
 class RemoveMember(Tagged, tag="remove_member", since=4):
-    """Remove a user's manually assigned project role.
+    """Remove a user's manually assigned project role. Roles from single sign-on groups are not affected.
 
-    Roles from single sign-on groups are not affected. `heir` works as in `RemoveUser`.
+    Triggers and credentials that depend on the lost role stop working, or are transferred to the user named by `heir`.
     """
 
     at: int = 0

@@ -11,7 +11,8 @@ from pistage.value import Tagged
 class PutAction(Tagged, tag="put_action"):
     """Register `text` as a new version of the action `name`, unless the latest version has the same text.
 
-    Without `needs_acceptance`, the version is marked as accepted, even if it already existed.
+    An action can use bound secrets only once its version is accepted. Unless `needs_acceptance` is set, the command
+    also accepts the version, even if it already existed.
     """
 
     at: int = 0

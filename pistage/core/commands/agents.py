@@ -10,7 +10,11 @@ from pistage.value import Tagged
 
 
 class RegisterAgent(Tagged, tag="register_agent"):
-    """Register an agent. The result contains its epoch, which increases with each new incarnation of the agent."""
+    """Register an agent that has connected.
+
+    The result contains the agent's epoch. This counter increases whenever the agent's process restarts, which
+    invalidates its earlier assignments.
+    """
 
     at: int = 0
     info: AgentInfo
@@ -57,11 +61,13 @@ class AssignAgent(Tagged, tag="assign_agent", since=4):
 
 
 class RemoveAgent(Tagged, tag="remove_agent"):
-    """Remove an agent. Rejected while it is running tasks, unless `is_forced` is set, which marks those tasks as lost.
+    """Remove an agent from the cluster. An ephemeral (one-task) agent also loses its credential.
 
-    If `epoch` is set, the command is rejected if the agent has reconnected with a later epoch. If `keeps_gangs` is set,
-    it is rejected while unfinished tasks need the agent's networks or volumes. A one-task agent also loses its
-    credential.
+    The command is rejected in these cases:
+
+    - The agent is running tasks, unless `is_forced` is set, which marks those tasks as lost.
+    - `epoch` is set, and the agent has since registered again and so has a later epoch.
+    - `keeps_gangs` is set, and unfinished tasks need the agent's networks or volumes.
     """
 
     at: int = 0

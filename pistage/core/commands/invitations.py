@@ -81,11 +81,11 @@ class NameAgent(Tagged, tag="name_agent", since=4):
 
 
 class AdoptAdmissions(Tagged, tag="adopt_admissions", since=4):
-    """Revoke the join tokens that were created under a different cluster token, and upgrade old join token records.
+    """Revoke the agent join tokens that were created under a different cluster token, and migrate those of earlier
+    releases.
 
-    Old records date from before join tokens could grant a name and labels to an agent. These join tokens are treated as
-    created under the current cluster token, and grant nothing. The agents that joined with them keep their current name
-    and labels.
+    A join token of an earlier release is treated as created under the current cluster token. Unlike newer join tokens,
+    it assigns no name or labels to an agent, so the agents that joined with it retain their current ones.
     """
 
     at: int = 0

@@ -22,7 +22,10 @@ class LogIn(Tagged, tag="log_in", since=2):
 
 
 class MakeLoginLink(Tagged, tag="make_login_link", since=2):
-    """Create a single-use login link. A link for a user account serves as that user's invitation."""
+    """Create a single-use link that logs a browser in.
+
+    An invitation link, with which a user sets a password, is such a link.
+    """
 
     at: int = 0
     digest: str  # digest of the link's code

@@ -65,11 +65,12 @@ class DeleteRepository(Tagged, tag="delete_repository", since=4):
 
 
 class MoveHeads(Tagged, tag="move_heads", since=4):
-    """Atomically update refs and create the runs that the updates trigger.
+    """Record new commits of a repository's branches, tags and pull requests, and atomically create the runs that they
+    trigger.
 
     The command is rejected if a ref is not at its `before` commit any more, so that no commit runs twice. It is also
-    rejected unless `fence` matches the repository's latest change. `cause` describes what prompted the masters to check
-    the repository.
+    rejected if the repository has changed since the leader read it, which `fence` detects. `cause` describes what
+    prompted the masters to check the repository.
     """
 
     at: int = 0
@@ -127,7 +128,8 @@ class FileSchedule(Frozen):
 class FollowSchedules(Tagged, tag="follow_schedules", since=4):
     """Synchronize a repository's schedules with the pipeline files at `commit`, which the schedules will run.
 
-    The repository's other schedules are deleted, except those from `broken` files. `since` works as in `PutSchedules`.
+    Schedules that are not in `schedules` are deleted, unless their pipeline file is listed in `broken`. Occurrences
+    before the time `since`, on the leader's clock, are skipped.
     """
 
     at: int = 0
@@ -160,12 +162,12 @@ class RecordStatus(Tagged, tag="record_status", since=4):
 
 
 class IdentifyRepository(Tagged, tag="identify_repository", since=5):
-    """Record the id that the Git provider reports for the repository at the configured URL.
+    """Record the Git provider's id for a repository, to detect whether another repository takes over the same URL.
 
-    The id reveals whether another repository has taken over that URL, so the first recorded id is never replaced.
-    `forge_id` is "" if refs are changing but the provider does not report an id. The command is rejected unless `fence`
-    matches the repository's latest change. In the result, `standing` indicates whether the repository is still the
-    original one.
+    The first recorded id is never replaced. In the result, `standing` indicates whether the repository is still the
+    original one. `forge_id` is "" if refs are changing but the provider reports no id.
+
+    The command is rejected if the repository has changed since the leader read it, which `fence` detects.
     """
 
     at: int = 0

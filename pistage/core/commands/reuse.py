@@ -10,13 +10,14 @@ from pistage.value import Frozen, Tagged, field
 
 
 class ReuseDecision(Frozen):
-    """The leader's decision on whether a task can reuse an earlier result.
+    """The leader's decision on whether a task can reuse an earlier result instead of running.
 
-    For a hit, `source_id` is the run that has the result. Otherwise the decision is a miss, and `reason` explains why.
+    If it can, `source_id` is the run that has the result. Otherwise `reason` explains why not.
 
-    - `key` is the reuse key. If it is empty, the task neither stores nor invalidates a result.
+    - `key` is the reuse key, a digest of the task's inputs. If it is empty, the task neither stores nor invalidates a
+      result.
     - `files` is the digest that the agent must report for its copy of a local working tree.
-    - `inputs` are stored so that later misses can be explained.
+    - `inputs` has a digest of each input, so that later runs can report which one changed.
     - `files_key` is the same for all tasks with the same name and checkout. When one of them fails, this key finds the
       results to invalidate.
     - If `failure` is set, the task fails with that reason without running.
@@ -36,9 +37,10 @@ class ReuseDecision(Frozen):
 
 
 class DecideReuse(Tagged, tag="decide_reuse", since=5):
-    """Apply reuse decisions: finish the tasks that are hits and queue the misses.
+    """Apply the leader's decisions on result reuse: finish the tasks that can reuse an earlier result, and queue the
+    others.
 
-    A hit becomes a miss if its result was deleted in the meantime.
+    A task whose earlier result was deleted in the meantime is queued too.
     """
 
     at: int = 0

@@ -32,7 +32,7 @@ class SubmitRun(Tagged, tag="submit_run"):
 
 
 class NewRun(Frozen):
-    """One run in a `SubmitRuns` batch: its id and the index of its plan."""
+    """One run to create in a batch submission (`SubmitRuns`). `plan` is an index into the batch's list of plans."""
 
     run_id: str
     plan: int
@@ -158,9 +158,10 @@ class Resolution(Frozen):
     """The values of a task's runtime expressions, which the leader evaluates once the task's dependencies have
     finished.
 
-    `values` has one entry for each expression, in the order of `Task.late`. `constraints` holds the agent constraints
-    that the expressions produced. If the task is to be skipped or to fail, `skip_reason` or `failure` is set instead.
-    For a matrix task, `legs` lists the matrix jobs to create.
+    - `values` has one entry for each expression, in the order in which the task lists them (`Task.late`).
+    - `constraints` holds the constraints on agent labels that the expressions produced.
+    - `skip_reason` or `failure` is set instead if the task is to be skipped or to fail.
+    - `legs` lists the matrix jobs to create, if the task is a matrix.
     """
 
     run_id: str

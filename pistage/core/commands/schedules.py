@@ -95,9 +95,9 @@ class Fire(Frozen):
 
 
 class FirePlan(Frozen):
-    """A plan used by some occurrences in a `FireSchedules` command.
+    """A plan for the runs of one or more schedule occurrences in a `FireSchedules` command.
 
-    `source` is its pipeline file, or "" for the schedule's own file.
+    `source` is the text of the pipeline file that it was made from, or "" if that is the file stored with the schedule.
     """
 
     plan: Plan
@@ -119,9 +119,10 @@ class FireSchedules(Tagged, tag="fire_schedules"):
 
 
 class StartBackfill(Tagged, tag="start_backfill", since=5):
-    """Start a backfill.
+    """Start a backfill, which runs a schedule for a range of past dates.
 
-    Rejected unless `fence` matches the schedule's latest change and its previous backfill has finished.
+    Rejected if the schedule's previous backfill has not finished, or if the schedule has changed since the leader read
+    it, which `fence` detects.
     """
 
     at: int = 0

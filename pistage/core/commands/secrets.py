@@ -62,9 +62,9 @@ class KeepGiven(Tagged, tag="keep_given", since=3):
 
 
 class ForgetGiven(Tagged, tag="forget_given", since=3):
-    """Delete secret values that `KeepGiven` stored, by project and name.
+    """Delete secret values that were passed to a run or written inline in a pipeline file, as stored by `KeepGiven`.
 
-    Values are retained if they were supplied again after `since`.
+    `names` lists them as (project, name) pairs. A value is retained if it was supplied again after the time `since`.
     """
 
     at: int = 0

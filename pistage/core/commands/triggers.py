@@ -45,11 +45,11 @@ class DeleteWebhook(Tagged, tag="delete_webhook"):
 class DeliverWebhook(Tagged, tag="deliver_webhook"):
     """Create the run for a webhook delivery.
 
-    If an earlier delivery had one of `keys`, return that delivery's run instead.
+    `keys` identify the delivery. If an earlier delivery had one of them, its run is returned and no new one is created.
+    The command is rejected if the webhook has changed since the leader read it, which `fence` detects.
 
-    Rejected unless `fence` matches the webhook's latest change. `source` is the pipeline file, if it differs from the
-    webhook's own. An untrusted run is grouped with the runs of the same `pull_request`, or isolated from all others if
-    that is None.
+    `source` is the pipeline file, if it differs from the webhook's own. An untrusted run shares caches and concurrency
+    groups only with the runs of the same `pull_request`, or with no other run if that is None.
     """
 
     at: int = 0

@@ -1,7 +1,8 @@
-"""Tracks deployments, and blocks each deploying task until it may start.
+"""Tracks deployments to environments, and blocks each deploying task until it may start.
 
-Every task with `deploys` gets a `deployment` row when its run is created. `repositories.environments` applies the
-leader's verdicts to these rows. A deployment that has started outlives its run, as history.
+Every task with `deploys` gets a `deployment` row when its run is created. The leader then decides whether the
+deployment may proceed, and `repositories.environments` applies that decision (its verdict) to the row. The row of a
+deployment that has started outlives its run, as history.
 """
 
 from __future__ import annotations
@@ -260,9 +261,11 @@ def refuse_to_abandon(tx: Transaction, agent: str, attempt_ids: list[str]) -> No
 
 
 def mark_history_unknown(tx: Transaction) -> list[str]:
-    """Mark the state of all environments as unknown after a restore, and make waiting deployments request new verdicts.
+    """Record after a restore that it is unknown what each environment runs, since deployments may have followed the
+    backup.
 
-    Return the runs that hold environment locks.
+    The leader must then decide again whether each waiting deployment may proceed. Return the ids of the runs that hold
+    an environment's lock.
     """
     meta.put(tx.db, {meta.WAS_RESTORED: "1", meta.RESTORED_AT: str(tx.at + 1)})
     for statement in _AFTER_RESTORE:

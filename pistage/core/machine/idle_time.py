@@ -25,19 +25,24 @@ AND NOT EXISTS (SELECT 1 FROM task WHERE state IN ('queued', 'running') AND run_
 
 
 def is_idle(db: sqlite3.Connection, run_id: str, states: Collection[State]) -> bool:
-    """Return whether a run whose tasks are in `states` has a pending approval and no queued or running task."""
+    """Return whether a run is only waiting for approval: one is pending, and no task is queued or running.
+
+    `states` holds the states of the run's tasks.
+    """
     if State.PENDING not in states or State.QUEUED in states or State.RUNNING in states:
         return False
     return db.execute(_IS_ASKING, (run_id,)).fetchone() is not None
 
 
 def begin(tx: Transaction, run_id: str) -> None:
-    """Start measuring a run's idle time."""
+    """Start measuring the time in which a run only waits for approval, which its reported duration excludes."""
     tx.db.execute("UPDATE run SET idle_since = ? WHERE id = ?", (tx.at, run_id))
 
 
 def end(tx: Transaction, run_id: str, since: int) -> None:
-    """Stop measuring a run's idle time, and add the elapsed time to its total."""
+    """Stop measuring the time in which a run only waits for approval, and add the wait that started at `since` to its
+    total.
+    """
     tx.db.execute(_END, {"run_id": run_id, "ms": max(0, tx.at - since)})
 
 

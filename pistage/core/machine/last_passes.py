@@ -1,7 +1,8 @@
-"""Records the last successful run of each task with `paths` or `reuse`, so that the leader can detect stale patterns.
+"""Records the last successful run of each task with `paths` or `reuse`, so that the leader can detect stale file
+patterns.
 
-A pattern is stale if it matched files in that run and matches none now. The record outlives its run, so that neither
-retention nor a series of failures can hide a directory that has moved.
+A pattern is stale if it matched files in that run and matches none now, for example because a directory has moved. The
+record outlives its run, so that neither retention nor a series of failures can hide this.
 """
 
 from __future__ import annotations

@@ -154,7 +154,11 @@ def record(tx: Transaction, command: c.RecordTry) -> dict[str, object]:
 
 
 class _Due(Frozen, kw_only=False):
-    """A notification to create. `problem`, if set, is the reason why it can never be delivered."""
+    """A notification that is about to be created, for a notification channel (`receiver`) or a pipeline's `notify`
+    entry.
+
+    If `problem` is set, it is the reason why the notification can never be delivered.
+    """
 
     receiver: str | None
     notify: int | None

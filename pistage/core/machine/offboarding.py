@@ -38,9 +38,10 @@ FROM run WHERE id = ?
 def apply_with_offboarding(
     tx: Transaction, command: c.Command, carry_out: Callable[[Transaction, c.Command], dict[str, object]]
 ) -> dict[str, object]:
-    """Apply a command by calling `carry_out`, and offboard any user whose role the command lowers.
+    """Apply a command with the function `carry_out`, then clean up after each user who lost a role through it.
 
-    Everything that depends on the lost role is stopped, or transferred to the successor that the command names.
+    The user's triggers, credentials and other objects that need the lost role are stopped, or transferred to the
+    successor that the command names.
     """
     _refuse_for_leaver(tx, command)
     if isinstance(command, c.RaiseVersion) and (

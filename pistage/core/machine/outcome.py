@@ -38,7 +38,10 @@ class CancelAttempt(Frozen):
 
 
 class SendHoldOutcome(Frozen):
-    """Effect: send an agent the decision on a step that is paused for debugging, and the user who made it."""
+    """An instruction to the leader to inform an agent whether a step that is paused for debugging should rerun or fail.
+
+    `by` is the user who made that decision.
+    """
 
     attempt_id: str
     agent_id: str
@@ -55,7 +58,9 @@ class ReleaseRun(Frozen):
 
 
 class SeekOtherAgent(Frozen):
-    """Effect: search for another agent, because an attempt's current agent has no capacity for it."""
+    """An instruction to the leader to search for another agent, because an attempt's current agent has no capacity for
+    it.
+    """
 
 
 Effect = SendAssignment | CancelAttempt | SendHoldOutcome | ReleaseRun | SeekOtherAgent
@@ -185,6 +190,6 @@ class Transaction:
         self._events += 1
 
     def write_events(self) -> None:
-        """Store the recorded events, in one statement."""
+        """Write the run history events that were collected with `record` to the database, in one statement."""
         self.db.executemany("INSERT INTO event (id, run_id, at, kind, fields) VALUES (?, ?, ?, ?, ?)", self._rows)
         self._rows.clear()

@@ -49,9 +49,9 @@ def of_commit(db: sqlite3.Connection, repository_id: str, ref: str, commit: str,
 
 
 def of_past_commit(db: sqlite3.Connection, repository_id: str, ref: str, commit: str) -> Causes:
-    """Return the pushes responsible for a current or past commit of a branch or tag.
+    """Return who pushed `commit` to the branch or tag `ref`, even if the ref has since moved on.
 
-    The result retains the commit's original arrival time, or has 0 if that is unknown.
+    The result's `at` is the time at which the commit first arrived, or 0 if that is unknown.
     """
     head, text = db.execute(_HEAD, (repository_id, ref)).fetchone() or ("", None)
     if head != commit:
@@ -79,10 +79,10 @@ def of_last_push(db: sqlite3.Connection, repository_id: str, ref: str, commit: s
 
 
 def merge_causes(own: Causes, earlier: Causes) -> Causes:
-    """Merge two records of the pushes that led to a commit.
+    """Combine the record of who pushed a commit (`own`) with that of earlier commits on the ref (`earlier`).
 
-    A ref update in `earlier` is dropped if all its pushes are known, because only the accounts that pushed are still
-    needed.
+    The result lists the accounts from both. It retains an earlier ref update only if some of its pushes are still
+    unknown, so that later reports can complete it.
     """
     spans = tuple(dict.fromkeys((*own.spans, *(span for span in earlier.spans if not span.is_traced))))
     has_gap = own.has_gap or earlier.has_gap or len(spans) > _SPANS_MAX
@@ -92,7 +92,10 @@ def merge_causes(own: Causes, earlier: Causes) -> Causes:
 
 
 def trace_causes(db: sqlite3.Connection, causes: Causes) -> Causes:
-    """Return `causes` updated with all pushes that the Git provider has reported so far."""
+    """Update `causes`, the record of who pushed a commit, with all pushes that the Git provider has reported so far.
+
+    Return the updated record.
+    """
     accounts, authors = set(causes.accounts), set(causes.authors)
     spans = tuple(
         replace(span, is_traced=_trace(db, causes.repository_id, span, accounts, authors) or span.is_traced)

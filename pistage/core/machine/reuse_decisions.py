@@ -1,6 +1,7 @@
-"""Applies the leader's result reuse decisions (hits and misses).
+"""Applies the leader's decisions on result reuse: a task either takes an earlier result (a hit) or runs (a miss).
 
-A hit refers to the task that originally ran, like a task carried over by a retry, so no files are copied.
+A task that reuses a result only refers to the task that originally ran, so no files are copied. A retry carries over
+tasks in the same way.
 """
 
 from __future__ import annotations
@@ -41,7 +42,8 @@ WHERE run_id = :source_id AND position = :source_position AND keep_ms IS NOT NUL
 
 
 def decide(tx: Transaction, command: c.DecideReuse) -> dict[str, object]:
-    """Finish the tasks that are hits and queue the misses.
+    """Apply the leader's decisions on result reuse: finish the tasks that can reuse an earlier result, and queue the
+    others.
 
     Tasks that were cancelled or decided in the meantime are left unchanged.
     """

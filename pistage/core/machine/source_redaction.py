@@ -30,7 +30,11 @@ _FORGOTTEN: Final = "log_forgotten_to"
 
 
 def carry_out(tx: Transaction, command: c.ReplaceTexts | c.ForgetLog) -> dict[str, object]:
-    """Replace stored sources, or record that earlier Raft log entries must be deleted."""
+    """Apply a command that removes plaintext secrets from the masters.
+
+    `ReplaceTexts` overwrites stored pipeline sources with redacted versions. `ForgetLog` records that all earlier Raft
+    log entries must be deleted.
+    """
     match command:
         case c.ReplaceTexts():
             with securely_deleting(tx):

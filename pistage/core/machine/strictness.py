@@ -11,5 +11,8 @@ def is_strict(db: sqlite3.Connection, project: str) -> bool:
 
 
 def strict_sql(project: str) -> str:
-    """Return `is_strict` as an SQL expression. `project` is a qualified column name or a placeholder."""
+    """Return an SQL condition that is true if a project is a strict project.
+
+    `project` is the SQL for the project's name: a qualified column name or a placeholder.
+    """
     return f"EXISTS (SELECT 1 FROM project AS strict WHERE strict.name = {project} AND strict.is_strict)"

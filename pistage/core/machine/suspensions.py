@@ -1,7 +1,7 @@
-"""Suspends the bindings of a bound secret when a branch or repository name may have been reused.
+"""Withholds a bound secret from a branch or repository whose name may have been reused, by suspending that binding.
 
-Only an exact branch name binds a secret to one particular branch. A pattern applies to all matching branches, including
-new ones, so it is never suspended.
+For example, a branch that was deleted and created again may belong to someone else. Only a binding to an exact branch
+name is suspended. A pattern is meant to apply to all matching branches, including new ones.
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ def suspend(tx: Transaction, repository_id: str, ref: str, reason: str) -> None:
 
 
 def renew(tx: Transaction, project: str, secret: str) -> None:
-    """Reactivate a secret's suspended bindings to repositories and branches.
+    """Make a secret available again to the repositories and branches for which it was suspended after a possible name
+    reuse.
 
     The suspension records are retained, so that retrying the run of an earlier commit cannot expose the secret.
     """

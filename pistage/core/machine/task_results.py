@@ -1,8 +1,10 @@
-"""Records task results that later runs can rely on: the latest run of each task for `paths`, and successes by key for
-`reuse`.
+"""Records the task results that let later runs skip a task.
 
-A row only refers to its run, so a later debug shell in that run invalidates it, and it is deleted with the run. A row
-for `paths` is written when the run is created, and counts as a result once the task finishes, including by reuse.
+For `paths` filters, this is the latest run of each task. It is recorded when the run is created, and counts as a result
+once the task finishes, whether by running or by reuse. For `reuse`, it is each success, stored under its reuse key.
+
+A record only refers to its run. It therefore becomes invalid if a user later opens a debug shell in that run, and is
+deleted with the run.
 """
 
 from __future__ import annotations
@@ -145,11 +147,12 @@ def note_skips(tx: Transaction, ref: str, commit: str, skipped: Iterable[Fingerp
 
 
 def note_attempt(tx: Transaction, task: TaskKey, state: State, observed: ObservedInputs | None) -> None:
-    """Invalidate reusable results if an attempt of a task with `reuse` failed, even if the task will be retried.
+    """Invalidate a task's reusable results if one of its attempts shows that the task can fail, even if it will be
+    retried.
 
     If the attempt or one of its steps failed, the task stores no result. Its earlier results for the same files are
-    invalidated on every ref, whatever their other inputs. The same happens if the attempt succeeded without reporting
-    its inputs (`observed`), for example after a step was retried.
+    invalidated on every ref, whatever their other inputs. The same happens if the attempt succeeded but did not report
+    the inputs that it used (`observed` is None), for example after a step was retried.
 
     If it is unknown which files the task used, a failed step invalidates all results of the task. An untrusted run
     never invalidates results.
@@ -217,7 +220,10 @@ def forget_reusable(tx: Transaction, repository_id: str, ref: str) -> None:
 
 
 def forget_ref(tx: Transaction, repository_id: str, ref: str) -> None:
-    """Delete all task results and last-pass records of a deleted ref."""
+    """Delete what is recorded about earlier task results on a deleted branch, tag or pull request.
+
+    This covers the results that let later runs skip a task, and the record of each task's last success.
+    """
     tx.db.execute("DELETE FROM task_result WHERE repository_id = ? AND ref = ?", (repository_id, ref))
     tx.db.execute("DELETE FROM last_pass WHERE repository_id = ? AND ref = ?", (repository_id, ref))
 

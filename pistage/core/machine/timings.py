@@ -38,7 +38,7 @@ def note_step(tx: Transaction, columns: Sequence[Any]) -> None:
 
 
 def note_end(tx: Transaction, columns: Sequence[Any], at: int) -> None:
-    """Record the duration of a finished attempt, if any of its steps started."""
+    """Record for metrics how long a finished attempt occupied its agent, unless none of its steps started."""
     has_begun, _, placed_at, *labels = columns
     if has_begun:
         tx.timings.append(AttemptTiming("duration", max(0, at - placed_at), *labels))

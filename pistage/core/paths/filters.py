@@ -13,9 +13,9 @@ NOT: Final = "!"
 
 
 def expression_of_list(patterns: Sequence[str], *, is_whole: bool = False) -> re.Pattern[str]:
-    """Compile a filter list to a regular expression, to be used with `fullmatch`.
+    """Compile a list of globs with `!` exclusions to one regular expression, to be used with `fullmatch`.
 
-    A list that starts with an exclusion includes everything else.
+    The last glob that matches a path decides. If the list starts with an exclusion, all other paths are included.
     """
     text = ".*" if patterns[0].startswith(NOT) else "(?!)"
     for one in patterns:

@@ -70,7 +70,7 @@ def root_of(pattern: str) -> str:
 
 
 def leaves(pattern: str) -> bool:
-    """Return whether `pattern` is absolute or escapes its base directory through `..`."""
+    """Return whether the glob `pattern` points outside its base directory, by being absolute or through `..`."""
     return pattern.startswith("/") or posixpath.normpath(pattern).split("/")[0] == ".."
 
 
@@ -143,10 +143,11 @@ def _name(part: str) -> str:
 
 
 def _apart(pieces: Sequence[str], between: str) -> str:
-    """Join regular expressions with the wildcard `between`, avoiding catastrophic backtracking.
+    """Build the regular expression for a glob such as `a*b*c` from its parts, without catastrophic backtracking.
 
-    Each part except the last is matched only at its earliest position. A later position could not be better, and trying
-    them all would take exponential time.
+    `pieces` are the expressions for `a`, `b` and `c`, and `between` is the one for the wildcard. Each part except the
+    last is matched only at its earliest position. A later position could not be better, and trying them all would take
+    exponential time.
     """
     first, *others = pieces
     if not others:

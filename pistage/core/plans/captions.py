@@ -21,7 +21,10 @@ class Caption(Frozen):
 
 
 def caption_of(title: str, parameters: Mapping[str, str]) -> Caption | None:
-    """Build a caption that is truncated to the size limits, or return None if it would be empty."""
+    """Build the short description of a run for lists and notifications, from its title and parameters.
+
+    Both are truncated to the size limits. Return None if there is neither a title nor a parameter.
+    """
     names = sorted(parameters)[: limits.CAPTION_PARAMETERS_MAX]
     caption = Caption(
         title=short_line(title, limits.TITLE_CHARS_MAX),

@@ -8,9 +8,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 def dependents_of(
     names: Iterable[str], needs: Mapping[str, Sequence[str]], may_pass: Callable[[str], bool] = lambda _: True
 ) -> set[str]:
-    """Return the tasks that depend on one of `names`, directly or indirectly.
+    """Return the tasks that depend, directly or indirectly, on one of the tasks in `names`.
 
-    Only paths on which every task satisfies `may_pass` are followed.
+    `needs` maps each task to its dependencies. A task for which `may_pass` returns false is left out, and the search
+    does not continue past it.
     """
     next_of: dict[str, list[str]] = {}
     for name, needed in needs.items():

@@ -52,7 +52,12 @@ def omitted_parameters(step: Step) -> Sequence[Parameter]:
 
 
 def oversized_arguments(step: Step) -> Iterator[str]:
-    """Yield a message for each kernel size limit that the step exceeds even without its parameters."""
+    """Yield an error message for each variable or command argument of a step that is too large for Linux to start a
+    process.
+
+    Their total size is checked too. The step's parameters are not counted, because they can be omitted from the
+    environment.
+    """
     for name, value in step.env.items():
         if _variable_bytes(name, value) > limits.WORD_BYTES_MAX:
             most = max(0, limits.WORD_BYTES_MAX - _variable_bytes(name, ""))

@@ -60,7 +60,10 @@ def merged(
     endings: tuple[str, ...] | None,
     installer: str | None,
 ) -> Language:
-    """Build a language from configuration values, taking those that are None from `DEFAULTS`."""
+    """Build the settings for running `script:` steps in the language `name`, from the values in the configuration.
+
+    An argument that is None takes the language's built-in default.
+    """
     known = DEFAULTS.get(name, Language(command=(name,)))
     return Language(
         image=known.image if image is None else image,

@@ -29,7 +29,7 @@ from pistage.value import Frozen, Hidden, Tagged, field, replace
 
 
 class When(StrEnum):
-    """The result of the preceding steps or tasks that is required for a step or task to run."""
+    """When a step or task runs: if the ones before it succeeded, if one of them failed, or always."""
 
     SUCCESS = "success"
     FAILURE = "failure"
@@ -336,7 +336,7 @@ class Block(Tagged):
 
 
 class SequenceBlock(Block, tag="sequence"):
-    """A block whose steps run one after another."""
+    """A group of steps, or of nested groups of steps, that run one after another."""
 
 
 class ParallelBlock(Block, tag="parallel"):
@@ -435,9 +435,11 @@ class Task(Frozen):
         return next(context for context in self.contexts if context.id == step.context)
 
     def needs_image(self, context: Context) -> bool:
-        """Return whether the steps of the container `context` must run in its image.
+        """Return whether the steps of the container `context` require its image, or could also run on an agent without
+        containers.
 
-        The image is optional if it is only a language's default and all these steps are `script:` steps.
+        The image is optional if the pipeline file did not name it, so that it is only a language's default, and all
+        these steps are `script:` steps.
         """
         is_by_language = context.language is not None
         return bool(context.image) and not (
@@ -450,8 +452,9 @@ class Task(Frozen):
         return tuple(dict.fromkeys(auth.password for auth in auths if auth is not None and auth.password))
 
     def is_shared(self, context: Context) -> bool:
-        """Return whether the container must stay alive after its first command, for further steps, retries or a
-        debugging pause.
+        """Return whether the container `context` must stay alive after its first command.
+
+        It must if it runs further steps, if a step may be retried, or if a failed step may be paused for debugging.
         """
         steps = self.steps_in(context)
         return len(steps) > 1 or bool(self.hold_s) or any(step.retries or step.reentry or step.failed for step in steps)
@@ -543,10 +546,11 @@ class Plan(Frozen):
 
     @property
     def selected_steps(self) -> frozenset[tuple[object, ...]]:
-        """Return a set with a comparable description of each step that no condition excludes.
+        """Return a description of each step that the plan's conditions do not skip, to compare which steps two plans
+        would run.
 
-        A description includes the step's command and its task's runtime conditions. Steps of tasks that a `paths`
-        filter skips are included.
+        A description includes the step's command and the conditions that its task evaluates during the run. Steps of
+        tasks that a `paths` filter skips are included.
         """
         found: set[tuple[object, ...]] = set()
         for task in self.tasks:

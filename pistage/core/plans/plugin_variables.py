@@ -158,7 +158,10 @@ def _with_ref(given: Mapping[str, str]) -> dict[str, str]:
 
 
 def _full_ref(given: Mapping[str, str], kind: str) -> str:
-    """Return the full ref of a tag or branch. A value that a webhook took from a push is already a full ref."""
+    """Expand the tag or branch name in `given[kind]` to a full ref, such as `main` to `refs/heads/main`.
+
+    A value that is already a full ref, as in a webhook's push payload, is returned unchanged.
+    """
     return given[kind] if given[kind].startswith("refs/") else _PREFIXES[kind] + given[kind]
 
 

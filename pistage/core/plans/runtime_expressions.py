@@ -46,12 +46,17 @@ class LateText(Frozen):
 
     @property
     def has_structure(self) -> bool:
-        """Return whether this is a list or mapping with nested expressions, or depends on one."""
+        """Return whether this value, or a parameter that it uses, is a list or mapping that contains runtime
+        expressions.
+        """
         return self.is_structure or any(inner.has_structure for inner in self.late.values())
 
 
 class LateKind(StrEnum):
-    """The part of a task that a runtime expression fills in. The comments refer to the fields of `LateValue`."""
+    """The part of a task that a runtime expression fills in, such as a variable, an image or a condition.
+
+    In the comments on the members, `at` and `name` are the fields of `LateValue` that locate this part.
+    """
 
     ENV = "env"  # the variable `name` of the step or service `at`
     PARAMETER = "parameter"  # the parameter `name` of the step `at`, or of the task

@@ -42,7 +42,7 @@ class ScheduledTime(Frozen):
 
     @property
     def values(self) -> dict[str, str]:
-        """Return the value of `.schedule` in templates."""
+        """Return the run's logical date as the mapping that templates read through `.schedule`."""
         return {name: getattr(self, name) for name in SCHEDULE_NAMES}
 
     @property

@@ -73,7 +73,10 @@ class SealedSecret(Frozen):
 
 
 def stored_password_names(task: Task) -> tuple[str, ...]:
-    """Return the secret names of the task's registry passwords that are stored on the masters."""
+    """Return the names of the secrets that hold the task's registry passwords.
+
+    A password that the masters store as a secret appears in the plan as that secret's name.
+    """
     return tuple(password for password in task.credentials() if password.startswith(KEPT_PASSWORD))
 
 

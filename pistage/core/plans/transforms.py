@@ -38,9 +38,9 @@ def with_mounts(plan: Plan, mounts: Sequence[Mount]) -> Plan:
 
 
 def with_exposed_secrets(plan: Plan, why: str = "") -> Plan:
-    """Return the plan with all secret uses marked as exposed to the user who starts the run.
+    """Mark every secret that the plan requests as readable by the user who starts the run, and return the new plan.
 
-    Secrets that are bound to an action are then denied, with `why` as the reason.
+    Secrets that are restricted to a registered action are then denied to the run, with `why` as the reason.
     """
 
     def exposed(secret: StepSecret) -> StepSecret:
@@ -86,7 +86,9 @@ def with_each_mount(task: Task, change: Callable[[Mount], Mount]) -> Task:
 
 
 def as_approved(task: Task, variables: Mapping[str, str]) -> Task:
-    """Return an approved task as it is sent to its agent: without the approval, and with `variables` in every step."""
+    """Prepare an approved task for its agent: remove the approval requirement, and add `variables` to every step's
+    environment.
+    """
     body = with_steps(task.body, lambda step: replace(step, env={**step.env, **variables}))
     return replace(task, approval=None, body=body)
 
@@ -110,9 +112,9 @@ def with_exports(task: Task, variables: Mapping[str, str]) -> Task:
 
 
 def without_date(plan: Plan) -> Plan:
-    """Return the plan without its logical date, for masters that do not support it.
+    """Remove the logical date (the run's scheduled time) from a plan, for older masters that cannot store it.
 
-    If the plan uses the date variables, its scripts export them instead.
+    If the steps use the PISTAGE_SCHEDULE_* variables, their scripts are changed to export the values themselves.
     """
     if plan.scheduled is not None and names_schedule(plan):
         plan = replace(plan, tasks=tuple(with_date_exported(task, plan.scheduled) for task in plan.tasks))
@@ -165,7 +167,10 @@ def _redacted_task(task: Task) -> Task:
 
 
 def _redacted_secret(secret: StepSecret) -> StepSecret:
-    """Remove the part of a supplied secret's name that is derived from its value, since it could verify guesses."""
+    """Hide the name of a secret that was passed to the run or written inline in its pipeline file.
+
+    Such a name is derived from the secret's value, so anyone who saw it could check guesses of the value.
+    """
     return replace(secret, name=SECRET_GIVEN) if secret.name.startswith(SECRET_GIVEN) else secret
 
 

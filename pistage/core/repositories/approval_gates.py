@@ -1,8 +1,8 @@
 """Computes the commit status of a run whose deployment is gated by a manual approval.
 
-A gate is a deployment for which approval has been requested. A gate and the tasks that depend on it are excluded from
-the commit's check only as long as they have not run. If one of them fails, or is cancelled after it started, the check
-gets that result.
+A deployment for which approval has been requested is called a gate. As long as a gate and the tasks that depend on it
+have not run, the commit status ignores them, so a commit can pass without being deployed. If one of them fails, or is
+cancelled after it started, the status shows that result.
 """
 
 from __future__ import annotations
@@ -58,10 +58,13 @@ class CheckedTask(NamedTuple):
 
 
 def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[str]) -> tuple[State, str] | None:
-    """Return the state and reason of a run's check, ignoring the gated tasks that have not run.
+    """Return the state and reason for a run's commit status, ignoring the tasks that await a deployment approval or
+    were denied one.
 
-    Return None if the run's own state applies. Tasks in `failed_before`, which already failed for this commit, are
-    never ignored: waiting for an approval again must not hide a failure.
+    Only tasks that have not run are ignored. Return None if the run's own state should be reported.
+
+    Tasks in `failed_before`, which already failed for this commit, are never ignored: waiting for an approval again
+    must not hide a failure.
     """
     behind, called_off = _behind_gates(tasks)
     unrun = behind & {task.name for task in tasks if not (State(task.state).is_terminal or task.has_bad_leg)}

@@ -19,10 +19,11 @@ _BYTES: Final = "latin-1"
 
 
 class Commit(Frozen):
-    """A commit with its pipeline files. `files` holds those below `DIRECTORY`, by path from the repository root.
+    """A Git commit as the planner sees it: its Git context, its pipeline files, and the paths that it changes.
 
-    `changed` lists the paths that differ from a commit at which everything passed. If it is None, every `paths` filter
-    matches.
+    `files` holds the contents of the files in the pipeline directory (`DIRECTORY`), by path from the repository root.
+    `changed` lists the paths that differ from an earlier commit at which everything passed. If it is None, `paths`
+    filters skip no task.
     """
 
     git: GitFacts

@@ -14,7 +14,10 @@ ENVIRONMENT_NAMES: Final = "write a name without spaces, such as production or r
 
 
 class DeploymentState(StrEnum):
-    """The state of a deployment. If it simply has the result of its finished task, a `State` is used instead."""
+    """The states through which a task's deployment to an environment passes.
+
+    A deployment that ends with the result of its task, such as `succeeded` or `failed`, has a `State` value instead.
+    """
 
     PLANNED = auto()  # its task is waiting for other tasks
     DUE = auto()  # waiting for the leader's decision

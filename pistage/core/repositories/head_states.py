@@ -23,7 +23,10 @@ class HeadRun(Frozen):
 
 
 class HeadState(Frozen, kw_only=False):
-    """The overall state of a ref. `summary` describes the state, or the reason why there is none."""
+    """The overall CI result of a branch, tag or pull request.
+
+    `summary` describes the result for users. If `state` is None, it explains why there is no result.
+    """
 
     state: State | None
     summary: str

@@ -20,11 +20,13 @@ class ForgeAccount(Frozen, order=True):
 
 
 class Push(Frozen):
-    """A record that an account moved a ref from one commit to another. "" means that the ref did not exist.
+    """A record that an account at a Git provider moved `ref` from the commit `before` to the commit `after`.
 
-    With `is_author`, the account opened the pull request that contained the commit, regardless of who pushed or merged
-    it. `at` is the time of a deletion by the Git provider's clock, if it is known from the provider's history and not
-    from a webhook.
+    A commit of "" means that the ref does not exist.
+
+    If `is_author` is set, the account instead opened the pull request that contained the commit, regardless of who
+    pushed or merged it. `at` is set only for a deletion that was read from the provider's history rather than from a
+    webhook. It is the time of that deletion by the provider's clock.
     """
 
     ref: str
@@ -69,5 +71,7 @@ class Causes(Frozen):
 
     @property
     def awaited_until(self) -> int:
-        """Return the time until which the Git provider may still report who pushed, or 0 if all pushes are known."""
+        """Return the time until which to wait for the Git provider to report who pushed, or 0 if all pushes are already
+        known.
+        """
         return 0 if self.is_traced else self.at + limits.PUSHER_WAIT_MS

@@ -32,7 +32,10 @@ def ref_text(ref: str) -> str:
 
 
 def ref_options(ref: str) -> list[str]:
-    """Return the CLI options that allow exactly `ref`. There are none for a pull request."""
+    """Return the CLI options that select the branch or tag `ref` in a rule, such as `--branch main`.
+
+    Return an empty list for a pull request.
+    """
     kind, _, name = ref_text(ref).partition(" ")
     return [f"--{kind}", name] if kind in {"branch", "tag"} else []
 

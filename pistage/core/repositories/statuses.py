@@ -93,9 +93,10 @@ class RunStatusInputs(Frozen):
         )
 
     def of_deployments(self, tasks: Sequence[CheckedTask]) -> dict[str, RunStatusInputs]:
-        """Return a status summary for each environment whose deployment has become due.
+        """Return the details for the run's additional commit statuses: one for each environment that it deploys to.
 
-        Other environments get no status, since most commits are never deployed everywhere.
+        An environment is included only once its deployment has requested approval, started, succeeded or failed. Others
+        get no status, since most commits are never deployed everywhere.
         """
         return {
             task.environment: replace(
@@ -116,7 +117,10 @@ class RunStatusInputs(Frozen):
 
 
 class RefStatusInputs(Frozen):
-    """One ref's contribution to a commit status: its run for that commit."""
+    """The run that one branch, tag or pull request has for a commit.
+
+    If several refs ran the same commit, their runs are combined into one commit status.
+    """
 
     ref: str
     run_id: str
@@ -143,10 +147,10 @@ class RefStatusInputs(Frozen):
 
 
 def verdict_of(refs: Sequence[RefStatusInputs]) -> tuple[StatusState, str, str]:
-    """Combine several refs' runs into one status. Return its state, its description and the deciding run's ID.
+    """Combine the runs that several refs have for the same commit into one commit status.
 
-    The worst state wins. However, anyone can open a pull request with any commit, so a fork's run counts only if it has
-    steps that no trusted run has.
+    Return the status's state and description, and the ID of the run that determined it. The worst state wins. However,
+    anyone can open a pull request with any commit, so a fork's run counts only if it has steps that no trusted run has.
     """
     counted = [one for one in refs if not (one.is_abandoned or one.is_covered)] or refs
     newest_first = sorted(counted, key=lambda one: one.run_id, reverse=True)
@@ -185,9 +189,10 @@ def in_scope(context: str, scope: str) -> str:
 
 
 def source_ref_of(git: GitFacts) -> str:
-    """Return the ref of the GitLab pipeline that a run's status belongs to.
+    """Return the Git ref under which a run's commit status must be posted to GitLab.
 
-    A merge request shows the pipeline of its source branch.
+    For a merge request within the repository, this is its source branch, because GitLab shows that branch's statuses on
+    the merge request. Otherwise it is the run's own ref.
     """
     is_of_branch = git.event is GitEvent.PULL_REQUEST and not (git.is_of_fork or git.queue_branch)
     return BRANCHES + git.pull_request.branch if is_of_branch and git.pull_request is not None else git.ref
@@ -240,9 +245,11 @@ def _standing(run: RunStatusInputs) -> tuple[StatusState, str]:
 
 
 def _failed_tests(run: RunStatusInputs) -> str:
-    """Describe the failed tests. This precedes the reason, because Git providers truncate descriptions.
+    """Return the part of a commit status description that counts and names the run's failed tests, or "" if there are
+    none.
 
-    Untrusted runs get "", so that an external contributor cannot publish text in the project's name.
+    It goes before the failure reason, because Git providers truncate descriptions. Untrusted runs always get "", so
+    that an external contributor cannot publish text in the project's name.
     """
     if run.is_untrusted or not run.failed_tests:
         return ""

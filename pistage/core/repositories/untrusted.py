@@ -31,12 +31,12 @@ class UntrustedRules(Frozen):
 
     @staticmethod
     def of(settings: Repository, *, is_strict: bool) -> UntrustedRules:
-        """Build the rules from a repository's settings.
+        """Build the rules for which branches and authors start untrusted runs, from a repository's settings.
 
-        In a strict project, the runs of dependency bots are untrusted too.
+        In a strict project, the branches and logins of dependency bots are added.
 
-        A push by an unknown account is untrusted only if the repository's own settings list authors. Bots do not need
-        this, because they are also recognized by their branch names.
+        If the repository's own settings list untrusted authors, a push by an unknown account is untrusted too, since it
+        could be from one of them. The bots need no such precaution, because their branch names also identify them.
         """
         branches, authors = (BOT_BRANCHES, BOT_AUTHORS) if is_strict else ((), ())
         return UntrustedRules(
@@ -46,9 +46,11 @@ class UntrustedRules(Frozen):
         )
 
     def marked(self, git: GitFacts, *others: str) -> GitFacts:
-        """Return the Git context, marked as untrusted if the rules match. The default branch is always trusted.
+        """Return a run's Git context, marked as untrusted if its branch, its pull request or the account that pushed is
+        untrusted.
 
-        `others` lists further senders of the same event, with "" for an unknown sender.
+        The default branch is always trusted. `others` lists the logins of further accounts that pushed, with "" for an
+        unknown account.
         """
         if git.is_of_fork or (git.branch and git.branch == git.default_branch):
             return git

@@ -1,4 +1,7 @@
-"""The logical date variables of a task with `reuse`. The agent sets them, and the leader adds them to the key."""
+"""Selects the logical date variables (PISTAGE_SCHEDULE_*) that a task with `reuse` gets.
+
+The agent sets these variables, and the leader includes them in the reuse key, so both must select the same ones.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +12,11 @@ from pistage.core.plans.scheduled_time import ScheduledTime
 
 
 def date_variables(task: Task, time: ScheduledTime | None, git: GitFacts | None) -> dict[str, str]:
-    """Return the logical date variables that a task with `reuse` gets.
+    """Return the PISTAGE_SCHEDULE_* variables, which hold the run's logical date, for a task with `reuse`.
 
-    In a scheduled run, or a run downstream of one, the task gets all of them. In other runs, such as for a push, it
-    gets only the variables that its steps mention. The logical date is the current moment there, so it would make every
-    reuse key unique.
+    In a scheduled run, or a run downstream of one, the task gets all of them. In other runs, such as for a push, the
+    logical date is just the current time, which would prevent all reuse if it were an input. There, the task gets only
+    the variables that its steps mention.
     """
     if time is None:
         return {}

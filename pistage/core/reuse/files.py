@@ -85,7 +85,9 @@ class CommitFiles:
             raise PistageError(Code.TOO_LARGE, "the run's patterns take too long to match", hint=hint)
 
     def _spans_of(self, root: str) -> list[slice]:
-        """Return the ranges of the sorted paths that are at or below `root`."""
+        """Find the commit's files that are at or below the path `root`, and return them as slices of the sorted list of
+        paths.
+        """
         paths = self._sorted[0]
         if not root:
             return [slice(0, len(paths))]
@@ -106,7 +108,10 @@ class CommitFiles:
 
     @cached_property
     def _sorted(self) -> tuple[list[str], list[str]]:
-        """Return the sorted paths and their listing lines. Git does not verify that a tree that it lists is sorted."""
+        """Return the commit's file paths in sorted order, and the line of `git ls-tree` output for each.
+
+        The output is usually sorted already, but Git does not guarantee that.
+        """
         lines = [line for some in _lines_of(self._listed) for line in some]
         paths = [line.partition("\t")[2] for line in lines]
         if all(one < other for one, other in pairwise(paths)):
@@ -156,7 +161,10 @@ def shapes_checkout(patterns: Sequence[str], path: str, submodules: Sequence[str
 
 
 def digest_of_files(paths: Sequence[str], contents: Mapping[str, str]) -> str:
-    """Return one digest over `paths`, in order, and their content digests in `contents`."""
+    """Return a single digest of the names and contents of the files in `paths`, in that order.
+
+    `contents` maps each path to the digest of its content.
+    """
     return _hashed([f"{contents[path]}\t{path}" for path in paths])
 
 

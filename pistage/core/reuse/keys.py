@@ -95,7 +95,10 @@ class TaskInputs(Frozen):
 
 
 class ResultKey(Frozen):
-    """A task's reuse key, with a short digest of each input by its label."""
+    """The key under which a task's result is stored for reuse.
+
+    `inputs` maps the name of each input to a short digest, so that a later run can report which input changed.
+    """
 
     key: str
     inputs: Mapping[str, str]
@@ -127,17 +130,27 @@ def key_of(inputs: TaskInputs) -> ResultKey:
 
 
 def files_key_of(scope: tuple[str, ...], task: str, files: str) -> str:
-    """Return the digest that a task's results share if they are for the same checkout, whatever their other inputs."""
+    """Return a key that identifies a task together with its checked-out files, ignoring its other inputs.
+
+    When the task fails, this key finds all its reusable results for the same files, so that they can be invalidated.
+    """
     return _hashed((scope, task, files))
 
 
 def changed_inputs(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
-    """Return the labels of the inputs that changed, were added or were removed."""
+    """Return the names of the task inputs that differ between two runs, to explain why a result could not be reused.
+
+    `old` and `new` map each input's name to its digest. Added and removed inputs count too.
+    """
     return [name for name in {**new, **old} if old.get(name) != new.get(name)]
 
 
 def _parts_of(value: Any, place: str) -> Iterator[tuple[str, object]]:
-    """Yield the label and value of each keyed field in `value`, recursively. `place` is the enclosing step's ID."""
+    """Yield the parts of a task's definition that go into its reuse key, each as a user-facing label and a value.
+
+    `value` is the task or something nested in it, such as a step. `KEYED` lists the fields to include. `place` is the
+    ID of the enclosing step.
+    """
     kind, place = type(value), value.id if isinstance(value, Step) else place
     yield from [("the order of the steps", _shape_of(value))] if isinstance(value, Block) else ()
     for label, names in KEYED[kind].items():

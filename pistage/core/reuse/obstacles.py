@@ -46,7 +46,9 @@ def obstacles_of(task: Task) -> Iterator[Obstacle]:
 
 
 def obstacle_of_action(name: str) -> Obstacle:
-    """Return the obstacle for a task that calls an action with `effects`."""
+    """Explain that a task cannot reuse an earlier result because it calls the action `name`, which declares side
+    effects.
+    """
     return Obstacle(f"the action '{name}' has effects, which a reused result would skip", _APART)
 
 

@@ -30,7 +30,7 @@ class Reservation(Mutable):
 def reservation_for(
     demand: Demand, agent_id: str, owner: str, task: TaskId, project: str = DEFAULT_PROJECT
 ) -> Reservation:
-    """Build the reservation for a task with the requirements `demand` on the agent `agent_id`."""
+    """Build the record of the CPU, memory and GPUs that a task with the requirements `demand` reserves on an agent."""
     want = demand.resources
     return Reservation(
         agent_id=agent_id,

@@ -105,15 +105,17 @@ def _placed(view: View, entry: QueuedTask, agent: AgentLoad, now: int) -> Placem
 
 
 def _is_allowed(view: View, line: WaitingLine) -> bool:
-    """Return whether concurrency limits and quotas allow the first task of `line` to be placed."""
+    """Return whether concurrency limits and project quotas allow the first task in the internal queue `line` to
+    start.
+    """
     return view.gates.is_open(line.band, line.gate) and view.held.admits(line.shape)
 
 
 class _Turns:
-    """Priority queues that determine which task is placed next during one scheduling pass.
+    """Determines the order in which one scheduling pass tries to assign queued tasks to agents.
 
-    Tasks are grouped into bands by project, user, queue and priority, and the bands take turns. A band's waiting lines
-    are sorted only when its turn comes, which for most bands is rare.
+    Tasks are grouped by project, user, queue and priority. These groups (bands) take turns, using priority queues. The
+    tasks within a band are ordered only when its turn comes, which for most bands is rare.
     """
 
     def __init__(self, view: View, now: int) -> None:
@@ -131,7 +133,10 @@ class _Turns:
                 self._add(band)
 
     def next(self) -> WaitingLine | None:
-        """Return the queue (`WaitingLine`) whose first task should be placed next, or None."""
+        """Choose the task that this scheduling pass should try to assign to an agent next.
+
+        Return the internal queue that the task is at the front of, or None if no task is left to try.
+        """
         self._join_new_lines()
         while self._projects:
             *said, _, project = self._projects[0]
@@ -237,7 +242,7 @@ def _place_on_kept_agents(view: View, now: int) -> list[Placement]:
 
 
 def _forget_refusals(view: View, now: int) -> None:
-    """Let tasks return to the agents that refused them, if no other suitable agent is up.
+    """Allow tasks to be assigned again to the agents that rejected them earlier, if no other suitable agent is up.
 
     The tasks then either run or fail on these agents, instead of waiting forever.
     """
@@ -267,7 +272,11 @@ def _place_on_short_agents(view: View, now: int, most: int) -> list[Placement]:
 
 
 def _keep_agents_for_starving_tasks(view: View, now: int) -> None:
-    """Reserve agents for tasks that have been passed over for too long. Backfill tasks get no reservation."""
+    """Keep small tasks from starving large ones, by reserving an agent for each task that has waited too long for
+    capacity.
+
+    At most a quarter of the agents, but at least one, can be reserved. Backfill tasks get no reservation.
+    """
     left = max(1, len(view.fleet.agents) // 4) - len(view.fleet.kept)
     firsts = (view.entry(line.first[1:]) for shape in view.shapes if shape.is_blocked for line in shape.lines)
     starving = [entry for entry in firsts if entry is not None and now - entry.task.ready_at >= KEEP_AFTER_MS]

@@ -33,11 +33,13 @@ class Shortage(Frozen):
 
 
 def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shortage]:
-    """Count the tasks that are waiting only for an agent, respecting concurrency limits and quotas.
+    """Count the tasks that could start now if there were more agents, as input for autoscalers.
 
-    For example, of 100 runs with `concurrency: 1`, only one counts. The cost depends on the number of distinct
-    requirements and limits, not on the number of tasks. With `is_detailed`, individual tasks are examined too, at most
-    `LEGS_MAX` per `WaitingLine`.
+    Tasks that a concurrency limit or quota blocks do not count: of 100 runs with `concurrency: 1`, only one does.
+
+    The cost depends on the number of distinct requirements and limits, not on the number of tasks. `is_detailed` also
+    counts the tasks that share an agent with another or whose run has started. For that, it examines at most `LEGS_MAX`
+    tasks in each internal queue.
     """
     lines = [line for one in view.shapes if one.pin is None for line in islice(_open_lines(view, one), LINES_MAX)]
     lines.sort(key=lambda line: (-line.band.level(now), line.first))
@@ -59,9 +61,11 @@ def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shorta
 
 
 def _shortage(view: View, line: WaitingLine, count: int, gangs: set[tuple[str, str]], examined: int) -> Shortage:
-    """Build the `Shortage` for the first `count` tasks in `line`.
+    """Summarize for autoscalers the first `count` tasks in the internal queue `line`, which are waiting only for an
+    agent.
 
-    At most `examined` of these tasks are inspected individually. Their groups of co-located tasks are added to `gangs`.
+    At most `examined` of them are inspected individually, to count those that share an agent with a task that was
+    already counted. `gangs` collects such groups of tasks across calls.
     """
     followers = begun = 0
     for _, run_id, position in islice(line, min(count, examined)):
@@ -84,10 +88,11 @@ def _open_lines(view: View, shape: Shape) -> Iterator[WaitingLine]:
 
 
 def _let_through(gates: RunLimits, line: WaitingLine, most: int, begun: list[str]) -> int:
-    """Return how many tasks in `line` could start under the concurrency limits, up to `most`.
+    """Simulate starting the tasks in the internal queue `line`, and return how many the limits on runs allow, up to
+    `most`.
 
-    As a side effect, their runs occupy slots in `gates`. These runs are appended to `begun`, so that the caller can
-    release the slots.
+    The simulated runs stay counted in `gates`, so that they affect later calls. Their ids are appended to `begun`, and
+    the caller must release them.
     """
     band, gate = line.band, line.gate
     if gate.is_begun or (gate.group is None and band.queue.limit is None and band.project.quota.runs is None):

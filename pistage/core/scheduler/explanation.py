@@ -36,7 +36,10 @@ class Obstacles(Frozen):
 
 
 class QueuePosition(Frozen):
-    """A task's estimated position among all queued tasks. `behind` names the user with the most tasks ahead of it."""
+    """A task's estimated position (`place`) among all `count` queued tasks.
+
+    `behind` names the user who has the most tasks ahead of this one.
+    """
 
     place: int
     count: int
@@ -46,9 +49,10 @@ class QueuePosition(Frozen):
 class Explanation(Frozen):
     """The reasons why a task is still queued.
 
-    `holds` lists the reasons that apply to every agent, such as limits and quotas. `is_placeable` is false if no agent
-    could ever run the task. `agents` covers the agents that take tasks of its project. `other_agents` explains why
-    further agents do not, and is "" if there are none.
+    - `holds` lists the reasons that do not depend on an agent, such as concurrency limits and quotas.
+    - `agents` has the reasons for each agent that serves the task's project.
+    - `other_agents` explains why the remaining agents do not serve the project, and is "" if there are none.
+    - `is_placeable` is false if no agent could ever run the task.
     """
 
     holds: tuple[str, ...]
@@ -199,8 +203,10 @@ class Explainer:
         return QueuePosition(place=place_now, count=max(total, place_now), behind=behind)
 
     def _standing_of(self, band: Band) -> tuple[int, float, int]:
-        """Return the priority level of a band of queued tasks, its user's share of the cluster, and its number of
-        tasks.
+        """Return the figures from which the queue position of the tasks in `band` is estimated.
+
+        A band holds the queued tasks of one project, user, queue and priority. The figures are its effective priority,
+        the share of the cluster that its user has reserved, and its number of tasks.
         """
         known = self._standings.get(id(band))
         if known is None:

@@ -118,7 +118,10 @@ class Fleet:
             self._note_growth(agent_id)
 
     def reserve(self, held: Reservation) -> None:
-        """Add a reservation. Its agent may already have been removed."""
+        """Add the resources that an attempt reserves to the totals of its agent, user and project.
+
+        If the agent has already been removed, only the user and the project are charged.
+        """
         if (agent := self.agents.get(held.agent_id)) is not None:
             agent.used.add(held)
             self._moves.add(held.agent_id)
@@ -176,7 +179,11 @@ class Fleet:
 
 
 class AgentChangeLog:
-    """A bounded log of the agents whose rank may have improved. Readers that fall behind rank all agents again."""
+    """A log of the agents that may have become a better choice for tasks, for example because they freed capacity.
+
+    It lets the scheduler update its rankings of agents incrementally. Old entries are dropped, so a ranking that has
+    fallen too far behind must be rebuilt from all agents.
+    """
 
     def __init__(self) -> None:
         self._agents: list[str] = []
@@ -197,7 +204,10 @@ class AgentChangeLog:
             self._begin += _MOVES_KEPT
 
     def since(self, end: int) -> list[str] | None:
-        """Return the distinct agents that were logged after position `end`, or None if some of them were dropped."""
+        """Return the ids of the agents that were logged after the position `end`, without duplicates.
+
+        Return None if the log has already dropped some of those entries, so that the caller must consider all agents.
+        """
         return None if end < self._begin else list(dict.fromkeys(self._agents[end - self._begin :]))
 
 
@@ -216,7 +226,9 @@ class AgentKind:
             self.consider(agent)
 
     def consider(self, agent: AgentLoad) -> None:
-        """Add a new or changed agent to the set if it meets the requirements, and otherwise remove it."""
+        """Recheck whether a new or changed agent meets this agent set's task requirements, and add or remove it
+        accordingly.
+        """
         if next(demands.mismatches_except_size(self._demand, agent.info), None) is None:
             self.agents.add(agent.info.id)
         else:

@@ -25,7 +25,10 @@ class ProjectLoad(Mutable, kw_only=False, eq=False):
         return self.is_full_for(is_untrusted=True)
 
     def is_full_for(self, *, is_untrusted: bool) -> bool:
-        """Return whether the storage quota blocks a new run. Untrusted runs' data only blocks untrusted runs."""
+        """Return whether the project has used up its storage quota, so that a new run cannot start.
+
+        The data of untrusted runs is counted only if the new run is untrusted too (`is_untrusted`).
+        """
         counted = self.stored_bytes - (0 if is_untrusted else self.untrusted_bytes)
         return self.quota.stored_bytes is not None and counted >= self.quota.stored_bytes
 
@@ -41,5 +44,7 @@ class ProjectLoad(Mutable, kw_only=False, eq=False):
 
 
 def amounts_of(want: Resources) -> tuple[int, int, int]:
-    """Return a task's requested resources in the order of `Quota.resources`."""
+    """Return the CPU (in thousandths of a core), memory (in bytes) and GPUs that a task requests, with 0 for an unset
+    amount.
+    """
     return want.cpus_milli or 0, want.memory_bytes or 0, want.gpus

@@ -54,5 +54,5 @@ class SortedTaskQueue:
 
 
 def sort_key_of(task: WaitingTask) -> Place:
-    """Return the sort key that orders a task in its waiting line."""
+    """Return the key by which queued tasks are sorted: the oldest run first, then by position within the run."""
     return task.created_at, task.run_id, task.position

@@ -52,7 +52,9 @@ class QuotaBlockedShapes:
             self._grown[project] = None
 
     def released(self) -> Iterator[Shape]:
-        """Yield the groups of similar tasks that were blocked, and that their project's quota allows again."""
+        """Yield the groups of similar tasks that their project's quota blocked, and that can proceed now that quota was
+        freed.
+        """
         grown, self._grown = self._grown, {}
         for project in grown:
             for shape in self._held.pop(project, {}):
@@ -60,7 +62,10 @@ class QuotaBlockedShapes:
                     yield shape
 
     def contenders(self) -> dict[ProjectLoad, list[Shape]]:
-        """Return, by project, the groups of similar tasks that are blocked by the quota or have some of it reserved."""
+        """Return, for each project, the groups of similar tasks that compete for its quota.
+
+        These are the groups that the quota blocks, and the group for which quota has been reserved.
+        """
         found = {project: list(shapes) for project, shapes in self._held.items()}
         for project, shape in self._kept.items():
             found.setdefault(project, []).append(shape)
@@ -80,6 +85,8 @@ class QuotaBlockedShapes:
         self.note_growth(project)
 
     def note_placed(self, shape: Shape) -> None:
-        """Record that a task of `shape` was placed, which uses up any quota that was reserved for such a task."""
+        """Release the quota that was reserved for a task from the group `shape`, because one has now been assigned to
+        an agent.
+        """
         if self._kept.get(shape.project) is shape:
             self.keep(shape.project, None)

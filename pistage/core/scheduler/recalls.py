@@ -36,9 +36,10 @@ class UnplacedAttempt(Frozen):
 
 
 def to_recall(view: View, unplaced: Sequence[UnplacedAttempt], now: int) -> list[UnplacedAttempt]:
-    """Return the attempts in `unplaced` to recall, taken in order for as long as other agents have capacity.
+    """Choose which stuck attempts to take back from their agents, so that they can run elsewhere.
 
-    The attempts of their co-located tasks are included.
+    `unplaced` lists the attempts that are waiting for capacity on their agents. They are chosen in order, for as long
+    as other agents have capacity. Attempts that must share an agent with a chosen one are chosen too.
     """
     held: list[Reservation] = []
     gangs = set()

@@ -29,8 +29,8 @@ _CHECKS_IN_A_ROW = 32
 class _Ranking(Mutable, kw_only=False):
     """A heap of the agents that have capacity for a group of similar tasks, best agent first.
 
-    The score in an entry may be outdated: it can be better than the agent's current score, but never worse. It is
-    rechecked when the entry reaches the top.
+    Entries are updated lazily. A stored score may be better than the agent's current score, but never worse, so it is
+    enough to recheck an entry when it reaches the top.
     """
 
     heap: list[tuple[Score, int, str]] = field(default_factory=list)
@@ -41,7 +41,8 @@ class _Ranking(Mutable, kw_only=False):
 class Shape(Mutable, kw_only=False, eq=False):
     """A group of queued tasks that have the same project and the same requirements on an agent.
 
-    For co-located tasks that are already bound to an agent, `pin` is that agent.
+    If the tasks must run on one particular agent, because they share networks or volumes with other tasks there, `pin`
+    is that agent.
     """
 
     demand: Demand
@@ -77,7 +78,10 @@ class Shape(Mutable, kw_only=False, eq=False):
         )
 
     def block(self) -> None:
-        """Mark the shape as blocked because no agent has capacity. Agents are ranked again when they gain some."""
+        """Record that no agent has capacity for this group of tasks, so that the scheduler stops trying to place them.
+
+        The group's ranking of agents is cleared. Agents enter it again as they gain capacity.
+        """
         self.is_blocked = True
         for ranking in self._rankings.values():
             ranking.heap.clear()

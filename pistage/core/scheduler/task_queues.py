@@ -46,7 +46,9 @@ class ConcurrencyGate(Frozen, kw_only=False):
 
 
 class Band(Mutable, kw_only=False):
-    """The queued tasks of one project, user, queue and priority. Bands are the unit of fair scheduling.
+    """The queued tasks of one project, user, queue and priority.
+
+    The scheduler lets these groups ("bands") take turns, for fairness.
 
     Untrusted runs have separate bands, which do not get the queue's priority.
     """
@@ -70,9 +72,10 @@ class Band(Mutable, kw_only=False):
         return of_queue + self.priority + max(0, now - self.served_at) // AGEING_MS
 
     def level_among_projects(self, now: int) -> int:
-        """Return the band's effective priority when it competes with other projects.
+        """Return the priority with which this group of queued tasks competes against the tasks of other projects.
 
-        Editors choose the priority of runs, so that part counts only within their own project.
+        It leaves out the priority of the runs. A project's editors can set that freely, so it counts only within the
+        project.
         """
         return self.level(now) - self.priority
 
@@ -105,7 +108,10 @@ class RunLimits(Mutable, kw_only=False):
             self.groups.setdefault(group, set()).add(run_id)
 
     def release(self, run_id: str) -> tuple[str, str | None, str] | None:
-        """Stop counting a run. Return its queue, concurrency group and project, or None if it was not counted."""
+        """Stop counting a run towards the limits of its queue, concurrency group and project.
+
+        Return the names of these three, or None if the run was not being counted.
+        """
         held = self.begun.pop(run_id, None)
         self.apart.discard(run_id)
         if held is not None:
@@ -131,7 +137,10 @@ class RunLimits(Mutable, kw_only=False):
         return sum(self._count(runs, band) for runs in by_project.values())
 
     def count_in_project(self, band: Band) -> int:
-        """Return the number of active runs that count towards the run quota of the band's project."""
+        """Return the number of active runs that count towards a project's quota of concurrent runs.
+
+        `band` is a group of queued tasks, and identifies the project.
+        """
         return self._count(self.projects.get(band.project.name, set()), band)
 
     def is_open(self, band: Band, gate: ConcurrencyGate) -> bool:

@@ -87,7 +87,7 @@ class View:
         return len(self._tentative)
 
     def entry(self, task: TaskId) -> QueuedTask | None:
-        """Return the queue entry of `task`, or None if it is not queued."""
+        """Return the scheduler's record of a queued task, or None if the task is not queued."""
         return self._waiting.get(task[0], {}).get(task[1])
 
     def gang_agent(self, task: WaitingTask) -> str | None:
@@ -115,7 +115,10 @@ class View:
         ]
 
     def shape_of(self, task: WaitingTask) -> Shape:
-        """Return the task's `Shape`, which ranks the agents that could run it."""
+        """Return the group (`Shape`) of tasks that have the same project and agent requirements as `task`.
+
+        The scheduler ranks the suitable agents once for the whole group.
+        """
         pin = self.gang_agent(task)
         return self.shapes.of(
             task.demand,
@@ -129,7 +132,11 @@ class View:
     # --- state changes and placements -----------------------------------------------------------------------------
 
     def take(self, change: ch.Change, now: int) -> None:  # noqa: PLR0912 - one branch per change
-        """Apply a state change. Changes must arrive in the order of the Raft log, exactly once each."""
+        """Update the scheduler's model of the cluster with one event, such as a newly queued task or a finished
+        attempt.
+
+        Events must arrive in the order of the Raft log, exactly once each.
+        """
         self._now = max(self._now, now)
         match change:
             case ch.TaskQueued(task=task):
@@ -173,7 +180,10 @@ class View:
                 assert_never(change)
 
     def advance(self, now: int) -> list[TaskId]:
-        """Advance the clock, enqueue the tasks whose `ready_at` has come, and return those that timed out."""
+        """Bring the scheduler's model up to the time `now`, and return the tasks that have timed out in the queue.
+
+        Delayed tasks whose start time (`ready_at`) has come become available for scheduling.
+        """
         self._now = max(self._now, now)
         while self._later and self._later[0][0] <= now:
             _, run_id, position = heappop(self._later)
@@ -204,7 +214,10 @@ class View:
         return min((heap[0][0] for heap in (self._later, self._expiring) if heap), default=None)
 
     def place(self, entry: QueuedTask, agent: AgentLoad, now: int) -> None:
-        """Tentatively place a task on an agent, and reserve its resources there."""
+        """Record in the scheduler's model that a task was assigned to an agent, and reserve its resources there.
+
+        The assignment is tentative until Raft commits it.
+        """
         task = entry.task
         shape = self.shape_of(task)
         held = reservation_for(shape.demand, agent.info.id, task.owner, task.id, task.project)
@@ -344,9 +357,11 @@ class View:
                 self._leave_group(line, line.gate.group)
 
     def _leave_group(self, line: WaitingLine, group: str) -> None:
-        """Remove an empty `WaitingLine` from the records of its concurrency group.
+        """Stop tracking `line`, an internal queue of tasks that has become empty, as waiting for the concurrency group
+        `group`.
 
-        Once no ordinary run of the group is waiting, the group's backfill runs may start.
+        Backfill runs yield to the group's ordinary runs. If this was the last queue with ordinary runs, the backfill
+        runs may now start.
         """
         del self._lines_of_group[group][line]
         if not line.band.is_backfill:
@@ -358,7 +373,7 @@ class View:
             del self._lines_of_group[group]
 
     def _requeue(self, entries: Iterable[QueuedTask]) -> None:
-        """Move tasks to the correct `WaitingLine` after their agent requirements or the limits that apply to them have
+        """Sort queued tasks into the scheduler's internal queues again, because their agent requirements or limits have
         changed.
         """
         for entry in [entry for entry in entries if entry.line is not None]:

@@ -84,7 +84,10 @@ def _has_controls(text: str) -> bool:
 
 
 def _shortened(begun: re.Match[str]) -> str:
-    """Return a short prefix that is equivalent to an incomplete escape sequence, whatever text follows."""
+    """Shorten an incomplete terminal escape sequence at the end of a log chunk, so that little has to be buffered.
+
+    The result leaves the parser in the same state as the original, so the next chunk is stripped in the same way.
+    """
     if begun["string"]:
         return f"\x1b]{begun['escape']}"
     if begun["csi"]:

@@ -37,7 +37,9 @@ AND NOT (SELECT is_operator FROM user WHERE name = ?1)
 
 
 def due(tx: Transaction) -> list[str]:
-    """Return the users whose group-based roles the next call of `lapse` will remove."""
+    """Return the users whose roles from single sign-on groups have expired, and which the next call of `lapse` will
+    remove.
+    """
     return [name for (name,) in tx.db.execute(DUE, (None, tx.at))]
 
 
@@ -56,17 +58,19 @@ def lapse(tx: Transaction) -> list[str]:
 
 
 def token_end(db: sqlite3.Connection, user: str, project: str | None, wanted: int) -> int:
-    """Return the expiry time for a new token: `wanted`, or the expiry of the user's group-based role in a strict
-    project if that is earlier.
+    """Return the expiry time for a user's new API token, which is normally the requested time `wanted`.
+
+    In a strict project, a role from a single sign-on group expires. A token that relies on such a role expires no later
+    than the role.
     """
     row = db.execute(_TOKEN_END, (project, user)).fetchone()
     return wanted if row is None else min(wanted, int(row[0]))
 
 
 def as_approver(account: Account | None, *, is_strict: bool, at: int) -> Account | None:
-    """Return the account to check against `group:` approvers.
+    """Return the account as it counts for approvals that require membership of a single sign-on group.
 
-    In a strict project, groups that have expired by `at` are removed.
+    In a strict project, the user's groups are removed if they have expired by the time `at`.
     """
     if account is not None and is_strict and (account.groups_until or 0) <= at:
         return replace(account, groups=())

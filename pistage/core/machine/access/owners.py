@@ -115,7 +115,9 @@ class Dependent(Frozen, kw_only=False):
         return Dependent(DependentKind(row[0]), row[1], row[2], row[3], row[4], bool(row[5]))
 
     def is_allowed_to(self, account: Account) -> bool:
-        """Return whether the account has the role that this object requires."""
+        """Return whether `account` has the role that the owner of this object, such as a schedule or webhook, needs for
+        it to work.
+        """
         return _rank_of(account, self.project) >= _RANKS[self.needs]
 
 
@@ -150,9 +152,9 @@ def stop_reason(tx: Transaction, project: str, maker: str, kind: DependentKind, 
 
 
 def has_role(tx: Transaction, owner: str, project: str, role: Role) -> bool:
-    """Return whether `owner` has this role or a higher one.
+    """Return whether `owner`, the creator of a trigger or other object, has `role` or a higher role in `project`.
 
-    An owner name that never belonged to a user account has every role.
+    An owner that never was a user account, such as a caller with the cluster token, has every role.
     """
     if not rows.is_name_of_user(tx.db, owner):
         return True

@@ -52,7 +52,10 @@ def register(tx: Transaction, command: c.RegisterAgent) -> dict[str, object]:
 
 
 def lose(tx: Transaction, command: c.LoseAgent) -> dict[str, object]:
-    """Declare an agent and its attempts lost. Rejected if the agent has reconnected with a later epoch."""
+    """Mark an unreachable agent, and the attempts that it was running, as lost.
+
+    Rejected if the agent has registered again since the leader made this decision, which a later `epoch` shows.
+    """
     changed = tx.db.execute(
         "UPDATE agent SET state = 'lost', reason = ?, at = ? WHERE id = ? AND epoch = ? AND state = 'up'",
         (command.reason, command.at, command.agent_id, command.epoch),

@@ -155,11 +155,11 @@ def _admit(tx: Transaction, command: c.AdmitAgent) -> dict[str, object]:
 
 
 def _take_id(tx: Transaction, agent_id: str, former: str) -> None:
-    """Let a joining agent take the id `agent_id`, and revoke the old credentials for that id.
+    """Give the id `agent_id` to an agent that is joining the cluster, and revoke the earlier credentials for that id.
 
-    Raise PistageError `conflict` if the id belongs to another agent. An id belongs to the agent that has an unrevoked
-    credential for it, and `former` is the digest of the credential that the joining agent presented. An agent that uses
-    the cluster token has no credential, and owns its id for as long as it is registered.
+    Raise PistageError `conflict` if another agent owns the id. An agent owns an id if it has an unrevoked credential
+    for it; the joining agent proves this with `former`, the digest of its earlier credential. An agent that uses the
+    cluster token has no credential, and owns its id for as long as it is registered.
     """
     known = tx.db.execute(_CREDENTIALS_OF, (agent_id,)).fetchall()
     holders = [digest for digest, revoked_at in known if revoked_at is None]

@@ -140,7 +140,10 @@ def record_lost_logs(db: sqlite3.Connection, run_ids: Sequence[str]) -> None:
 
 
 def forget_caches(db: sqlite3.Connection, bundles: Sequence[str]) -> None:
-    """Delete the caches whose files were not restored."""
+    """Delete the records of the caches whose files could not be restored from a backup.
+
+    `bundles` holds the hashes that identify those caches' files.
+    """
     db.execute("DELETE FROM cache WHERE bundle IN (SELECT value FROM json_each(?))", (json.dumps(bundles),))
     stored_bytes.count_again(db)
 

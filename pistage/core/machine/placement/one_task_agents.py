@@ -1,7 +1,7 @@
 """Tracks one-task (ephemeral) agents.
 
-Such an agent is `fresh` until its first assignment. It is then `spent`, and gets only tasks that are co-located with
-the first one.
+Such an agent is in the state `fresh` until it is assigned a task. It is then `spent`, and gets only the tasks that are
+co-located with the first one, which means that they share its networks or volumes.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ def spend(db: sqlite3.Connection, agent_id: str) -> None:
 
 
 def spend_all(db: sqlite3.Connection) -> None:
-    """Mark all one-task agents as spent and delete their single-use join tokens after a restore.
+    """Treat all ephemeral (one-task) agents as used up after a restore, and delete their single-use join tokens.
 
-    Any of them may have been used since the backup.
+    Any of them may have run its task since the backup was taken.
     """
     db.execute(_SPEND)
     db.execute("DELETE FROM agent_invitation WHERE once IS NOT NULL AND agents_max = 1")

@@ -28,11 +28,12 @@ FROM task WHERE run_id = ?1 AND position = ?2
 
 
 def mark_returned(tx: Transaction, key: TaskKey, attempt_id: str, result: Result) -> tuple[int, int] | None:
-    """Record that an agent gave back an attempt unstarted, and return two times for queuing its task again.
+    """Record that an agent gave back an attempt without starting it, so that its task can be queued again.
 
-    The first is the task's original ready time, so that its `queue_timeout` continues to run. The second is the
-    earliest time to schedule it. If a step has already started, or the task was given back too often, record nothing
-    and return None.
+    Return two times. The first is when the task originally became ready, so that its `queue_timeout` continues to run.
+    The second is the earliest time to schedule it again.
+
+    If a step has already started, or the task was given back too often, record nothing and return None.
     """
     gang, ready_at, count, has_begun = tx.db.execute(_RETURNED, (*key.id, result.failure)).fetchone()
     if has_begun or count >= RETURNS_MAX.get(result.failure, 0):

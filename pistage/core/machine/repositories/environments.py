@@ -1,6 +1,6 @@
-"""Stores environments, and applies the leader's deployment verdicts.
+"""Stores deployment environments, and applies the leader's decisions (verdicts) on whether deployments may proceed.
 
-A verdict makes a deployment stop, wait, or acquire its environment's lock.
+A decision makes a deployment stop, wait, or acquire its environment's lock.
 """
 
 from __future__ import annotations
@@ -156,7 +156,11 @@ def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
 
 
 def _advance(tx: Transaction, own: _Deployment, verdict: c.DeploymentVerdict) -> DeploymentState:
-    """Advance a deployment that is neither rejected nor superseded as far as possible, and return its new state."""
+    """Move a deployment that the leader has allowed towards starting, and return its new state.
+
+    The deployment stops at the first thing that it must wait for: an admin's confirmation that it is the newest, its
+    own approval, or the environment's lock. If nothing blocks it, it takes the lock and starts.
+    """
     key, row = own.key, tx.db.execute(_LAST, own.place).fetchone()
     last = None if row is None else _Deployment(*row)
     (is_known,) = tx.db.execute(f"SELECT is_known FROM environment WHERE {_NAMED}", own.place).fetchone()
@@ -217,7 +221,10 @@ def _refuse(tx: Transaction, key: TaskKey, reason: str) -> None:
 
 
 def _stop(tx: Transaction, key: TaskKey, how: DeploymentState, reason: str) -> None:
-    """Fail or cancel a task that may not deploy. Call `settle` afterwards."""
+    """Stop a task that may not deploy: fail it if `how` is `REFUSED`, and otherwise cancel it.
+
+    The caller must then call `settle`, which updates the run and its pending tasks.
+    """
     reason = reason[: limits.REASON_CHARS_MAX]
     deployments.note_end(tx, key, how, reason)
     cancellation.cancel_matrix_jobs(tx, key, reason)

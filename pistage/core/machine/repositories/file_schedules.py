@@ -33,9 +33,9 @@ _DELETE_COMMIT: Final = "DELETE FROM scheduled_commit WHERE repository_id = ?"
 
 
 def follow(tx: Transaction, command: c.FollowSchedules) -> dict[str, object]:
-    """Create, update and delete a repository's schedules.
+    """Create, update and delete a repository's schedules so that they match its pipeline files.
 
-    If a limit rejects a schedule, record that in the repository's history.
+    If a schedule cannot be stored, for example because of a limit, the reason is recorded in the repository's history.
     """
     repository = repository_with_id(tx, command.repository_id)
     wanted = {_definition_of(repository, one): one for one in command.schedules}
@@ -116,9 +116,10 @@ def _put(
 
 
 def _note_causes(tx: Transaction, repository: StoredRepository, commit: StoredCommit, changed: set[str]) -> None:
-    """Attribute the `changed` schedules to the accounts that pushed the commit.
+    """Record the accounts that pushed `commit` as responsible for the schedules that it added or changed.
 
-    Schedules that already existed when the repository was added have no attribution.
+    `changed` holds the names of these schedules. Schedules that already existed when the repository was added have no
+    such record.
     """
     own = push_attribution.of_commit(tx.db, repository.id, commit.git.ref, commit.git.commit, tx.at)
     for schedule_id, name, text in tx.db.execute(_CAUSES, (repository.id,)).fetchall():

@@ -38,7 +38,11 @@ _RESTORED: Final = "it is newer than the backup that was restored, and may have 
 def make_runs_of(
     tx: Transaction, repository: StoredRepository, move: c.HeadMove, causes: Causes | None = None
 ) -> list[str]:
-    """Create the runs for a ref update and return their ids. A run that is rejected is created in the failed state."""
+    """Create the runs that a new commit on a ref triggers, and return their ids.
+
+    Superseded runs of the ref are cancelled, and a deleted ref loses its caches. A run that is not allowed is still
+    created, but in the failed state.
+    """
     if move.before not in {"", move.after}:
         _cancel_older(tx, repository, move)
     if not move.after:

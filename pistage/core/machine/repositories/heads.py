@@ -124,10 +124,11 @@ def _put(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Non
 
 
 def _claim_skips(tx: Transaction, repository: StoredRepository) -> None:
-    """Post the commit statuses of skipped pipeline files again after a restore.
+    """After a restore, post the commit statuses again for pipeline files that were skipped because they had already
+    passed.
 
-    Each status comes from the earlier run that allowed the file to be skipped. This is needed because a run that the
-    restore lost may have left the status pending.
+    Each status comes from the earlier run that passed. Without this, a run that was started after the backup, and is
+    now lost, could leave the status pending forever.
     """
     for ref, commit, pull_request, file, run_id in tx.db.execute(_RELIED_ON, (repository.id,)).fetchall():
         git = GitFacts(

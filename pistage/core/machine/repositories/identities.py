@@ -55,7 +55,9 @@ def carry_out(tx: Transaction, command: c.IdentityCommand) -> dict[str, object]:
 
 
 def note_deletion(tx: Transaction, repository: StoredRepository, ref: str, at: int | None = None) -> None:
-    """Record that a ref was deleted, and invalidate its secret bindings, reusable results and caches.
+    """Record that a ref was deleted, so that a new ref with the same name inherits nothing.
+
+    Secrets that are restricted to the ref are suspended for it, and its reusable results and caches are invalidated.
 
     `at` is the deletion time if it comes from the Git provider's history. Nothing is invalidated if that deletion is
     already known, or happened before the ref's current commit arrived.

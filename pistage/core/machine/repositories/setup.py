@@ -124,9 +124,9 @@ def _put_repository(tx: Transaction, command: c.PutRepository) -> dict[str, obje
 
 
 def refuse_other_address(name: str, known: Repository, new: Repository) -> None:
-    """Raise PistageError `conflict` if a repository name would point to a different URL.
+    """Raise PistageError `conflict` if the `new` settings would change the URL of the existing repository `name`.
 
-    Secrets and caches are tied to the named repository.
+    The repository's secrets and caches would otherwise pass to whatever code is at the new URL.
     """
     if known.url != new.url:
         message = f"there is a repository {name!r} already, at another address"

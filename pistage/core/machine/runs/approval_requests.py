@@ -121,7 +121,10 @@ def ask_admin(tx: Transaction, key: TaskKey, message: str) -> None:
 
 
 def may_fail_unapproved(db: sqlite3.Connection, key: TaskKey) -> bool:
-    """Return whether a task or matrix job has `may_fail` and lacks an approval that it needs."""
+    """Return whether a task or matrix job has `may_fail` and has not yet received an approval that it requires.
+
+    The failure of such a task must not let its dependents run, as that would bypass the approval.
+    """
     if (row := db.execute(_MAY_FAIL, key.id).fetchone()) is None:
         return False
     asker = (key.run_id, row[0])
@@ -189,8 +192,10 @@ def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
 
 
 def review_all(tx: Transaction, project: str, repository_id: str, refs: Collection[str]) -> None:
-    """Call `review` for the approvals of unfinished runs, after the Git provider has reported more pushes to these
-    refs.
+    """Update who may approve the tasks of a repository's unfinished runs, because more is now known about who pushed.
+
+    A user who pushed a run's commit cannot be its independent approver. `refs` lists the branches and tags for which
+    the Git provider has reported further pushes.
     """
     for run_id, position, task, causes in tx.db.execute(_IN_FORCE, (project, repository_id)).fetchall():
         if causes is None or any(span["ref"] in refs for span in json.loads(causes)["spans"]):
@@ -210,7 +215,9 @@ def withdraw(tx: Transaction, key: TaskKey) -> None:
 
 
 def inherit_starters(tx: Transaction, run_id: str, earlier_id: str) -> None:
-    """Copy a run's initiators to its retry or downstream run, so that they still count after the earlier run is
+    """Copy the list of users who caused the run `earlier_id` to `run_id`, its retry or downstream run.
+
+    These users cannot be independent approvers of the new run either. The copy preserves that after the earlier run is
     deleted.
     """
     if command_version(tx.db) < versions.APPROVALS_SINCE:  # every master must store the same rows

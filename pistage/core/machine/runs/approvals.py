@@ -133,7 +133,10 @@ def _refuse_unless_open(asked: _Asked, task: str, at: int) -> None:
 
 
 def _approver(tx: Transaction, command: c.DecideApproval, asked: _Asked) -> Approver:
-    """Return the approver who is making the decision. Raise PistageError `forbidden` if they may not decide."""
+    """Look up the role and groups of the caller who is approving or rejecting a task, and return them.
+
+    Raise PistageError `forbidden` if the caller may not make this decision.
+    """
     account = as_approver(account_of(tx.db, command.owner), is_strict=is_strict(tx.db, asked.project), at=tx.at)
     who = approver_of(command.owner, account, asked.project, command.role_max)
     terms: ApprovalTerms = codec.from_json(ApprovalTerms, asked.terms)

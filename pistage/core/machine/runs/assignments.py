@@ -62,7 +62,10 @@ def assign(tx: Transaction, command: c.AssignTasks) -> dict[str, object]:
 
 
 class _Room:
-    """The free resources of an agent, read once for all assignments of a command."""
+    """Checks that the tasks which one command assigns to an agent do not exceed the agent's free resources.
+
+    The agent's state is read from the database only once per command.
+    """
 
     def __init__(self, db: sqlite3.Connection, agent_id: str) -> None:
         self._db, self._agent_id = db, agent_id
@@ -72,10 +75,11 @@ class _Room:
         self.given_to: list[str] | None = None if projects is None else json.loads(projects)
 
     def refuse_unless_free(self, epoch: int, wanted: tuple[int, int, int]) -> None:
-        """Raise PistageError `conflict` unless the agent is up in this epoch, is not draining, and has the resources
-        free.
+        """Raise PistageError `conflict` unless the agent can take a task that requests `wanted`: millicores, bytes of
+        memory, and GPUs.
 
-        `wanted` holds millicores, bytes of memory, and GPUs.
+        The agent must be up, not draining, and have these resources free. It must also still have the given `epoch`,
+        which changes when it restarts or returns after being lost.
         """
         agent = self._agent
         if agent is None or agent[0] != epoch or agent[1] != "up" or agent[2]:

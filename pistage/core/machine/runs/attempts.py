@@ -30,10 +30,13 @@ from pistage.value import replace
 
 
 def record(tx: Transaction, command: c.RecordEvents) -> dict[str, object]:
-    """Apply each event whose attempt and fencing token are current. Repeated events have no effect.
+    """Apply the events that agents report about their attempts, such as the start or result of a step.
 
-    In the result, `refused` lists the attempts that the agent has lost, which it must stop and remove. `digests` lists
-    the attempt, name and digest of each shared image.
+    Repeated events have no effect. An event is rejected if its attempt is unknown or lost, or if its fencing token is
+    outdated. The result lists such attempts under `refused`, and the agent must stop and remove them.
+
+    Under `digests`, the result lists the image digests that all jobs of a matrix must use, as (attempt, image name,
+    digest).
     """
     refused: dict[str, None] = {}
     digests: list[tuple[str, str, str]] = []
@@ -93,7 +96,12 @@ def _accept(tx: Transaction, event: c.Accepted, run_id: str, task: str) -> None:
 
 
 def _wait(tx: Transaction, event: c.AttemptWaits, run_id: str, task: str) -> None:
-    """Record why an attempt is waiting on its agent. A running task has a `reason` only during such a wait."""
+    """Record why an attempt cannot proceed on its agent yet, for example because of an image pull or a lack of
+    capacity.
+
+    The reason is shown on the task, which has no `reason` at other times while it runs. If capacity is lacking, the
+    leader is asked to search for another agent.
+    """
     reason = event.reason[: limits.REASON_CHARS_MAX]
     if tx.db.execute(_WAIT, {"reason": reason, "attempt": event.attempt_id, "is_pull": event.is_pull}).rowcount:
         timings.note_wait(tx, event)

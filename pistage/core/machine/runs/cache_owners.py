@@ -53,10 +53,10 @@ OWNER_OF_TASK: Final = f"{_OWNER} WHERE task.run_id = ? AND task.position = ?"
 
 
 class CacheOwner(Frozen):
-    """The scope in which a task stores its caches.
+    """Identifies the set of caches that a task writes to. Tasks share caches if all these fields are equal.
 
-    A task can read more than its own scope. An untrusted run also reads the trusted caches, and a run of any ref also
-    reads the caches of the default branch.
+    A task can also read some other caches: an untrusted run reads those of trusted runs, and a run of any ref reads
+    those of the default branch.
 
     `action` separates the caches of registered actions. It holds the SHA-256 of the action that the run executes, or
     else the hashes of the actions that request secrets. If the task has an approval or depends on an action that no

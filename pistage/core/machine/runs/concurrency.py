@@ -27,9 +27,11 @@ _CANCELS_MAX = 100
 
 
 def stored_group(project: str, concurrency: Concurrency | None) -> str | None:
-    """Return the stored name of a concurrency group.
+    """Return the name under which a run's concurrency group is stored, or None if the run has no group.
 
-    Throughout this module, `project` is a namespace from `group_space`. Different namespaces share no groups.
+    The name is prefixed with `project`, so that equal group names in different projects do not collide. Throughout this
+    module, `project` is really a namespace from `Origin.group_space`, which also separates repositories and external
+    contributors.
     """
     return None if concurrency is None else f"{project}/{concurrency.group}"
 

@@ -23,7 +23,10 @@ _WAITING: Final = "SELECT position, terms FROM approval WHERE run_id = ? AND sta
 
 
 def mark(tx: Transaction, command: c.MarkDebugged) -> dict[str, object]:
-    """Mark the run of a running attempt as debugged."""
+    """Record on a run that a user is about to open a debug shell in one of its attempts.
+
+    Rejected if the attempt has finished, or if too many users have had a shell in the run.
+    """
     if tx.db.execute(_LIVE, (command.attempt_id, command.run_id)).fetchone() is None:
         raise PistageError(Code.CONFLICT, f"the task {command.task!r} has just ended", hint="see pistage why")
     if not add_debugger(tx, command.owner, run_id=command.run_id, task=command.task, step=command.step):

@@ -23,11 +23,12 @@ _NOTE = "INSERT INTO after_due (after_id, run_id, at, depth, outcome, made_run_i
 
 
 def mark_due_afters(tx: Transaction, run_id: str) -> list[tuple[str, bool]]:
-    """Mark the `after` triggers that match a finished run as due. Call this once, when the run finishes.
+    """Record that the `after` triggers which match a finished run must each start a downstream run.
 
-    A trigger that would exceed the maximum length of a chain of runs is recorded as skipped. A trigger that cannot be
-    read is recorded as failed, and does not prevent the run from finishing. Return the id of each trigger and whether
-    it is due.
+    Call this once, when the run finishes. Return the id of each matching trigger, and whether it will start a run.
+
+    A trigger starts none, and is recorded as skipped, if the chain of runs would become too long. A trigger that cannot
+    be read is recorded as failed, and does not prevent the run from finishing.
     """
     noted: dict[str, bool] = {}  # a rule may list both the full and the short name of the run
     for after_id, spec, name, state, started_by in tx.db.execute(_FOLLOWING, (run_id,)).fetchall():

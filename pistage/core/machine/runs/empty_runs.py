@@ -25,7 +25,9 @@ _TASKS_NAMED_MAX: Final = 3
 
 
 def find_reason(db: sqlite3.Connection, run_id: str) -> str:
-    """Return why a finished run did nothing, or "" if a step ran or a result was reused."""
+    """Return a message that explains why a finished run executed no step, or "" if a step ran or a result was
+    reused.
+    """
     if db.execute(_HAS_WORK, (run_id,)).fetchone()[0]:
         return ""
     return describe(db.execute(_TASKS, (run_id,)))

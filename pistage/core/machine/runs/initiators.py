@@ -95,15 +95,19 @@ def causes_of(db: sqlite3.Connection, run_id: str) -> Causes | None:
 
 
 def note_causes(tx: Transaction, run_id: str, causes: Causes | None) -> None:
-    """Store a run's causes with the run, which may outlive the push records."""
+    """Store in a run's own row which pushes caused it, because the run may outlive the repository's records of those
+    pushes.
+    """
     if causes is not None:
         tx.db.execute("UPDATE run SET causes = ? WHERE id = ?", (codec.to_json(Causes, causes), run_id))
 
 
 def note_schedule(tx: Transaction, run_id: str, name: str) -> None:
-    """Record a schedule's creator as an initiator of its run, even if the run was started manually.
+    """Record the creator of the schedule `name` as having caused its run, so that they cannot be the run's independent
+    approver.
 
-    For a schedule in a repository, record the accounts that pushed it.
+    This applies even if the run was started manually. For a schedule in a repository, the accounts that pushed it are
+    recorded instead.
     """
     row = tx.db.execute(_SCHEDULE, (run_id, name)).fetchone()
     if row is None or command_version(tx.db) < versions.PUSHES_SINCE:

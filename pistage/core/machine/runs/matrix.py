@@ -72,9 +72,9 @@ _NAMED_MAX: Final = 5
 
 
 def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
-    """Create the jobs of a matrix as pending tasks.
+    """Create the jobs of a matrix (`legs`) as pending tasks of the run.
 
-    Return the reason if that would exceed the run's task limit, otherwise None.
+    Return None on success. If the run would have too many tasks, create nothing and return an error message.
     """
     taken = dict(tx.db.execute(_TAKEN, (key.run_id,)).fetchall())
     if len(taken) + len(legs) > limits.RUN_TASKS_MAX:
@@ -115,7 +115,10 @@ def _free_name(name: str, taken: dict[str, int]) -> str:
 
 
 class _Demands:
-    """A cache of the agent requirements of matrix jobs: those of the matrix, plus each job's own constraints."""
+    """Computes and caches each matrix job's requirements on an agent.
+
+    They are those of the matrix task, plus the job's own label constraints.
+    """
 
     def __init__(self, db: sqlite3.Connection, key: TaskKey) -> None:
         row = db.execute("SELECT demand, may_fail FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
@@ -130,9 +133,9 @@ class _Demands:
 
 
 def demand_with(db: sqlite3.Connection, key: TaskKey, constraints: tuple[Constraint, ...]) -> str | None:
-    """Return a task's agent requirements as JSON, with `constraints` added to those of its plan.
+    """Return a task's requirements on an agent as JSON, with the label `constraints` added to those in the run's plan.
 
-    Return None if the plan is corrupt.
+    Return None if the stored plan is corrupt.
     """
     rows = db.execute(_SPECS_OF_GANG, (key.run_id, key.position)).fetchall()
     tasks: dict[int, Task | None] = {position: codec.from_json_or_none(Task, spec) for position, spec in rows}
@@ -160,10 +163,10 @@ def next_of(tx: Transaction, run_id: str, matrix: int) -> list[TaskKey]:
 
 
 def matrix_of(tx: Transaction, leg: TaskKey) -> tuple[TaskKey, bool, bool] | None:
-    """Return a finished job's matrix, whether the job's failure cancels the other jobs, and whether any job is
-    unfinished.
+    """Look up the matrix that the finished matrix job `leg` belongs to. Return None if the task is not a matrix job.
 
-    Return None if the task is not a matrix job.
+    Otherwise return three values: the matrix task, whether a failure of this job cancels the other jobs, and whether
+    any job is still unfinished.
     """
     row = tx.db.execute(_MATRIX_OF, leg.id).fetchone()
     if row is None:

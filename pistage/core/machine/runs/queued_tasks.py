@@ -27,7 +27,10 @@ TRIED_ON = "SELECT DISTINCT agent_id FROM attempt WHERE run_id = ? AND position 
 
 
 def waiting_task(row: Sequence[Any], tried_on: Iterable[str] = ()) -> WaitingTask:
-    """Convert a row of the `WAITING` query to a `WaitingTask`. Pass `tried_on` if the task has had attempts."""
+    """Build the scheduler's description of a queued task from a row of the `WAITING` query.
+
+    `tried_on` lists the agents that ran earlier attempts of the task.
+    """
     run_id, position, name, queue, owner, priority, created_at, ready_at, demand, timeout_ms, gang, *more = row
     group, group_limit, is_untrusted, is_backfill, project, refused_by, returned_by, _ = more
     return WaitingTask(

@@ -26,9 +26,10 @@ ON CONFLICT (run_id, position) DO UPDATE SET late = excluded.late
 
 
 def resolve(tx: Transaction, command: c.ResolveTasks) -> dict[str, object]:
-    """Queue, skip or fail each task according to its resolution.
+    """Store the values that the leader computed for tasks' runtime expressions, and queue, skip or fail each task
+    accordingly.
 
-    The result lists tasks that were not awaiting one under `refused`.
+    Tasks that were not waiting for these values are left unchanged, and listed under `refused` in the result.
     """
     refused = []
     for one in command.resolutions:

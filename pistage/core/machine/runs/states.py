@@ -54,7 +54,9 @@ def set_priority(tx: Transaction, command: c.SetRunPriority) -> dict[str, object
 
 
 def settle(tx: Transaction, run_id: str) -> None:
-    """Update a run's pending tasks and its own state after some of its tasks have changed."""
+    """Propagate changes in a run's tasks: queue or skip the pending tasks that depend on them, and update the run's own
+    state.
+    """
     # Read all tasks only if one is pending, so that finishing one of 2,000 independent tasks does not read 2,000 rows.
     if State.PENDING in (states := _states_in(tx, run_id)):
         _settle_tasks(tx, run_id)
@@ -147,9 +149,9 @@ def _state_for_others(state: State, may_fail: int | None) -> State:
 
 
 def _settle_matrix(tx: Transaction, key: TaskKey, may_fail: int | None) -> State:
-    """Finish a matrix if all its jobs have finished, or else queue as many jobs as allowed.
+    """Finish a matrix task if all its jobs have finished, or else queue as many of its jobs as may run now.
 
-    Return its state as seen by dependent tasks.
+    Return the state that the tasks which depend on the matrix should act on. It takes `may_fail` into account.
     """
     ended = matrix.end_of(tx, key)
     if ended is None:
@@ -267,7 +269,10 @@ def _ask_for_values(tx: Transaction, key: TaskKey) -> None:
 
 
 def ask_for_keys(tx: Transaction, run_id: str, position: int) -> None:
-    """Ask the leader to search for a reusable result for a task with `reuse`, or for each job if it is a matrix."""
+    """Ask the leader to check whether a task with `reuse` can use an earlier result instead of running.
+
+    For a matrix, each job is checked.
+    """
     tx.has_due_tasks |= tx.db.execute(_ASK_FOR_KEYS, (run_id, position)).rowcount > 0
 
 

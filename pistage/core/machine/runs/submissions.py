@@ -102,7 +102,7 @@ class Origin(Frozen):
         return self.is_untrusted and self.trigger.kind not in {Starter.WEBHOOK, Starter.RUN}
 
     def priority_of(self, plan: Plan) -> int:
-        """Return a new run's priority. The priority in an external contributor's plan is ignored."""
+        """Return the priority of a new run: that of its plan, or 0 if an external contributor caused the run."""
         return plan.priority if self.stranger is None else 0
 
 
@@ -254,7 +254,7 @@ def _numbered(tx: Transaction, project: str, runs: Sequence[tuple[str, Draft]]) 
 
 
 class _Queued(Frozen, kw_only=False):
-    """A task that is queued as soon as its run is created."""
+    """The details that the scheduler needs about a task that can be queued as soon as its run is created."""
 
     position: int
     name: str

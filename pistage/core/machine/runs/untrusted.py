@@ -27,9 +27,9 @@ _CLOSED_QUEUE: Final = "SELECT 1 FROM queue WHERE name = ? AND NOT allows_untrus
 
 
 def confined(db: sqlite3.Connection, project: str, plan: Plan) -> tuple[Plan, tuple[str, ...]]:
-    """Restrict an untrusted plan to the queues and channels that allow it.
+    """Restrict the plan of an untrusted run to the queues and notification channels that allow untrusted runs.
 
-    Return the plan and notes on what was removed.
+    Return the new plan, and notes for users on what was removed.
     """
     if not has_allow_list(db):
         return plan, ()
@@ -40,9 +40,11 @@ def confined(db: sqlite3.Connection, project: str, plan: Plan) -> tuple[Plan, tu
 
 
 def contributor_key(tx: Transaction, *, is_untrusted: bool, known: str | None, run_id: str) -> str | None:
-    """Return the external contributor key that isolates an untrusted run: `known`, or else a key unique to the run.
+    """Return the string that identifies the external contributor behind an untrusted run.
 
-    Return None for a trusted run, and while any master is too old to isolate contributors.
+    Runs with different strings share no caches or concurrency groups. The result is `known` if that is given, and
+    otherwise unique to this run. Return None for a trusted run, and while any master is too old to isolate
+    contributors.
     """
     if not is_untrusted or command_version(tx.db) < versions.CONTRIBUTOR_ISOLATION_SINCE:
         return None

@@ -37,7 +37,11 @@ _DELETE: Final = "DELETE FROM former_schedule WHERE id = ? RETURNING at, paused_
 
 
 class ScheduleIdentity(Frozen):
-    """What identifies a schedule across a rename. `key` distinguishes the schedules of one pipeline."""
+    """The properties by which a schedule is recognized after it was renamed or added again, so that it retains its
+    history.
+
+    `key` distinguishes the schedules of one pipeline.
+    """
 
     name: str
     key: str

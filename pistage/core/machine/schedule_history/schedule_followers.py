@@ -1,8 +1,10 @@
 """Tracks the downstream runs ("followers") that `after` triggers start for a scheduled run.
 
-The result of a schedule occurrence includes their results. A row's `path` lists the triggers that led to it; the
-scheduled run itself has the empty path. Until a follower's run exists, `run_id` holds a placeholder from `due_key`.
-`first_run_id` is the follower's original run, before any retry.
+The result of a schedule occurrence includes their results. Each such run has a database row with these columns:
+
+- `path` lists the triggers that led to the run. It is empty for the scheduled run itself.
+- `run_id` is the run's id, or a placeholder from `due_key` until the run exists.
+- `first_run_id` is the original run, before any retry.
 """
 
 from __future__ import annotations

@@ -72,18 +72,19 @@ _ADOPT: Final = (
 
 
 def refuse_if_running(tx: Transaction, time: ScheduledTime | None) -> None:
-    """Raise PistageError `conflict` if a run for a past occurrence would write the same data concurrently with another
-    run.
+    """Raise PistageError `conflict` if a new run for the past scheduled time `time` would overlap with another run.
+
+    Two runs that process the same time interval could write the same data concurrently.
     """
     if reason := reason_to_wait(tx, time):
         raise PistageError(Code.CONFLICT, reason, hint="wait for it, or cancel it")
 
 
 def reason_to_wait(tx: Transaction, time: ScheduledTime | None) -> str:
-    """Return why a new run for this schedule occurrence must not start yet, or "" if it may start.
+    """Return why a new run for the scheduled time `time` must not start yet, or "" if it may start.
 
-    It must not start while another run for the occurrence is unfinished, or if its data interval overlaps one that is
-    already recorded.
+    It must not start while another run for that time is unfinished. Nor may it start if the time interval that it would
+    process overlaps one that another run has covered.
     """
     if time is None:
         return ""
@@ -208,6 +209,9 @@ def adopt_intervals(tx: Transaction) -> None:
 
 
 def adopt_earlier(tx: Transaction) -> None:
-    """Create results for past occurrences from existing runs and history, when the cluster starts to store results."""
+    """Migrate the history of schedules: derive the result of each past occurrence from the existing runs and records.
+
+    This runs once, when the cluster is upgraded to a release that stores these results.
+    """
     for statement in _ADOPT:
         tx.db.execute(statement)

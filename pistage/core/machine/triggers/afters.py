@@ -156,7 +156,10 @@ def _decide(
 
 
 def cancel_due(tx: Transaction, placeholder: str, reason: str) -> None:
-    """Skip the due run identified by a placeholder from `schedule_followers.due_key`."""
+    """Prevent a downstream run that an `after` trigger has yet to create, and record `reason` for skipping it.
+
+    `placeholder` is the temporary id of that run, from `schedule_followers.due_key`.
+    """
     tx.db.execute(_DECIDE, (_SKIPPED, None, tx.at, reason, *placeholder.split("/")))
     schedule_results.run_ended(tx, placeholder, State.CANCELLED)
 

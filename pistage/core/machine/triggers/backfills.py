@@ -61,7 +61,10 @@ def cancel(tx: Transaction, command: c.CancelBackfill) -> dict[str, object]:
 
 
 def fire(tx: Transaction, one: c.Fire, draft: Draft | None, source: str) -> str:
-    """Process the next occurrence of a backfill. Return "" if it was processed, or else the reason why not."""
+    """Apply the leader's decision on a backfill's next scheduled time: create its run, or stop or finish the backfill.
+
+    Return "" if the decision was applied, or else the reason why not.
+    """
     record = backfill_rows.load(tx.db, one.schedule_id)
     if record is None or not record.has_room or (record.id, record.cursor) != (one.backfill, one.after):
         return "another leader decided meanwhile"

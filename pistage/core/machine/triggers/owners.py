@@ -34,8 +34,9 @@ def refusal_of(tx: Transaction, project: str, maker: str, trigger: tuple[Depende
 
 
 def refused(tx: Transaction, draft: Draft, refusal: str) -> Draft:
-    """Return a draft for a run that fails immediately with `refusal`, so that users see the failure in the run list and
-    notifications are sent.
+    """Replace the prepared run `draft` with one that fails immediately, with the reason `refusal`.
+
+    A failed run makes the problem visible: it appears in the run list, and notifications are sent.
     """
     return draft_of(tx, draft.plan.refused(refusal))
 
@@ -43,6 +44,10 @@ def refused(tx: Transaction, draft: Draft, refusal: str) -> Draft:
 def fail_unless_authorized(
     tx: Transaction, project: str, maker: str, draft: Draft, trigger: tuple[DependentKind, str] | None = None
 ) -> Draft:
-    """Return the draft unchanged if its trigger may act on behalf of `maker`, or else a draft for a failed run."""
+    """Make the run that a trigger is about to start fail if the trigger's creator (`maker`) has lost the required role.
+
+    `draft` is the prepared run. Return it unchanged if the creator is still authorized, or else a replacement that
+    fails immediately.
+    """
     refusal = refusal_of(tx, project, maker, trigger)
     return refused(tx, draft, refusal) if refusal else draft

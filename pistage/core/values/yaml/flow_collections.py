@@ -61,7 +61,11 @@ class FlowReader(ScalarReader):
         return ListNode(line=place.line, column=place.column, path=path, items=tuple(items))
 
     def tagged(self, path: Path, depth: int) -> ScalarNode:
-        """Reject a YAML tag. Parsing can continue after a tagged list, such as GitLab's `!reference [.job, script]`."""
+        """Report a YAML tag, such as `!reference`, as an error, because tags are not supported.
+
+        If the tag is on a list, as in GitLab's `!reference [.job, script]`, and errors are being collected, return a
+        placeholder node so that parsing can continue.
+        """
         place, fault = self.place(path), self.refused(path)
         tag = _TAG_OF_LIST.match(self.row, self.at)
         if tag is None:
@@ -197,7 +201,10 @@ class FlowReader(ScalarReader):
         return self._next_char() == ":" and (is_closed or self.row[self.at + 1 : self.at + 2] in _BEHIND)
 
     def template(self, path: Path, *, in_flow: bool) -> ScalarNode:
-        """Parse a string that starts with an unquoted `{{`, and record the repair."""
+        """Parse a YAML value that starts with an unquoted `{{` as a string, and warn that it needs quotes.
+
+        Strict YAML would read such a template as a mapping.
+        """
         place = self.place(path)
         repair = unquoted_template(place, self.row, in_flow=in_flow)
         if repair is None:

@@ -98,7 +98,10 @@ def missing_blank(place: SourcePosition, key: str) -> RepairRemark:
 
 
 def repaired(rows: Sequence[str], remarks: Sequence[RepairRemark]) -> str | None:
-    """Apply the repairs in `remarks` and return the resulting source, or None if there are no repairs."""
+    """Return the YAML source with the parser's automatic corrections applied, or None if there are none.
+
+    `rows` holds the source lines. `remarks` holds the parser's warnings, some of which carry a correction.
+    """
     repairs = [one for one in remarks if isinstance(one, Repair)]
     if not repairs:
         return None

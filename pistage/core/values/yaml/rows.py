@@ -81,7 +81,9 @@ class RowReader:
 
 
 def match_end(pattern: re.Pattern[str], row: str, at: int) -> int:
-    """Return the end offset of the match of `pattern` at `at`, or `at` if it does not match."""
+    """Match `pattern` in the line `row` from the offset `at`, and return where the match ends, or `at` if there is
+    none.
+    """
     found = pattern.match(row, at)
     return at if found is None else found.end()
 

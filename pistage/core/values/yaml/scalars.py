@@ -202,9 +202,11 @@ class ScalarReader(RowReader):
         return longest
 
     def end_row(self, path: Path, closed: str) -> None:
-        """Check that nothing follows a value on its line, and advance to the next line.
+        """Advance to the next line after a quoted or bracketed YAML value.
 
-        `closed` names the value's closing delimiter in the error message.
+        Raise an error if more than a comment follows the value.
+
+        `closed` describes the value's closing quote or bracket for the error message.
         """
         row = self.row
         at = skip_blanks(row, self.at)

@@ -238,7 +238,10 @@ class Client(
         limit: int | None = None,
         is_followed: bool = True,
     ) -> AsyncGenerator[Line | Gap, None]:
-        """Yield the run's log lines and any gaps. See `Output.follow_lines` for the arguments."""
+        """Yield the run's log lines, and a `Gap` wherever output is missing.
+
+        See `Output.follow_lines` for the arguments.
+        """
         from pistage.client.logs import line_of
         from pistage.client.values import Selection
 
@@ -448,7 +451,7 @@ class Client(
         await self._delete(_run_path(run))
 
     async def pin_run(self, run: str) -> Run:
-        """Exempt a run's logs from retention."""
+        """Pin a run, so that retention policies do not delete its logs."""
         return cast("Run", await self._post(f"{_run_path(run)}/pin", {}))
 
     async def unpin_run(self, run: str) -> Run:

@@ -22,7 +22,11 @@ _JSON_LINES = "application/x-ndjson"
 
 
 class _Position(Protocol):
-    """The interface of `PiecePosition` and `LinePosition`, which track a reader's position in a JSON lines stream."""
+    """The interface for tracking how far a client has read a log stream in JSON Lines format, so that it can resume
+    after a disconnect.
+
+    `PiecePosition` implements it for chunks, and `LinePosition` for lines.
+    """
 
     @property
     def is_done(self) -> bool: ...
@@ -53,9 +57,9 @@ class Output:
         limit: int | None = None,
         is_followed: bool = True,
     ) -> AsyncGenerator[bytes, None]:
-        """Yield the logs as bytes in order of arrival, starting at byte `offset` or at the last `tail` lines.
+        """Yield a run's logs as raw bytes, in the order in which they arrived, reconnecting as needed.
 
-        Yields at most `limit` lines.
+        Start at the byte `offset`, or at the last `tail` lines if that is given. Stop after `limit` lines, if given.
         """
         place = await self._byte_position(selection, offset, tail, limit)
         resumption = streams.StreamReconnector(self._transport)
@@ -224,7 +228,10 @@ def _json_lines(path: str, parameters: Mapping[str, str]) -> Request:
 
 
 async def _searched(transport: Transport, request: Request) -> AsyncGenerator[dict[str, Any], None]:
-    """Yield the objects of one search response, repeating the request without duplicates if it is interrupted."""
+    """Send one log search request and yield its results as JSON objects.
+
+    If the connection breaks, send the request again and skip the results that were already yielded.
+    """
     resumption = streams.StreamReconnector(transport)
     place = LinePosition(come_again=True)
     refused: set[object] = set()
@@ -258,7 +265,7 @@ def piece_of(value: Mapping[str, Any]) -> Chunk | Gap:
 
 
 def line_of(value: Mapping[str, Any]) -> Line | Gap:
-    """Convert the JSON object of a log line or a gap into a `Line` or `Gap`."""
+    """Convert a JSON object from a log response to a `Line`, or to a `Gap` if it reports missing output."""
     common = _source(value)
     if value.get("kind") == "gap":
         return _gap(value, common | {"number": int(value.get("number") or 0)})

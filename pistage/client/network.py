@@ -73,7 +73,7 @@ class HttpNetwork(Protocol):
         """Run slow work, such as a disk write, without blocking the event loop if there is one."""
 
     def another(self) -> HttpNetwork:
-        """Return a new network of the same kind, for another client."""
+        """Return a new, independent instance of this HTTP implementation, for use by another client."""
 
     async def close(self) -> None:
         """Close all connections."""

@@ -27,7 +27,7 @@ class PiecePosition:
         self._had: dict[object, tuple[int, int]] = {}  # per stream: the latest chunk's number and end offset
 
     def parameters(self) -> dict[str, str]:
-        """Return the query parameters for the next request."""
+        """Return the query parameters that make the next log request resume at the right chunk."""
         return {"offset": str(self._next)}
 
     def begin(self) -> None:
@@ -94,7 +94,9 @@ class LinePosition:
         return asked if self._left is None else asked | {"limit": str(self._left)}
 
     def begin(self) -> None:
-        """Prepare for a new connection, on which a partly received line is sent again from its start."""
+        """Reset the line counters after a reconnect, because the master sends a partly received log line again from its
+        start.
+        """
         self._come.clear()
         self._opened.clear()
 
@@ -200,7 +202,7 @@ class BytePosition:
         return self._left is not None and self._left <= 0
 
     def parameters(self) -> dict[str, str]:
-        """Return the query parameters for the next request."""
+        """Return the query parameters that make the next request for raw log bytes resume at this position."""
         asked = {"by": self._by, "offset": str(self._offset)}
         limit = self._lines_max if self._must_repeat else self._left
         return asked if limit is None else asked | {"limit": str(limit)}

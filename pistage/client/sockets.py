@@ -32,11 +32,15 @@ _SENT_AT_ONCE: Final = 256 * 1024
 
 
 class SocketNetwork:
-    """An `HttpNetwork` that sends requests over blocking sockets and reuses connections.
+    """The HTTP implementation for programs without an event loop.
 
-    It belongs to one thread, but any thread may call `cut`. If `meanwhile` is set, it is called once after the next
-    request has been sent, so that its work overlaps with the wait for the master. `authorities` has the CA certificates
-    for `tls.cluster_tls_context`. If it is empty, the system's CAs are trusted.
+    It sends requests over blocking sockets and reuses connections.
+
+    Use it from one thread. The exception is `cut`, which any thread may call to abort its requests.
+
+    `meanwhile` can be set to a function that is called once after the next request has been sent, so that its work
+    overlaps with the wait for the response. `authorities` has the CA certificates to trust (see
+    `tls.cluster_tls_context`). If it is empty, the system's CAs are trusted.
     """
 
     def __init__(self, authorities: str = "") -> None:
@@ -69,7 +73,10 @@ class SocketNetwork:
             return self._ask(self._connect(origin, proxy), request, silence_s)
 
     async def sleep(self, seconds: float) -> None:
-        """Block for `seconds`, or until `cut` is called."""
+        """Block for `seconds`.
+
+        Another thread can interrupt the sleep by calling `cut`, which makes this method raise an error.
+        """
         with self.explained():
             self._woken.wait(seconds)
 

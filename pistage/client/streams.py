@@ -65,7 +65,9 @@ class StreamReconnector:
             yield answer.pieces()
 
     def note_progress(self) -> None:
-        """Record that new data has arrived."""
+        """Record that the stream delivered new data, so that the retry deadline starts afresh at the next
+        disconnect.
+        """
         self._is_of_use = True
 
     async def pause(self, error: BaseException | None = None) -> None:

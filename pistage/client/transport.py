@@ -163,7 +163,10 @@ class Transport:
                 await patience.pause()
 
     def tell_of_loss(self) -> None:
-        """Report a broken stream to the user, only once if several streams break at about the same time."""
+        """Notify the user that the connection to the master was lost and that the client is reconnecting.
+
+        If several streams break at about the same time, the message appears only once.
+        """
         now = time.monotonic()
         # Update the time first, because other threads may get here while this one prints.
         told_at, self._told_at = self._told_at, now

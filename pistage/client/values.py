@@ -72,11 +72,11 @@ class Gap(Source):
 
 @dataclass(frozen=True)
 class Line(Source):
-    """A line from one log stream, without its newline.
+    """A line of a step's stdout or stderr, without its newline.
 
-    A long line arrives in parts, and all but the last part have `is_cut`. A line that has no newline yet has `is_open`:
-    more of it may follow, and then only the new part is returned. `run` and `title` (`name#42`) are set only in
-    searches of many runs.
+    A long line arrives in parts, and `is_cut` is true for all but the last part. `is_open` is true if the step has not
+    written the newline yet. If the line continues later, only the added text is returned. `run` and `title` (`name#42`)
+    are set only in searches across many runs.
     """
 
     line: int

@@ -31,12 +31,13 @@ class SavedLogin(NamedTuple):
 
 
 def with_login(config: Config[ClientConfig], file: Path, *, weaker_origin: str) -> Config[ClientConfig]:
-    """Fill in the servers, CA certificate and token of `config` from a login that is saved in `file`, and return the
-    result.
+    """Return `config` completed with the servers, CA certificate and token that `pistage login` saved in `file`.
 
     A saved token is used only for the masters that issued it. If neither a server nor a data directory is configured,
-    the newest login's servers are used. A configured token takes precedence over the saved one, unless it comes from
-    `weaker_origin`, which is the user's own configuration file.
+    the servers of the newest login are used.
+
+    A token that is already in `config` takes precedence over the saved one. The exception is a token whose origin is
+    `weaker_origin`, the user's own configuration file.
     """
     origins = dict(config.origins)
     if not config.settings.server and {origins["server"], origins["data_dir"]} != {"default"}:

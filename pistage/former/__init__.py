@@ -30,7 +30,10 @@ def install() -> None:
 
 @cache
 def _table() -> dict[str, list[str]]:
-    """Load `names.txt` as a mapping from each former module to the rest of the words on its lines."""
+    """Load `names.txt`, which records where the names of earlier releases have moved.
+
+    Each old module name maps to a list of the modules that replace it and of its renamed names.
+    """
     table: dict[str, list[str]] = {}
     for line in Path(__file__).with_name("names.txt").read_text(encoding="ascii").splitlines():
         module, *words = line.split()
@@ -39,7 +42,10 @@ def _table() -> dict[str, list[str]]:
 
 
 class _Finder:
-    """An import finder for the modules in `names.txt`, including those whose files were removed."""
+    """An import finder that keeps the module paths of earlier releases importable, even if their files were removed.
+
+    `names.txt` lists these modules.
+    """
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         if not name.startswith("pistage.") or name not in _table():

@@ -22,7 +22,7 @@ class UnknownKindError(Exception):
 
 
 def unchanged() -> AbstractContextManager[None]:
-    """Return a context manager that does nothing."""
+    """Return a context manager that does nothing. This function exists only for code written for earlier releases."""
     return nullcontext()
 
 

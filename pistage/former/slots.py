@@ -1,6 +1,6 @@
-"""Compatibility shim that reads a schedule's results in the way release 0.4.0 did: by time slot.
+"""Keeps working the way in which release 0.4.0 read a schedule's results: one result per time slot.
 
-The slots are the periods that the schedule's current cron expression defines.
+The slots are the intervals into which the schedule's current cron expression divides time.
 """
 
 from __future__ import annotations

@@ -45,11 +45,18 @@ option, argument = partial(_declare, click.option), partial(_declare, click.argu
 
 
 def made(declared: click.Command) -> click.Command:
-    """Return `declared` unchanged, since a declared CLI command is already a click command."""
+    """Return the CLI command `declared` unchanged.
+
+    This function exists for code written for earlier releases, in which a declared command still had to be converted to
+    a click command.
+    """
     return declared
 
 
 def explain_misuse(words: Sequence[str], message: str) -> int:
-    """Print a usage error and return its exit code."""
+    """Print `message` as a command-line usage error, and return the exit code for such errors.
+
+    This function exists for code written for earlier releases.
+    """
     UsageError(message, click.Context(cli, info_name="pistage")).show()
     return UsageError.exit_code

@@ -60,7 +60,10 @@ class Apply(Frozen):
 
 
 class ReadReady(Frozen):
-    """A notification that the read `token` may be served once the state has reached `index`, and not before."""
+    """A Raft node's response to a linearizable read.
+
+    The request that `token` identifies may be served once the log has been applied up to `index`, and not before.
+    """
 
     token: int
     index: int

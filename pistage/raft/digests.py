@@ -66,7 +66,10 @@ class Digests:
         self._compare(tick)
 
     def leader_changed(self) -> None:
-        """Reset the comparison results, because the state has not been compared with the new leader's yet."""
+        """Discard the results of comparing this node's state digests with the previous leader's.
+
+        The comparison starts again with the new leader.
+        """
         self.differs_at = self._shown = None
         self.same_at = 0
 

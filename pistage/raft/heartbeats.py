@@ -8,7 +8,11 @@ from pistage.raft.state import Leadership, NodeState
 
 
 def beat(node: NodeState, leadership: Leadership) -> None:
-    """Send a heartbeat to every follower. It also carries the ReadIndex round that awaits a quorum."""
+    """Send a heartbeat to every follower.
+
+    Each heartbeat carries a round number, so that the responses can confirm this node's leadership for pending
+    linearizable reads.
+    """
     digest = node.digests.at(node.applied)
     same = {peer: progress.same_at for peer, progress in leadership.followers.items()}
     same_at = node.log.config.agreed(same | {node.id: node.applied})

@@ -63,7 +63,11 @@ class Log:
         return self._configs[-2 if len(self._configs) > 1 else -1][1]
 
     def term_of(self, index: int) -> int | None:
-        """Return the term of the entry at `index`, or None if it is before the base or beyond the log's end."""
+        """Return the term of the entry at `index`, or None if that entry was discarded by compaction or does not exist
+        yet.
+
+        The term of the last discarded entry is still known.
+        """
         at = index - self.base.index
         if 0 < at <= len(self._entries):
             return self._entries[at - 1].term
@@ -141,7 +145,10 @@ class Log:
         return self.base
 
     def restart_at(self, base: Base) -> None:
-        """Discard all entries and restart the log at `base`, after a snapshot was installed."""
+        """Empty the log after a snapshot was installed.
+
+        `base` is the snapshot's last index, term and membership, and new entries follow it.
+        """
         self.base = base
         self._entries.clear()
         self._configs = [(base.index, base.config)]

@@ -76,7 +76,10 @@ class Vote(_Message):
 
 
 class VoteResp(_Message):
-    """The response to `Vote`. A granted vote is binding, so it is sent only after it is durable."""
+    """A node's response to a request for its vote (`Vote`).
+
+    A granted vote is sent only after it is on disk, so that the node cannot vote twice in one term after a crash.
+    """
 
     is_granted: bool
 

@@ -36,7 +36,11 @@ def on_read_index(node: NodeState, leadership: Leadership, message: m.ReadIndex)
 
 
 def on_read_index_resp(node: NodeState, message: m.ReadIndexResp) -> None:
-    """Complete a forwarded read with the leader's read index, unless its ticket has expired."""
+    """Handle the leader's response to a read that this follower forwarded: report the log index at which the read may
+    be served.
+
+    A response that arrives after the read has timed out is ignored.
+    """
     token = node.forwarded.tokens.pop(message.ticket, None)
     if token is not None:
         node.emit(ReadReady(token=token, index=message.index))

@@ -1,4 +1,4 @@
-"""Timeouts and limits of the Raft core. They must be the same on all members of a cluster."""
+"""The timeouts and limits of the Raft algorithm. They must be the same on all members of a cluster."""
 
 from __future__ import annotations
 

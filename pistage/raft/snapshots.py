@@ -21,7 +21,9 @@ def compact(node: NodeState, index: int) -> None:
 
 
 def offer(node: NodeState, progress: FollowerProgress, peer: str) -> None:
-    """Offer a snapshot to a follower that needs entries which were already compacted."""
+    """Ask a follower to fetch a snapshot, because the log entries that it needs were already discarded by
+    compaction.
+    """
     progress.wait_for_snapshot(node.now)
     node.send(m.SnapOffer(src=node.id, dst=peer, term=node.term, index=node.log.base.index))
 

@@ -251,7 +251,10 @@ class ReadRounds:
 
 
 class ForwardedReads:
-    """The reads that a follower has forwarded to the leader, by ticket, oldest first."""
+    """The linearizable reads that a follower has forwarded to the leader and that are still unanswered, oldest first.
+
+    Each is identified by a random number (a ticket) that the leader repeats in its response.
+    """
 
     __slots__ = ("_due", "tokens")
 
@@ -260,7 +263,11 @@ class ForwardedReads:
         self._due: deque[tuple[int, int]] = deque()
 
     def add(self, ticket: int, token: int, due_tick: int) -> None:
-        """Track a forwarded read until the response to `ticket` arrives or `due_tick` passes."""
+        """Remember a read that was forwarded to the leader, until the response arrives or the deadline `due_tick`
+        passes.
+
+        `ticket` is the id in the message to the leader, and `token` is the id of the client's request.
+        """
         self.tokens[ticket] = token
         self._due.append((due_tick, ticket))
 
@@ -297,7 +304,10 @@ def leader_changed(node: NodeState) -> None:
 
 
 def reject_pending_reads(node: NodeState, rounds: ReadRounds) -> None:
-    """Reject a deposed leader's local reads. Followers reject their own when they notice the change."""
+    """Reject the pending reads of this node's own clients after it has lost leadership.
+
+    Reads that followers forwarded get no response, because each follower rejects them when it notices the new leader.
+    """
     for reader in (*rounds.confirming, *rounds.waiting):
         if reader.node_id is None:
             node.refuse(reader.token, Refusal.NOT_LEADER)

@@ -34,7 +34,10 @@ def _could_lead_soon(node: NodeState, leadership: Leadership, target: str) -> bo
 
 
 def transfer_to_best_follower(node: NodeState, leadership: Leadership) -> None:
-    """Send `TimeoutNow` to the most up-to-date voter, so that the cluster need not wait for an election timeout."""
+    """Hand over leadership by ordering the most up-to-date voter to start an election at once (`TimeoutNow`).
+
+    The cluster then does not have to wait for an election timeout.
+    """
     reached = [(leadership.followers[voter].match, voter) for voter in node.log.config.voters]
     _, target = max(reached)
     node.send(m.TimeoutNow(src=node.id, dst=target, term=node.term))

@@ -38,7 +38,10 @@ class Writes:
         return self._in_flight[-1].seq if self._in_flight else None
 
     def issue(self, last_index: int, tick: int) -> int:
-        """Register a write that makes the log durable through `last_index`, and return its `seq`."""
+        """Record that a disk write was requested, and return its sequence number.
+
+        Once it completes, the Raft log is durable up to `last_index`.
+        """
         self.last_seq += 1
         self._in_flight.append(_Write(self.last_seq, last_index, tick))
         return self.last_seq

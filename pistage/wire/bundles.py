@@ -85,7 +85,7 @@ class BundleRoot(Frozen):
     top: str = ""
 
     def pack(self) -> bytes:
-        """Serialize the root as a single block."""
+        """Serialize this top-level index of an artifact or cache, so that it can be stored as a single block."""
         lists = [[[one.digest, one.length] for one in blocks] for blocks in (self.contents, self.entries)]
         packed = pack_value([_VERSION, *lists, self.files, self.size, *([_bytes(self.top)] if self.top else [])])
         if len(packed) > BLOCK_BYTES_MAX:

@@ -54,19 +54,20 @@ def own_base_ms() -> int:
 
 
 def go_by(base_ms: int | None) -> None:
-    """Correct this process's clock with the time that the masters agreed on.
+    """Make this process's clock follow the time that the masters have agreed on, instead of the machine's clock.
 
-    `base_ms` is this machine's boot time according to the masters. None reverts to the machine's own clock.
+    The correction is given as `base_ms`: the time at which this machine booted, expressed in the agreed time. None
+    removes the correction.
     """
     global _agreed_base_ms  # noqa: PLW0603 - all code in a process shares one time
     _agreed_base_ms = base_ms
 
 
 def follow(base_ms: int | None) -> None:
-    """Correct this process's clock with the time that an agent learned from a master.
+    """Make an agent's clock follow the time that it learned from a master.
 
-    `base_ms` is this machine's boot time according to that master. If a master runs in the same process, its correction
-    (`go_by`) takes precedence.
+    The correction is given as `base_ms`: the time at which this machine booted, expressed in the master's time. If a
+    master runs in the same process, the correction that it sets with `go_by` takes precedence.
     """
     global _followed_ms  # noqa: PLW0603
     _followed_ms = base_ms

@@ -42,10 +42,12 @@ def digest_of(secret: str) -> str:
 
 
 def proof_of(digest: str, invitation: str) -> str:
-    """Return an HMAC with which an agent proves that it has its secret. Verifying it requires the secret's `digest`.
+    """Return an HMAC with which a joining agent proves that it has its own secret, without revealing it.
 
-    The proof is tied to the join token whose secret is `invitation`. That token may belong to another cluster, which
-    must not be able to reuse the proof.
+    `digest` is the digest of that secret, and is needed to verify the proof.
+
+    `invitation` is the secret of the join token being used. The proof is valid only with that token, because the token
+    may come from another cluster, which must not be able to reuse the proof.
     """
     return hmac.new(digest.encode(), b"pistage agent joins " + invitation.encode(), hashlib.sha256).hexdigest()
 

@@ -26,18 +26,23 @@ class Extent(Frozen, kw_only=False):
 
     @property
     def rank(self) -> tuple[int, int]:
-        """Return a sort key for copies of a run's logs.
+        """Return a key for deciding which master's copy of a run's logs is the most up to date: the last term first,
+        then the number of records.
 
-        As with Raft logs (§5.4.1), the copy with the higher rank has all output that was acknowledged in either.
+        As with Raft logs (§5.4.1), the copy with the higher key has all output that was acknowledged in either copy.
         """
         return (self.term, self.count)
 
 
 class RecordBatch(Frozen, kw_only=False):
-    """A batch of a run's logs for replication: the index records from number `start` on, with their log data.
+    """A part of a run's step logs that one master sends to another.
 
-    `before` is the preceding record, or b"" if there is none. For an attempt whose logs exist only in the archive, a
-    stub that points to the archive replaces the data. `stubs` holds pairs of attempt id and stub.
+    `records` holds entries of the log's index, from number `start` on, and `data` holds the output that they describe.
+
+    `before` is the index record that precedes them, or b"" if there is none.
+
+    If an attempt's logs exist only in the archive, a small pointer to the archive is sent instead of its data. `stubs`
+    has these pointers, each paired with its attempt id.
     """
 
     run_id: str
@@ -78,9 +83,12 @@ class Copied(Frozen, kw_only=False):
 
 
 class Fetched(Frozen, kw_only=False):
-    """The response to `Fetch`, with the requested log records and their data.
+    """A master's response when the leader requests part of a run's step logs from it (`Fetch`).
 
-    If the two masters' copies differ before these records, `fit` reports that, and the other fields have no meaning.
+    It has the index records and their output data.
+
+    If the two masters' copies already differ before the requested records, `fit.is_taken` is false, and the other
+    fields have no meaning.
     """
 
     fit: Fit
@@ -110,14 +118,18 @@ class Inventory(Frozen, kw_only=False):
 
 
 class Copy(Frozen, kw_only=False):
-    """The leader's request to a master to store these batches of log records."""
+    """The leader's request to another master to store copies of step logs, which `batches` contains."""
 
     term: int
     batches: tuple[RecordBatch, ...]
 
 
 class Fetch(Frozen, kw_only=False):
-    """The leader's request for a run's log records from `start` on. `before` is the preceding record in its copy."""
+    """The leader's request to another master for its copy of a run's step logs, from record number `start` on.
+
+    `before` is the record that precedes `start` in the leader's copy, so that the other master can check that the
+    copies match.
+    """
 
     term: int
     run_id: str

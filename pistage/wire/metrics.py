@@ -35,7 +35,11 @@ class Metric(Frozen, kw_only=False):
 
 
 class Histogram:
-    """The observations of one histogram metric. At the series limit, a label set idle for an hour is evicted."""
+    """Accumulates the observations of one Prometheus histogram, with one series for each combination of labels.
+
+    The number of series is limited. At the limit, a series that has been idle for an hour is evicted to admit a new
+    one.
+    """
 
     def __init__(self, metric: Metric) -> None:
         self._metric = metric
@@ -44,7 +48,10 @@ class Histogram:
         self._seen_s: dict[LabelValues, float] = {}  # last observation time, least recent first
 
     def observe(self, labels: LabelValues, value: float, *, now_s: float = 0) -> None:
-        """Record one observation. `now_s` is a monotonic time."""
+        """Add `value` to the histogram's series for `labels`.
+
+        `now_s` is the current monotonic time, which is used to evict series that have been idle.
+        """
         key, buckets = tuple(map(_shortened, labels)), self._metric.buckets
         if _bounded(key, self._seen_s) != key:
             oldest, seen_s = next(iter(self._seen_s.items()))

@@ -25,11 +25,11 @@ PEER_PROTOCOL: Final = 1
 class PeerHello(Frozen):
     """The handshake message with which a master introduces itself to another.
 
-    `group_id` is "" until it belongs to a cluster.
+    `group_id` identifies the sender's cluster, and is "" until it belongs to one.
 
-    `founders` holds the node ids and URLs of the masters that created the cluster, in case one of them missed the
-    creation. `members` holds the current node ids, so that a removed master learns of its removal. It is empty while
-    there is no leader.
+    `founders` has the node ids and URLs of the masters that created the cluster, in case one of them missed the
+    creation. `members` has the ids of the current masters, so that a removed master learns of its removal. `members` is
+    empty while there is no leader.
     """
 
     protocol: int = PEER_PROTOCOL
@@ -73,9 +73,10 @@ def pack_clock_answer(question: bytes, heard_ms: int, answered_ms: int) -> bytes
 
 
 def unpack_clock_answer(raw: bytes) -> tuple[int, int, int] | None:
-    """Parse the response to a clock query, or return None for another kind of message.
+    """Parse another master's response to a query for its clock, or return None if `raw` is another kind of message.
 
-    The result is `sent_ms`, followed by the peer's clock when it received the query and when it responded.
+    The result is three times in milliseconds: when the query was sent, and, by the other master's clock, when it was
+    received and answered.
     """
     if not _is_clock_message(raw):
         return None

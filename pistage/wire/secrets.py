@@ -29,9 +29,9 @@ class GivenSecrets(Frozen):
 
 
 class ManySecretsRequest(Frozen):
-    """A batched request for the secrets of attempts that start together.
+    """An agent's request for the secrets of several attempts that start at the same time.
 
-    `attempts` maps each attempt id to its fencing token.
+    `attempts` maps each attempt id to its fencing token, the number that shows that the assignment is still current.
     """
 
     attempts: Mapping[str, int]

@@ -180,10 +180,12 @@ class StoredFiles(Frozen):
 
 
 class Assign(Tagged, tag="assign"):
-    """The leader's request to run `task` as attempt `attempt_id`.
+    """The leader's request to an agent to run `task` as the attempt `attempt_id`.
 
-    If the agent already has the attempt, it responds with the attempt's events. An agent rejects an assignment that has
-    a non-empty unknown field at any depth, so new fields must default to empty.
+    If the agent already knows this attempt, it responds by reporting the attempt's events.
+
+    Any field added to this message, at any depth, must default to an empty value. An older agent rejects an assignment
+    in which a field that it does not know is non-empty.
     """
 
     attempt_id: str
@@ -236,7 +238,10 @@ class Cancel(Tagged, tag="cancel"):
 
 
 class Evict(Tagged, tag="evict"):
-    """The leader's request to stop an attempt like `Cancel`, but report it as lost so that it is retried elsewhere."""
+    """The leader's request to an agent to stop an attempt so that it can be retried on another agent.
+
+    It works like `Cancel`, except that the attempt is reported as lost.
+    """
 
     attempt_id: str
     reason: str
@@ -287,9 +292,10 @@ class OpenShell(Tagged, tag="open_shell"):
 
 
 class Reported(Tagged, tag="reported"):
-    """The leader's acknowledgment that the events in an agent's report `number` are committed.
+    """The leader's acknowledgment that it has committed the attempt events in an agent's `EventReport` with this
+    `number`.
 
-    The attempts in `refused` have a stale fencing token, so the agent must stop and remove them.
+    `refused` lists the attempts whose fencing token is out of date. The agent must stop and remove them.
     """
 
     number: int
@@ -299,11 +305,15 @@ class Reported(Tagged, tag="reported"):
 
 
 class OutputAck(Tagged, tag="log_ack"):
-    """The acknowledgment that a log stream is durable up to byte `length`, except for `missing` bytes in gaps.
+    """A master's acknowledgment to an agent that a step's log stream is stored up to byte `length`.
 
-    `is_gap` means that the last frame started beyond `length`, so the agent must resend from there. `is_full` means
-    that the size limit is reached and only the tail will be stored. The agent must then send an `OutputGap` with reason
-    `limit`, followed by at most `limits.LOG_TAIL_BYTES_MAX` bytes.
+    `missing` counts the bytes in that range that were reported as missing.
+
+    `is_gap` means that the last chunk started beyond `length`, so the agent must resend from `length`.
+
+    `is_full` means that the log has reached its size limit, and only its end will still be stored. The agent must then
+    send an `OutputGap` with reason `limit` for the skipped output, followed by at most `limits.LOG_TAIL_BYTES_MAX`
+    bytes.
     """
 
     attempt_id: str
@@ -449,7 +459,12 @@ def _assign_in(fields: dict[str, Any]) -> Assign | UnknownAssign:
 
 
 def _left_out(sent: Any, read: Any) -> Iterator[str]:
-    """Yield the names of non-empty fields in `sent` that were dropped when it was decoded into `read`."""
+    """Yield the names of the fields in a received message that this version does not understand, at any depth.
+
+    Empty fields are ignored.
+
+    `sent` is the message as it arrived, and `read` is what remains of it after decoding.
+    """
     if isinstance(sent, dict):
         for name, value in sent.items():
             if name in read:

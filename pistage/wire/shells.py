@@ -67,7 +67,12 @@ class ShellFrame(NamedTuple):
 
 
 def unpack_shell_frame(message: bytes, kinds: type[ShellOrder | ShellAnswer]) -> ShellFrame:
-    """Parse a shell frame. Raise `PistageError` (`invalid`) unless it is well-formed and one of `kinds`."""
+    """Parse a WebSocket message of the debug shell protocol.
+
+    `kinds` is the enum of the message types that the sender may use.
+
+    Raise `PistageError` (`invalid`) if the message is malformed or has another type.
+    """
     letter, data = message[:1].decode("latin-1"), message[1:]
     kind = next((one for one in kinds if one == letter), None)
     numbers = {ShellOrder.RESIZE: 2, ShellAnswer.TAKEN: 1, ShellAnswer.EXIT: 1}.get(kind, 0) if kind else 0
@@ -79,7 +84,7 @@ def unpack_shell_frame(message: bytes, kinds: type[ShellOrder | ShellAnswer]) ->
 
 
 def error_frame(error: PistageError) -> ShellFrame:
-    """Return the final frame for a shell that fails without an exit code."""
+    """Build the last message of a debug shell that ends with `error` instead of an exit code."""
     return ShellFrame(ShellAnswer.ERROR, json.dumps(error.to_problem()).encode())
 
 

@@ -1,4 +1,7 @@
-"""The messages with which agents upload artifacts and caches and find caches, apart from the blocks themselves."""
+"""The messages with which agents announce uploads of artifacts and caches, and look up caches.
+
+The file contents are transferred separately, as blocks.
+"""
 
 from __future__ import annotations
 

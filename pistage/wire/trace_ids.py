@@ -22,5 +22,8 @@ def span_id_of(owner_id: str, part: str | int = "") -> str:
 
 
 def traceparent_of(run_id: str, attempt_id: str, step_id: str) -> str:
-    """Return the W3C `traceparent` that makes other spans children of a step's span. It is always sampled."""
+    """Return the W3C Trace Context `traceparent` value for a step.
+
+    Spans created with it become children of the step's span. Its "sampled" flag is always set.
+    """
     return f"00-{trace_id_of(run_id)}-{span_id_of(attempt_id, step_id)}-01"

@@ -99,7 +99,10 @@ class ShellSession:
 
 @asynccontextmanager
 async def connected(url: str, headers: Mapping[str, str], tls_ca: str, about: Shell) -> AsyncIterator[ShellSession]:
-    """Connect to a previously requested shell, which starts it. Its processes are stopped when the block exits."""
+    """Open the WebSocket of a debug shell that was requested earlier, and yield its session.
+
+    Connecting starts the shell, and leaving the `async with` block stops its processes.
+    """
     connector = aiohttp.TCPConnector(ssl=cluster_tls_context(tls_ca) if tls_ca else True)
     # Applies only to the handshake.
     timeout = aiohttp.ClientTimeout(total=limits.SHELL_SILENCE_S, sock_connect=CONNECT_S)

@@ -21,7 +21,11 @@ class ProjectCalls(Calls):
         return cast("list[ListedProject]", (await self._get("/projects"))["items"])
 
     async def put_project(self, name: str, body: Mapping[str, Any] | None = None) -> ListedProject:
-        """Create a project, or update only the given keys of {is_public, is_strict, uses_shared_agents, quota}."""
+        """Create a project or update its settings.
+
+        `body` may have the keys `is_public`, `is_strict`, `uses_shared_agents` and `quota`. Omitted keys stay
+        unchanged.
+        """
         return cast("ListedProject", await self._send("PUT", f"/projects/{quoted(name)}", body or {}))
 
     async def fetch_strictness(self, project: str | None = None) -> Strictness:

@@ -12,7 +12,10 @@ from pistage.value import Mutable
 
 
 class ClientHandlers(Mutable, kw_only=False):
-    """The base class of route classes that read the cluster state for a caller. `routes.wire` fills in its fields."""
+    """The base class for groups of API handlers that need the cluster state and the caller's identity.
+
+    `routes.wire` creates each instance and supplies these dependencies.
+    """
 
     replica: Replica
     callers: Callers

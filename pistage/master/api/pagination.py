@@ -32,10 +32,12 @@ async def paginated_response(
     load: Callable[[Snapshot, str, str, int], Awaitable[list[Row]]],
     view: Callable[[Snapshot, Row], Awaitable[Mapping[str, object]]],
 ) -> web.Response:
-    """Build a page response with up to ?limit= rows whose names sort after ?cursor=.
+    """Respond to a request for one page of a list that is ordered by name.
 
-    `load` takes a snapshot, the project, the cursor and a row count. `view` converts a row to a JSON object that has a
-    "name".
+    The page has up to ?limit= items whose names sort after ?cursor=.
+
+    `load(snapshot, project, cursor, count)` fetches the rows. `view(snapshot, row)` converts a row to a JSON object,
+    which must have a "name".
     """
     project = callers.project_of(request)
     limit = limit_in(request)

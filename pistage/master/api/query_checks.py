@@ -45,7 +45,10 @@ def with_query_check(route: Route, handler: Handler) -> Handler:
 
 
 def refuse_in_body(body: bytes, keys: Collection[str], hint: str) -> None:
-    """Raise PistageError `invalid` if a JSON body sets one of `keys`. This is for routes that take no body."""
+    """Reject a request that sends options in a JSON body to a route that takes no body, where they would be ignored.
+
+    Raise PistageError `invalid` if the body sets one of `keys`.
+    """
     with suppress(UnreadableError):
         sent = loads(body)
         if isinstance(sent, dict) and (found := [key for key in keys if sent.get(key)]):

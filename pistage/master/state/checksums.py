@@ -1,11 +1,12 @@
-"""Page checksums for a SQLite database, stored in a separate file, to detect disk corruption at the next start.
+"""Detects disk corruption in a SQLite database at the next start, using page checksums that are stored in a separate
+file.
 
-SQLite verifies its write-ahead log (WAL), but not the database file. That file changes only during a checkpoint, and
-all checkpoints run through `PageChecksums.checkpoint`.
+SQLite verifies its write-ahead log (WAL), but not the database file. That file changes only during a checkpoint, so all
+checkpoints run through `PageChecksums.checkpoint`, which updates the checksums.
 
-Checksums are written before the WAL is truncated, so at any moment each page either has a valid checksum or is in the
-WAL. A page counts as being in the WAL only if SQLite will read it from there. That is the case if its transaction was
-committed before the first corrupt frame of the WAL.
+The checksums are written before the WAL is truncated. At any moment, each page therefore either has a valid checksum or
+will be read from the WAL. SQLite reads a page from the WAL only if its transaction was committed before the WAL's first
+corrupt frame.
 """
 
 from __future__ import annotations
@@ -51,13 +52,13 @@ REPLACE_HINT = (
 
 
 class ChecksummedConnection(sqlite3.Connection):
-    """A SQLite connection to a database with page checksums.
+    """A SQLite connection that ensures that an outdated file of page checksums is never left behind.
 
-    Closing it other than with `PageChecksums.close` deletes the checksum file.
+    SQLite updates the database file with a checkpoint when the last connection closes. The old checksums would then
+    report every updated page as corrupt. So unless it is closed through `PageChecksums.close`, this connection deletes
+    the checksum file.
 
-    SQLite runs its own checkpoint when the last connection closes, after which the old checksums would report every
-    updated page as corrupt. If the checksum file is missing, the next start computes new checksums. That is safe
-    because the database was intact when it was opened.
+    The next start then computes new checksums. That is safe because the database was intact when it was opened.
     """
 
     sums_path: Path | None = None  # checksum file to delete on close; None if it is up to date

@@ -362,7 +362,10 @@ class Reader:
 
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[Snapshot]:
-        """Provide a consistent view that includes everything applied before this call."""
+        """Open a read transaction on the state database for the `async with` block.
+
+        Its queries see one consistent state, which includes all Raft entries applied before this call.
+        """
         db = await self._take()
         try:
             db.begin()
@@ -388,14 +391,19 @@ class Reader:
         return await self._free.get()
 
     async def move(self, path: Path) -> None:
-        """Switch to another state file, after the current readers of the old one have finished."""
+        """Point this connection pool at another state database file. Queries in progress on the old file finish
+        first.
+        """
         async with self._moving:
             await self.close()
             self.path = path
             await self.open()
 
     async def close(self) -> None:
-        """Close each connection once its reader has finished. This also works after a cancelled `move`."""
+        """Close all connections of the pool, waiting for any that are in use.
+
+        This also works if a switch to another database file (`move`) was cancelled halfway.
+        """
         while self._open:
             db = await self._free.get()
             self._open -= 1

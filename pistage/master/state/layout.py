@@ -72,8 +72,8 @@ def find_states(data_dir: Path) -> list[Path]:
 
 
 def find_entries(data_dir: Path, on_repair: OnRepair) -> list[Path]:
-    """Return the existing paths in `data_dir` that `cluster join`, `restore` and `recover` treat in the way
-    `on_repair`, such as those to move aside.
+    """Return the existing files and directories in `data_dir` that get the treatment `on_repair`, such as being moved
+    aside or deleted, during `cluster join`, `restore` and `recover`.
     """
     return sorted({path for entry in MasterPath if entry.on_repair is on_repair for path in entry.find(data_dir)})
 

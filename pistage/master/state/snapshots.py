@@ -141,7 +141,9 @@ def read_position(path: Path) -> raft.SnapInstalled:
 
 
 def manifest_of(path: Path, index: int) -> Manifest:
-    """Compute the manifest of the snapshot file at `path`."""
+    """Describe the snapshot file at `path` for transfer to another master: its Raft log `index`, its size, and the
+    SHA-256 of each chunk.
+    """
     sums = []
     with path.open("rb") as file:
         while part := file.read(PART_BYTES):

@@ -24,9 +24,11 @@ class OverBudgetError(Exception):
 
 
 class StepBudget:
-    """Enforces a step budget on one connection's statements.
+    """Interrupts SQL statements on one connection that would block the event loop for too long.
 
-    Outside `enforced`, statements have no limit and may run on any thread.
+    The budget limits both SQLite's virtual machine steps and the elapsed time.
+
+    It applies only inside `with enforced()`. Elsewhere, statements have no limit and may run on any thread.
     """
 
     def __init__(self, db: sqlite3.Connection) -> None:
@@ -35,7 +37,10 @@ class StepBudget:
 
     @contextmanager
     def enforced(self) -> Iterator[None]:
-        """Raise OverBudgetError if the statements in the `with` block together exceed the budget."""
+        """Limit how long the SQL statements in the `with` block may run in total.
+
+        If they exceed the limit on SQLite steps or on time, they are interrupted with OverBudgetError.
+        """
         self._checks_left, self._until_s = STEPS_MAX // _CHECK_EVERY, time.monotonic() + SECONDS_MAX
         self._db.set_progress_handler(self._is_spent, _CHECK_EVERY)
         try:

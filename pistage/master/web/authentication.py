@@ -108,11 +108,13 @@ def require_token(
 def require_cluster_key(
     key_proofs: Collection[str], is_needed: Callable[[], bool], permissions: Permissions | None = None
 ) -> Middleware:
-    """Return middleware that requires proof of a cluster key on the routes between masters, while `is_needed()` is
-    true.
+    """Return middleware that admits a request to the routes between masters only if it proves possession of a cluster
+    key.
 
-    A request to these routes gets 403 unless it has one of `key_proofs`. The masters' credential alone is not enough,
-    because clients and agents can derive it from the cluster token. They do not have the cluster key.
+    The check applies while `is_needed()` is true.
+
+    `key_proofs` are the accepted proofs, and a request without one gets 403. The credential that masters normally use
+    is not enough, because clients and agents can derive it from the cluster token. They do not have the cluster key.
     """
     known, declared = {_digest(proof) for proof in key_proofs}, permissions or {}
 

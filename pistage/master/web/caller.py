@@ -62,8 +62,8 @@ class Caller(Frozen):
 
     @property
     def witnesses(self) -> tuple[str, ...]:
-        """Return the users who could read the responses to this caller: the caller's own user, and all users who have
-        seen its API token.
+        """Return the names of all users who could be behind this request: the authenticated user, and any other users
+        who have seen the API token that it uses.
         """
         return tuple(sorted({self.name, *(self.token.makers if self.token else ())}))
 

@@ -104,7 +104,11 @@ def answer(value: object, *, status: int = 200, headers: dict[str, str] | None =
 
 
 def answer_cached(request: web.Request, value: Mapping[str, object]) -> web.Response:
-    """Build a JSON response with an ETag, or 304 if the client has it cached. The ETag ignores `applied_index`."""
+    """Build a JSON response with an ETag, or a 304 response if the client already has that version.
+
+    The field `applied_index`, the current Raft log position, is excluded from the ETag, because it also changes with
+    unrelated writes.
+    """
     text = json.dumps(value, ensure_ascii=False)
     said = json.dumps({key: item for key, item in value.items() if key != "applied_index"}, ensure_ascii=False)
     etag = f'W/"{hashlib.sha256(said.encode()).hexdigest()[:32]}"'

@@ -217,9 +217,10 @@ def _invitation(row: Row) -> ListedInvitation:
 
 
 async def _admitted_agent(snapshot: Snapshot, reference: str) -> tuple[str, str]:
-    """Return the id and name of an agent.
+    """Resolve `reference`, the id or name of an agent, to its id and name.
 
-    An agent that was removed or has never connected may still have a credential. Its id is then also used as its name.
+    This also finds an agent that has a credential but is not registered, because it was removed or has never connected.
+    Its id is then returned as its name too.
     """
     try:
         return await agent_queries.resolve_agent(snapshot, reference)

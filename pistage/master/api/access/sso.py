@@ -118,9 +118,10 @@ class SsoHandlers(Mutable, kw_only=False):
         return response
 
     async def _admit(self, request: web.Request, settings: SingleSignOn, user: ProviderUser) -> str:
-        """Record the user's groups, and return their user name.
+        """Admit a user whom the single sign-on provider has authenticated: update their roles from their groups, and
+        return their user name.
 
-        Raises PistageError `forbidden` if the user has no role afterwards.
+        Raises PistageError `forbidden` if the user then has no role in the cluster.
         """
         async with self.replica.reader.snapshot() as snapshot:
             name = await sso_queries.name_of(snapshot, roles.subject_of(settings, user.subject)) or ""
@@ -151,9 +152,10 @@ class SsoHandlers(Mutable, kw_only=False):
         return name
 
     def _refuse_if_groups_matter(self, name: str, user: ProviderUser) -> None:
-        """Reject a login whose groups are unknown if the user had groups at the last login.
+        """Reject a single sign-on login if the user's groups could not be determined, and the user had groups at the
+        previous login.
 
-        Without the current groups, the earlier ones can be neither confirmed nor removed.
+        Those earlier groups could then be neither confirmed nor removed.
         """
         account = self.directory.accounts.get(name)
         if account is not None and account.groups:

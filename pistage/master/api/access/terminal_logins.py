@@ -72,7 +72,10 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
         return http.answer(made, status=201, headers=_NOT_STORED)
 
     async def _accept(self, link: str, sent: TerminalTokenBody, address: str) -> str:
-        """Set a user's password with an invitation, and return the user name. The invitation stays valid on failure."""
+        """Redeem an invitation link: set the invited user's password, and return the user name.
+
+        If this fails, the link stays valid.
+        """
         user = await verification.load_link_owner(self.replica, link)
         if user == self.callers.cluster_owner:
             raise PistageError(

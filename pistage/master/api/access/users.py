@@ -228,10 +228,13 @@ class UserHandlers(ClientHandlers, kw_only=False):
         return None if password is None else await self.passwords.hash(password, self.callers.address_of(request))
 
     def _subject_in(self, sent: UserBody) -> str | None:
-        """Validate and return the SSO subject of a new user, or None for other kinds of user.
+        """Validate and return the subject, that is, the identity provider's id, of a single sign-on user who is being
+        created.
 
-        SSO users are identified only by subject. If they were matched by name, anyone who took that name at the
-        provider would become them.
+        Return None for other kinds of user.
+
+        Such users are identified only by their subject. If they were matched by name, anyone who took that name at the
+        provider could log in as them.
         """
         if sent.kind != "sso" and sent.subject is None:
             return None
@@ -241,7 +244,9 @@ class UserHandlers(ClientHandlers, kw_only=False):
         return subject_of(self._sso(), sent.subject)
 
     def _account_in(self, sent: LinkBody) -> tuple[str, str]:
-        """Return the provider URL and the account id that the request body specifies."""
+        """Return the external account that a request wants to link to a user, as the URL of a Git or single sign-on
+        provider and the account's id there.
+        """
         if bool(sent.forge) == bool(sent.subject) or (sent.subject and sent.account_id):
             raise PistageError(
                 Code.INVALID, f"expected {_LINK}", hint="`pistage forge ls` shows the URLs of Git providers"
@@ -261,9 +266,11 @@ class UserHandlers(ClientHandlers, kw_only=False):
         return row
 
     def _refuse_lockout(self, request: web.Request) -> None:
-        """Reject a request that could remove the caller's own administrator rights once the cluster token is retired.
+        """Prevent cluster administrators from removing their own account or rights, so that at least one administrator
+        remains.
 
-        This guarantees that at least one cluster administrator remains.
+        This applies only after the cluster token has been retired, because until then that token also grants
+        administrator rights.
         """
         if self.gate.is_cluster_token_revoked and request.match_info["name"] == self.callers.owner_of(request):
             raise PistageError(

@@ -21,7 +21,7 @@ from pistage.value import Mutable
 
 
 class DemandHandlers(Mutable, kw_only=False):
-    """The route /api/v1/demand, which reports the demand for agents."""
+    """The route /api/v1/demand, which reports to autoscalers how many tasks are waiting only for an agent."""
 
     dispatcher: Dispatcher
 

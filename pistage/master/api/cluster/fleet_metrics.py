@@ -79,7 +79,10 @@ FLEET_METRICS: Final = {
 
 
 class FleetMetrics:
-    """Collects the values of `FLEET_METRICS`. The cost grows with the number of agents and repositories, not runs."""
+    """Collects the cluster-wide Prometheus metrics in `FLEET_METRICS`, such as the number of agents that are up.
+
+    The cost of a collection grows with the number of agents and repositories, but not with the number of runs.
+    """
 
     def __init__(self, replica: Replica, sessions: Sessions) -> None:
         self._replica, self._sessions = replica, sessions
@@ -87,9 +90,10 @@ class FleetMetrics:
         replica.on_applied(self._observe)
 
     async def values(self, snapshot: Snapshot) -> dict[str, Samples]:
-        """Return the current samples, by metric name.
+        """Return the current values of the cluster-wide Prometheus metrics, by metric name.
 
-        A former leader still reports its histograms, so that its last observations are scraped.
+        A master that is not the leader returns only its histograms, so that what it observed while it was the leader
+        can still be scraped.
         """
         values: dict[str, Samples] = {**self._histograms}
         if not self._replica.is_leading:
@@ -170,10 +174,11 @@ def _projects_label(projects_json: str | None) -> str:
 
 
 def _by_label(agents: Iterable[Row]) -> dict[str, list[str]]:
-    """Map each agent label, as `key=value`, to the ids of the agents that have it.
+    """Map each agent label, as `key=value`, to the ids of the agents that have it, for per-label metrics.
 
-    The `host` label is omitted, because it would add a metric series for every ephemeral agent. Keys with few distinct
-    values come first, so that a key with a different value for each agent cannot displace them from the metrics.
+    The `host` label is omitted, because it would add a metric series for every ephemeral agent. The number of series is
+    limited, so keys with few distinct values come first. A key with a different value on every agent then cannot
+    displace them.
     """
     keys: dict[str, dict[str, list[str]]] = {}
     for agent in agents:

@@ -94,9 +94,12 @@ class ClusterHandlers(Mutable, kw_only=False):
         return http.answer(body, headers=freshness(self.masters))
 
     async def _with_own_state(self, request: web.Request, master: MasterOfGroup, here: ClusterAnswer) -> MasterOfGroup:
-        """Return `master` with its self-reported state in `own`, which is None if that master does not respond.
+        """Ask a master for its Raft progress and disk status, and return its entry `master` with the answer added as
+        `own`.
 
-        `here` is the status of this master, which needs no request.
+        `own` is None if it does not respond.
+
+        `here` is the local master's status, which is used instead of a request if `master` is the local one.
         """
         is_here = master["id"] == here["node"]
         said = here if is_here else master["url"] and await fetch_from_master(self.masters, request, master["url"])

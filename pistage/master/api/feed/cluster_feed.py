@@ -1,4 +1,7 @@
-"""This master's change feed, which records what each Raft command changes and notifies listeners at a limited rate."""
+"""The change feed, which streams changes of the cluster, such as a run finishing, to this master's connected clients.
+
+It records what each Raft command changes, and notifies the clients at a limited rate.
+"""
 
 from __future__ import annotations
 
@@ -55,9 +58,10 @@ class Audience(Frozen):
     is_operator: bool = False
 
     def hears(self, change: RecentChange) -> bool:
-        """Return whether this audience may see a change.
+        """Return whether a client with these access rights may see `change` in the change feed.
 
-        Call this only after the change has been encoded as an event, because its project may be unknown until then.
+        Call this only after the change has been encoded as an event, because the change's project may be unknown until
+        then.
         """
         if not change.project:
             return self.is_operator
@@ -117,9 +121,11 @@ class ClusterFeed:
         return self._ring.position_of(index)
 
     async def next_batch(self, position: FeedPosition, audience: Audience) -> FeedBatch | None:
-        """Return the events after `position` that `audience` may see.
+        """Return the next events to send to a client of the change feed: those after its `position` that its access
+        rights (`audience`) allow.
 
-        The batch is empty if there are no new events. Returns None if some of the changes were already evicted.
+        The batch is empty if there is nothing new. Returns None if the client is so far behind that some changes are no
+        longer buffered.
         """
         if (known := self._batches.get((position, audience))) is not None:
             return known
@@ -184,7 +190,10 @@ class ClusterFeed:
         await self._wake()
 
     async def _wake(self) -> None:
-        """Wake the listeners, a few per event loop iteration, so that other work is not delayed."""
+        """Wake the clients that are waiting for new events of the change feed.
+
+        Only a few are woken in each event loop iteration, so that other work is not delayed.
+        """
         waiting, self._waiting = iter(self._waiting), {}
         while some := list(islice(waiting, _WOKEN_AT_ONCE)):
             for place in some:

@@ -76,9 +76,10 @@ class FeedHandlers(Mutable, kw_only=False):
             return await sender.end()
 
     async def _position_of(self, index: int) -> FeedPosition | None:
-        """Return the position at which to resume for a client that has all changes up to a log index.
+        """Find where to resume the change feed for a reconnecting client that has seen all changes up to the Raft log
+        index `index`.
 
-        Returns None if some of the later changes are unknown.
+        Returns None if this master cannot supply all later changes.
         """
         replica = self.replica
         if index > replica.applied_index:

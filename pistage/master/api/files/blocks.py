@@ -157,7 +157,10 @@ async def _block_in(request: web.Request) -> bytes:
 
 
 async def _send(request: web.Request, data: bytes) -> web.StreamResponse:
-    """Send a block, and return only after it is sent, because it occupies memory until then."""
+    """Send a block of stored file data as the HTTP response.
+
+    This returns only once the block is sent, because it occupies memory until then.
+    """
     response = web.StreamResponse(headers={"Content-Length": str(len(data))})
     response.content_type = "application/octet-stream"
     await http.begin(request, response)

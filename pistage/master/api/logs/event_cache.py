@@ -63,7 +63,10 @@ class EventCache:
         self._size = 0
 
     def of(self, run_id: str, sources: Sequence[str]) -> RunEvents:
-        """Return the `RunEvents` of a run. Its followers share the object for as long as any of them is connected."""
+        """Return the object that loads and encodes a run's log events, creating it if needed.
+
+        All clients that follow the run share this object, and it exists for as long as any of them is connected.
+        """
         events = self._runs.get(run_id)
         if events is None:
             events = self._runs[run_id] = RunEvents(self, StreamSelection(run_id, sources, OutputQuery()))
@@ -118,7 +121,10 @@ class RunEvents:
             self.selection.set_attempts({**self.selection.attempts, **other.attempts})
 
     def cached_page(self, source: int, start: int) -> EventPage | None:
-        """Return the cached page that starts at record `start`, or None."""
+        """Return the page of log records that starts at record number `start` if it is in the cache, otherwise None.
+
+        `source` is the index of the run whose logs are read.
+        """
         return self._cache.page(self._name_of(source), start)
 
     def _name_of(self, source: int) -> str:
@@ -201,9 +207,10 @@ class RunEvents:
                 pending.cancel()
 
     async def is_over(self, live: LiveRuns, news: asyncio.Event) -> bool:
-        """Return whether the run has finished.
+        """Return whether the run whose logs are being streamed has finished.
 
-        Followers that pass the same `news` event share one check, so the result is never older than that event.
+        `news` is the asyncio event on which the caller waits for new output. Clients that have the same event share one
+        database query, so the result is never older than that event.
         """
         run_id = self.selection.run_id
         if not self._has_ended:

@@ -20,10 +20,10 @@ _HEARTBEAT: Final = b": still here\n\n"
 
 
 class EventStream:
-    """Sends a run's logs to one client as server-sent events, from the position `start` until the run finishes.
+    """Streams a run's logs to one client as server-sent events, from the position `start` until the run finishes.
 
-    Clients take turns on the event loop, and each turn sends only a small slice of the logs. The stream holds no log
-    data while it waits.
+    So that thousands of clients can be served, they take turns on the event loop, and each turn sends only a small
+    amount. A waiting stream holds no log data in memory.
     """
 
     def __init__(
@@ -107,7 +107,10 @@ class EventStream:
             self._turns.done()
 
     def _slice_of(self, page: EventPage) -> list[bytes]:
-        """Return the next events, up to `SLICE_BYTES` in total. A single event may exceed the limit."""
+        """Take the next server-sent events from a `page` of log records, and advance this stream's position past them.
+
+        Their total size is at most `SLICE_BYTES`, unless a single event is larger.
+        """
         events: list[bytes] = []
         size = 0
         while self._at < page.end:
@@ -133,7 +136,10 @@ class EventStream:
         return selection.includes(self._source, record.key) and selection.query.includes_time(record.at)
 
     def _events(self, page: EventPage, record: FrameRecord) -> Sequence[Event]:
-        """Return the events of the current chunk, skipping the bytes that the client already has."""
+        """Return the server-sent events for the log chunk at this stream's current position.
+
+        If the client already has the start of the chunk, those bytes are omitted.
+        """
         events = self._run_events.events(page, self._at)
         if not self._part:
             return events
@@ -167,9 +173,9 @@ class EventStream:
         return self._selection.origin(gap.attempt_id).is_of(self._selection.query.task)
 
     async def _send_heartbeat(self) -> None:
-        """Send a heartbeat comment if the stream has been idle.
+        """Keep an idle connection alive by sending a comment line in the stream of server-sent events.
 
-        Call this during the client's turn on the event loop; it does not end the turn.
+        Clients take turns at sending. Call this during this client's turn, which continues afterwards.
         """
         if time.monotonic() - self._sent_at >= limits.SSE_HEARTBEAT_S / 2:
             try:

@@ -141,7 +141,7 @@ class LineFormat:
         return f"{head}{text if self._has_controls else text.removesuffix(chr(10))}\n"
 
     def gap(self, record: FrameRecord, missing: MissingOutput) -> str:
-        """Return a bracketed line that describes a gap."""
+        """Return a line of text, in brackets, that notifies the reader of missing log output."""
         return f"{f'{_time(record.at)} ' if self._has_times else ''}[{missing.text}]\n"
 
 

@@ -117,7 +117,10 @@ class LiveRunStatus(Frozen):
                 raise PistageError(Code.STORAGE, f"the masters that had its {count:,} bytes are gone")
 
     async def layout(self, selection: StreamSelection) -> SelectionLayout:
-        """Return the layout of the selected logs that are currently readable."""
+        """Return a `SelectionLayout`, which locates positions in the requested logs and gives their sizes.
+
+        It covers only the records that this master may currently serve.
+        """
         readable = [
             await self.readable(run_id) if self.is_read(selection, source) else 0
             for source, run_id in enumerate(selection.sources)

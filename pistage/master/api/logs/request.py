@@ -144,7 +144,11 @@ def last_event(request: web.Request) -> tuple[int, int] | None:
 
 
 def last_run_event(request: web.Request) -> int:
-    """Return the id of the last run event that the client has, or 0. After a restore, ids can exceed `LAST_EVENT`."""
+    """Return the id of the last run event that a reconnecting client received, or 0 if the request has none.
+
+    The special id `LAST_EVENT` marks the end of a stream, and is mapped to the highest possible id. It cannot be used
+    as is, because real ids can exceed it after a restore from backup.
+    """
     match = _event_id_in(request)
     number = 0 if match is None else int(match[1])
     return _RUN_EVENT_MAX if number == http.LAST_EVENT else min(number, _RUN_EVENT_MAX)

@@ -61,7 +61,10 @@ class ReaderResources:
 
     @contextmanager
     def reader(self, *, is_visitor: bool = False, project: str = DEFAULT_PROJECT) -> Iterator[None]:
-        """Register a reader for the duration of the block. Raises PistageError `unavailable` if there are too many."""
+        """Count a client as reading logs from this master for the duration of the `with` block.
+
+        Raises PistageError `unavailable` if too many clients are already reading.
+        """
         most = limits.READERS_MAX // 2 if is_visitor else limits.READERS_MAX  # reserve capacity for members
         if self.turns.readers >= most:
             raise PistageError(
@@ -158,7 +161,10 @@ class LogResponse:
                     assert_never(self._options.form)
 
     async def _batches(self) -> AsyncGenerator[PieceBatch, None]:
-        """Yield batches of log chunks from the start position, in the requested order, up to the limit."""
+        """Read the log chunks that the client requested, and yield them in batches.
+
+        This applies the request's start position, sort order and limit.
+        """
         options, layout = self._options, self._layout
         walk = RecordWalk(
             files=self._files,
@@ -244,10 +250,10 @@ class LogResponse:
         await self._sender.add(text.rest())
 
     async def _add_in_slices(self, text_of: Callable[[bytes], str], data: bytes) -> None:
-        """Convert and add a chunk in slices.
+        """Convert a log chunk to text with `text_of` and add it to the response, a small part at a time.
 
-        Converting a whole chunk with control sequences could block the event loop long enough for a busy leader to be
-        deposed.
+        Converting a large chunk with terminal control sequences at once could block the event loop for so long that a
+        busy leader loses its leadership.
         """
         for start in range(0, len(data), SLICE_BYTES):
             if start:
@@ -295,7 +301,10 @@ class LogResponse:
             )
 
     async def lines(self) -> AsyncGenerator[Sequence[LineSpan | OutputPiece], None]:
-        """Yield the selected lines and gaps in batches. Unfinished lines come last."""
+        """Yield the log lines that the client requested, in batches, together with markers for missing output.
+
+        Lines that have no newline yet come last.
+        """
         options, lines, search = self._options, LineSplitter(self._start.line), None
         if options.pattern is not None:
             search = LineSearch(options.pattern, self._search_pool, self._files, self._selection, self._start)
@@ -318,7 +327,11 @@ class LogResponse:
     async def _all_lines(
         self, batches: AsyncIterator[PieceBatch], lines: LineSplitter
     ) -> AsyncGenerator[list[LineSpan | OutputPiece], None]:
-        """Yield all lines and gaps in batches, without filtering by a search pattern."""
+        """Split batches of log chunks into lines, and yield the lines in batches, together with markers for missing
+        output.
+
+        No search pattern is applied.
+        """
         async for pieces in self._read(batches):
             for source, keys in lines.unknown_streams([item for item, _ in pieces]).items():
                 lines.set_line_starts(source, await self._line_starts(source, keys))

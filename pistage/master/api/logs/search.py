@@ -188,7 +188,11 @@ class _Search:
         return not self._left or (self._searched_runs > 0 and time.monotonic() > self._deadline)
 
     async def _compare(self, runs: list[_SearchedRun]) -> None:
-        """Compare the runs' logs with other masters concurrently, so that this master fetches any missing parts."""
+        """Bring this master's copy of the logs of `runs` up to date before they are searched, by fetching any missing
+        parts from other masters.
+
+        The runs are handled concurrently.
+        """
         async with asyncio.TaskGroup() as group:
             for run in runs:
                 group.create_task(self._compare_run(run.id))

@@ -1,4 +1,7 @@
-"""Streaming responses with back-pressure. At most one slice is buffered per client, and dead clients are detected."""
+"""Streaming HTTP responses that go no faster than the client reads.
+
+Only a small amount of data is buffered for each client, and dead clients are detected.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +23,15 @@ _EVENTS: Final = "text/event-stream"
 
 
 class SlicedResponse:
-    """A streaming response that is sent in small slices. Call `begin`, then any of the write methods, then `end`.
+    """A streaming HTTP response that is sent a few kilobytes at a time.
+
+    Call `begin`, then any of the write methods, then `end`.
 
     `begin` is optional. Without it, the headers are sent with the first bytes, so an error before then can still become
-    an error response. If `turns` is given, all responses that share it take turns sending their slices. Every method
-    raises ConnectionError once the client has disconnected.
+    an error response.
+
+    `turns`, if given, is a scheduler that makes concurrent responses take turns sending. Every method raises
+    ConnectionError once the client has disconnected.
     """
 
     def __init__(self, request: web.Request, content_type: str, turns: FairShare | None = None) -> None:
@@ -55,7 +62,7 @@ class SlicedResponse:
         await http.begin(self._request, self._response)
 
     async def send(self, data: bytes) -> None:
-        """Flush the buffer, send `data`, and wait until the client can accept more."""
+        """Send `data` to the client now, after any buffered bytes, and wait until the client can accept more."""
         await self.flush()
         if data:
             await self._write_in_turn(data)
@@ -85,11 +92,14 @@ class SlicedResponse:
             self._turns.done(encoding_s)
 
     async def add(self, text: str) -> None:
-        """Buffer a string, and send the buffer once it holds a full slice. `flush` sends the rest."""
+        """Append text to the response.
+
+        It is buffered, and sent once the buffer reaches `SLICE_BYTES` or `flush` is called.
+        """
         await self.add_bytes(text.encode("utf-8", "replace"))
 
     async def add_bytes(self, data: bytes) -> None:
-        """Buffer bytes, and send the buffer once it holds a full slice."""
+        """Append bytes to the response. They are buffered, and sent once the buffer reaches `SLICE_BYTES`."""
         self._buffer.append(data)
         self._buffer_bytes += len(data)
         if self._buffer_bytes >= SLICE_BYTES:
@@ -126,9 +136,10 @@ class SlicedResponse:
         return self._response
 
     async def wait(self, news: asyncio.Event) -> None:
-        """Flush the buffer, then wait until the event `news` is set or a heartbeat is due.
+        """Send any buffered data, then wait for the event `news`, which signals that there is more to send.
 
-        The heartbeat is sent, as a comment, only in a stream of server-sent events.
+        The wait also ends after the heartbeat interval. A stream of server-sent events then gets a comment line to keep
+        the connection alive.
         """
         await self.flush()
         try:

@@ -1,6 +1,7 @@
-"""Generates the JSON Schema of value classes and request bodies.
+"""Generates the JSON Schema of value classes and request bodies for the OpenAPI document.
 
-msgspec's own generator would change component names that generated clients depend on.
+msgspec's schema generator is not used, because it would give the schemas different names, and API clients that were
+generated from the document depend on those names.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ _COUNTED: Final = {"string": "Length", "array": "Items", "object": "Properties"}
 
 
 def value_schema(kind: Any, place: str) -> Schema:
-    """Return the schema of a class. Nested classes are in `$defs`, and references to them have the prefix `place`."""
+    """Return the JSON Schema of the class `kind`.
+
+    The schemas of nested classes are under `$defs`. `place` is the prefix for the `$ref` links to them.
+    """
     maker = _Maker(place)
     return maker.of_class(kind) | {"$defs": maker.parts}
 

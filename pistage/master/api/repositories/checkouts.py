@@ -81,7 +81,11 @@ def _refuse_unless_planned(checkout: dict[str, Any] | None, asked: CheckoutReque
 
 
 async def _permitted(snapshot: Snapshot, attempt: Row, own: StoredRepository, url: str) -> StoredRepository | None:
-    """Return the repository with this URL if the attempt may use its credentials, otherwise None."""
+    """Find the stored repository with this `url` whose credentials an attempt may use for a checkout, or return None.
+
+    An attempt may always use its run's `own` repository. Only a trusted run may also use the project's other
+    repositories.
+    """
     others = [] if attempt["is_untrusted"] else await checkout_queries.of_project(snapshot, own.project)
     same = (
         one

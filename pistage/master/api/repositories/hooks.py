@@ -24,8 +24,8 @@ _TRUST_HINT: Final = (
 class ForgeHook(Frozen):
     """The webhook through which a Git provider notifies the masters of changes to a repository.
 
-    An existing webhook that has the id `former_id` or one of `former_urls` is treated as an earlier version of this
-    one.
+    `former_id` and `former_urls` identify webhooks that this cluster may have created there earlier, so that they can
+    be replaced or removed.
     """
 
     repository: ForgeRepository

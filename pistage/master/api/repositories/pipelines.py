@@ -69,7 +69,10 @@ class RepositoryPipelineHandlers(ClientHandlers, kw_only=False):
 async def fetch_commit(
     replica: Replica, watcher: Watcher, project: str, name: str, at: RefBody, *, is_viewer: bool = False
 ) -> tuple[str, Commit]:
-    """Return a repository's id, and the commit that a manual run would use for the branch, tag or commit in `at`.
+    """Resolve the branch, tag or commit that `at` specifies to the commit that a manual run of the repository `name`
+    would use.
+
+    Return the repository's id and that commit.
 
     Call this only on the leader.
     """

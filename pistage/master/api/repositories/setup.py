@@ -1,7 +1,7 @@
 """API routes that add, update and remove repositories.
 
-A repository is polled unless a test delivery of its webhook arrives. It therefore works immediately, even if the Git
-provider cannot reach the masters.
+When a repository is added, its webhook is tested. If the test request does not arrive, the masters poll the repository
+instead. It therefore works immediately, even if the Git provider cannot reach the masters.
 """
 
 from __future__ import annotations
@@ -267,7 +267,10 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         return shown
 
     async def _store(self, addition: _Addition, settings: Repository, credentials: RepositoryCredentials | None) -> str:
-        """Save the repository through Raft, and return its id. `credentials=None` retains the stored ones."""
+        """Add or update a repository in the cluster state, and return its id.
+
+        If `credentials` is None, the repository's existing credentials stay unchanged.
+        """
         settings = addition.with_marks(settings)
         command = PutRepository(
             id=wire.new_id(), project=addition.project, owner=addition.owner, name=addition.name, repository=settings

@@ -94,9 +94,10 @@ class WhyHandlers(ClientHandlers, kw_only=False):
 
 
 def _reason_of_leg(row: Row, facts: _RunFacts) -> str:
-    """Return why a pending task has not started, or "" if there is no reason that this function covers.
+    """Explain why a pending task has not started, if the cause is result reuse or a matrix. Return "" otherwise.
 
-    It covers a task that waits for the lookup of a reusable result, and waits between a matrix and its jobs.
+    For example, the leader may still be checking for an earlier result to reuse, a matrix job may be waiting for its
+    matrix's approval, or a matrix may be waiting for its jobs.
     """
     if row["state"] != State.PENDING:
         return ""

@@ -83,7 +83,10 @@ def new_schedule(replica: Replica, name: str, schedule: Schedule, given: Mapping
 async def _check(
     replica: Replica, planner: Planner, submission: Submission, found: Lint, project: str
 ) -> list[FindingAnswer]:
-    """Reject a pipeline that would fail to plan when it is triggered. Returns the warnings."""
+    """Check a pipeline before its triggers are set up, by planning the runs that they would start.
+
+    Raise PistageError if such a run could not be planned, and otherwise return the warnings.
+    """
     if submission.mounts:
         raise PistageError(
             Code.INVALID,

@@ -1,8 +1,11 @@
-"""Parses and authenticates webhook deliveries: their signature, payload and deduplication keys.
+"""Parses incoming webhook requests ("deliveries"), verifies their signatures, and derives the deduplication keys by
+which a redelivery is recognized.
 
-There are two signature formats. GitHub's covers only the body, and Pistage's also covers a timestamp. Two distinct
-deliveries with the same body differ in their id or timestamp; GitHub events with equal content differ only in their id.
-GitLab does not sign deliveries, but sends the secret itself.
+There are two signature formats: GitHub's covers only the body, and Pistage's also covers a timestamp. GitLab does not
+sign requests, but sends the secret itself.
+
+Two different deliveries can have the same body. They are distinguished by their delivery id or their timestamp.
+GitHub's have only the id.
 """
 
 from __future__ import annotations
@@ -195,7 +198,9 @@ def wrong_signature() -> PistageError:
 
 
 def name_in(headers: Mapping[str, str], header: str = GITHUB_DELIVERY) -> str:
-    """Return the sender's id for the delivery, or "" if there is none."""
+    """Return the unique id that the sender of a webhook request gave it in the HTTP `header`, or "" if there is
+    none.
+    """
     return headers.get(header, "")[: limits.WEBHOOK_DELIVERY_CHARS_MAX]
 
 

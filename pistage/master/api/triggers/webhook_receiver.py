@@ -105,10 +105,11 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
         return http.answer(asdict(answer))
 
     async def _accept(self, request: web.Request) -> tuple[AcceptedDelivery, OriginalDelivery | None, float]:
-        """Read a webhook delivery and verify its signature.
+        """Read a webhook request and verify its signature.
 
-        Return the accepted delivery, the original HTTP request, and how many seconds to wait for the run. The original
-        request is None unless the leader may be of an older version that needs it.
+        Return three values: the verified delivery, the raw HTTP request, and the number of seconds to wait for the
+        leader to create the run. The raw request is included only if the leader may run an older version, which needs
+        it. Otherwise it is None.
         """
         proof = proof_in(request.headers)
         async with self._slots.of(request):
@@ -124,7 +125,10 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
             return accepted, original, limits.WEBHOOK_ANSWER_S if is_fresh else patience_s
 
     async def _is_fresh(self) -> bool:
-        """Try to catch up with the leader, and return whether that succeeded. If not, the stale state is used."""
+        """Briefly try to bring this master's state up to date with the leader, and return whether that succeeded.
+
+        If it did not, the webhook request is checked against possibly outdated state.
+        """
         if self._has_no_leader_for_long():
             return False
         try:

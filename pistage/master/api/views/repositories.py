@@ -96,7 +96,10 @@ class RepositoryView(Frozen, kw_only=False):
         return found
 
     async def deliveries(self, rows: Sequence[Row]) -> list[RepositoryDelivery]:
-        """Convert deliveries to their API form, each with its runs that still exist."""
+        """Convert rows of a repository's event history, such as pushes, to their API form.
+
+        Each includes the runs that it started, unless they were deleted.
+        """
         runs = await runs_of(self.snapshot, [run_id for row in rows for run_id in json.loads(row["runs"])])
         return [_delivery(row, runs) for row in rows]
 
@@ -126,9 +129,10 @@ class RepositoryView(Frozen, kw_only=False):
 
 
 def badge_key(repository_id: str, branch: str) -> str:
-    """Return the key that grants access to one branch's badge.
+    """Return the secret key in the URL of a branch's status badge, which grants access to that badge.
 
-    It is derived from the repository id, which has 80 random bits and, unlike tokens and keys, is never rotated.
+    The key is derived from the repository id, which has 80 random bits. Unlike tokens and cluster keys, the id is never
+    rotated, so the URL stays valid.
     """
     return hmac.new(repository_id.encode(), f"badge {branch}".encode(errors="replace"), "sha256").hexdigest()[
         :_KEY_CHARS

@@ -155,9 +155,10 @@ def warnings_view(head: Row) -> list[Finding]:
 
 
 def _former_caption(tasks: Sequence[Row]) -> Caption | None:
-    """Build the caption (the displayed parameters) of a run that an earlier release created.
+    """Recover the parameters to display for a run that an earlier release created, and return them as a `Caption`.
 
-    Such a run stores its parameters only in the steps of its tasks, which run lists do not read.
+    Such a run has its parameters only in the steps of its `tasks`. Run lists do not read those, so they cannot use this
+    function.
     """
     first = [with_shared_parameters(codec.from_json(Task, row["spec"]), has_origins=True) for row in tasks[:1]]
     return caption_of("", {name: value for name, value in supplied_parameters(first).items() if isinstance(value, str)})
@@ -302,9 +303,10 @@ def _attempt(row: Row, spec: Task, steps: dict[str, Row]) -> Attempt:
 
 
 def _service(service: Service, step_id: str, steps: Mapping[str, Row], attempt: Row) -> Step:
-    """Convert a service container to the API form of a step.
+    """Describe a task's service container for the API, in the same form as a step.
 
-    Agents report only when a service ends, so its start and running state come from the attempt.
+    Agents report a service only when it ends. Its start time, and its state until then, are therefore taken from the
+    attempt.
     """
     shown: Step = {"id": step_id, "name": service.name, "image": service.image, "action": None, "usage": None}
     shown |= _step(steps.get(step_id), attempt["state"])

@@ -83,7 +83,11 @@ def next_by_pipeline(schedules: Sequence[Row], now: int) -> dict[str, str]:
 
 
 def task_trends(tasks: Sequence[Row]) -> PipelineDetails:
-    """Return the `tasks`, `more_tasks` and `reuse` fields of a pipeline's statistics, slowest task first."""
+    """Compute the per-task part of a pipeline's statistics from the task rows of its recent runs.
+
+    The result has the slowest tasks in descending order (`tasks`), the number of tasks omitted (`more_tasks`), and how
+    often results were reused (`reuse`).
+    """
     by_name: dict[str, list[Row]] = defaultdict(list)
     for task in tasks:
         by_name[task["name"]].append(task)
@@ -185,12 +189,18 @@ def _timing_of_run(run: Row) -> Timing:
 
 
 def _timing(row: Row, idle_ms: int = 0) -> Timing:
-    """Return the state and duration of a row. The duration is omitted if it includes a pause on failure."""
+    """Extract the state and duration from a database row, such as a task's, for statistics.
+
+    The duration is omitted if a failed step was paused for debugging.
+    """
     return Timing.between(row["state"], row["started_at"], None if row["was_held"] else row["finished_at"], idle_ms)
 
 
 def _step_names(spec: str) -> dict[str, tuple[str, int]]:
-    """Map each step id to the step's name and the number of earlier steps that have the same name."""
+    """Build keys by which a task's steps can be matched across runs. `spec` is the task's plan as JSON.
+
+    Each step id maps to the step's name and a counter that distinguishes steps with the same name, starting at 0.
+    """
     task: Task | None = codec.from_json_or_none(Task, spec)
     names, counts = {}, defaultdict[str, int](int)
     for step in task.steps() if task is not None else ():

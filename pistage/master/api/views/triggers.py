@@ -37,7 +37,10 @@ GAPS_SHOWN: Final = 20
 async def show_schedule(
     replica: Replica, project: str, name: str, count: int = 10, gaps: int = GAPS_SHOWN
 ) -> ScheduleAnswer:
-    """Return a schedule with its next `count` occurrences and its latest `gaps` gaps.
+    """Describe a schedule for the API, with its next `count` occurrences and the latest periods in which it had no
+    successful run.
+
+    `gaps` is the number of such periods to include.
 
     Raises PistageError `not_found` if the schedule does not exist.
     """

@@ -39,10 +39,10 @@ WHERE after_due.after_id = ? ORDER BY after_due.at DESC, after_due.run_id DESC L
 
 
 async def due_runs(snapshot: Snapshot, count: int) -> list[tuple[Row, tuple[str, ...], str | None]]:
-    """Return the oldest finished runs that have yet to trigger their downstream runs.
+    """Return the oldest finished runs for which an `after` rule has yet to start a downstream run.
 
-    The runs are grouped by `after` trigger and by the scheduled date that they were run for. Each group is a tuple of
-    the trigger's row, the run ids, and the date as JSON.
+    The runs are grouped by rule and, if they were scheduled, by the date that they ran for. Each group is a tuple of
+    the rule's row, the run ids, and that date as JSON.
     """
     runs: dict[tuple[str, str | None], list[str]] = {}
     for rule_id, run_id, scheduled in await snapshot.rows(_DUE, (count,)):

@@ -86,7 +86,10 @@ async def of_run(snapshot: Snapshot, run_id: str) -> dict[int, Row]:
 
 
 async def planned_task(snapshot: Snapshot, run_id: str, name: str) -> Task | None:
-    """Return a task's plan, including the approval that it is waiting for. Return None for a matrix job."""
+    """Return the definition of the task `name` from a run's plan, including the approval that it is waiting for.
+
+    Return None if `name` is a single job of a matrix.
+    """
     if (row := await snapshot.row(_PLANNED, (run_id, name))) is None:
         return None
     task: Task = codec.from_json(Task, row[0])
@@ -94,13 +97,17 @@ async def planned_task(snapshot: Snapshot, run_id: str, name: str) -> Task | Non
 
 
 async def given_to(snapshot: Snapshot, run_id: str, task: str) -> Row | None:
-    """Return the `approver` and `terms` of the approval granted to a task or its matrix, or None."""
+    """Return who approved a task (`approver`) and what the approval covers (`terms`), or None if it was not approved.
+
+    For a matrix job, the approval of its matrix counts.
+    """
     return await snapshot.row(_GIVEN, (run_id, task))
 
 
 async def causes_of_waiting(snapshot: Snapshot, run_id: str, task: str) -> Causes | None:
-    """Return the pushes and accounts that led to a run (`Causes`), or None unless the run's task `task` is waiting for
-    approval.
+    """Return the Git pushes and accounts that caused a run, for deciding an approval of its task `task`.
+
+    Return None if that task is not waiting for approval.
     """
     if (row := await snapshot.row(_CAUSES, (run_id, task))) is None:
         return None

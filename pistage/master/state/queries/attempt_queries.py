@@ -83,7 +83,10 @@ SELECT NOT EXISTS (SELECT 1 FROM agent WHERE id = ?1 AND state = 'up')
 
 
 async def run_of_attempt(snapshot: Snapshot, attempt_id: str, agent_id: str, *, is_live: bool = False) -> str | None:
-    """Return the run id of an attempt, or None if it is not assigned to this agent.
+    """Return the id of the run that an attempt belongs to, provided that the attempt is assigned to the agent
+    `agent_id`.
+
+    Otherwise return None.
 
     With `is_live`, also return None if the attempt has finished.
     """

@@ -62,9 +62,9 @@ def artifacts(db: sqlite3.Connection) -> list[tuple[str, str]]:
 
 
 def open_snapshot(path: Path) -> sqlite3.Connection:
-    """Open a snapshot in place, without creating any files next to it.
+    """Open a snapshot of the state database read-only, without copying it or creating any files next to it.
 
-    SQLite ignores the checksum appended to the file.
+    The file may end with an appended checksum, which SQLite ignores.
     """
     return sqlite3.connect(f"{read_only_uri(path)}&immutable=1", uri=True)
 

@@ -47,9 +47,10 @@ _COUNTS: Final = {
 
 
 async def named(snapshot: Snapshot, table: Literal["agent", "schedule"], ids: Sequence[str]) -> dict[str, Row]:
-    """Return the `project` and `name` of the given agents or schedules that exist, keyed by id.
+    """Look up agents or schedules, as `table` selects, and map each existing id in `ids` to a row with `name` and
+    `project`.
 
-    An agent's project is empty.
+    For agents, `project` is "".
     """
     project = "''" if table == "agent" else "project"
     sql = f"SELECT id, {project} AS project, name FROM {table} WHERE id IN (SELECT value FROM json_each(?))"

@@ -133,11 +133,10 @@ class StoringAttempt(Frozen):
 
 
 async def storing_attempt(snapshot: Snapshot, attempt_id: str, fence: int, agent_id: str | None) -> StoringAttempt:
-    """Return the attempt that an agent's file request is for.
+    """Load the attempt for which an agent wants to upload or download artifacts or caches.
 
-    Raise PistageError `stale_fence` unless it is still running on that agent.
-
-    `agent_id` is None for a caller with the cluster token, who may act for any agent.
+    Raise PistageError `stale_fence` unless the attempt is still running on the agent `agent_id`. Pass None for a caller
+    with the cluster token, who may act for any agent.
     """
     row = await snapshot.row(_ATTEMPT, (attempt_id, fence, agent_id))
     if row is None or State(row["state"]).is_terminal:
@@ -183,11 +182,13 @@ _STORED: Final = "SELECT attempt_id, name FROM artifact WHERE run_id = ?"
 
 
 async def best_cache(snapshot: Snapshot, attempt: StoringAttempt, key: str, files_hash: str) -> Row | None:
-    """Return the best cache to restore for an attempt, or None.
+    """Choose the stored cache to restore for an attempt, or return None.
 
-    The best match has the same `files_hash`. Otherwise it is the newest cache with the same key and paths. Caches in
-    the attempt's own scope are preferred. An untrusted run can also read trusted caches, and any ref can also read the
-    caches of the default branch.
+    An exact match has the same `files_hash`, the hash of the files that the cache key depends on. The fallback is the
+    newest cache with the same key and paths.
+
+    Caches from runs with the same ref and trust level as the attempt are preferred. An untrusted run can also read
+    trusted caches, and any ref can also read the caches of the default branch.
 
     Caches stored by older agents do not record their paths. They are offered for any paths, and the agent checks
     whether they match.
@@ -342,11 +343,13 @@ async def cache_count(snapshot: Snapshot) -> int:
 
 
 async def least_used_caches(snapshot: Snapshot, size: int, *, count: int = 0, unused_since: int = 0) -> list[CacheKey]:
-    """Choose the least recently used caches for eviction.
+    """Choose caches to evict, least recently used first.
 
-    The choice covers at least `size` bytes and at least `count` caches, and includes the caches that were not used
-    after `unused_since`. Caches of untrusted runs are evicted first, so that they cannot displace trusted ones. Next
-    come the caches of the project that uses the most.
+    Enough are chosen to free `size` bytes and to remove `count` caches. Caches that have not been used after the time
+    `unused_since` are chosen as well.
+
+    Caches of untrusted runs go first, so that they cannot displace trusted ones. Next come the caches of the project
+    that uses the most.
     """
     found: list[CacheKey] = []
     for row in await snapshot.rows(_LEAST_USED, (unused_since, size > 0, limits.STORED_REMOVALS_MAX)):
@@ -390,13 +393,17 @@ async def cache_hashes(snapshot: Snapshot, project: str, key: str) -> list[str]:
 
 
 async def is_recorded(snapshot: Snapshot, run_id: str, event: ArtifactStored) -> bool:
-    """Return whether the state already has this artifact, or a later version of it."""
+    """Return whether the artifact upload that `event` reports is already in the cluster state, or has been superseded
+    there by a later version of the artifact.
+    """
     about = (run_id, event.attempt_id, event.name, event.bundle, event.at)
     return await snapshot.row(_IS_RECORDED, about) is not None
 
 
 async def storing_since(snapshot: Snapshot) -> int | None:
-    """Return the assignment time of the oldest running attempt that stores files, or None if there is none."""
+    """Return the earliest time at which a still running attempt that can upload artifacts or caches was assigned to its
+    agent, or None if there is no such attempt.
+    """
     since: int | None = await snapshot.value(_FIRST_STORING, (f'"{Feature.FILES}"',))
     return since
 

@@ -144,7 +144,9 @@ async def is_adoption_due(snapshot: Snapshot, token_digest: str) -> bool:
 
 
 async def grant(snapshot: Snapshot, credential: str) -> Row | None:
-    """Return the name and labels that an agent credential grants, or None if it is revoked."""
+    """Return the agent name and labels that were assigned to an agent's credential when it joined, or None if the
+    credential is revoked.
+    """
     return await snapshot.row(_GRANT, (credential,))
 
 

@@ -47,7 +47,10 @@ class AttemptOrigin(NamedTuple):
     matrix: str | None = None
 
     def is_of(self, task: str | None) -> bool:
-        """Return whether the attempt belongs to the named task or its matrix jobs. None matches every task."""
+        """Return whether this attempt matches a filter by task name.
+
+        The name of a matrix matches the attempts of all its jobs, and None matches every attempt.
+        """
         return task is None or task in {self.task, self.matrix}
 
 
@@ -85,9 +88,10 @@ FROM json_each(?) AS asked JOIN removed_run ON removed_run.id = asked.value
 
 
 async def ended_steps(snapshot: Snapshot, run_id: str) -> list[Row]:
-    """Return the finished steps of a run with the sizes of their logs, unless the run's logs were deleted.
+    """Return a run's finished steps with the sizes of their logs. The result is empty if the run's logs were deleted.
 
-    Columns 2 and 3 hold the size of stdout and its missing bytes, and columns 4 and 5 the same for stderr.
+    In each row, `row[2]` is the size of stdout and `row[3]` is how many of its bytes are missing. `row[4]` and `row[5]`
+    are the same for stderr.
     """
     return await snapshot.rows(_ENDS, (run_id,))
 
@@ -156,7 +160,7 @@ async def reported_streams(snapshot: Snapshot, attempt_ids: Sequence[str]) -> li
 
 
 async def attempts_with_logs(snapshot: Snapshot, run_id: str) -> set[str]:
-    """Return the attempts of a run that produced logs, according to their agents."""
+    """Return the ids of a run's attempts for which the agent reported any log output."""
     return {row[0] for row in await snapshot.rows(_PRINTED, (run_id,))}
 
 

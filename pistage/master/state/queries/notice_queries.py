@@ -71,7 +71,8 @@ def _waiting(row: Row) -> WaitingNotice:
 class Notice(Frozen):
     """A notification with everything needed to send it.
 
-    `receiver` (the channel) and `told` (the content) are None if their rows cannot be read.
+    `receiver` is the notification channel, and `told` is the message's content. Each is None if it cannot be read from
+    the database.
     """
 
     key: Key
@@ -218,7 +219,10 @@ def _printable(text: str, chars_max: int) -> str:
 
 
 async def of_run(snapshot: Snapshot, run_id: str) -> list[Row]:
-    """Return a run's notifications, each with the plan's `notify` settings in the column `notifies`."""
+    """Return the notifications of a run.
+
+    In each row, the column `notifies` has the `notify` settings of the run's pipeline.
+    """
     return await snapshot.rows(_OF_RUN, (run_id,))
 
 

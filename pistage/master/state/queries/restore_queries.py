@@ -14,8 +14,9 @@ CONFIRM: Final = "retention is suspended until `pistage cluster confirm`"
 
 
 async def unconfirmed_restore(reader: Reader) -> RestoreMark | None:
-    """Return the marker of the restore or recovery that produced this state, or None if there was none or it is
-    confirmed.
+    """Return the details of a restore from backup, or of a recovery, that still awaits an administrator's confirmation.
+
+    Return None if there is none.
     """
     async with reader.single() as snapshot:
         text = await snapshot.value("SELECT value FROM meta WHERE key = ?", (RESTORE,))

@@ -1,4 +1,7 @@
-"""Queries for result reuse: tasks that await a decision, their earlier results, and past hits and misses."""
+"""Queries for result reuse, which skips a task if an earlier run already has its result.
+
+They find the tasks to check, the earlier results, and how often reuse succeeded.
+"""
 
 from __future__ import annotations
 
@@ -120,9 +123,9 @@ async def patterns_of(snapshot: Snapshot, run_id: str) -> list[tuple[str, ...]]:
 
 
 async def owners_in(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> dict[int, CacheOwner]:
-    """Return the cache scope of each task, keyed by position.
+    """Return the scope within which each task in `due` may share a reusable result, keyed by task position.
 
-    Caches can influence a result, so the result has the same scope.
+    This is the same scope as for the task's caches, because caches can influence the result.
     """
     [row] = await snapshot.rows(OWNER_OF_TASK, (run_id, due[0]["position"]))
     # Query only the first task, and substitute each task's spec. The other columns are the same for all these tasks,
@@ -141,9 +144,11 @@ async def secrets(snapshot: Snapshot, project: str, names: Iterable[str]) -> dic
 
 
 async def result(snapshot: Snapshot, run_id: str, key: str, now_ms: int) -> tuple[str, str, Row] | None:
-    """Find the newest result that a run may reuse.
+    """Find the newest earlier task result with the reuse `key` that the run `run_id` may use instead of running the
+    task.
 
-    Return the source run's id and title and details of how its task ran, or None.
+    Return the id and title of the run that produced it, and a row with details of that execution. Return None if there
+    is no such result.
     """
     found = await snapshot.row(REUSABLE, (run_id, key, now_ms))
     if found is None:
@@ -153,7 +158,9 @@ async def result(snapshot: Snapshot, run_id: str, key: str, now_ms: int) -> tupl
 
 
 async def last_with_key(snapshot: Snapshot, key: str) -> Row | None:
-    """Return the most recent task with this reuse key that was a miss, or None."""
+    """Return the most recent task with the reuse `key` that had to run because it found no earlier result to reuse, or
+    None.
+    """
     return await snapshot.row(_LAST_WITH_KEY, (key,))
 
 
@@ -169,7 +176,10 @@ async def last_result(snapshot: Snapshot, run_id: str, task: str, refs: Iterable
 
 
 async def of_run(snapshot: Snapshot, run_id: str) -> dict[int, TaskReuse]:
-    """Return a run's reuse hits and misses, keyed by task position."""
+    """Report for a run's tasks with `reuse` whether each reused an earlier result, with the reason and the time saved.
+
+    The result is keyed by task position.
+    """
     return {
         position: {"is_hit": state == "hit", "reason": reason, "saved_s": saved_ms and max(0, saved_ms) / 1000}
         for position, state, reason, saved_ms in await snapshot.rows(_OF_RUN, (run_id,))

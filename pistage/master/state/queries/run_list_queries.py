@@ -121,7 +121,10 @@ def _index_for(git: GitFilter) -> str:
 
 
 def _by_states(wanted: RunFilter) -> RunFilter:
-    """Return a copy of a filter with only its project and states."""
+    """Return a filter for the run list that has only the project and run states of `wanted`.
+
+    Comparing the two shows whether `wanted` has any other conditions.
+    """
     return RunFilter(project=wanted.project, states=wanted.states)
 
 

@@ -175,7 +175,10 @@ async def matching_pipeline_names(snapshot: Snapshot, project: str, name: str) -
 
 
 async def name_last_run(snapshot: Snapshot, project: str, name: str) -> str:
-    """Return the name from `matching_pipeline_names` that has the newest run."""
+    """Resolve a pipeline name that may refer to several pipelines to the one that ran most recently.
+
+    For example, `CI` may refer to `shop/CI` (see `matching_pipeline_names`).
+    """
     row = await snapshot.row(_NEWEST, (project, name))
     return name if row is None else str(row["name"])
 
@@ -268,11 +271,13 @@ async def refuse_unless_task(snapshot: Snapshot, run_id: str, task: str) -> None
 
 
 async def run_titles(snapshot: Snapshot, texts: Iterable[str], project: str | None = None) -> Callable[[str], str]:
-    """Return a function that replaces the run ids in the messages `texts` with run titles such as `name#42`.
+    """Return a function that makes a message readable by replacing run ids with titles such as `name#42`.
 
-    This is needed because the scheduler, which writes the messages, knows only ids. If `project` is given, only the ids
-    of its runs are replaced. Use that for messages that quote a pipeline file, which could contain the id of another
-    project's run.
+    The scheduler's messages need this, because it knows only ids. Pass all messages as `texts`, so that the titles can
+    be loaded in advance.
+
+    If `project` is given, only the ids of its runs are replaced. Use that for messages that quote a pipeline file,
+    which could contain the id of another project's run.
     """
     named = sorted({found for text in texts for found in _ID.findall(text) if ids.is_id(found)})
     sql = "SELECT run.id, run.project, name, number FROM json_each(?) AS asked JOIN run ON run.id = asked.value"
@@ -330,7 +335,9 @@ async def head(snapshot: Snapshot, run_id: str) -> Row:
 
 
 async def heads(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
-    """Return the `RUN_COLUMNS` of each given run that exists."""
+    """Load the summary row (`RUN_COLUMNS`) of each run in `run_ids`, without tasks. Runs that do not exist are
+    omitted.
+    """
     sql = f"SELECT {RUN_COLUMNS} FROM run WHERE id IN (SELECT value FROM json_each(?))"
     return await snapshot.rows(sql, (json.dumps(run_ids),))
 
@@ -359,7 +366,9 @@ WHERE run_id = ? AND kind IN ('task_retried', 'task_cancelling', 'run_cancelling
 
 
 async def last_notify(snapshot: Snapshot, project: str, name: str) -> tuple[Notify, ...]:
-    """Return the `notify` settings of a pipeline's latest run, or () if they cannot be read."""
+    """Return the notification settings (`notify`) that a pipeline's latest run had, or () if they are missing or
+    unreadable.
+    """
     stored = await snapshot.value(_LAST_NOTIFY, (project, name))
     return (codec.from_json_or_none(tuple[Notify, ...], str(stored)) or ()) if stored else ()
 

@@ -95,8 +95,8 @@ async def files_with_schedules(snapshot: Snapshot, repository_id: str) -> set[st
 
 
 async def queue_of(snapshot: Snapshot, group: str) -> tuple[int, bool]:
-    """Return how many runs in a concurrency group are waiting, and whether any unfinished run's plan names the group
-    explicitly.
+    """Return two facts about a concurrency group: the number of runs waiting in it, and whether the pipeline of any
+    unfinished run names this group explicitly.
     """
     ((waiting, named),) = await snapshot.rows(_QUEUE, (group,))
     return waiting, named > 0

@@ -64,7 +64,10 @@ SELECT * FROM (SELECT project, substr(name, {len(SECRET_OF_REGISTRY) + 1}) AS na
 
 
 async def cluster_keys(snapshot: Snapshot) -> list[str]:
-    """Return the ids of the cluster keys that encrypt the stored data keys."""
+    """Return the ids of the cluster keys that are needed to decrypt the stored secrets.
+
+    Secrets are encrypted with data keys, and each data key with a cluster key.
+    """
     return [key for (key,) in await snapshot.rows("SELECT DISTINCT wrapped_by FROM data_key ORDER BY wrapped_by")]
 
 
@@ -113,8 +116,8 @@ async def set_after(snapshot: Snapshot, project: str, names: Iterable[str], at: 
 
 
 async def given_until(snapshot: Snapshot, at: int) -> list[tuple[str, str]]:
-    """Return the project and name of the secrets that hold values supplied with a run, and that were last supplied at
-    or before `at`.
+    """Return the project and name of each secret that was supplied with a submitted run, and has not been supplied
+    again after the time `at`.
     """
     return [(project, name) for project, name in await snapshot.rows(_OLD, (at,))]
 
@@ -133,10 +136,11 @@ def sources_with_given_secrets(state: Path) -> Iterator[str]:
 
 
 def texts_with_passwords(db: sqlite3.Connection, of: TextOf, after: int) -> Iterator[Any]:
-    """Return the stored pipeline files or tasks that may contain a registry password, as rows of (rowid, text, project,
-    *key).
+    """Find stored pipeline files or tasks whose text may contain a container registry password.
 
-    `of` selects the table, and only rows after the rowid `after` are searched.
+    `of` selects the table to search, and the search starts after the rowid `after`.
+
+    Each row has the rowid, the text, the project, and then the table's key columns.
     """
     table, column, keys = SOURCE_COLUMNS[of]
     project = "(SELECT project FROM run WHERE id = run_id)" if of is TextOf.TASK else "project"

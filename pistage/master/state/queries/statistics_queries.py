@@ -66,7 +66,12 @@ async def tasks_of(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
 
 
 async def specs_of(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
-    """Return `name`, `spec` and `attempt_id` for a limited number of the tasks that were executed in these runs."""
+    """Load the definitions of the tasks that were executed in the given runs, for step statistics.
+
+    The number of rows is limited.
+
+    Each row has the task's `name`, its plan as JSON (`spec`), and its `attempt_id`.
+    """
     return await snapshot.rows(_SPECS, (json.dumps(run_ids), _SPECS_MAX))
 
 
@@ -76,7 +81,10 @@ async def steps_of(snapshot: Snapshot, attempt_ids: Sequence[str]) -> list[Row]:
 
 
 async def reports_of(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
-    """Return `run_id`, `task`, `attempt` and `summary` for the test reports of these runs, in run order."""
+    """Load the test reports of the runs in `run_ids`, in run order.
+
+    Each row has `run_id`, `task`, `attempt` and the report's `summary`.
+    """
     return await snapshot.rows(_REPORTS, (json.dumps(run_ids), _REPORTS_MAX))
 
 

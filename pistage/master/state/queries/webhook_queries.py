@@ -43,7 +43,11 @@ async def deliveries(snapshot: Snapshot, webhook_id: str, count: int) -> list[Ro
 
 
 async def earlier_delivery(snapshot: Snapshot, webhook_id: str, keys: Sequence[str], now: int) -> Row | None:
-    """Return the run of the earliest remembered delivery that had one of these keys, or None."""
+    """Detect a redelivery to a webhook.
+
+    Return the run that an earlier delivery with one of these deduplication `keys` started, or None if no such delivery
+    is on record. The earliest match is used.
+    """
     return await snapshot.row(_EARLIER, (webhook_id, codec.canonical_json(keys), now))
 
 

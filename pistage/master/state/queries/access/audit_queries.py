@@ -15,9 +15,9 @@ _COLUMNS: Final = "id, at, first_at, count, outcome, user, project, action, cred
 
 
 class AuditFilter(Frozen):
-    """The criteria for an audit log query.
+    """The criteria for an audit log query. A field that is None matches everything.
 
-    None matches everything. Entries start at the time `since`, and precede the time and id in `before`.
+    `since` is the earliest time to include. `before` is an exclusive upper bound, as a pair of time and entry id.
     """
 
     since: int

@@ -28,9 +28,10 @@ async def of_user(snapshot: Snapshot, name: str, now: int) -> list[Row]:
 
 
 async def stop_reason(snapshot: Snapshot, kind: DependentKind, project: str, name: str, *makers: str) -> str:
-    """Return the reason why a trigger or notification channel has stopped, or "" if it has not.
+    """Explain why a trigger or notification channel has stopped working, or return "" if it has not.
 
-    This applies the same rule as the state machine.
+    It stops if one of `makers`, the users that it depends on, was removed or is no longer an editor of the project. The
+    state machine applies the same rule.
     """
     for maker in makers:
         ((was_user, is_editor),) = await snapshot.rows(_STANDING, (maker, project))
@@ -40,10 +41,10 @@ async def stop_reason(snapshot: Snapshot, kind: DependentKind, project: str, nam
 
 
 async def stop_reason_of_schedule(snapshot: Snapshot, row: Row) -> str:
-    """Return the reason why a schedule has stopped because of its owner's lost role, or "" if it has not.
+    """Explain why a schedule has stopped running if the cause is that its owner lost their role. Return "" otherwise.
 
-    A schedule that a repository declares gets the reason for the repository, because a new owner must take over the
-    whole repository.
+    If the schedule is declared in a repository, the message names the repository instead, because a new owner must take
+    over the whole repository.
     """
     kind = DependentKind.REPOSITORY if row["repository"] else DependentKind.SCHEDULE
     return await stop_reason(snapshot, kind, row["project"], row["repository"] or row["name"], row["owner"])

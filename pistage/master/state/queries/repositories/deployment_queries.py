@@ -53,9 +53,10 @@ _HEAD: Final = "SELECT commit_id FROM head WHERE repository_id = ? AND ref = 're
 
 
 class OrderedDeployment(Frozen):
-    """A deployment, with the attributes that determine its order relative to other deployments to the same environment.
+    """A deployment, with the facts needed to decide whether it is older or newer than another deployment to the same
+    environment.
 
-    `age` increases with the creation time of the original run, so a higher value is newer.
+    Despite its name, a higher `age` means a newer deployment: it increases with the creation time of the original run.
     """
 
     title: str

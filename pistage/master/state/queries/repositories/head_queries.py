@@ -87,7 +87,9 @@ async def repository(snapshot: Snapshot, project: str, name: str) -> Row | None:
 
 
 async def head(snapshot: Snapshot, repository_id: str, ref: str) -> Row | None:
-    """Return the stored row of a ref, or None."""
+    """Return the row with the current state of a repository's branch, tag or pull request, or None if `ref` is
+    unknown.
+    """
     return await snapshot.row(f"{_HEADS} AND ref = ?", (repository_id, ref))
 
 

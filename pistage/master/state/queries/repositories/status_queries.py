@@ -92,10 +92,11 @@ async def open_statuses(snapshot: Snapshot, repository_id: str) -> list[OpenStat
 
 
 async def checked_tasks(snapshot: Snapshot, run: Row, run_id: str) -> tuple[list[CheckedTask], set[str]]:
-    """Return a run's tasks, and the names of the tasks that failed earlier for the same commit.
+    """Load what is needed to compute a run's commit status while ignoring deployments that await approval (see
+    `check_without_gates`).
 
-    These are the inputs for `check_without_gates`, which computes a commit status that ignores deployments awaiting
-    approval. Both are empty if the run has no deployments.
+    Return the run's tasks, and the names of the tasks that failed earlier for the same commit. Both are empty if the
+    run has no deployments.
     """
     if not run["has_deployments"]:
         return [], set()

@@ -42,8 +42,10 @@ ORDER BY branch
 async def suspended(
     snapshot: Snapshot, project: str, *, secret: str | None = None, repository: str | None = None
 ) -> list[SuspendedBinding]:
-    """Return a project's suspended secret bindings in JSON form, optionally only those of one `secret` or one
-    `repository`.
+    """List, in JSON form, the suspended permissions of repositories or branches to use a project's secrets, each with
+    the reason.
+
+    `secret` and `repository` optionally filter the list.
     """
     return [
         {

@@ -153,9 +153,10 @@ def describe_secret_requirement(secret: str, approved_by: Sequence[str]) -> str:
 
 
 def _stored_demand_text(secret: str, approved_by: Sequence[str]) -> str:
-    """Describe the approval that a secret requires, in the wording that the state machine stores.
+    """Return the sentence that the state machine stores to explain whose approval a secret requires.
 
-    This wording must be identical on all masters. `describe_secret_requirement` returns the wording for display.
+    All masters must produce the same text, so its wording cannot change. `describe_secret_requirement` returns the
+    wording for display.
     """
     return f"the secret {secret!r} demands an approval by {_one_of(approved_by)}, other than who started the run"
 

@@ -256,8 +256,9 @@ def mismatches(demand: Demand, info: AgentInfo) -> Iterator[str]:
 
 
 def mismatches_except_size(demand: Demand, info: AgentInfo) -> Iterator[str]:
-    """Yield the reasons why this agent can never meet a task's requirements (`demand`), ignoring the agent's
-    capacity.
+    """Yield the reasons why an agent can never run a task, such as a missing label, container engine or interpreter.
+
+    `demand` holds the task's requirements. Whether the agent has enough CPU, memory and GPUs is not checked.
     """
     has_engine = not WITH_IMAGES.isdisjoint(info.runtimes)
     if demand.needs_images and not has_engine and not info.ignores_images:

@@ -61,12 +61,14 @@ class Notify(Frozen):
 
 
 class Receiver(Frozen):
-    """A notification channel ("receiver" in identifiers) of a project.
+    """A notification channel ("receiver" in identifiers): a URL to which a project sends notifications about its runs.
 
-    It is notified about the pipelines in `pipelines`, or about all pipelines if that is None, and about any pipeline
-    that names it in `notify`. `url`, `headers` and `secret` may contain credentials, so they are never logged or shown.
-    Once they are encrypted, `kept_as` holds the project and name of the secret that stores them, and the values that
-    remain here are for display only.
+    The channel is notified about the pipelines in `pipelines`, or about all pipelines if that is None. It is also
+    notified about any pipeline that names it in `notify`.
+
+    `url`, `headers` and `secret` may contain credentials, so they are never logged or shown. Once they are encrypted,
+    `kept_as` holds the project and name of the secret that stores them, and the values that remain here are for display
+    only.
     """
 
     url: Hidden[str]
@@ -83,10 +85,10 @@ class Receiver(Frozen):
     format: Annotated[NoticeFormat, Since(5)] = "json"  # body format when there is no template
 
     def is_told_of(self, pipeline: str, end: str) -> bool:
-        """Return whether the channel's own settings subscribe it to `end` for this pipeline.
+        """Return whether this notification channel subscribes to `end`, such as `failed` or `fixed`, for the given
+        pipeline.
 
-        `end` is a run result or an event, such as `failed` or `fixed`. The key `notify` in the pipeline file is not
-        considered.
+        Only the channel's own settings are considered, not the key `notify` in the pipeline file.
         """
         return end in occasions_of(self) and (self.pipelines is None or pipeline in self.pipelines)
 

@@ -15,9 +15,9 @@ _FAILED = frozenset({State.FAILED, State.LOST, State.CANCELLED})
 
 
 class RetryCandidate(Frozen):
-    """A task of the run that is being retried, with its final state and its dependencies.
+    """A task of a run that is being retried, with what is needed to decide whether it runs again or retains its result.
 
-    `gang` identifies the group of co-located tasks that share its agent.
+    Tasks with the same `gang` share networks or volumes, and therefore run on one agent.
     """
 
     name: str

@@ -91,10 +91,11 @@ class RetentionDecision(Frozen):
 
 
 def decide(retention: Retention, runs: Iterable[EndedRun], kept: RetainedTotals, now: int) -> RetentionDecision:
-    """Decide which runs in a batch lose their logs under a retention policy. `runs` must be ordered oldest first.
+    """Decide which of a pipeline's finished runs lose their logs under a retention policy, one batch at a time.
 
-    `kept` holds the number of runs and log bytes that the whole pipeline currently retains. Unless `is_all` is set in
-    the result, call again with the next batch of newer runs, and pass the result's `kept`.
+    `runs` is the batch, oldest first. `kept` holds the number of runs and log bytes that the whole pipeline currently
+    retains. If `is_all` is false in the result, more logs may have to go: call again with the next batch, and pass the
+    result's `kept`.
     """
     drops: list[Drop] = []
     for run in runs:

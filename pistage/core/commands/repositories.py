@@ -148,10 +148,10 @@ class FollowSchedules(Tagged, tag="follow_schedules", since=4):
 
 
 class RecordStatus(Tagged, tag="record_status", since=4):
-    """Record an attempt to post a run's commit status. Has no effect if a newer run has taken over that status.
+    """Record the result of trying to post a run's commit status to the Git provider.
 
-    `posted` is the status that the Git provider now has, or None if the attempt failed with `problem`. With `is_final`,
-    no further attempt is made.
+    `posted` is the status that the provider now has. If posting failed, it is None and `problem` describes the error.
+    With `is_final`, posting is not tried again. The command has no effect if a newer run now determines that status.
     """
 
     at: int = 0

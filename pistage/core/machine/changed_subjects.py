@@ -8,7 +8,10 @@ from pistage.value import Frozen, replace
 
 
 class Subject(Frozen, kw_only=False):
-    """An object that a command changed or removed (`is_gone`). `project` is "" for cluster-wide objects."""
+    """An object, such as a secret, queue or webhook, that a command changed or removed (`is_gone`).
+
+    `project` is "" for cluster-wide objects.
+    """
 
     kind: str
     project: str = ""

@@ -149,7 +149,8 @@ def record_ref_moved(tx: Transaction, repository_id: str, ref: str, commit: str)
 def forget_run(tx: Transaction, run_id: str) -> None:
     """Delete the commit status records of a run that is about to be deleted.
 
-    A failure is retained while its ref still points to the commit.
+    The record of a failed run is retained while its ref still points to the commit, so that the failure continues to
+    count.
     """
     tx.db.execute(_FORGET_RUN, {"run_id": run_id, "forgets_failures": not _is_by_ref(tx)})
 

@@ -92,7 +92,10 @@ UPDATE task_key SET files = 'incomplete' WHERE (run_id, position) IN (
 
 
 def record(tx: Transaction, task: TaskKey) -> None:
-    """Record that a task of a commit or working tree has passed, either by running or by reusing a result."""
+    """Record this as the task's last success, against which its file patterns are later checked for having gone stale.
+
+    Reusing an earlier result counts as a success. Only tasks of a commit or working tree are recorded.
+    """
     if sum(tx.db.execute(statement, task.id).rowcount for statement in (_FOR_PATHS, _FOR_REUSE)):
         tx.db.execute(_FOR_ANY_REF, task.id)
 

@@ -20,10 +20,10 @@ TRACED_UNTIL: Final = "traced_until"
 
 
 class Position(Frozen):
-    """The position in the Raft log up to which commands have been applied to this state.
+    """The position in the Raft log up to which commands have been applied to the state database.
 
-    `digest` is a hash chain over all commands and their results. `membership` is opaque to the state machine: the Raft
-    code writes it, and reads it from snapshots.
+    `digest` is a hash chain over all those commands and their results. `membership` is the Raft cluster's membership.
+    The state machine does not interpret it: the Raft code writes it, and reads it from snapshots.
     """
 
     index: int = 0

@@ -22,14 +22,17 @@ _EVENT_BITS = 20
 
 
 class SendAssignment(Frozen):
-    """Effect: send a newly assigned attempt to its agent."""
+    """An instruction from the state machine to the leader to send a newly assigned attempt to its agent."""
 
     attempt_id: str
     agent_id: str
 
 
 class CancelAttempt(Frozen):
-    """Effect: instruct an agent to stop an attempt. Cleanup steps may run until `cleanup_until`, if that is set."""
+    """An instruction from the state machine to the leader to make an agent stop an attempt.
+
+    The attempt's cleanup steps may run until the time `cleanup_until`, if that is set.
+    """
 
     attempt_id: str
     agent_id: str
@@ -51,7 +54,10 @@ class SendHoldOutcome(Frozen):
 
 
 class ReleaseRun(Frozen):
-    """Effect: notify agents that a run has finished, so that they can remove its networks, volumes and containers."""
+    """An instruction from the state machine to the leader to notify agents that a run has finished.
+
+    The agents then remove the run's networks, volumes and containers.
+    """
 
     run_id: str
     agent_ids: tuple[str, ...]
@@ -78,9 +84,9 @@ class AccessChange(Frozen, kw_only=False):
 
 
 class AttemptTiming(Frozen, kw_only=False):
-    """A metrics sample: how long an attempt waited for capacity, or occupied it.
+    """A metrics sample: how long an attempt waited for an agent, or how long it then occupied that agent.
 
-    `demand` is the task's `Demand` as JSON.
+    `demand` is the JSON of the task's requirements on an agent.
     """
 
     kind: Literal["wait", "duration"]
@@ -174,7 +180,9 @@ class Transaction:
         self._rows: list[tuple[int, str, int, str, str]] = []
 
     def decide(self, action: str, project: str, target: str, **details: str | int | bool) -> None:
-        """Add an audit log entry for a permission that the cluster revokes on its own, without a request."""
+        """Add an audit log entry for a change that no user requested, such as the cluster revoking a permission by
+        itself.
+        """
         self.decisions.append(AuditEntry(action=action, project=project, target=target, details=details))
 
     def record(self, run_id: str, kind: str, **fields: object) -> None:

@@ -113,9 +113,11 @@ def _of_span(db: sqlite3.Connection, repository_id: str, span: RefSpan, at: int)
 def _trace(
     db: sqlite3.Connection, repository_id: str, span: RefSpan, accounts: set[ForgeAccount], authors: set[ForgeAccount]
 ) -> bool:
-    """Follow the recorded pushes backwards from the commit `span.after`, and return whether they reach `span.before`.
+    """Find out who pushed the commits between `span.before` and `span.after`, and return whether all these pushes are
+    known.
 
-    The accounts that pushed are added to `accounts`, and the authors of merged pull requests to `authors`.
+    The recorded pushes are followed backwards from `span.after`. The accounts that pushed are added to `accounts`, and
+    the authors of merged pull requests to `authors`.
     """
     is_pull_request, is_traced = span.ref.startswith(PULL_REQUESTS), False
     if is_pull_request:

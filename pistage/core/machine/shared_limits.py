@@ -15,10 +15,10 @@ _OTHER_PROJECT: Final = "SELECT 1 FROM project WHERE name != ? LIMIT 1"
 
 
 class SharedLimit(Frozen):
-    """A cluster-wide limit on one kind of object.
+    """A cluster-wide limit, shared among all projects, on the number of stored objects of one kind, such as webhooks.
 
-    `rows` is the SQL after FROM that selects the objects. For error messages, `things` is their plural noun and `verb`
-    is the CLI command that manages them.
+    `rows` is the SQL after FROM that selects these objects. Error messages use `things`, their plural noun, and `verb`,
+    the CLI command that manages them.
     """
 
     rows: str

@@ -50,7 +50,7 @@ def influencing_actions(unaccepted: str | None, task: str, *, is_isolated: bool 
 
 
 def _with_sources(tasks: Mapping[str, Any], name: str) -> set[str]:
-    """Return the task's name and the names of all tasks whose artifacts or outputs can reach it."""
+    """Return the task `name` and all tasks from which it can receive artifacts or outputs, directly or indirectly."""
     found, waiting = {name}, [name]
     while waiting:
         if (task := tasks.get(waiting.pop())) is not None:

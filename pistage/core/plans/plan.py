@@ -194,9 +194,9 @@ class Service(Frozen):
 class Context(Frozen):
     """A container in which one or more steps run. `id` is unique within the task: "c1", "c2", …
 
-    If the pipeline file names no image, `language` is set and `image` is the default image of that language. For `run`
-    steps, this is the masters' setting `default_image`. If there is no default, `image` is "", and the steps need an
-    agent that runs without containers (see `Task.needs_image`).
+    If the pipeline file names no image, `image` is a default: that of the script's language, or the masters'
+    `default_image` for `run` steps. `language` is set only in that case. If there is no default either, `image` is "",
+    and the steps need an agent that runs without containers (see `Task.needs_image`).
     """
 
     id: str
@@ -232,13 +232,14 @@ def _is_inside(variable: str) -> bool:
 
 
 class StepSecret(Frozen):
-    """A step's use of a secret.
+    """A step's request for the secret `name`, with the facts that decide whether it is granted.
 
     - `variable` names the environment variable that holds the value or, with `is_file`, the path of a file that
       contains it.
     - `action` is the registered action that requests the secret. It is "" if the run's own pipeline file requests it.
     - If an action is not isolated from its caller, `action` is also "", and `shared` describes what the two share.
-    - `is_exposed` means that the user who started the run added their own mount, or named the secret in a parameter.
+    - `is_exposed` means that the user who started the run could read the secret: they added their own mount, or named
+      the secret in a parameter.
     """
 
     variable: Annotated[str, Since(4, _is_inside)]

@@ -16,7 +16,10 @@ _PIECE_BYTES: Final = 1 << 16
 
 
 class ReportError(ValueError):
-    """A report could not be parsed completely. The message completes a sentence that starts with the file's name."""
+    """Raised if a test or coverage report cannot be parsed completely.
+
+    The message is shown after the file's name, as in "FILE covers too many blocks".
+    """
 
 
 class XmlEvents:

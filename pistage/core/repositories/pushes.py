@@ -53,8 +53,10 @@ class RefSpan(Frozen):
 class Causes(Frozen):
     """The pushes that led to a commit, and the accounts that made them.
 
-    `at` is the time when the commit arrived. `accounts` made the pushes that are known. `has_gap` means that there were
-    further pushes that cannot be identified any more. `authors` opened the pull requests that these pushes merged.
+    - `at` is the time when the commit arrived.
+    - `accounts` lists who made the known pushes.
+    - `authors` lists who opened the pull requests that these pushes merged.
+    - `has_gap` is true if there were further pushes that cannot be identified any more.
     """
 
     repository_id: str = ""

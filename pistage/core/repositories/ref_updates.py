@@ -22,7 +22,8 @@ class FileRun(Frozen):
 class FileSkip(Frozen):
     """A pipeline file that needs no run for a commit.
 
-    Either its `on` does not match the ref or, if `fingerprint` is set, it has already passed with the same inputs.
+    If `fingerprint` is set, the pipeline has already passed with the same inputs, which that digest identifies.
+    Otherwise the file's `on` key does not match the ref.
     """
 
     file: str

@@ -259,9 +259,10 @@ def _failed_tests(run: RunStatusInputs) -> str:
 
 
 def _for_strangers(reason: str) -> str:
-    """Redact the failure reason of an untrusted run, since a reason may name any resource of the project.
+    """Return the failure reason to show in an untrusted run's commit status, where external contributors can read it.
 
-    External contributors see at most a position in their own pipeline files.
+    The real reason is withheld, since it may name any resource of the project. The result reveals at most a position in
+    the contributor's own pipeline files.
     """
     place = _PLACE_IN_FILE.match(reason)
     return "members of the project can see why" if place is None else f"{place[0]}: `pistage lint` checks this file"

@@ -53,7 +53,10 @@ def obstacle_of_action(name: str) -> Obstacle:
 
 
 def absent_variables(step: Step) -> Iterator[str]:
-    """Yield the run and commit variables that a step mentions, but that a task with `reuse` does not get."""
+    """Yield the variables that a step mentions but will not get, because its task has `reuse`.
+
+    These are the variables that describe the run or its commit.
+    """
     named = dict.fromkeys(name for text in texts_in(step) for name in _VARIABLE.findall(_COMMENT.sub("", text)))
     for name in (name for name in named if name not in step.env):
         if RUN_VARIABLE.fullmatch(name) or (step.compat is not None and is_fact_of_run(step.compat, name)):

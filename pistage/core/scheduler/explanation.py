@@ -257,7 +257,10 @@ def describe_reserved_quota(project: ProjectLoad) -> str:
 
 
 def too_many_runs(project: ProjectLoad, count: int, named: str) -> str:
-    """Describe a project that has reached its quota of runs. `named` lists some of the `count` active runs."""
+    """Explain that a task is waiting because its project has reached its quota of concurrent runs.
+
+    `count` is the number of active runs, and `named` is text that names some of them.
+    """
     which = f"{named}; " if named else ""
     said = f"project {project.name}: {count} of {project.quota.runs} runs running"
     return f"{said} ({which}{_remedy(project, '--runs N')})"

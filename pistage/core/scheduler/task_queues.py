@@ -21,7 +21,7 @@ AGEING_MS: Final = 60_000  # each wait of this length adds one point of priority
 
 
 class WaitingLine(SortedTaskQueue):
-    """A queue of tasks that the scheduler treats alike.
+    """One of the scheduler's internal queues. It holds, oldest first, tasks that the scheduler can treat alike.
 
     The tasks have the same project, user, queue and priority (`band`), the same agent requirements (`shape`), and the
     same concurrency group (`gate`).

@@ -26,7 +26,10 @@ Path = tuple[str | int, ...]
 
 
 class ExpressionError(Exception):
-    """An invalid payload expression. `message` completes the sentence "The expression …"; `hint` suggests a fix."""
+    """Raised if an expression that selects a value from a webhook payload is invalid.
+
+    `message` completes the sentence "The expression …", and `hint` suggests a fix.
+    """
 
     def __init__(self, message: str, hint: str = _SAMPLE) -> None:
         super().__init__(message)

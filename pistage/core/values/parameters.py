@@ -69,11 +69,15 @@ def read_parameters(given: Mapping[str, Any] | str) -> dict[str, Any]:
 
 
 def to_stored(parameters: Mapping[str, Any], *, is_exact: bool) -> dict[str, Any]:
-    """Convert the parameters for a later run to their stored form, a mapping with the keys `parameters` and `written`.
+    """Encode the parameters of a later run, such as a scheduled one, for storage without losing how numbers are
+    spelled.
 
-    `parameters` is plain JSON. A number that Python would spell differently, such as 3.10, becomes a string there.
-    `written` is a string that preserves the exact spellings. It is "" if it would equal `parameters`. It is also "" if
-    `is_exact` is false, which is for older masters that do not support the field.
+    The result has two keys:
+
+    - `parameters` is plain JSON. A number that Python would spell differently, such as 3.10, becomes a string there.
+    - `written` is a string with the exact spellings, or "" if these are the same as in `parameters`.
+
+    Pass `is_exact=False` for older masters that do not support `written`. It is then always "".
     """
     plain = {name: _plain(value) for name, value in parameters.items()}
     written = dumps(parameters) if is_exact else ""

@@ -44,9 +44,9 @@ def due(tx: Transaction) -> list[str]:
 
 
 def lapse(tx: Transaction) -> list[str]:
-    """Remove expired group-based roles, and revoke tokens for strict projects in which the user has no role left.
+    """Remove the expired roles that users got from single sign-on groups, and return the affected users.
 
-    Return the affected users.
+    Their API tokens for strict projects in which they have no role left are revoked too.
     """
     names = due(tx)
     for name in names:

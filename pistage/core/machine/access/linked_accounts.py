@@ -81,10 +81,10 @@ def link(tx: Transaction, command: c.LinkAccount) -> None:
 
 
 def note(tx: Transaction, user: str, provider: str, account_id: str, login: str) -> None:
-    """Link an external account to a user, unless the link exists.
+    """Link an account at a Git provider or single sign-on provider to a user, unless the link exists.
 
-    Raise PistageError `conflict` if the user has too many links. Old links are never evicted, because a user could then
-    get rid of them by logging in under new names.
+    Raise PistageError `conflict` if the user has too many links. Old links are never evicted instead, because a user
+    could then hide an account by logging in under many new names.
     """
     tx.db.execute(_LINK, (user, provider_of(provider), account_id, login.lower(), tx.at))
     count = tx.db.execute("SELECT COUNT(*) FROM linked_account WHERE user = ?", (user,)).fetchone()[0]

@@ -128,9 +128,11 @@ def note_archived(db: sqlite3.Connection, run_id: str, url: str, place: str) -> 
 
 
 def record_lost_logs(db: sqlite3.Connection, run_ids: Sequence[str]) -> None:
-    """Record that these runs lost their logs after the state was saved.
+    """Mark the logs of the runs in `run_ids` as deleted in a restored state, because they were removed during the
+    backup.
 
-    No event is written, because no Raft log entry caused the change.
+    Runs that reuse their results lose their logs too. No event is added to the runs' history, because no Raft log entry
+    caused the change.
     """
     position, readers = meta.position(db), db.execute(_REUSING, (json.dumps(run_ids),))
     # A run that reuses another run's results must lose its logs first.
@@ -149,7 +151,10 @@ def forget_caches(db: sqlite3.Connection, bundles: Sequence[str]) -> None:
 
 
 def mark_of(db: sqlite3.Connection) -> RestoreMark | None:
-    """Return the state's restore marker, or None if the state was not restored or the restore has been confirmed."""
+    """Return the record of when the state was restored from a backup.
+
+    Return None if it never was, or if an administrator has since confirmed the restore.
+    """
     text = meta.get(db, meta.RESTORE)
     mark: RestoreMark | None = None if text is None else codec.from_json(RestoreMark, text)
     return mark

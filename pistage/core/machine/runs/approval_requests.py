@@ -167,10 +167,10 @@ def _ask(tx: Transaction, key: TaskKey, task: Task | None, approval: Approval, m
 
 
 def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
-    """Recompute who caused the run (its initiators) from the latest information, and update who may approve the task.
+    """Update who may approve a task, from the latest information about which users caused its run.
 
-    An approval that was already given remains valid. But if the approver turns out to be an initiator, the approval
-    gives the task no access to secrets.
+    Those users cannot be independent approvers. An approval that was already given remains valid. But if the approver
+    turns out to have caused the run, the approval gives the task no access to secrets.
     """
     project, state, text, first = tx.db.execute(_ASKED, key.id).fetchone()
     terms: ApprovalTerms = codec.from_json(ApprovalTerms, text)
@@ -203,7 +203,10 @@ def review_all(tx: Transaction, project: str, repository_id: str, refs: Collecti
 
 
 def _late_message(db: sqlite3.Connection, task: Task, first: TaskKey) -> str:
-    """Return the approval message if it was computed from a runtime expression, otherwise ""."""
+    """Return the evaluated message of a task's approval request, or "" if the message is not a runtime expression.
+
+    The value is read from `first`, which is the task itself or one of its matrix jobs.
+    """
     row = db.execute(_LATE, first.id).fetchone()
     values = zip(task.late, json.loads(row[0]) if row else (), strict=False)
     return next((value for one, value in values if one.kind is LateKind.MESSAGE), "")

@@ -75,9 +75,9 @@ def begin(tx: Transaction, event: c.StepHeld, *, run_id: str, task: str) -> None
 
 
 def end(tx: Transaction, event: c.HoldEnded) -> None:
-    """Record how a paused step ended.
+    """Record the agent's report of how a step's debugging pause ended, for example by being resumed or timing out.
 
-    The agent's report takes precedence, because a decision may have arrived after the pause timed out.
+    The report overrides a user's stored decision, which may have reached the agent only after the pause had timed out.
     """
     for hold in _holds(tx, _OF_ATTEMPT, event.attempt_id):
         if hold.number == event.number:

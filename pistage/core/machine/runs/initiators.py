@@ -35,10 +35,10 @@ _ADD_MAKER: Final = "UPDATE run SET earlier_owners = ? WHERE id = ? AND owner !=
 
 
 class Starters(Frozen, kw_only=False):
-    """The initiators of a run: everyone who caused it.
+    """Everyone who caused a run (its initiators), for example by submitting it or by pushing its commit.
 
-    `names` holds user names and Git provider logins. `unknown` explains why there may be others, or is "" if the list
-    is complete.
+    `names` holds user names and Git provider logins. If the list may be incomplete, `unknown` explains why; otherwise
+    it is "".
     """
 
     names: frozenset[str]

@@ -305,7 +305,9 @@ def queue_task(tx: Transaction, key: TaskKey) -> None:
 
 
 def end_task(tx: Transaction, key: TaskKey, old: State, new: State, reason: str) -> None:
-    """Finish a task in the state `new`. The caller must call `settle` afterwards.
+    """Move a task from the state `old` to the final state `new`.
+
+    The caller must then call `settle`, which updates the run and its pending tasks.
 
     A task with `may_fail` that fails before its approval is cancelled instead, so that its dependents cannot run as if
     it had been approved.

@@ -73,7 +73,7 @@ ON CONFLICT (key) DO UPDATE SET sha256 = excluded.sha256, at = excluded.at, runs
 
 
 class Origin(Frozen):
-    """Where new runs come from: their project, owner, pipeline file and trigger."""
+    """What a batch of new runs has in common apart from the plan: the project, owner, pipeline file and trigger."""
 
     project: str
     owner: str
@@ -95,9 +95,10 @@ class Origin(Frozen):
 
     @property
     def has_text_of_stranger(self) -> bool:
-        """Return whether an external contributor may have written the pipeline file.
+        """Return whether an external contributor may have written the pipeline file of these runs.
 
-        The file of a webhook or `after` trigger always comes from the project itself.
+        That is possible only for untrusted runs, and never for those of a webhook or `after` trigger, whose file comes
+        from the project itself.
         """
         return self.is_untrusted and self.trigger.kind not in {Starter.WEBHOOK, Starter.RUN}
 

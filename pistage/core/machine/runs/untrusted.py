@@ -60,9 +60,10 @@ def of_pull_request(webhook: str, pull_request: int | None) -> str | None:
 
 
 def group_namespace(project: str, stranger: str | None, repository_id: str | None = None) -> str:
-    """Return the namespace for a run's concurrency groups.
+    """Return the prefix that keeps a run's concurrency group apart from equally named groups elsewhere.
 
-    It contains no slash, because a slash separates it from the group name.
+    Each project, repository and external contributor (`stranger`) has its own prefix. It contains no slash, because a
+    slash separates it from the group name.
     """
     if stranger is not None:
         return f"{project}:{stranger.replace('/', '%2F')}"

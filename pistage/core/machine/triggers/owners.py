@@ -23,7 +23,11 @@ def is_takeover(tx: Transaction, maker: str, setter: str) -> bool:
 
 
 def refusal_of(tx: Transaction, project: str, maker: str, trigger: tuple[DependentKind, str] | None = None) -> str:
-    """Return the reason why a trigger, given by kind and name, may not act on its creator's behalf, or "" if it may."""
+    """Return a message if a trigger must stop because its creator (`maker`) is no longer an editor of the project, or
+    else "".
+
+    `trigger` is its kind and name, for use in the message.
+    """
     if owners.has_role(tx, maker, project, Role.EDITOR):
         return ""
     is_removed = rows.account_of(tx.db, maker) is None

@@ -270,7 +270,10 @@ def _folded(parts: list[str], *, has_escapes: bool) -> str:
 
 
 def _folded_block(lines: list[str]) -> str:
-    """Fold the lines of a `>` block. Lines that start with whitespace are not joined with others."""
+    """Join the lines of a YAML `>` block into one string, with spaces in place of single line breaks.
+
+    Lines that start with whitespace are not joined with others.
+    """
     pieces: list[str] = []
     breaks, was_apart = 0, True
     for line in lines:

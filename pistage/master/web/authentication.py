@@ -50,9 +50,7 @@ def require_token(
     *,
     gate: ClientAuthorizer | None = None,
 ) -> Middleware:
-    """Return the middleware that authenticates requests.
-
-    It responds 401 to a missing credential and 403 to an insufficient one, before the body is read.
+    """Return the middleware that rejects a missing (401) or insufficient (403) credential before the body is read.
 
     `token` is the cluster token. Instead of it, a browser may send a session cookie, an agent its own secret, and a
     user an API token. These are verified by `logins`, `agents` and `gate`, respectively. Routes between masters accept

@@ -395,11 +395,7 @@ class Expander(Mutable, kw_only=False):
         definition: Definition | None,
         verdict: ConditionResult,
     ) -> CallSite | None:
-        """Build the context in which a called action is expanded: the parameters, settings and image that it gets from
-        the calling step.
-
-        The templates in that step's keys are rendered with the caller's parameters.
-        """
+        """Collect the parameters, settings and image that a step passes to an action, as rendered for the caller."""
         report = use.definition.report
         scope = replace(use.scope, is_skipped=use.scope.is_skipped or verdict.skip_reason is not None)
         assert step.dep is not None, "a step without a dep was expanded as one"

@@ -1,4 +1,27 @@
-"""Planner entry points: `make_plan` turns a pipeline file into a plan, and `lint` checks it without parameters."""
+"""Planner entry points: `make_plan` turns a pipeline file into a plan, and `lint` checks it without parameters.
+
+Three groups of options control `make_plan`.
+
+How strictly the file is checked:
+
+- `is_stored`: the file was already accepted, so probable mistakes in it are only warnings.
+- `is_unattended`: probable mistakes in the parameters are only warnings too.
+- `rejects_unknown_keys`: ignored keys count as probable mistakes, as in a strict project.
+
+Compatibility with older masters:
+
+- `may_share`: store shared parameters once per task. Without it, every released version can read the plan.
+- `has_caption`: add the run's caption, which needs masters of version 5.
+- `knows_approvals`: every master supports approvals. Otherwise an approval is an error.
+
+Secret and untrusted parameters:
+
+- `names_secrets`: a parameter can be `{from_secret: NAME}`.
+- `keeps_parameters`: the parameters will be stored unchanged, so secret ones must use `from_secret`.
+- `secret_suffix` returns the suffix of the secret name that is generated for a supplied value.
+- `foreign` names the parameters that come from a webhook payload or a user with the runner role. Using them as code
+  is an error. With a `commit`, so is any use that could select code.
+"""
 
 from __future__ import annotations
 
@@ -143,25 +166,7 @@ def make_plan(
     - `default_image` is for steps without an image. If it is "", those steps need an agent without containers.
     - `scheduled` is the run's logical date. Without it, `now_ms` is used (see `_Planner.dated`).
 
-    How strictly the file is checked:
-
-    - `is_stored`: the file was already accepted, so probable mistakes in it are only warnings.
-    - `is_unattended`: probable mistakes in the parameters are only warnings too.
-    - `rejects_unknown_keys`: ignored keys count as probable mistakes, as in a strict project.
-
-    Compatibility with older masters:
-
-    - `may_share`: store shared parameters once per task. Without it, every released version can read the plan.
-    - `has_caption`: add the run's caption, which needs masters of version 5.
-    - `knows_approvals`: every master supports approvals. Otherwise an approval is an error.
-
-    Secret and untrusted parameters:
-
-    - `names_secrets`: a parameter can be `{from_secret: NAME}`.
-    - `keeps_parameters`: the parameters will be stored unchanged, so secret ones must use `from_secret`.
-    - `secret_suffix` returns the suffix of the secret name that is generated for a supplied value.
-    - `foreign` names the parameters that come from a webhook payload or a user with the runner role. Using them as code
-      is an error. With a `commit`, so is any use that could select code.
+    The module docstring describes the options for strictness, older masters and secrets.
 
     With a `commit`, `text` is its file `commit.git.file`, and probable mistakes are always errors. The plan gets the
     Git context and its tasks get a checkout. The event is not matched against `on`. Set `has_fingerprints` so that

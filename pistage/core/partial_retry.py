@@ -89,10 +89,11 @@ def _without(tasks: Sequence[RetryCandidate], begun: Sequence[str]) -> tuple[str
 
 
 def _replaced_before(tasks: Sequence[RetryCandidate], again: set[str]) -> set[str]:
-    """Return the deployment tasks that a retry must also rerun because a newer deployment superseded them.
+    """Return the deployment tasks that a retry must also rerun because a newer deployment has replaced what they
+    deployed.
 
     `again` holds the tasks that the retry reruns anyway. Only deployments that these depend on, directly or indirectly,
-    are returned: a superseded deployment has no result to carry over.
+    are returned, since these tasks cannot rely on their old results.
     """
     needs = {task.name: list(task.needs) for task in tasks}
     for task in tasks:

@@ -127,8 +127,8 @@ def _claim_skips(tx: Transaction, repository: StoredRepository) -> None:
     """After a restore, post the commit statuses again for pipeline files that were skipped because they had already
     passed.
 
-    Each status comes from the earlier run that passed. Without this, a run that was started after the backup, and is
-    now lost, could leave the status pending forever.
+    Each status comes from the earlier run that passed. This is needed because a run that started after the backup, and
+    is now lost, may have left the status pending.
     """
     for ref, commit, pull_request, file, run_id in tx.db.execute(_RELIED_ON, (repository.id,)).fetchall():
         git = GitFacts(

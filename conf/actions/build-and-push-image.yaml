@@ -32,7 +32,7 @@ tasks:
   main:
     - name: look at the Dockerfile
       run: |
-        [ -x /kaniko/executor ] || { echo "images are built in a container of kaniko: choose an agent with containers" >&2; exit 1; }
+        [ -x /kaniko/executor ] || { echo "this action runs kaniko in a container: choose an agent that runs containers" >&2; exit 1; }
         case $PISTAGE_PARAM_PATH in /*) cd "$PISTAGE_PARAM_PATH" ;; *) cd "./$PISTAGE_PARAM_PATH" ;; esac
         case $PISTAGE_PARAM_DOCKERFILE in http://* | https://*) exit ;; esac
         exec <"$PISTAGE_PARAM_DOCKERFILE"
@@ -63,7 +63,7 @@ tasks:
           config="{\"auths\": {\"$registry\": {\"auth\": \"$login\"}}}"
         elif [ -z "$config" ] && [ "$PISTAGE_PARAM_PUSH" = true ]; then
           [ -n "${DOCKER_USERNAME:-}" ] && missing=DOCKER_PASSWORD || missing=DOCKER_USERNAME
-          echo "$missing is not set: put the login of the registry into 'secrets' of this step, or a config.json into DOCKER_AUTH_CONFIG" >&2
+          echo "$missing is not set: pass the registry login with 'secrets' in this step, or a config.json as DOCKER_AUTH_CONFIG" >&2
           exit 1
         fi
         export DOCKER_CONFIG=/kaniko/.docker

@@ -31,7 +31,7 @@ run: |
     gitlab) variable=GITLAB_TOKEN user=oauth2 ;;
     gitea) variable=GITEA_TOKEN user=oauth2 ;;
     key)
-      missing() { fail "$1 is not set: put $2 into it, with 'secrets' of this step"; }
+      missing() { fail "$1 is not set: pass $2 with 'secrets' in this step"; }
       [ -n "${SSH_PRIVATE_KEY:-}" ] || missing SSH_PRIVATE_KEY 'a private key, or the path of one,'
       [ -n "${SSH_KNOWN_HOSTS:-}" ] || missing SSH_KNOWN_HOSTS "what 'ssh-keyscan HOST' prints"
       variable= keys=$(mktemp -d)
@@ -43,14 +43,14 @@ run: |
       printf '%s\n' "$SSH_KNOWN_HOSTS" >"$keys/known_hosts"
       export keys GIT_SSH_COMMAND='ssh -i "$keys/key" -o IdentitiesOnly=yes -o BatchMode=yes -o StrictHostKeyChecking=yes \
         -o UserKnownHostsFile="\"$keys/known_hosts\""' ;;
-    *) fail "'login' is one of github, gitlab, gitea and key" ;;
+    *) fail "'login' must be github, gitlab, gitea or key" ;;
   esac
   if [ -n "$variable" ]; then
     if eval "[ -z \"\${$variable:-}\" ]"; then
-      fail "$variable is not set: put a token that may read the repository into it, with 'secrets' of this step"
+      fail "$variable is not set: pass a token that can read the repository with 'secrets' in this step"
     fi
     server=$(printf '%s\n' "$repo" | sed -n 's|^\(https\{0,1\}://\)\([^/@]*@\)\{0,1\}\([^/]*\).*|\1\3|p')
-    [ -n "$server" ] || fail "a token is for an address that begins with https://; for others set 'login' to key"
+    [ -n "$server" ] || fail "a token requires an https:// URL; for other URLs, set 'login' to key"
     # Git asks the variable itself, so that no file or command line has the token, and only this server gets it. The empty
     # helper turns off those of the user, which would store it.
     helper="!f() { test \"\$1\" = get && printf 'username=$user\\npassword=%s\\n' \"\$$variable\"; }; f"

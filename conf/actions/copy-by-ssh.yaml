@@ -25,7 +25,7 @@ inputs:
   target: {required: true, min_length: 1, description: 'the destination; an existing directory receives the source inside it'}
   fetch: {type: boolean, default: false, description: 'whether to download instead, from a remote `source` to a local `target`'}
 run: |
-  missing() { echo "$1 is not set: put $2 into it, with 'secrets' of this step" >&2; exit 1; }
+  missing() { echo "$1 is not set: pass $2 with 'secrets' in this step" >&2; exit 1; }
   [ -n "${SSH_PRIVATE_KEY:-}" ] || missing SSH_PRIVATE_KEY 'a private key, or the path of one,'
   [ -n "${SSH_KNOWN_HOSTS:-}" ] || missing SSH_KNOWN_HOSTS "what 'ssh-keyscan HOST' prints"
   keys=$(mktemp -d)

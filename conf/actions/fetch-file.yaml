@@ -34,7 +34,7 @@ run: |
     case $code in 7 | 16 | 18 | 35 | 52 | 55 | 56 | 92) [ -n "$pause" ] || exit "$code" ;; *) exit "$code" ;; esac
     sleep "$pause"
   done
-  case $status in 202 | 204 | 3??) fail "the server answered with $status, and not with a file" ;; esac
+  case $status in 202 | 204 | 3??) fail "the server answered with $status instead of a file" ;; esac
   if [ -n "$PISTAGE_PARAM_SHA256" ]; then
     found=$(sha256sum <"$part/file" | cut -d ' ' -f 1)
     wanted=$(printf %s "$PISTAGE_PARAM_SHA256" | tr A-F a-f)

@@ -20,7 +20,7 @@ script: |
 
   address = os.environ.get("SLACK_WEBHOOK_URL", "").strip()
   if not address:
-      sys.exit("SLACK_WEBHOOK_URL is not set: put the address of an incoming webhook into it, with 'secrets' of this step")
+      sys.exit("SLACK_WEBHOOK_URL is not set: pass the address of an incoming webhook with 'secrets' in this step")
   text, markup = os.environ["PISTAGE_PARAM_TEXT"], os.environ["PISTAGE_PARAM_MARKUP"] == "true"
   if not markup:
       text = text.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")

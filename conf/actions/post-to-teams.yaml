@@ -22,7 +22,7 @@ script: |
 
   address = os.environ.get("TEAMS_WEBHOOK_URL", "").strip()
   if not address:
-      sys.exit("TEAMS_WEBHOOK_URL is not set: put the address of the workflow's webhook into it, with 'secrets' of this step")
+      sys.exit("TEAMS_WEBHOOK_URL is not set: pass the address of the workflow's webhook with 'secrets' in this step")
 
   def line(text, **looks):
       # Unlike a TextBlock, a TextRun shows its text as it is, without Markdown.

@@ -21,7 +21,7 @@ script: |
 
   token = os.environ.get("TELEGRAM_BOT_TOKEN", "").strip()
   if not token:
-      sys.exit("TELEGRAM_BOT_TOKEN is not set: put the token of the bot into it, with 'secrets' of this step")
+      sys.exit("TELEGRAM_BOT_TOKEN is not set: pass the token of the bot with 'secrets' in this step")
   given = {name: os.environ[f"PISTAGE_PARAM_{name.upper()}"] for name in ("chat", "text", "silent", "server")}
   message = {"chat_id": given["chat"], "text": given["text"], "disable_notification": given["silent"] == "true"}
   address = f"{given['server'].rstrip('/')}/bot{token}/sendMessage"

@@ -28,7 +28,7 @@ inputs:
   check: {type: boolean, default: false, description: 'whether to only report changes (check mode)'}
 env: {LC_ALL: C.UTF-8}
 run: |
-  missing() { echo "$1 is not set: put $2 into it, with 'secrets' of this step" >&2; exit 1; }
+  missing() { echo "$1 is not set: pass $2 with 'secrets' in this step" >&2; exit 1; }
   [ -n "${SSH_PRIVATE_KEY:-}" ] || missing SSH_PRIVATE_KEY 'a private key, or the path of one,'
   [ -n "${SSH_KNOWN_HOSTS:-}" ] || missing SSH_KNOWN_HOSTS "what 'ssh-keyscan HOST' prints"
   keys=$(mktemp -d) sockets=$(mktemp -d /tmp/ssh-XXXXXX) # the path of a socket must be short
@@ -82,13 +82,13 @@ run: |
     set -- "$@" "--extra-vars=@$keys/variables"
   fi
   [ "$PISTAGE_PARAM_CHECK" = false ] || set -- "$@" --check --diff
-  # Ansible succeeds where no play has both a machine and a task. If it cannot list them, the run says why.
+  # Ansible succeeds where no play has both a host and a task. If it cannot list them, the run says why.
   if ansible-playbook "$@" --list-hosts --list-tasks -- "$PISTAGE_PARAM_PLAYBOOK" >"$keys/plays" 2>&1 &&
     ! awk '/^    hosts \(/ { any = $2 != "(0):" } any && last == "    tasks:" && /^      / { found = 1 } { last = $0 }
       END { exit !found }' "$keys/plays"
   then
     cat "$keys/plays" >&2
-    echo "no play has both a machine and a task: look at 'inventory', 'limit' and 'tags', and at 'hosts' of the plays" >&2
+    echo "no play has both a host and a task: check 'inventory', 'limit' and 'tags', and the 'hosts' of each play" >&2
     exit 1
   fi
   ansible-playbook "$@" -- "$PISTAGE_PARAM_PLAYBOOK"

@@ -20,7 +20,7 @@ inputs:
   port: {type: integer, min: 1, max: 65535, default: 22, description: the SSH port}
   run: {required: true, pattern: '\S', description: 'a script for `/bin/sh -e` on the remote host'}
 run: |
-  missing() { echo "$1 is not set: put $2 into it, with 'secrets' of this step" >&2; exit 1; }
+  missing() { echo "$1 is not set: pass $2 with 'secrets' in this step" >&2; exit 1; }
   [ -n "${SSH_PRIVATE_KEY:-}" ] || missing SSH_PRIVATE_KEY 'a private key, or the path of one,'
   [ -n "${SSH_KNOWN_HOSTS:-}" ] || missing SSH_KNOWN_HOSTS "what 'ssh-keyscan HOST' prints"
   keys=$(mktemp -d)

@@ -50,6 +50,6 @@ run: |
   [ ! -e "$own/status" ] || exit "$(cat "$own/status")"
   # To dbt this is a warning. The option that makes an error of it would replace the project's own rules for warnings.
   if grep -q 'Nothing to do\. Try checking' "$own/output"; then
-    echo "dbt had nothing to $PISTAGE_PARAM_COMMAND: look at 'select' and 'exclude'" >&2
+    echo "dbt had nothing to $PISTAGE_PARAM_COMMAND: check 'select' and 'exclude'" >&2
     exit 1
   fi

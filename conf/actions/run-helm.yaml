@@ -29,7 +29,7 @@ inputs:
   wait: {type: integer, min: 0, max: 86400, default: 300, description: 'seconds to wait for the release to be ready; 0 does not wait'}
 run: |
   if [ -z "${KUBECONFIG:-}" ]; then
-    echo "KUBECONFIG is not set: put the path of a kubeconfig, or its text, into 'secrets' of this step" >&2
+    echo "KUBECONFIG is not set: pass a kubeconfig, as a path or as text, with 'secrets' in this step" >&2
     exit 1
   fi
   files=$(mktemp -d)

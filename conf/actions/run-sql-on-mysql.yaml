@@ -43,6 +43,6 @@ run: |
   mariadb "$@" --batch --host="$PISTAGE_PARAM_HOST" --port="$PISTAGE_PARAM_PORT" --user="$PISTAGE_PARAM_USER" \
     --database="$PISTAGE_PARAM_DATABASE" || status=$?
   if [ "$status" != 0 ] && [ -z "${MYSQL_PWD:-}" ]; then
-    echo "MYSQL_PWD is not set: if the server wants a password, put it into 'secrets' of this step" >&2
+    echo "MYSQL_PWD is not set: if the server requires a password, pass it with 'secrets' in this step" >&2
   fi
   exit "$status"

@@ -43,6 +43,6 @@ run: |
   status=0
   psql --no-psqlrc --no-password --set=ON_ERROR_STOP=1 --file=- "$@" || status=$?
   if [ "$status" = 2 ] && [ -z "${PGPASSWORD:-}" ]; then
-    echo "PGPASSWORD is not set: if the server wants a password, put it into 'secrets' of this step" >&2
+    echo "PGPASSWORD is not set: if the server requires a password, pass it with 'secrets' in this step" >&2
   fi
   exit "$status"

@@ -44,7 +44,7 @@ run: |
   # part of `path.module` of a fetched module, and Terraform replaces what depends on that.
   if [ -z "${TF_DATA_DIR:-}" ]; then
     mkdir .terraform-aside ||
-      fail "if another step works here, set TF_DATA_DIR; if one was killed, remove .terraform and .terraform-aside"
+      fail "if another step uses this directory, set TF_DATA_DIR; if one was killed, remove .terraform and .terraform-aside"
     find . -maxdepth 1 -name .terraform -exec mv {} .terraform-aside ';'
     [ ! -e .terraform ] || { rmdir .terraform-aside; fail "if .terraform is a volume, name it in TF_DATA_DIR"; }
     export TF_DATA_DIR=.terraform
@@ -63,7 +63,7 @@ run: |
   esac
   terraform init -no-color ${backend:+"-backend-config=$backend"}
   if [ -n "$backend" ] && [ ! -e "$TF_DATA_DIR/terraform.tfstate" ]; then
-    fail "'backend_file' is not used, so the state would not be kept there: give the configuration a 'backend' block"
+    fail "'backend_file' is not used, so the state would not be stored there: add a 'backend' block to the configuration"
   fi
   if [ -n "$PISTAGE_PARAM_WORKSPACE" ]; then
     [ "$command" = destroy ] || set -- -or-create=true
@@ -71,7 +71,7 @@ run: |
   fi
   if [ "$command" = destroy ]; then
     there=$(terraform state list -no-color)
-    [ -n "$there" ] || fail "there is nothing to destroy, for the state is empty: look at 'workspace' and at the backend"
+    [ -n "$there" ] || fail "there is nothing to destroy, because the state is empty: check 'workspace' and the backend"
   fi
   set -- -no-color ${PISTAGE_PARAM_VAR_FILE:+"-var-file=$PISTAGE_PARAM_VAR_FILE"}
   [ "$command" = plan ] || set -- "$@" -auto-approve

@@ -50,7 +50,7 @@ script: |
   user, password = os.environ.get("SMTP_USERNAME", ""), os.environ.get("SMTP_PASSWORD", "")
   if bool(user) != bool(password):
       missing = "SMTP_PASSWORD" if user else "SMTP_USERNAME"
-      sys.exit(f"{missing} is not set: put it into 'secrets' of this step, or leave out both for a server without a login")
+      sys.exit(f"{missing} is not set: pass it with 'secrets' in this step, or omit both for a server without a login")
   if user and given("security") == "none":
       sys.exit("a login is sent only over an encrypted connection: choose starttls or tls for 'security'")
 

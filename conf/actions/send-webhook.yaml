@@ -14,7 +14,7 @@ run: |
   url=$GIVEN_URL
   case $url in @*) fail "'url' begins with @, not with https://" ;; esac # curl would read that file
   line=$PISTAGE_PARAM_METHOD$PISTAGE_PARAM_CONTENT_TYPE
-  [ "$(printf %s "$line" | tr -d '\r\n')" = "$line" ] || fail "'method' and 'content_type' must have no line break"
+  [ "$(printf %s "$line" | tr -d '\r\n')" = "$line" ] || fail "'method' and 'content_type' must not contain line breaks"
   answer=$(mktemp)
   trap 'cat "$answer"; rm -f "$answer"' EXIT
   status=$(curl --globoff --fail-with-body --silent --show-error --retry 3 --max-time 30 --write-out '%{http_code}' \

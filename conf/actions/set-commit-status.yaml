@@ -42,7 +42,7 @@ script: |
   }[service]
   token = os.environ.get(variable, "").strip()
   if not token:
-      sys.exit(f"{variable} is not set: put a token that may set the status into it, with 'secrets' of this step")
+      sys.exit(f"{variable} is not set: pass a token that may set the status with 'secrets' in this step")
 
   if service == "gitlab":
       path = f"projects/{quote(repo, safe='')}/statuses/{commit}"

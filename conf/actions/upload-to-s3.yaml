@@ -25,7 +25,7 @@ inputs:
 run: |
   for name in AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY; do
     if eval "[ -z \"\${$name:-}\" ]"; then
-      echo "$name is not set: put it into 'secrets' of this step, as the store gave it to you" >&2
+      echo "$name is not set: pass the object store's credential with 'secrets' in this step" >&2
       exit 1
     fi
   done

@@ -153,7 +153,7 @@ async def test_the_status_of_a_commit_is_set(run: Runner, servers: ActionServers
 
 
 async def test_slack_errors_do_not_reveal_the_credential(run: Runner, servers: ActionServers) -> None:
-    advice = "put the address of an incoming webhook into it, with 'secrets' of this step"
+    advice = "pass the address of an incoming webhook with 'secrets' in this step"
     malformed = "SLACK_WEBHOOK_URL is not the address of a webhook\n"
     cases = {
         "": f"SLACK_WEBHOOK_URL is not set: {advice}\n",

@@ -79,7 +79,7 @@ def test_terraform_uses_and_restores_the_default_data_directory(terraform: Machi
     assert terraform.output("Run Terraform", path="-") == "modules in .terraform, workspace default\n"
     assert (chosen.read_text(), terraform.shell("ls -A ./-")) == ("mine", ".terraform\nmain.tf\n")
     terraform.shell("mkdir ./-/.terraform-aside")
-    assert terraform.run("Run Terraform", path="-").has_failed_with("another step works here")
+    assert terraform.run("Run Terraform", path="-").has_failed_with("another step uses this directory")
     assert chosen.read_text() == "mine"
 
 

@@ -64,7 +64,12 @@ def _comparisons(key: Callable[[Any], Any], *, is_ordered: bool) -> dict[str, An
 
 
 class KeywordOnly(StructMeta):
-    """Metaclass that makes `kw_only` the default (msgspec does not inherit it) and adds the option `not_compared`."""
+    """Metaclass of the value classes, which makes their fields keyword-only by default.
+
+    A base class cannot do this, because msgspec does not inherit `kw_only`.
+
+    It also adds the class option `not_compared`, which excludes the named fields from comparisons.
+    """
 
     def __new__(mcs, name: str, bases: tuple[type, ...], namespace: dict[str, Any], **options: Any) -> KeywordOnly:
         options.setdefault("kw_only", True)

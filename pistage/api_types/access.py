@@ -67,9 +67,9 @@ class ProjectMember(TypedDict, total=False):
 
 
 class UserDependent(TypedDict, total=False):
-    """A resource that acts on a user's behalf, or has a credential that the user has seen.
+    """A resource that stops working when a user loses their role.
 
-    It stops working when the user loses their role.
+    Either it acts on that user's behalf, like a schedule, or the user has seen its credential, as with an API token.
     """
 
     kind: str  # repository, schedule, webhook, after, receiver, run, token, join_token or invitation

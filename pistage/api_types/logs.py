@@ -28,7 +28,7 @@ class PrintedPiece(_Printed, total=False):
 
 
 class PrintedGap(_Printed, total=False):
-    """A gap in a step's logs, with the reason why that output is missing."""
+    """An item in a log response that marks missing output of a step, with the reason why it is missing."""
 
     number: int
     offset: int

@@ -168,10 +168,10 @@ class WebhookSource(_WrittenWith, total=False):
 
 
 class DeliveryTaken(TypedDict, total=False):
-    """The result of a webhook delivery.
+    """The response to the sender of a webhook request.
 
-    `run` is the run that the delivery started, and `skipped` is the reason why it started none. If no leader is
-    available, the delivery is stored for later, and `kept` is its id.
+    `run` is the run that was started. If none was, `skipped` gives the reason. If no leader was available, the request
+    was stored for later, and `kept` is the id under which it is stored.
     """
 
     run: NotRequired[RunReference]

@@ -121,7 +121,7 @@ class _File:
         self.size = 0
 
     def take(self, piece: bytes) -> None:
-        """Append received bytes."""
+        """Write the next downloaded bytes to the snapshot file, and update the running hash."""
         self._file.write(piece)
         self.size += len(piece)
         self._tail += piece

@@ -36,12 +36,13 @@ class _Position(Protocol):
 
 
 class Output:
-    """A reader for the logs of the run at the API path `path`.
+    """Reads the logs of the run at the API path `path`, reconnecting as needed.
 
     When it follows the logs, it continues until the run finishes.
 
-    The end of a response does not prove that the logs are complete, because a master that shuts down ends its responses
-    in the same way. The logs count as complete only when the run has finished and another request returns nothing new.
+    A response that ends normally does not prove that the logs are complete, because a master that shuts down also ends
+    its responses normally. The logs count as complete only when the run has finished and another request returns
+    nothing new.
     """
 
     def __init__(self, transport: Transport, path: str) -> None:
@@ -84,7 +85,10 @@ class Output:
     async def follow_pieces(
         self, selection: Selection, *, start: int = 0, is_followed: bool = True
     ) -> AsyncGenerator[dict[str, Any], None]:
-        """Yield log chunks and gaps as JSON objects, starting at chunk number `start`."""
+        """Yield a run's log chunks, and markers for missing output, as JSON objects.
+
+        `start` is the sequence number of the first chunk.
+        """
         place = PiecePosition(start, is_by_time=selection.is_by_time)
         async with aclosing(self._follow(selection, place, {}, is_followed=is_followed)) as pieces:
             async for piece in pieces:
@@ -257,7 +261,7 @@ async def _searched(transport: Transport, request: Request) -> AsyncGenerator[di
 
 
 def piece_of(value: Mapping[str, Any]) -> Chunk | Gap:
-    """Convert the JSON object of a log chunk or a gap into a `Chunk` or `Gap`."""
+    """Convert a JSON object from a log response to a `Chunk` of output, or to a `Gap` if it reports missing output."""
     common: dict[str, Any] = _source(value) | {"number": int(value["number"])}
     if value.get("kind") != "gap":
         return Chunk(**common, data=bytes_of(value))

@@ -10,13 +10,15 @@ _REPLACED: Final = ("text", "data")
 
 
 class PiecePosition:
-    """A reader's position in a run's log chunks ("pieces"), starting at chunk number `start`.
+    """Tracks which log chunks ("pieces") of a run a client has received, so that it can resume after a disconnect.
 
-    A large chunk arrives in parts, and no part is marked as the last. After a disconnect, the latest chunk is therefore
-    always requested again.
+    Reading starts at chunk number `start`.
 
-    When logs are sorted by time, the chunks do not arrive in the order of their numbers. In that case all chunks are
-    requested again, and the position within each stream determines which of them are new.
+    A large chunk arrives in parts, and the client cannot know whether it has the last part. After a disconnect, the
+    latest chunk is therefore always requested again.
+
+    Logs that are sorted by time do not arrive in the order of their chunk numbers. In that case all chunks are
+    requested again, and a separate position for each log stream identifies the new ones.
     """
 
     is_done = False
@@ -58,17 +60,20 @@ class PiecePosition:
 
 
 class LinePosition:
-    """A reader's position in log lines, for at most `limit` lines from `offset`. A negative offset counts from the end.
+    """Tracks which log lines a client has received, so that it can resume after a disconnect without repeating any
+    text.
+
+    Reading starts at line `offset`, or that many lines from the end if it is negative, and covers at most `limit`
+    lines.
 
     Set `come_again` if every response repeats all lines, as with logs sorted by time or a search of many runs. New
-    lines are then recognized by their numbers, which increase within each stream.
+    lines are then recognized by their numbers, which increase within each log stream.
 
     A line that has no newline yet is called open, and its number may still change. To find the new part of an open
     line, this class counts the characters received on its stream since the last complete line.
 
-    A gap (missing output) ends an open line, and the text after the gap is a separate line. Search responses do not
-    report gaps. In a search, an open line that is followed by a complete line is therefore assumed to have been ended
-    by a gap.
+    Missing output ends an open line, and the text after it is a separate line. Search responses do not report missing
+    output. In a search, it is therefore assumed to be the cause whenever a complete line follows an open one.
     """
 
     def __init__(self, offset: int = 0, limit: int | None = None, *, come_again: bool = False) -> None:
@@ -143,7 +148,9 @@ class LinePosition:
         return dict(gap)
 
     def _break_off(self, origin: object) -> None:
-        """Treat a stream's open line as ended, because a gap follows it."""
+        """Treat the unfinished last line of the log stream `origin` as complete, because the output that follows it is
+        missing.
+        """
         self._broken_off.add(origin)
         had = self._had.setdefault(origin, _Received())
         self._told_open += had.behind_gap > 0 and not self._comes_again
@@ -208,7 +215,10 @@ class BytePosition:
         return asked if limit is None else asked | {"limit": str(limit)}
 
     def begin(self) -> None:
-        """Prepare for a new connection, which repeats the bytes received after `offset`."""
+        """Prepare to read logs from a new connection.
+
+        The master sends everything from `offset` again, so arrange to drop the bytes that were already received.
+        """
         self._drop = self._had
 
     def fresh(self, data: bytes) -> bytes:

@@ -23,10 +23,10 @@ Entry = Mapping[str, Any]
 
 
 class ArtifactExtractor:
-    """Writes the files of an artifact under the directory `root`.
+    """Safely extracts a downloaded artifact into the directory `root`.
 
-    Call `expect` with each page of entries, in order, and `take` with their content. Then call `finish`, and always
-    `close`. A file gets its final name only once it is complete.
+    For each page of the artifact's file list, in order, call `expect` with the page, and then `take` with the content
+    of those files. At the end, call `finish`. Always call `close`. A file gets its final name only once it is complete.
 
     Raises PistageError `storage` if a write fails, and `invalid` for a path outside the directory. Symbolic links that
     point outside are not created, and are listed in `left_out`.

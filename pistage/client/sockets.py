@@ -101,7 +101,10 @@ class SocketNetwork:
         self._used.clear()
 
     def cut(self, error: BaseException) -> None:
-        """Interrupt the thread that uses this network: raise `error` in its current wait, or at its next call."""
+        """Abort this client's HTTP requests from another thread.
+
+        The thread that sends them gets `error` at once if it is blocked, or otherwise at its next call.
+        """
         self._cut = error
         self._woken.set()
         for connection in list(self._used):
@@ -227,7 +230,7 @@ class _Connection:
             raise self._refusal or error from None
 
     def wake(self) -> None:
-        """Wake a thread that is blocked on this connection, by shutting down the socket."""
+        """Shut down the socket in order to interrupt another thread that is blocked on this connection."""
         with suppress(OSError):
             socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
 

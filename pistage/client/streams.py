@@ -91,7 +91,10 @@ class StreamReconnector:
 
 
 async def lines(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """Split chunks into lines of up to 16 MiB. An unterminated last line is dropped, since the stream was cut off."""
+    """Yield the lines of a response body that arrives as `chunks`. A line may be up to 16 MiB long.
+
+    A last line without a newline is dropped, because it means that the response was cut off.
+    """
     pending: list[bytes] = []
     length = 0
     async for chunk in chunks:

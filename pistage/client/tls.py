@@ -45,7 +45,11 @@ def _certificates(text: str) -> list[bytes]:
 
 
 class _ToMasters(ssl.SSLContext):
-    """A TLS context that requests and verifies the name `MASTERS_NAME`, whatever address it connects to."""
+    """A TLS context that verifies a master's certificate against the fixed name `MASTERS_NAME`, instead of the host in
+    the URL.
+
+    A master can therefore be reached under any name or address.
+    """
 
     def wrap_socket(self, sock: socket.socket, *arguments: Any, **more: Any) -> ssl.SSLSocket:
         more["server_hostname"] = MASTERS_NAME

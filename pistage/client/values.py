@@ -54,7 +54,11 @@ class Source(ClientValue):
 
 @dataclass(frozen=True)
 class Chunk(Source):
-    """A chunk of bytes from one log stream. `number` orders a run's chunks, and the parts of a large chunk share it."""
+    """A chunk of bytes from a step's stdout or stderr.
+
+    `number` is its sequence number within the run's logs. A large chunk is delivered in several parts, which all have
+    the same number.
+    """
 
     number: int
     data: bytes

@@ -96,7 +96,10 @@ class Workers:
         return worker
 
     def told_until(self, last: Worker, *, timeout_s: float | None = None) -> Iterator[object]:
-        """Yield the results of all workers until the worker `last` has finished, or until the timeout."""
+        """Yield the results that the worker threads send, as they arrive.
+
+        Stop once the worker `last` has finished, or after `timeout_s` seconds. An error in a worker is re-raised here.
+        """
         deadline = time.monotonic() + (float("inf") if timeout_s is None else timeout_s)
         while not last.is_over and (left_s := deadline - time.monotonic()) > 0:
             worker, told = self._next(min(left_s, _SIGNAL_S)) or (None, None)
@@ -107,9 +110,11 @@ class Workers:
                 yield told
 
     def _next(self, timeout_s: float) -> tuple[Worker, object] | None:
-        """Return the next result and the worker that sent it, or None on timeout.
+        """Wait for the next result from any worker thread, and return the worker and its result.
 
-        To signal that it has finished, a worker sends its own `Worker` object as the result.
+        Return None after `timeout_s` seconds.
+
+        A result that is the `Worker` object itself signals that this worker has finished.
         """
         try:
             worker, told = self._told.get(timeout=timeout_s)

@@ -21,6 +21,9 @@ async def newest_runs(snapshot: Snapshot, repository: Row, head: Row) -> dict[st
 
 
 async def states_of(snapshot: Snapshot, run_ids: list[str]) -> list[Row]:
-    """Return the columns `state` and `debugged` for each of the given runs."""
+    """Return the state of each run in `run_ids`, and its record of debug shells (`debugged`).
+
+    This function exists for code written for earlier releases.
+    """
     sql = "SELECT state, debugged FROM run WHERE id IN (SELECT value FROM json_each(?))"
     return await snapshot.rows(sql, (json.dumps(run_ids),))

@@ -73,14 +73,16 @@ async def run_git(
     lock: int | None = None,
     personal: Mapping[str, str] | None = None,
 ) -> bytes:
-    """Run `git WORDS` in `directory` and return its standard output.
+    """Run git with the arguments `words` in `directory`, and return its standard output.
 
-    When this returns or raises, git and its children have exited. The credentials of `remote` are sent only to its URL.
-    `lock` is a file descriptor that git inherits, so that its `flock` lasts as long as git runs, even if this process
-    is killed. With a `personal` environment, git reads the configuration that this environment points to.
+    When this returns or raises, git and its children have exited.
 
-    Raise `GitError` (`unavailable`) if git fails or times out. Raise `PistageError` with `too_large` if it prints too
-    much and `may_cut` is false, and with `conflict` if git is not installed.
+    The credentials of `remote` are sent only to its URL. `lock` is a file descriptor that git inherits, so that its
+    `flock` lasts as long as git runs, even if this process is killed. To make git read a user's own configuration, pass
+    that user's environment variables as `personal`.
+
+    Raise `GitError` (`unavailable`) if git fails or times out, and `PistageError` (`conflict`) if git is not installed.
+    Output beyond `output_bytes_max` raises `PistageError` (`too_large`), unless `may_cut` allows it to be truncated.
     """
     with _settings_for(remote) as of_remote:
         environment = _environment(_SETTINGS | of_remote | dict(settings or {}), personal) | dict(variables or {})

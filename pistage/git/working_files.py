@@ -59,7 +59,10 @@ async def list_tree(git: Callable[..., Awaitable[bytes]]) -> TreeListing:
 
 
 def working_files(top: Path, listed: TreeListing) -> Iterator[WorkingFile]:
-    """Yield the listed paths that exist on disk and are not behind a symbolic link, in sorted order.
+    """Yield the files in `listed`, Git's listing of the working tree at `top`, that actually exist on disk, in sorted
+    order.
+
+    Paths with a symbolic link among their parent directories are skipped.
 
     This does blocking I/O and may raise `OSError`.
     """

@@ -20,11 +20,15 @@ class HardState(Frozen):
 
 
 class Persist(Frozen):
-    """A request to write to stable storage, sync, and then report `Durable(seq, term, last_index)`.
+    """A Raft node's request to write to disk.
 
-    Each `Persist` must be written atomically, after all earlier ones. Several may share a transaction and a sync. The
-    fields apply in this order: `install` empties the log and makes its snapshot the state, `base` drops the entries
-    that it covers, `truncate_from` drops that entry and all later ones, and `entries` are appended.
+    After syncing, the caller must pass the event `Durable(seq, term, last_index)` to the node.
+
+    Each request must be written atomically, after all earlier ones. Several may share a transaction and a sync.
+
+    The fields must be applied in this order. `install` empties the log and makes a fetched snapshot the current state.
+    `base` drops the entries up to that position. `truncate_from` drops the entry at that index and all later ones.
+    Finally, `entries` are appended.
     """
 
     seq: int
@@ -102,9 +106,11 @@ class Reply(Frozen):
 
 
 class InstallSnap(Frozen):
-    """A request to fetch a snapshot at `index` or later from `source`, then report `SnapInstalled` or `SnapFailed`.
+    """A Raft node's request to download a snapshot from the node `source`.
 
-    It supersedes any unfinished earlier request, which happens when the leader changes.
+    The snapshot must cover the log at least up to `index`. The caller then reports `SnapInstalled` or `SnapFailed`.
+
+    If the leader changes, a new request can arrive before the previous one has finished, and replaces it.
     """
 
     source: str

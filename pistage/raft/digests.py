@@ -18,11 +18,13 @@ from collections.abc import Sequence
 
 
 class Digests:
-    """The recent digests of this node's state, and one digest from the leader that awaits comparison with them.
+    """Detects whether a follower's state differs from the leader's, by comparing their state digests at the same log
+    index.
 
-    Under steady load, a follower is always behind the index in the latest heartbeat. It therefore stores the first
-    digest that it receives until its own state reaches that index, and ignores later digests meanwhile. The leader may
-    also be the one that is behind, so the follower retains the last `kept` of its own digests.
+    Under steady load, a follower is always behind the index in the latest heartbeat. It therefore stores one digest
+    from the leader until its own state reaches that index, and ignores later digests meanwhile.
+
+    The leader may also be the one that is behind, so the follower retains its own recent digests. `kept` is how many.
     """
 
     __slots__ = ("_kept", "_ours", "_shown", "differs_at", "differs_tick", "same_at")

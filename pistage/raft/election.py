@@ -20,10 +20,12 @@ def tick(node: NodeState) -> None:
 
 
 def may_campaign(node: NodeState) -> bool:
-    """Return whether this node may start an election: it must be a voter and able to persist its vote.
+    """Return whether this node may start an election.
 
-    A node whose removal is not committed yet still campaigns, because it may have the only sufficiently up-to-date log
-    (§4.2.2). It does not count its own vote.
+    It must be a voter, and its disk must be working so that it can store its vote.
+
+    A node that is being removed from the cluster also qualifies until its removal is committed, because it may be the
+    only one whose log is up to date enough to win (§4.2.2). Such a node does not count its own vote.
     """
     log = node.log
     is_voter = node.is_voter or (log.config_index > node.commit and node.id in log.config_before.voters)
@@ -75,9 +77,10 @@ def count(node: NodeState, voter: str) -> None:
 
 
 def on_pre_vote(node: NodeState, message: m.PreVote) -> None:
-    """Respond to a PreVote request with whether this node would grant its vote.
+    """Respond to a PreVote request with whether this node would vote for the sender in a real election.
 
-    A pre-vote is not binding, so it is not persisted, and granting it does not reset the election timer.
+    The answer does not commit this node to anything. It is therefore not written to disk, and a yes does not reset the
+    election timer.
     """
     if message.term > node.term and not _hears_a_leader(node):
         node.become_follower(message.term, None)

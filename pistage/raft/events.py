@@ -34,7 +34,10 @@ class Propose(Frozen):
 
 
 class Read(Frozen):
-    """A request for a linearizable read. The core responds with `ReadReady` and the read index, or rejects it."""
+    """A client's request to the Raft node for a linearizable read.
+
+    The node either rejects it, or responds with `ReadReady` and the log index that must be applied before reading.
+    """
 
     token: int
 
@@ -95,7 +98,10 @@ class Transfer(Frozen):
 
 
 class Conf(Frozen):
-    """A request for a single-server membership change. It completes when the entry in the reply is committed."""
+    """A request to the Raft leader to add, promote or remove one member of the cluster.
+
+    The reply gives the index of the resulting log entry. The change is complete once that entry is committed.
+    """
 
     token: int
     change: Change

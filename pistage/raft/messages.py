@@ -57,7 +57,10 @@ class PreVote(_Message):
 
 
 class PreVoteResp(_Message):
-    """The response to `PreVote`. `for_term` is the proposed term, so that stale responses can be recognized."""
+    """A node's answer to `PreVote`: whether it would vote for the sender.
+
+    `for_term` is the term that the sender asked about, so that it can recognize an outdated answer.
+    """
 
     for_term: int
     is_granted: bool
@@ -149,7 +152,11 @@ class TimeoutNow(_Message):
 
 
 class ReadIndex(_Message):
-    """A follower's request for the index that it must apply before serving a read. `ticket` is never reused."""
+    """A follower's request to the leader for the log index that the follower must apply before it can serve a
+    linearizable read.
+
+    `ticket` is a unique id that the response repeats.
+    """
 
     ticket: int
 

@@ -41,7 +41,10 @@ class Membership(Frozen):
         return sum(voter in ids for voter in self.voters) > len(self.voters) // 2
 
     def agreed(self, match: Mapping[str, int]) -> int:
-        """Return the highest index that a majority of the voters has reached. Voters not in `match` count as 0."""
+        """Return the highest log index that a majority of the voters has reached.
+
+        `match` maps each node id to the index that the node has reached, and a missing voter counts as 0.
+        """
         reached = sorted((match.get(voter, 0) for voter in self.voters), reverse=True)
         return reached[len(reached) // 2] if reached else 0
 
@@ -68,7 +71,11 @@ class ChangeKind(StrEnum):
 
 
 class Change(Frozen):
-    """A membership change that affects one node, so that any old and new majority overlap (§4.1)."""
+    """A change to the Raft membership: adding, promoting or removing one node.
+
+    Changing only one node at a time is safe, because every majority of the old membership then overlaps with every
+    majority of the new one (§4.1).
+    """
 
     kind: ChangeKind
     node_id: str

@@ -67,7 +67,7 @@ def on_round(node: NodeState, leadership: Leadership, progress: FollowerProgress
 
 
 def expire(node: NodeState) -> None:
-    """Reject the forwarded reads to which the leader has not responded in time."""
+    """Reject the reads that this follower forwarded to the leader, if the leader has not responded in time."""
     for token in node.forwarded.expired(node.now):
         node.refuse(token, Refusal.TIMED_OUT)
 

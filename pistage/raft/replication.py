@@ -232,10 +232,11 @@ def on_heartbeat(node: NodeState, message: m.Heartbeat) -> None:
 
 
 def _on_difference(node: NodeState, index: int, same_at: int) -> None:
-    """Halt this follower if necessary, after its state was found to differ from the leader's at `index`.
+    """Decide whether this follower must halt, now that its state is known to differ from the leader's at `index`.
 
-    A majority is known to have the leader's state up to index `same_at`. If that covers `index`, this node is corrupt
-    and halts at once. Otherwise it halts once the difference has been unresolved for an election timeout.
+    `same_at` is the index up to which a majority is known to agree with the leader. If it has reached `index`, this
+    follower is the corrupt one, and halts at once. Otherwise the follower halts only if no majority has emerged after
+    an election timeout.
     """
     if same_at >= index:
         node.halt(f"the state at {index} differs from that of most masters: it is damaged", is_state_damaged=True)

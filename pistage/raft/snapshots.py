@@ -53,11 +53,14 @@ def on_offer(node: NodeState, message: m.SnapOffer) -> None:
 
 
 def installed(node: NodeState, event: e.SnapInstalled) -> None:
-    """Install a fetched snapshot if it is ahead of the commit index, replacing log and state in one write.
+    """Handle a completed snapshot download.
 
-    The snapshot is ignored unless the node that offered it is still the leader. After installing, this node
-    acknowledges that it has the current leader's log up to the snapshot. That may be false for another node's snapshot,
-    which can include entries that only a later term committed.
+    If the snapshot is ahead of this node's commit index, replace the log and the state with it in one disk write.
+
+    This node then acknowledges to the leader that its log matches up to the snapshot.
+
+    The snapshot is ignored if the node that offered it is no longer the leader. The acknowledgment could otherwise be
+    false, because another node's snapshot may include entries that were committed only in a later term.
     """
     if node.fetching is None:
         return

@@ -94,11 +94,14 @@ class NodeState:
         self._out.append(a.Send(message=message))
 
     def promise(self, message: m.Message) -> None:
-        """Send a message once all writes so far, including those of this step, are durable."""
+        """Queue a message that must not be sent before this node's state is on disk, such as a vote.
+
+        It waits for all writes so far, including those caused by the current event.
+        """
         self._promises.append(message)
 
     def emit(self, action: a.Action) -> None:
-        """Add an action for the driver to this step's output."""
+        """Add `action` to the list that `Node.step` returns for the current event, for the caller to execute."""
         self._out.append(action)
 
     def refuse(self, token: int, refusal: Refusal) -> None:
@@ -141,7 +144,10 @@ class NodeState:
         return seq
 
     def commit_to(self, index: int) -> None:
-        """Advance the commit index to `index`. Halt if that is beyond the log, since entries were lost."""
+        """Advance the commit index to `index`.
+
+        If this node's log ends before `index`, its disk must have lost entries, so halt the node instead.
+        """
         if index > self.log.last_index:
             self.halt(f"committed through {index}, but this log ends at {self.log.last_index}: its disk lost entries")
         elif index > self.commit:
@@ -215,7 +221,10 @@ class Leadership:
         self.since_tick = tick
 
     def is_near(self, node: NodeState, peer: str) -> bool:
-        """Return whether a follower has acknowledged entries in this term and is nearly caught up."""
+        """Return whether the follower `peer` has nearly caught up with the leader's log.
+
+        It must have acknowledged entries in this term, and lag by at most `promote_lag_max` entries.
+        """
         progress = self.followers[peer]
         return progress.match > 0 and progress.match + node.settings.promote_lag_max >= node.log.last_index
 
@@ -228,7 +237,7 @@ class Handover(Frozen, kw_only=False):
 
 
 class WaitingRead(Frozen, kw_only=False):
-    """A read that is waiting at the leader for its leadership to be confirmed."""
+    """A linearizable read that the leader cannot serve until a majority has confirmed that it is still the leader."""
 
     node_id: str | None  # the follower that forwarded it, or None for a local read
     token: int
@@ -272,7 +281,10 @@ class ForwardedReads:
         self._due.append((due_tick, ticket))
 
     def expired(self, tick: int) -> list[int]:
-        """Remove the reads whose deadline has passed, and return their tokens."""
+        """Drop the reads that were forwarded to the leader and got no response in time.
+
+        Return their request ids (`token`).
+        """
         found = []
         while self._due and self._due[0][0] <= tick:
             _, ticket = self._due.popleft()

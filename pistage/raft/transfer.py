@@ -9,9 +9,11 @@ from pistage.raft.state import Handover, Leadership, NodeState
 
 
 def begin(node: NodeState, event: e.Transfer) -> None:
-    """Start a leadership transfer: stop accepting proposals and let the target catch up.
+    """Start handing leadership to the requested node.
 
-    The target then wins the election, because it campaigns before any other node.
+    The leader stops accepting new log entries, so that this node can catch up.
+
+    Once it has, it is asked to start an election. It wins because it does so before any other node.
     """
     leadership = node.leadership
     if leadership is None:

@@ -57,9 +57,11 @@ class Writes:
             write.last_index = min(write.last_index, index - 1)
 
     def settle(self, seq: int, *, is_of_this_term: bool) -> None:
-        """Mark the write `seq` and all earlier ones as durable.
+        """Record that the disk write number `seq` and all earlier ones have completed, and advance the last durable log
+        index (`stable_index`).
 
-        A write from an older term does not advance `stable_index`, because a newer write follows it.
+        If the write was requested in an earlier Raft term (`is_of_this_term` is false), the index is not advanced. A
+        newer write follows, which will advance it.
         """
         self.is_disk_full = False
         while self._in_flight and self._in_flight[0].seq <= seq:
@@ -68,5 +70,7 @@ class Writes:
                 self.stable_index = max(self.stable_index, write.last_index)
 
     def is_stalled(self, tick: int, ticks_max: int) -> bool:
-        """Return whether the oldest write has been in flight for more than `ticks_max` ticks."""
+        """Return whether the disk appears to hang: the oldest pending write has been waiting for more than `ticks_max`
+        ticks of the Raft clock.
+        """
         return bool(self._in_flight) and tick - self._in_flight[0].tick > ticks_max

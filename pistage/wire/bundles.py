@@ -94,7 +94,9 @@ class BundleRoot(Frozen):
 
 
 def block_of(data: bytes | bytearray | memoryview) -> FileBlock:
-    """Return the digest and length of a block with this content."""
+    """Return the reference (`FileBlock`) under which `data` is stored as part of an artifact or cache: its SHA-256
+    digest and its length.
+    """
     return FileBlock(sha256(data).digest(), len(data))
 
 

@@ -54,10 +54,11 @@ class RecordBatch(Frozen, kw_only=False):
 
 
 class Fit(Frozen, kw_only=False):
-    """The result of checking whether a batch of log records continues a master's copy of a run's logs.
+    """The result of checking whether a batch of step log records follows on from a master's own copy of a run's logs,
+    during replication.
 
-    If it does, `is_taken` is true and `count` is the new number of records in the copy. Otherwise `count` is the record
-    number at which to try next.
+    If it does, `is_taken` is true, and `count` is the new number of records in that copy. Otherwise `count` is the
+    record number from which the sender should try next.
     """
 
     is_taken: bool

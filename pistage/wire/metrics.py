@@ -90,9 +90,11 @@ def metric_type(name: str, metric: Metric) -> str:
 
 
 def metrics_text(declared: Mapping[str, Metric], values: Mapping[str, Samples]) -> str:
-    """Return the response body for a scrape.
+    """Render metrics in the Prometheus text format.
 
-    A metric that is missing from `values` has no samples. Label values may be arbitrary strings.
+    `declared` defines the metrics, and `values` has their samples, both by metric name.
+
+    A metric that is missing from `values` is listed without samples. Label values may be arbitrary strings.
     """
     assert values.keys() <= declared.keys()
     lines = []

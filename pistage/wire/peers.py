@@ -53,7 +53,10 @@ def pack_hello(hello: PeerHello) -> bytes:
 
 
 def unpack_hello(raw: bytes) -> PeerHello:
-    """Deserialize a hello. Raise `PistageError` (`invalid`) if it is malformed."""
+    """Deserialize the handshake message (`PeerHello`) with which another master introduces itself.
+
+    Raise `PistageError` (`invalid`) if it is malformed.
+    """
     hello: PeerHello = codec.from_plain(PeerHello, unpack_value(raw))
     return hello
 

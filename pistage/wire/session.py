@@ -364,9 +364,10 @@ class AskImages(Tagged, tag="ask_images"):
 
 
 class ImageIds(Tagged, tag="image_ids"):
-    """An agent's response to `AskImages`. `ids` maps each image name to the id of the image that a task would get.
+    """An agent's response when the leader asks it to resolve container image names (`AskImages`).
 
-    The ids have the same form as in `ObservedInputs`. `ids` is None if the runtime is currently unavailable.
+    `ids` maps each name to the id of the image that a task would get on this agent, in the same form as in
+    `ObservedInputs`. It is None if the agent's runtime is currently unavailable.
     """
 
     question: str

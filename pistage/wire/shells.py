@@ -1,8 +1,11 @@
-"""The frames of a debug shell, exchanged between a user's client and the step's supervisor (shell.c).
+"""The protocol of a debug shell, spoken between a user's client and the helper program that runs the shell inside the
+step (the supervisor, shell.c).
 
-A frame is one letter followed by its data, and is sent as one binary WebSocket message. The client sends a ping every
-`limits.SHELL_PING_S`, and has at most `WINDOW_BYTES` of unacknowledged input. Control frames therefore never wait
-behind input, and each end notices when the other is gone. Output is throttled by socket backpressure.
+Each message ("frame") is one letter for its type followed by its data, and is sent as one binary WebSocket message.
+
+The client sends a ping every `limits.SHELL_PING_S`, so that each end notices when the other is gone. It sends at most
+`WINDOW_BYTES` of unacknowledged input, so that control messages never wait behind input. Output is throttled by socket
+backpressure.
 """
 
 from __future__ import annotations
@@ -58,7 +61,10 @@ class ShellFrame(NamedTuple):
 
     @property
     def is_activity(self) -> bool:
-        """Return whether this frame is input or output, which keeps the shell from counting as idle."""
+        """Return whether this debug shell message carries input or output.
+
+        Only such messages keep the shell from counting as idle.
+        """
         return self.kind in {ShellOrder.INPUT, ShellAnswer.STDOUT, ShellAnswer.STDERR}
 
     def packed(self) -> bytes:
@@ -89,7 +95,7 @@ def error_frame(error: PistageError) -> ShellFrame:
 
 
 def error_in(frame: ShellFrame) -> PistageError:
-    """Return the `PistageError` that an `ERROR` frame carries."""
+    """Extract the `PistageError` from the `ERROR` message with which a debug shell ended."""
     try:
         return PistageError.from_problem(json.loads(frame.data))
     except (ValueError, AttributeError, RecursionError):

@@ -32,7 +32,11 @@ class UploadRequest(Frozen):
 
 
 class CacheRequest(Frozen):
-    """An agent's request for a cache with `key`, preferably one whose key files have the hash `files_hash`."""
+    """An agent's request to look up a stored cache by its `key`.
+
+    `files_hash` is the hash of the files that the cache depends on, such as a lock file. A cache that was saved with
+    the same hash is preferred.
+    """
 
     attempt_id: str
     fence: int
@@ -52,12 +56,15 @@ class FoundCache(Frozen):
 
 
 def pack_fields(value: Any) -> bytes:
-    """Serialize one of this module's messages as msgpack."""
+    """Serialize a message about artifacts or caches, such as a `CacheRequest`, as msgpack."""
     return pack_value(codec.to_plain(type(value), value))
 
 
 def unpack_fields(kind: type[T], raw: bytes) -> T:
-    """Deserialize a message of class `kind`. Raise `PistageError` (`invalid`) if it is malformed."""
+    """Deserialize a msgpack message about artifacts or caches into the class `kind`.
+
+    Raise `PistageError` (`invalid`) if it is malformed.
+    """
     value: T = codec.from_plain(kind, unpack_value(raw))
     return value
 

@@ -33,9 +33,9 @@ class RunSource(Body):
 
 
 def parameters_in(value: object) -> object:
-    """Parse parameters that were sent as a YAML or JSON string, and return any other value unchanged.
+    """Parse a run's parameters if the client sent them as one YAML or JSON string. Return any other value unchanged.
 
-    The string form preserves the exact spelling of values that JSON cannot represent.
+    A client sends a string to preserve the exact spelling of values that would be altered as JSON.
     """
     if not isinstance(value, str):
         return value

@@ -20,10 +20,10 @@ CLOSE_S: Final = 1.0
 
 
 class ShellConnection:
-    """Sends and receives the frames of a debug shell over one WebSocket.
+    """Sends and receives the messages of a debug shell over one WebSocket.
 
-    `kinds` is the enum of the frame kinds that the peer may send. `lost` is the error to raise once the socket has
-    closed or has been silent for too long.
+    `kinds` is the enum of the message types that the other end may send. `lost` is the error to raise once the socket
+    has closed or has been silent for too long.
     """
 
     def __init__(

@@ -136,7 +136,10 @@ class TriggerCalls(Calls):
         return await self._page("/forges", {"limit": limit, "cursor": cursor})
 
     async def put_forge(self, name: str, body: Mapping[str, Any]) -> AddedForge:
-        """Add or replace a Git provider. `body` is {"kind", "url", "token", …}."""
+        """Add or replace a Git provider, such as a GitHub or GitLab server.
+
+        `body` has the provider's `kind`, its `url`, and credentials such as a `token`.
+        """
         return cast("AddedForge", await self._ask_through_forge("PUT", f"/forges/{quoted(name)}", body))
 
     async def delete_forge(self, name: str) -> None:
@@ -166,7 +169,11 @@ class TriggerCalls(Calls):
         return cast("list[Receiver]", (await self._get("/notices"))["items"])
 
     async def put_receiver(self, name: str, body: Mapping[str, Any]) -> Receiver:
-        """Create or replace a notification channel from {"url", "on", "pipelines", "body", "headers", "secret"}."""
+        """Create or replace a notification channel.
+
+        `body` has the `url` to post to, the events (`on`) and `pipelines` to notify about, a template for the message
+        `body`, extra HTTP `headers`, and a `secret`.
+        """
         return cast("Receiver", await self._send("PUT", f"/notices/{quoted(name)}", body))
 
     async def delete_receiver(self, name: str, *, is_forced: bool = True) -> list[dict[str, Any]]:

@@ -99,7 +99,11 @@ class Route(Frozen, kw_only=False):
 
     @property
     def parameters(self) -> list[str]:
-        """Return the names of all query parameters, including implied and ignored ones."""
+        """Return the names of all query parameters that this route accepts.
+
+        These are the declared ones, standard ones such as `project` and `stale` where they apply, and those that are
+        accepted but ignored.
+        """
         names = self.query.split()
         if self.permission in IN_PROJECT:
             names.append("project")

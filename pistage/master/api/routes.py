@@ -130,7 +130,10 @@ ROUTE_CLASSES: Final[dict[str, tuple[type, ...]]] = {
 
 
 def declared_routes() -> list[declaration.Route]:
-    """Return all route declarations, with handlers that are not bound to a master."""
+    """Return the declarations of all API routes without needing a running master.
+
+    Their handlers are therefore unbound methods.
+    """
     return [route for classes in ROUTE_CLASSES.values() for one in classes for route in routes_in(one)]
 
 

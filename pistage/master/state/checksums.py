@@ -149,12 +149,13 @@ class PageChecksums:
         return db
 
     def checkpoint(self, db: ChecksummedConnection, mark: int) -> bool:
-        """Checkpoint the WAL into the database file and update the checksums.
+        """Copy SQLite's write-ahead log (WAL) into the database file, and update the checksums of the changed pages.
 
-        Return False if a reader blocks the checkpoint.
+        Return False if an open read transaction prevents this.
 
-        `mark` is a number that measures the database's progress, such as a Raft log index. It is stored with the
-        checksums, and `verify` returns it at the next start. A database that is then behind its mark has lost data.
+        `mark` records how far the database has progressed, for example as a Raft log index. It is stored with the
+        checksums, and `verify` returns it at the next start. If the database is then behind that number, it has lost
+        data.
         """
         self._page_size = self._page_size or int(db.execute("PRAGMA page_size").fetchone()[0])
         changed = self._pages_in_log()
@@ -190,7 +191,11 @@ class PageChecksums:
             return 0
 
     def close(self, db: ChecksummedConnection, mark: int) -> None:
-        """Checkpoint and close the last connection, so that SQLite's own checkpoint on close changes nothing."""
+        """Close the database's last connection, leaving valid page checksums behind.
+
+        SQLite runs a checkpoint on close, which would modify pages without updating their checksums. Running
+        `checkpoint` first leaves it nothing to do.
+        """
         try:
             is_done = self.checkpoint(db, mark)
         except (OSError, sqlite3.OperationalError):  # a full disk
@@ -207,7 +212,10 @@ class PageChecksums:
             pass
 
     def _pages_in_log(self) -> set[int]:
-        """Return the numbers of all pages in the WAL, including stale frames that SQLite ignores."""
+        """Return the numbers of all database pages that appear in SQLite's write-ahead log (WAL).
+
+        This includes pages in leftover records that SQLite itself ignores.
+        """
         pages: set[int] = set()
         try:
             with self._wal_path.open("rb", buffering=0) as file:

@@ -225,7 +225,11 @@ class StateDatabase:
         return position, outcome
 
     def checkpoint(self) -> None:
-        """Make the state durable and raise `durable_index`, unless a reader blocks the checkpoint."""
+        """Make the applied Raft entries durable with a SQLite checkpoint, and advance `durable_index` to the last of
+        them.
+
+        If an open read transaction blocks the checkpoint, `durable_index` stays unchanged.
+        """
         try:
             if self._sums.checkpoint(self._db, self.position.index):
                 self.durable_index = self.position.index

@@ -47,11 +47,14 @@ class MasterPath(Enum):
         self.file_name, self.on_repair, self._pattern = file_name, on_repair, pattern or file_name
 
     def within(self, data_dir: Path) -> Path:
-        """Return the path of this entry in `data_dir`."""
+        """Return the full path of this file or directory inside the master's data directory `data_dir`."""
         return data_dir / self.file_name
 
     def find(self, data_dir: Path) -> list[Path]:
-        """Return the existing paths in `data_dir` that belong to this entry."""
+        """Return the files and directories in `data_dir` that match this entry's name or glob pattern.
+
+        For example, the Raft log has several files that match `raft.*`.
+        """
         return sorted(data_dir.glob(self._pattern))
 
 

@@ -71,7 +71,7 @@ class ReadConnection:
         self._db.execute("BEGIN")
 
     def end(self) -> None:
-        """End the transaction, so that it does not block checkpoints."""
+        """End the read transaction. An open one would prevent SQLite from checkpointing its write-ahead log."""
         if self._db.in_transaction:
             self._db.execute("ROLLBACK")
 

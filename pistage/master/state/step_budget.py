@@ -17,9 +17,9 @@ _CHECK_EVERY: Final = 500  # steps between budget checks
 
 
 class OverBudgetError(Exception):
-    """A statement exceeded its budget and was interrupted.
+    """A SQL statement was interrupted because it would block the event loop for too long.
 
-    This rolls back a write transaction, but leaves a read transaction intact.
+    The interruption rolls back a write transaction, but leaves a read transaction intact.
     """
 
 

@@ -28,10 +28,11 @@ ProtocolFactory = Callable[[], asyncio.BaseProtocol]
 
 
 class MixedServer:
-    """A server that accepts both TLS and plain connections on the sockets of `bound`.
+    """A server that accepts both TLS and plain HTTP connections on the same port.
 
-    Each connection gets a protocol from `factory`, and handshakes run as tasks in `group`. If `takes_plain` is false,
-    plain HTTP requests get an error that explains how to use TLS.
+    It takes over the listening sockets of the asyncio server `bound`. `factory` creates the protocol object for each
+    connection, and TLS handshakes run as tasks in `group`. If `takes_plain` is false, plain HTTP requests get an error
+    that explains how to use TLS.
     """
 
     def __init__(

@@ -85,7 +85,11 @@ class OutboundHttp:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     def problem_of(self, url: str) -> str | None:
-        """Return why a URL is rejected without a DNS lookup, such as a forbidden IP address as its host, or None."""
+        """Check a notification URL without a DNS lookup.
+
+        Return the reason why it may not be used, for example because its host is a forbidden IP address, or None if no
+        problem is apparent.
+        """
         try:
             address = literal_in(URL(url, encoded=True).raw_host or "")
         except ValueError:

@@ -15,9 +15,10 @@ from pistage.master.web.http import Handler
 
 
 class Permission(StrEnum):
-    """The permission that a route requires of its caller.
+    """The permission that an API route requires of its caller.
 
-    Cluster administrators, including the cluster token, have all permissions from `USER` to `OPERATOR`.
+    Cluster administrators, and callers with the cluster token, have every permission that a user can have. These are
+    the members from `USER` through `OPERATOR`.
     """
 
     PUBLIC = auto()
@@ -129,10 +130,12 @@ def _narrowing(caller: Caller, *, of_role: bool = False) -> str:
 
 
 def _without_route(path: str) -> Permission:
-    """Return the permission that a caller needs to get a 404 for a path that has no route.
+    """Return the permission to require for a URL path that matches no route.
 
-    Masters and agents of a later version may request such paths. They must get a 404, so that they can distinguish a
-    missing route from a wrong credential.
+    Callers who have it get a 404, and others get an authentication error.
+
+    A master or agent of a later version may request a route that does not exist here. It must get the 404, so that it
+    does not mistake a missing route for a wrong credential.
     """
     if path.startswith("/raft/"):
         return Permission.PEER

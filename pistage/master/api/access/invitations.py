@@ -97,8 +97,9 @@ class JoinTokenHandlers(Mutable, kw_only=False):
         )
 
     def _maker_of(self, request: web.Request) -> str:
-        """Return the digest of the API token or session that authenticated the request, or "" if it used the cluster
-        token.
+        """Identify the credential with which a caller creates a join token.
+
+        Return the digest of the caller's API token or browser session, or "" for the cluster token.
         """
         caller = self.callers.caller_of(request)
         credential = caller.token or caller.session

@@ -251,6 +251,7 @@ def _read_part(file: BinaryIO, add_to_digest: Callable[[bytes], None]) -> bytes:
 def _is_open_without_tls(settings: MasterConfig) -> bool:
     """Return whether other machines can reach this master over plain HTTP.
 
-    This depends on the listen address. The master's URL may be a loopback address regardless.
+    The listen address decides this, not the master's URL: a master can have a loopback URL and still listen on other
+    interfaces.
     """
     return settings.tls != "on" and not is_loopback(split_address(settings.listen)[0])

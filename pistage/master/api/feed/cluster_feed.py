@@ -33,7 +33,9 @@ _WOKEN_AT_ONCE: Final = 32
 
 
 class FeedBatch(Frozen, kw_only=False):
-    """A batch of encoded events for a listener, and the listener's feed position after them."""
+    """Server-sent events of the change feed that are ready to be sent to a client, and the position from which that
+    client continues afterwards.
+    """
 
     events: bytes
     position: FeedPosition
@@ -69,9 +71,10 @@ class Audience(Frozen):
 
 
 class ClusterFeed:
-    """Distributes changes of the cluster state to clients as server-sent events.
+    """Streams changes of the cluster state to connected clients as server-sent events.
 
-    For each listener, enter `listening` and call `next_batch` and `wait` in a loop. `serve` must be running meanwhile.
+    To serve a client, enter `with listening()`, then alternate between `next_batch` to get events and `wait` to wait
+    for more. `serve` must be running in a background task meanwhile.
     """
 
     def __init__(self, replica: Replica) -> None:
@@ -109,7 +112,7 @@ class ClusterFeed:
 
     @property
     def newest(self) -> FeedPosition:
-        """Return the position of a listener that has seen all changes."""
+        """Return the current end of the change feed. A client that starts there receives only future changes."""
         return self._ring.newest
 
     def position_of(self, index: int) -> FeedPosition | None:
@@ -249,7 +252,10 @@ class ClusterFeed:
 
 
 def _batch_of(changes: Sequence[RecentChange], end: FeedPosition, audience: Audience) -> FeedBatch:
-    """Build a batch from as many of the changes as the size limit allows. `end` is the position after all of them."""
+    """Join the server-sent events of `changes` into one batch for a client, stopping early at the size limit.
+
+    `end` is the feed position from which the client continues if the batch includes all of the changes.
+    """
     parts: list[bytes] = []
     size = 0
     for change, following in zip_longest(changes, changes[1:]):

@@ -53,7 +53,10 @@ def event_text(kind: str, data: Mapping[str, object]) -> bytes:
 
 
 def for_visitor(event: bytes) -> bytes:
-    """Reduce a run event to the fields that visitors may see. Removal events, with only a kind and id, pass as is."""
+    """Remove from a server-sent event about a run the fields that visitors of a public project may not see.
+
+    Other events, such as deletions, which have only a kind and an id, are returned unchanged.
+    """
     if not event.startswith(b"event: run\n"):
         return event
     return event_text("run", anonymous_fields.RUN(json.loads(event.partition(b"\ndata: ")[2])))

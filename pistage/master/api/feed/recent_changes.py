@@ -33,7 +33,11 @@ class ChangedObject(NamedTuple):
 
 
 class RecentChange(Mutable, kw_only=False):
-    """The latest change to one object. `event` is None until a listener needs it, or b"" if none is to be sent."""
+    """An entry of the change feed: the latest change to one object, such as a run.
+
+    `event` caches the change as a server-sent event. It is None until a client first needs it, and b"" if nothing is to
+    be sent.
+    """
 
     number: int
     index: int
@@ -66,7 +70,9 @@ class RecentChanges:
         self._forget_oldest()
 
     def pass_entry(self, index: int) -> None:
-        """Record that Raft log entry `index` was applied, whether or not it changed anything."""
+        """Advance the change feed's position to the applied Raft log entry `index`, even if that entry produced no
+        change for clients.
+        """
         self.newest = FeedPosition(self.newest.number, index)
 
     def restart(self, index: int) -> None:

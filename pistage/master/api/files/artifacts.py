@@ -212,7 +212,11 @@ def _cursor_in(request: web.Request) -> tuple[int, str]:
 
 
 def _place_in(request: web.Request) -> tuple[int, int]:
-    """Parse the cursor into the number of a block of entries, and the index of the page's first entry in that block."""
+    """Parse the pagination cursor for an artifact's file list.
+
+    The list is stored in blocks, so the result is the number of a block, and the index in that block at which the page
+    starts.
+    """
     numbers = request.query.get("cursor", "0.0").split(".")
     if len(numbers) != 2 or not all(one.isascii() and one.isdigit() and len(one) < 10 for one in numbers):
         raise PistageError(Code.USAGE, "cursor: expected the `next` of a page")

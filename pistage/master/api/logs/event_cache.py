@@ -111,10 +111,10 @@ class RunEvents:
         self._has_watcher = False
 
     def include(self, other: StreamSelection) -> None:
-        """Add the log sources of the selection `other`, if it has more than this object.
+        """Extend the list of runs whose logs are streamed, if a client's selection `other` has more of them.
 
-        A source is a run whose logs are shown as part of this run. A client may discover more of them while it follows
-        the logs.
+        A run's logs can include those of earlier runs whose results it reuses, and a client may learn of these only
+        while it is following the run.
         """
         if len(other.sources) > len(self.selection.sources):
             self.selection.sources = other.sources
@@ -230,7 +230,10 @@ class RunEvents:
         return found
 
     def events(self, page: EventPage, number: int) -> Sequence[Event]:
-        """Return the events for the chunk or gap with this record number, encoding them on first use."""
+        """Return the server-sent events for the log record `number` of `page`.
+
+        They are encoded on first use, and then cached in the page.
+        """
         events = page.events.get(number)
         if events is None:
             here = number - page.start

@@ -96,8 +96,9 @@ class EventStream:
             await self._turns.take()
 
     async def _send_slice(self, page: EventPage) -> None:
-        """Send the next few events of `page` without waiting for the client, and end this client's turn on the event
-        loop.
+        """Send the client the next few log events from `page`, without waiting for it to read them.
+
+        Then let the next client send, since clients take turns on the event loop.
         """
         try:
             if events := self._slice_of(page):

@@ -125,7 +125,10 @@ class LineFormat:
         self._line: PlainBytes | None = None  # set while a long line is written in parts
 
     def line(self, line: LineSpan, data: bytes, *, is_cut: bool) -> str:
-        """Return the text of a line, or of part of a long line."""
+        """Format a log line for a plain text response, with a timestamp if requested.
+
+        `is_cut` means that `data` is only part of a long line, and that the rest follows.
+        """
         head = f"{_time(line.record.at)} " if self._has_times and self._line is None else ""
         if self._line is None and not is_cut:
             text = data.decode("utf-8", "replace")

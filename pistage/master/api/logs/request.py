@@ -70,7 +70,10 @@ class LogRequestOptions(Frozen):
 
     @property
     def counts_lines(self) -> bool:
-        """Return whether `limit` counts lines."""
+        """Return whether the request's `limit` is a number of log lines, as opposed to bytes or chunks.
+
+        In a search, it always is.
+        """
         return self.by is OutputUnit.LINE or self.pattern is not None
 
     @property

@@ -50,7 +50,9 @@ _LINES_AT_ONCE: Final = 256
 
 
 class ReaderResources:
-    """The resources shared by a master's log readers: open files, search pool, event loop turns and event cache."""
+    """The resources that all log requests on a master share: open log files, the pool for searches, the scheduler that
+    makes responses take turns, and the cache of encoded events.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.files = OutputFiles(directory)

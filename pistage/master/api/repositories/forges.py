@@ -103,7 +103,9 @@ async def provider_errors_as_conflict() -> AsyncIterator[None]:
 
 
 def key_not_shared_error() -> PistageError:
-    """Build the error for credentials that some master might be unable to decrypt."""
+    """Build the error for a request to store credentials while some master may lack the cluster key that would encrypt
+    them.
+    """
     return PistageError(
         Code.UNAVAILABLE,
         "not every master is known to have the first key of cluster_key_file, which encrypts credentials",

@@ -77,7 +77,12 @@ class ForgeHook(Frozen):
                 await self.repository.remove_hook(hook_id)
 
     async def try_delivery(self, hook_id: str, arrived: asyncio.Event) -> AddedHook:
-        """Request a test delivery from the provider, wait for it to set `arrived`, and return the result."""
+        """Check whether the Git provider can reach the masters, by asking it to send a test request to the webhook
+        `hook_id`.
+
+        `arrived` is the event that is set when that request comes in. Return whether it did, and otherwise the problem
+        and a hint.
+        """
         try:
             async with asyncio.timeout(_DELIVERY_WAIT_S):
                 await self.repository.send_test(hook_id)

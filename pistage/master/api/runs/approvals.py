@@ -179,7 +179,11 @@ def _people_at_forge(run: RunHead) -> tuple[str | None, str | None]:
 
 
 def _inputs_in(sent: ApprovalBody, task: Task | None) -> dict[str, str]:
-    """Validate and return the inputs of an approval decision. `task` is None if the request names a matrix job."""
+    """Validate the input values that a user supplied when approving `task`, and return them.
+
+    `task` is None if the request named a single job of a matrix. That is an error, because only a whole matrix can be
+    approved.
+    """
     if task is None:
         raise PistageError(
             Code.CONFLICT, f"{sent.task!r} is a matrix job", hint="one approval covers all jobs: name the matrix task"

@@ -208,10 +208,10 @@ class RunHandlers(Mutable, kw_only=False):
         schedule: str = "",
         repository_id: str = "",
     ) -> web.Response:
-        """Plan and create a run, and build the response.
+        """Handle a submission: plan the run, create it, and build the HTTP response.
 
-        If the body is a pipeline file, pass the HTTP request as `by`. If that file declares triggers, they may then be
-        set up instead of starting a run.
+        If the body is a pipeline file, pass the HTTP request as `by`. A file that declares triggers then has its
+        triggers set up instead of being run, unless the request asks for a run now.
         """
         if (earlier := await self._earlier_runs(sent)) is not None:
             return await self._answer_run(earlier[0][0], [], status=200)

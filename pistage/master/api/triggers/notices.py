@@ -97,10 +97,12 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
         return http.answer(shown)
 
     async def _format_at(self, url: str, project: str, name: str) -> NoticeFormat:
-        """Return the default message format for a notification channel, based on its URL.
+        """Choose the message format for a notification channel whose settings specify none.
 
-        If the channel already exists with the same host and the JSON format, the format stays JSON. A script that sets
-        the channel again therefore does not change the payload.
+        The choice is based on the channel's `url`.
+
+        An existing channel that uses JSON stays with JSON if its host is unchanged. Rerunning a script that sets up the
+        channel therefore does not change the payload.
         """
         async with self.replica.reader.snapshot() as snapshot:
             rows = [row for row in await notice_queries.receivers(snapshot, project) if row["name"] == name]

@@ -42,7 +42,11 @@ class _Trigger(Frozen, kw_only=False):
 async def load_trigger_changes(
     replica: Replica, put: PutSchedules, put_after: PutAfter | None
 ) -> list[TriggerChange] | None:
-    """Return the changes that the Raft commands would make, or None if the pipeline has no triggers to replace."""
+    """Preview how a pipeline's stored triggers would change if they were replaced by the schedules in `put` and the
+    `after` rule in `put_after`.
+
+    Return the differences, or None if the pipeline has no triggers yet.
+    """
     async with replica.reader.snapshot() as snapshot:
         rows = {row["name"]: row for row in await schedule_queries.of_definition(snapshot, put.project, put.definition)}
         before = {("schedule", name): _stored_schedule(row) for name, row in rows.items()}

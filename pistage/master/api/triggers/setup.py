@@ -75,7 +75,10 @@ async def set_up_triggers(
 
 
 def new_schedule(replica: Replica, name: str, schedule: Schedule, given: Mapping[str, Any]) -> NewSchedule:
-    """Build a schedule in its stored form. Its own parameters take precedence over the `given` ones."""
+    """Build the record under which a new schedule is stored.
+
+    Its run parameters are the submitted ones (`given`), overridden by those that the schedule itself sets.
+    """
     stored = to_stored({**given, **schedule.parameters}, is_exact=replica.command_version > versions.FIRST)
     return NewSchedule(id=wire.new_id(), name=name, schedule=replace(schedule, **stored))
 

@@ -67,11 +67,17 @@ class Delivery(Frozen):
 
     @property
     def signed_at(self) -> str:
-        """Return the signed timestamp as it was sent, or "" if there is none."""
+        """Return the timestamp that the webhook request's signature covers, exactly as the sender wrote it.
+
+        Return "" if the signature covers none.
+        """
         return self.proof.signed_at
 
     def is_proven_by(self, secret: str) -> bool:
-        """Return whether the delivery proves knowledge of `secret`. The comparison runs in constant time."""
+        """Return whether this webhook request was signed with `secret`, or contains the secret itself.
+
+        The comparison runs in constant time.
+        """
         if self.proof.is_secret:  # compare digests, so that timing does not reveal the secret's length
             given, known = (hashlib.sha256(text).digest() for text in (self.proof.text, secret.encode()))
             return hmac.compare_digest(given, known)
@@ -87,10 +93,12 @@ class Delivery(Frozen):
         return f"{self.signed_at}.".encode() if self.signed_at else b""
 
     def keys(self) -> tuple[str, ...]:
-        """Return the deduplication keys of this delivery, by which a redelivery is recognized.
+        """Return the keys by which a repeat of this webhook delivery is recognized, so that it does not start a second
+        run.
 
-        One key is a digest of the sender's delivery id, if there is one. The other is a digest of the body and the
-        signed timestamp. It is omitted if the delivery has an id but no signed timestamp.
+        There are up to two. One is a digest of the id that the sender gave the delivery, if any. The other is a digest
+        of the body and the signed timestamp. That second key is omitted if the delivery has an id but no signed
+        timestamp.
         """
         named = hashlib.sha256(b"named\0" + _bytes_of(self.name)).hexdigest()
         if self.name and not self.signed_at:

@@ -144,9 +144,11 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
         return replica.leader is None and (contact_s is None or contact_s > _FRESH_WAIT_S + _LEADER_WAIT_S)
 
     async def _check_signature(self, request: web.Request, delivery: Delivery, *, is_fresh: bool) -> AcceptedDelivery:
-        """Verify the signature and return the accepted delivery.
+        """Verify a webhook request's signature, and return the request as an `AcceptedDelivery` that the leader can
+        create a run for.
 
-        An unknown webhook gets the same error as a wrong signature.
+        An unknown webhook gets the same error as a wrong signature, so that the response does not reveal which webhooks
+        exist.
         """
         project = _project_in(request)
         async with self.replica.reader.snapshot() as snapshot:

@@ -163,9 +163,11 @@ class DeliveryRuns(Frozen, kw_only=False):
         return _run_answer(str(made["run_id"]), int(str(made["number"])), plan.name, is_new=bool(made["is_new"]))
 
     async def _record_refusal(self, refusal: PistageError, known: _StoredWebhook, accepted: AcceptedDelivery) -> None:
-        """Record a rejected delivery as a failed run, because senders do not read responses.
+        """Create a failed run for a webhook delivery that could not start a real one.
 
-        The failure is recorded only once per delivery, and a redelivery may still succeed.
+        This makes the error visible to users, because the systems that send webhooks do not read the response.
+
+        The failure is recorded only once per delivery. If the delivery is sent again, it may still succeed.
         """
         plan = await refused_run.plan_for(
             refusal,
@@ -192,9 +194,11 @@ class DeliveryRuns(Frozen, kw_only=False):
     async def _propose(
         self, command: DeliverWebhook, known: _StoredWebhook, accepted: AcceptedDelivery, outcome: AuditOutcome
     ) -> Mapping[str, object]:
-        """Propose the command together with its audit log entry.
+        """Submit the Raft command that creates a webhook delivery's run, together with an audit log entry, and return
+        the command's result.
 
-        The entry is built here, because the sender's request may have gone to another master or finished long ago.
+        The audit entry cannot be derived from the sender's HTTP request as usual, because that request may have gone to
+        another master or finished long ago.
         """
         entry = AuditEntry(
             user=printable(f"webhook:{known.name}"),

@@ -143,11 +143,13 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
         return web.Response(status=204)
 
     async def _needs_new_secret(self, project: str, name: str, sent: str | None) -> bool:
-        """Return whether a new secret must be generated for an existing webhook.
+        """Return whether updating an existing webhook requires generating a new secret.
 
-        That is the case if the webhook is stopped because its owner lost their role, and the request supplies no secret
-        (`sent`). Raises PistageError `conflict` if the request reuses the stopped webhook's secret, which the former
-        owner knows.
+        `sent` is the secret in the request, if any.
+
+        A webhook that was stopped because its owner lost their role needs a different secret, because the former owner
+        knows the old one. Return True in that case if `sent` is None, and raise PistageError `conflict` if it is the
+        old secret.
         """
         async with self.replica.reader.snapshot() as snapshot:
             row = await webhook_queries.webhook(snapshot, project, name)

@@ -144,7 +144,10 @@ def slowest_steps(tasks: Sequence[Row], steps: Sequence[Row]) -> list[SlowStep]:
 
 
 def flaky_tests(runs: Sequence[Row], reports: Sequence[Row]) -> list[FlakyTest]:
-    """Return the tests that were flaky in the most runs, each with the latest such run."""
+    """Return a pipeline's flakiest tests, ranked by the number of `runs` in which they were flaky.
+
+    Each comes with the latest of those runs.
+    """
     subject_of: dict[str, str] = {}
     for run in reversed(runs):
         subject_of[run["id"]] = run["git_commit"] or subject_of.get(run["retry_of"], run["retry_of"] or run["id"])

@@ -39,14 +39,20 @@ async def newest_mark(snapshot: Snapshot, project: str, name: str) -> tuple[int,
 
 
 async def is_accepted(snapshot: Snapshot, project: str, name: str, version: int | None = None) -> bool:
-    """Return whether an admin registered or accepted a version of an action. The default is the latest version."""
+    """Return whether a version of a registered action counts as reviewed, because an admin either registered it or
+    accepted it later.
+
+    `version` defaults to the latest.
+    """
     return bool(await snapshot.value(_IS_ACCEPTED, (project, name, version)))
 
 
 async def unaccepted_in(snapshot: Snapshot, run_id: str) -> str | None:
-    """Return JSON that describes a run's use of actions that no admin has accepted, or None if it uses none.
+    """Find out whether a run uses registered actions that no admin has accepted as reviewed.
 
-    The result is the input for `unaccepted_actions.influencing_actions`. The run must exist.
+    Return the details as JSON, or None if it uses none. The run must exist.
+
+    `unaccepted_actions.influencing_actions` takes this JSON as input.
     """
     [(found,)] = await snapshot.rows(f"SELECT {UNACCEPTED} FROM run WHERE id = ?", (run_id,))
     return None if found is None else str(found)
@@ -58,8 +64,9 @@ async def pipeline_names(snapshot: Snapshot, project: str) -> set[str]:
 
 
 async def mentions(snapshot: Snapshot, project: str, action: str | None, word: str) -> list[Row]:
-    """Return the schedules, webhooks, `after` triggers and actions that run `action` by name, or whose source contains
-    `word`.
+    """Find the schedules, webhooks, `after` rules and registered actions that may depend on an object.
+
+    A resource matches if it runs the action named `action`, or if its pipeline file contains the text `word`.
     """
     return await snapshot.rows(_MENTIONS, (project, action, word))
 
@@ -95,9 +102,9 @@ ORDER BY kind, name
 
 
 async def with_texts(snapshot: Snapshot, project: str, sha256s: Sequence[str]) -> dict[str, bool]:
-    """Find the actions that have a version with one of these SHA-256 hashes.
+    """Find the registered actions that have a version whose text has one of the hashes in `sha256s`.
 
-    Map each name to whether that version is its latest.
+    The result maps each action's name to whether the matching version is its latest.
     """
     rows = await snapshot.rows(_WITH_TEXTS, (project, json.dumps(sha256s)))
     return {row["name"]: bool(row["is_present"]) for row in rows}  # for each name, the latest version comes last

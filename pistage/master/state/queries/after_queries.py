@@ -20,7 +20,11 @@ async def rule(snapshot: Snapshot, project: str, name: str) -> Row | None:
 
 
 async def followed_runs(snapshot: Snapshot, rule_id: str, count: int) -> list[Row]:
-    """Return the latest upstream runs of a trigger (columns `ended_…`), each with its downstream run (`made_…`)."""
+    """Return the recent history of an `after` rule, up to `count` rows.
+
+    Each row pairs a finished upstream run, in the columns `ended_*`, with the run that the rule started for it, in the
+    columns `made_*`.
+    """
     return await snapshot.rows(_LATEST, (rule_id, count))
 
 

@@ -97,10 +97,10 @@ async def run_of_attempt(snapshot: Snapshot, attempt_id: str, agent_id: str, *, 
 
 
 async def attempts_to_evict(snapshot: Snapshot, now: int, accept_ms: int) -> list[tuple[str, str, bool]]:
-    """Return the attempts to take away from their agents, as tuples of attempt id, agent id and a flag for the reason.
+    """Return the attempts that must be taken away from their agents, as (attempt id, agent id, was not accepted).
 
-    The flag is true if the agent did not accept the attempt within `accept_ms`. It is false if the agent's drain
-    deadline has passed.
+    The last item is true if the agent failed to accept the attempt within `accept_ms`. It is false if the agent is
+    being drained and its deadline has passed.
     """
     rows = await snapshot.rows(_TO_EVICT, (now, now - accept_ms))
     return [(row["id"], row["agent_id"], row["drain_until"] is None or row["drain_until"] > now) for row in rows]

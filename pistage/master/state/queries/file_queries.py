@@ -119,7 +119,9 @@ def directory_of_leg(matrix: str, leg: str) -> str:
 
 
 class StoringAttempt(Frozen):
-    """A running attempt that downloads or uploads files, with the scope of its caches."""
+    """A running attempt that downloads or uploads artifacts or caches, with the facts that determine which caches it
+    may use, such as its pipeline and Git ref.
+    """
 
     run_id: str
     position: int

@@ -38,7 +38,10 @@ async def invitation_with_id(snapshot: Snapshot, invitation_id: str) -> str | No
 
 
 async def is_known(snapshot: Snapshot, invitation: str, credential: str, token_digest: str) -> bool:
-    """Return whether the join token or the agent credential exists. Both are given as digests."""
+    """Return whether the cluster recognizes a joining agent's join token (`invitation`) or its own `credential`.
+
+    Both are digests of the secrets, and `token_digest` identifies the current cluster token.
+    """
     return await snapshot.row(_IS_KNOWN, (invitation, credential, token_digest)) is not None
 
 

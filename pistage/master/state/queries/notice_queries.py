@@ -171,9 +171,10 @@ async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent
 
 
 def _told_of_missed(row: Row) -> NoticeContent:
-    """Build the notification for missed schedule occurrences.
+    """Build the content of the notification that a schedule missed some of its run times.
 
-    It includes a placeholder run, so that body templates written for finished runs still work.
+    It includes a placeholder run, although none was started, so that message templates written for finished runs still
+    work.
     """
     missed: MissedTimes = codec.from_json(MissedTimes, row["missed"])
     first, last = (local_rfc3339(at, missed.timezone) for at in (missed.first, missed.last))

@@ -40,8 +40,8 @@ class RetentionSettings(Frozen, kw_only=False):
     def of(self, pipeline: Pipeline) -> Retention:
         """Return the retention policy that applies to a pipeline.
 
-        The first of these that exists is used: the pipeline's own policy, the policy for its name without the working
-        tree's name, the project's policy, and the default.
+        The pipeline's own policy takes precedence. A pipeline from a local working tree, such as `shop/CI`, falls back
+        to the policy for its short name, `CI`. After that come the project's policy and the built-in default.
         """
         of_all = (pipeline[0], ALL_PIPELINES)
         of_all_trees = (pipeline[0], self.short_names.get(pipeline, ALL_PIPELINES))

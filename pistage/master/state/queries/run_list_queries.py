@@ -88,7 +88,11 @@ async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor:
 async def _newest_of_commits(
     snapshot: Snapshot, wanted: RunFilter, git: GitFilter, also: _Conditions, count: int
 ) -> Sequence[Row]:
-    """Return the newest runs that match a Git filter, using the index of its most selective field."""
+    """Return the newest `count` runs for a run list that is filtered by Git context (`git`), such as a commit or a
+    branch.
+
+    The query uses the SQL index for the most selective of these fields.
+    """
     if wanted.name is not None:
         also.add_one_of("name", await matching_pipeline_names(snapshot, wanted.project, wanted.name))
     equal = {"repository": git.repository, "git_ref": git.ref, "pull_request": git.pull_request}
@@ -156,7 +160,10 @@ class _Conditions:
         self.values += values
 
     def add_one_of(self, column: str, values: Sequence[str]) -> None:
-        """Add an IN condition. The unary + stops SQLite from choosing an index for it."""
+        """Add the SQL condition that `column` has one of `values`.
+
+        It is written as `+column IN (...)`, because the unary plus stops SQLite from using an index for it.
+        """
         self.add(f"+{column} IN ({', '.join('?' * len(values))})", *values)
 
 
@@ -227,7 +234,10 @@ async def waiting_by_pipeline(snapshot: Snapshot, project: str) -> dict[str, int
 
 
 async def last_runs(snapshot: Snapshot, project: str, names: Sequence[str], count: int) -> dict[str, list[Any]]:
-    """Return each pipeline's latest runs, newest first, each as a list of column values from `TIMED_COLUMNS`."""
+    """Map each pipeline in `names` to its latest `count` runs, newest first.
+
+    Each run is a plain list with the values of the columns in `TIMED_COLUMNS`.
+    """
     rows = await snapshot.rows(_LAST_RUNS, (project, count, json.dumps(names)))
     return {name: json.loads(runs) for name, runs in rows}
 

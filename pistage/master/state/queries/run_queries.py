@@ -61,10 +61,12 @@ def caption_view(row: Row, fallback: Caption | None = None) -> RunCaption:
 async def earlier_request(
     snapshot: Snapshot, key: str, digests: Sequence[str], now: int
 ) -> list[tuple[str, int]] | None:
-    """Return the id and number of each run created by an earlier submission with this Idempotency-Key and body, or
-    None.
+    """Detect a retried submission.
 
-    `digests` lists the digests under which the body may have been stored.
+    If a recent request had the same Idempotency-Key (`key`) and the same body, return the id and number of each run
+    that it created. Otherwise return None.
+
+    `digests` are the possible digests of the body, any of which counts as a match.
     """
     runs = await snapshot.value(
         "SELECT runs FROM request WHERE key = ? AND sha256 IN (SELECT value FROM json_each(?)) AND at >= ?",
@@ -97,7 +99,9 @@ async def plan_of_task(snapshot: Snapshot, run_id: str, name: str) -> Plan:
 
 
 class RunToRetry(Frozen):
-    """The input for `core.partial_retry`: a run's state, and its tasks with their dependencies."""
+    """The data that `core.partial_retry` needs to decide which tasks of a run to run again: the run's state, and its
+    tasks with their dependencies.
+    """
 
     title: str
     state: str
@@ -167,9 +171,10 @@ SELECT name FROM pipeline WHERE substr(name, -length(?)) = ? ORDER BY name
 
 
 async def matching_pipeline_names(snapshot: Snapshot, project: str, name: str) -> list[str]:
-    """Return the pipeline names that a name refers to.
+    """Return all pipeline names that a user can mean by `name`: the name itself, and pipelines of that name from local
+    working trees.
 
-    For example, `CI` also refers to `shop/CI` if `shop` is a working tree.
+    For example, `CI` also matches `shop/CI`, which was run from the working tree `shop`.
     """
     return [name, *(one for (one,) in await snapshot.rows(_OF_TREES, (project, name)))]
 

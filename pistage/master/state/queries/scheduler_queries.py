@@ -1,4 +1,6 @@
-"""Queries that build a new leader's scheduler view from the state, and that list the queues."""
+"""Queries for scheduling. They load the state that a newly elected leader's scheduler starts from, and list the
+queues.
+"""
 
 from __future__ import annotations
 
@@ -92,10 +94,9 @@ ORDER BY attempt.fence, attempt.id
 
 
 def schedulable(change: Change) -> Change:
-    """Return a state change in the form that the scheduler should receive.
+    """Protect the scheduler from a task whose requirements on agents cannot be parsed.
 
-    If the change queues a task whose agent requirements cannot be parsed, report the task as not queued. Return any
-    other change as is.
+    If `change` queues such a task, return a change that marks it as not queued instead. Return any other change as is.
     """
     if isinstance(change, TaskQueued) and not _can_be_read(change.task.demand):
         return TaskUnqueued(run_id=change.task.run_id, position=change.task.position)

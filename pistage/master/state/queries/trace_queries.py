@@ -40,7 +40,7 @@ async def cursor(snapshot: Snapshot) -> int | None:
 
 
 async def last_event(snapshot: Snapshot) -> int:
-    """Return the id of the newest event, or 0 if there is none."""
+    """Return the id of the newest run event in the cluster, or 0 if there is none."""
     return int(await snapshot.value("SELECT MAX(id) FROM event") or 0)
 
 
@@ -54,9 +54,11 @@ async def events_after(snapshot: Snapshot, event_id: int, count: int) -> list[Ro
 
 
 async def run_with_tasks(snapshot: Snapshot, run_id: str) -> tuple[Row | None, list[Row]]:
-    """Return a run, or None if it was deleted, and its tasks.
+    """Load a run and its tasks in order to export them as a trace.
 
-    A matrix precedes its jobs, and has the start time of the first one.
+    Return the run's row, which is None if it was deleted, and the task rows.
+
+    A matrix task comes before its jobs, and its start time is that of its first job.
     """
     return await snapshot.row(_RUN, (run_id,)), await snapshot.rows(_TASKS, (run_id,))
 

@@ -19,8 +19,8 @@ SELECT EXISTS (SELECT 1 FROM former_user WHERE name = ?1) AS was_user,
 
 
 async def of_user(snapshot: Snapshot, name: str, now: int) -> list[Row]:
-    """Return the resources that work only as long as the user `name` keeps their role, such as the user's webhooks and
-    API tokens.
+    """Return the resources that work only as long as the user `name` has their role, such as the schedules and
+    repositories that the user owns.
 
     The rows are the input of `owners.stopped_dependents`.
     """
@@ -51,6 +51,10 @@ async def stop_reason_of_schedule(snapshot: Snapshot, row: Row) -> str:
 
 
 async def tokens_of_others(snapshot: Snapshot, maker: str) -> dict[str, Row]:
-    """Return the tokens of other users that this user created or has seen, keyed by id."""
+    """Return the API tokens whose secret the user `maker` knows although they belong to other users, for example
+    because `maker` created them.
+
+    The result is keyed by token id.
+    """
     sql = f"SELECT id, user, project, role, ends_at, name FROM token WHERE {owners.HAS_SEEN.format('token')}"
     return {row["id"]: row for row in await snapshot.rows(f"{sql} AND user != ?1", (maker,))}

@@ -14,7 +14,7 @@ async def name_of(snapshot: Snapshot, subject: str) -> str | None:
 
 
 async def is_taken(snapshot: Snapshot, name: str) -> bool:
-    """Return whether this is the current or former name of a user."""
+    """Return whether `name` is unavailable for a new user, because it is another user's current or former name."""
     return await snapshot.row(IS_NAME_OF_USER, (name,)) is not None
 
 

@@ -94,9 +94,11 @@ async def head(snapshot: Snapshot, repository_id: str, ref: str) -> Row | None:
 
 
 async def heads(snapshot: Snapshot, repository_id: str, prefix: str, after: tuple[int, str], count: int) -> list[Row]:
-    """Return a page of the refs under `prefix`, which must end in a slash, most recently updated first.
+    """Return a page of a repository's refs whose names start with `prefix`, most recently updated first.
 
-    `after` is the time and name of the previous page's last ref.
+    `prefix` must end in a slash, as in `refs/heads/`.
+
+    `after` is the update time and name of the last ref on the previous page.
     """
     sql = f"{_HEADS} AND ref > ? AND ref < ? AND (at < ? OR (at = ? AND ref > ?)) ORDER BY at DESC, ref LIMIT ?"
     at, ref = after
@@ -105,16 +107,16 @@ async def heads(snapshot: Snapshot, repository_id: str, prefix: str, after: tupl
 
 
 async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[HeadRun]:
-    """Return the runs that determine the current status of a ref (`head`), for each of its pipeline files.
+    """Return the runs that determine the status shown for a branch, tag or pull request (`head`).
 
-    For each file, these are its newest runs of the ref's commit. If a `paths` filter skipped the file, it is the
-    earlier run that the skip relies on. If there is neither, it is the file's newest run on the ref.
+    For each pipeline file, these are the newest runs on the ref's latest commit. If a `paths` filter skipped the file,
+    the earlier run that justified the skip is used. If there is neither, the file's newest run on the ref is used.
 
-    - A pull request includes the runs of its source branch.
-    - If a push started a run, a scheduled run counts only if it failed later.
-    - Deleted files and manual runs are ignored.
-    - The file name "" represents a whole commit that could not be read.
-    - A successful run does not get `is_current` if a failed run for the same commit status was deleted.
+    A pull request includes the runs of its source branch. If a push started a run, a scheduled run counts only if it
+    failed later. Deleted files and manual runs are ignored. The file name "" represents a whole commit that could not
+    be read.
+
+    A successful run is not marked `is_current` if a failed run for the same commit status was deleted.
     """
     project, ref = repository["project"], head["ref"]
     about: PullRequest | None = head["pull_request"] and codec.from_json(PullRequest, head["pull_request"])

@@ -68,8 +68,10 @@ async def pusher_of(
 
 
 async def past_of_commit(snapshot: Snapshot, repository_id: str, ref: str, commit: str) -> tuple[bool, bool]:
-    """Return whether a ref is known to have pointed to a commit, and whether the commit's runs were untrusted at that
-    time.
+    """Look up a commit in the recorded history of a ref.
+
+    Return two flags: whether the ref ever pointed to that commit, and whether the runs that it started then were
+    untrusted.
     """
     ((was_head, was_untrusted),) = await snapshot.rows(_PAST, (repository_id, ref, commit))
     return bool(was_head), bool(was_untrusted)

@@ -73,9 +73,11 @@ class OpenStatus(Frozen):
 
 
 async def open_statuses(snapshot: Snapshot, repository_id: str) -> list[OpenStatus]:
-    """Return the statuses of a repository's commits that still have a final result to post, oldest run first.
+    """Load the commit statuses of a repository whose final result has yet to be posted to the Git provider, oldest run
+    first.
 
-    For each such commit, the result has the parts of all refs, including those that were already posted.
+    A commit's status combines the runs of all refs that point to it. The result therefore has an item for each such
+    ref, even if that ref's result was already posted.
     """
     found = [
         await _with_deployments(snapshot, row, await _with_tests(snapshot, _status_of(row)))

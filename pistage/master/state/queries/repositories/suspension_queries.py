@@ -59,5 +59,9 @@ async def suspended(
 
 
 async def blocking_suspensions(snapshot: Snapshot, run_id: str, secret: str) -> list[Row]:
-    """Return the suspensions that deny a run access to a secret, with repository-wide ones first."""
+    """Return the records that deny a run the use of `secret` because its repository's or branch's permission was
+    suspended.
+
+    Those that cover the whole repository come first.
+    """
     return await snapshot.rows(_BARRING, (run_id, secret))

@@ -45,8 +45,8 @@ def _page_of(items: FieldFilter) -> FieldFilter:
 def _steps(steps: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Reduce steps to the fields that visitors of a public project may see.
 
-    Each name becomes "step" plus the step's id. An unnamed step is named after its command, which visitors must not
-    see.
+    Step names are replaced with "step <id>", because a step's default name is its command, and visitors must not see
+    commands.
     """
     return [_STEP(step) | {"name": f"step {step['id']}"} for step in steps]
 

@@ -24,7 +24,10 @@ class Callers(Frozen):
 
     @property
     def cluster_owner(self) -> str:
-        """Return the owner name for callers who use the cluster token, or for all callers if no token is required."""
+        """Return the name that is recorded as the owner, for example of a run, when the caller is not a user.
+
+        The name is `CLUSTER` for callers with the cluster token, or `LOCAL` if the master requires no token.
+        """
         return CLUSTER if self.has_token else LOCAL
 
     def caller_of(self, request: web.Request) -> Caller:

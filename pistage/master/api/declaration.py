@@ -44,8 +44,8 @@ class By(Enum):
 class PageOf(Frozen, kw_only=False):
     """Declares that a route responds with a paginated list of `item` objects.
 
-    `cursor` is the type of the response's `next` field. If `has_index` is true, the response also has `applied_index`,
-    the Raft log index of the state that it was read from.
+    `cursor` is the type of the response's `next` field, which points to the next page. If `has_index` is true, the
+    response also has the field `applied_index`: the last Raft log index that the listed data reflects.
     """
 
     item: Any

@@ -23,10 +23,10 @@ _NAMED_MAX: Final = 5  # dependents named in an error message
 
 
 async def load_for_action(replica: Replica, project: str, name: str, *, is_removal: bool = True) -> list[Dependent]:
-    """Return the kind and name of each resource that uses the action `name`.
+    """Return the kind and name of each resource, such as a schedule, that uses the action `name`.
 
-    If `is_removal` is true, return only resources that removing the action would break. There are none if a predefined
-    action has the same name, because that action becomes available again.
+    If `is_removal` is true, return only the resources that would break if the action were removed. Nothing breaks if a
+    predefined action has the same name, because the predefined action then takes over.
     """
     if is_removal and predefined_action(name) is not None:
         return []

@@ -62,9 +62,10 @@ def freshness(context: Masters) -> dict[str, str]:
 
 
 def log_freshness_headers(context: Masters) -> dict[str, str]:
-    """Return the freshness headers for logs that are read with ?stale=1.
+    """Return the headers that report how current a log response is, for requests with ?stale=1.
 
-    A master that is not the leader may have only part of the logs, so it marks the response as possibly incomplete.
+    A master that is not the leader may have only part of the logs, so it also marks the response as possibly
+    incomplete.
     """
     return freshness(context) | ({} if context.replica.is_leading else {INCOMPLETE: "maybe"})
 

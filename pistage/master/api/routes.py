@@ -172,10 +172,10 @@ def _handler_of(route: declaration.Route, owner: object, context: ApiContext) ->
 
 
 def _confirmed(handler: Handler) -> Handler:
-    """Wrap a request handler so that the caller's access is checked a second time, just before the handler runs.
+    """Wrap a request handler so that the caller's access is checked again just before the handler runs.
 
-    The first check may have used outdated state. While the request was waiting for a leader, this master may have
-    learned that the access was revoked.
+    The first check happens when the request arrives, and may use outdated state. The request may then wait for a
+    leader, and this master may learn in that time that the access was revoked.
     """
 
     async def answer(request: web.Request) -> web.StreamResponse:

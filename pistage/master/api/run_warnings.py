@@ -24,9 +24,10 @@ from pistage.master.state.queries import action_queries, notice_queries, secret_
 
 
 async def without_missing_secrets(replica: Replica, planned: PlanningResult, project: str) -> PlanningResult:
-    """Change a plan so that it skips the steps whose secrets are unavailable, and add a warning about them.
+    """Return a plan in which steps with unavailable secrets are skipped, with a warning about the skips.
 
-    This is for runs of a local working tree. Such a run cannot use secrets that are bound to repositories.
+    This is for runs of a local working tree. A secret is unavailable to such a run if the secret does not exist or is
+    restricted to certain repositories.
     """
     async with replica.reader.single() as snapshot:
         rules = await secret_queries.rules(snapshot, project)

@@ -105,10 +105,11 @@ class PageChecksums:
     def verify(self) -> int:
         """Check the database file for corruption by verifying the checksum of every page.
 
-        Call this before the database is opened.
+        Call this before the database is opened. Raise DamagedError, with the file name and a remedy, if a page is
+        corrupt.
 
-        Return the progress marker that was stored with the checksums by the latest `checkpoint` call, or 0 if there was
-        none. Raise DamagedError, with the file name and a remedy, if a page is corrupt.
+        Return the number that the latest `checkpoint` call stored to record the database's progress, such as a Raft log
+        index, or 0 if none is stored.
         """
         if not self._sums_path.exists():
             return 0
@@ -191,10 +192,10 @@ class PageChecksums:
             return 0
 
     def close(self, db: ChecksummedConnection, mark: int) -> None:
-        """Close the database's last connection, leaving valid page checksums behind.
+        """Close the database's last connection without invalidating the page checksums.
 
-        SQLite runs a checkpoint on close, which would modify pages without updating their checksums. Running
-        `checkpoint` first leaves it nothing to do.
+        On close, SQLite copies its write-ahead log into the database file, which would modify pages without updating
+        their checksums. This method therefore calls `checkpoint` first, so that SQLite has nothing left to copy.
         """
         try:
             is_done = self.checkpoint(db, mark)

@@ -40,9 +40,9 @@ def locked(directory: Path) -> Iterator[None]:
 
 
 def refuse_unless_space(settings: MasterConfig) -> None:
-    """Raise PistageError `storage` if less than `disk_free_min` is free.
+    """Raise PistageError `storage` if the master's disk has less free space than `disk_free_min`.
 
-    The remaining space is reserved for running work.
+    That setting reserves space for work that is already running.
     """
     if shutil.disk_usage(settings.data_dir).free < settings.disk_free_min:
         raise PistageError(

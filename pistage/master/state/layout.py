@@ -75,8 +75,10 @@ def find_states(data_dir: Path) -> list[Path]:
 
 
 def find_entries(data_dir: Path, on_repair: OnRepair) -> list[Path]:
-    """Return the existing files and directories in `data_dir` that get the treatment `on_repair`, such as being moved
-    aside or deleted, during `cluster join`, `restore` and `recover`.
+    """Return the existing paths in `data_dir` that a repair of the master must handle in a given way.
+
+    The repairs are the commands `cluster join`, `restore` and `recover`. `on_repair` selects the handling, such as
+    moving aside or deleting.
     """
     return sorted({path for entry in MasterPath if entry.on_repair is on_repair for path in entry.find(data_dir)})
 

@@ -14,9 +14,9 @@ class Signals:
         self._events: WeakValueDictionary[str, asyncio.Event] = WeakValueDictionary()
 
     def changed(self, key: str) -> asyncio.Event:
-        """Return an event that is set at the next change of `key`.
+        """Return an asyncio event that is set when the object named `key`, such as a run, next changes.
 
-        Call this before reading the state, so that no change is missed.
+        Call this before reading the object's state, so that no change is missed.
         """
         return self._events.setdefault(key, asyncio.Event())
 

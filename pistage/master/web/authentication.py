@@ -106,13 +106,13 @@ def require_token(
 def require_cluster_key(
     key_proofs: Collection[str], is_needed: Callable[[], bool], permissions: Permissions | None = None
 ) -> Middleware:
-    """Return middleware that admits a request to the routes between masters only if it proves possession of a cluster
-    key.
+    """Return middleware that restricts the master-to-master routes to callers who have a cluster key.
 
-    The check applies while `is_needed()` is true.
+    A request must carry one of `key_proofs`, values that prove possession of a key, or else gets status 403. The check
+    applies only while `is_needed()` is true.
 
-    `key_proofs` are the accepted proofs, and a request without one gets 403. The credential that masters normally use
-    is not enough, because clients and agents can derive it from the cluster token. They do not have the cluster key.
+    The usual credential of masters is not enough, because clients and agents can derive that credential from the
+    cluster token. Only masters have the cluster key.
     """
     known, declared = {_digest(proof) for proof in key_proofs}, permissions or {}
 

@@ -73,7 +73,10 @@ class PageOrigin(Enum):
 
 
 def origin_of(request: web.Request) -> PageOrigin:
-    """Classify the page that sent a request, using the Sec-Fetch-Site and Origin headers."""
+    """Return whether a request came from one of this server's own pages, another origin, or an unknown one.
+
+    The answer is based on the Sec-Fetch-Site and Origin headers.
+    """
     site, origin = request.headers.get(_SITE, "none"), request.headers.get(hdrs.ORIGIN)
     if site != "none":  # "none" means that the user typed the URL
         return PageOrigin.OWN if site == "same-origin" else PageOrigin.FOREIGN

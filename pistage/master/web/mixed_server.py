@@ -30,9 +30,9 @@ ProtocolFactory = Callable[[], asyncio.BaseProtocol]
 class MixedServer:
     """A server that accepts both TLS and plain HTTP connections on the same port.
 
-    It takes over the listening sockets of the asyncio server `bound`. `factory` creates the protocol object for each
-    connection, and TLS handshakes run as tasks in `group`. If `takes_plain` is false, plain HTTP requests get an error
-    that explains how to use TLS.
+    The argument `bound` is an asyncio server whose listening sockets this server takes over. `factory` creates the
+    protocol object for each connection, and TLS handshakes run in the task group `group`. If `takes_plain` is false,
+    plain HTTP requests get an error that explains how to use TLS.
     """
 
     def __init__(

@@ -121,7 +121,10 @@ def no_credential() -> PistageError:
 
 
 def _narrowing(caller: Caller, *, of_role: bool = False) -> str:
-    """Return a hint on how the caller's API token restricts its user's rights, or "" if it does not."""
+    """Return a hint for a permission error if the caller's API token is limited to a role or a project.
+
+    Return "" if the token has no such limit. With `of_role`, only a limit to a role is reported.
+    """
     if (token := caller.token) is None:
         return ""
     if token.role is not None:

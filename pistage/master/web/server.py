@@ -103,10 +103,12 @@ def _reason(error: OSError) -> str:
 
 
 class _Connection(web.RequestHandler):
-    """A connection that is closed if a request's headers take too long to arrive. aiohttp has no such timeout.
+    """An HTTP connection that closes if a request's headers take too long to arrive.
 
-    A connection from a proxy may stay idle between requests for longer than the proxy's own idle timeout. If the server
-    closed it first, a request that is already in flight could be lost.
+    aiohttp has no such timeout.
+
+    An idle connection from a reverse proxy is allowed to outlast the proxy's own idle timeout. If the server closed the
+    connection first, a request that the proxy has just sent could be lost.
     """
 
     __slots__ = ("_body", "_has_next_header", "_is_answering", "_is_from_proxy", "_limit")

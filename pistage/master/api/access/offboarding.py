@@ -63,11 +63,13 @@ class DependentTransfer(Frozen, kw_only=False):
     request: web.Request
 
     async def answer(self, command: c.RemoveUser | c.RemoveMember) -> web.Response:
-        """Handle a request to remove a user or a project role with ?transfer_to=, and respond with the transferred
-        resources and their new credentials.
+        """Remove a user or a project role, and transfer the user's resources to another user.
 
-        The user or role is removed before any credential is issued. A resource that fails to get a new credential
-        therefore stays stopped.
+        The query parameter ?transfer_to= names the new owner. The response lists the transferred resources and their
+        new credentials.
+
+        The removal happens before any credential is issued. A resource that fails to get a new credential therefore
+        stays stopped.
         """
         leaver, heir = self.request.match_info["name"], self.request.query["transfer_to"]
         if not heir:

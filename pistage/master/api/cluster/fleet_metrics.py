@@ -127,7 +127,7 @@ class FleetMetrics:
 
 
 def demand_values(found: Iterable[Shortage]) -> dict[str, Samples]:
-    """Return the gauge samples for tasks that are waiting only for an agent."""
+    """Return Prometheus gauge samples that measure the tasks that are ready to run but lack an agent."""
     items = waiting_work(found)
     return {
         f"pistage_demand_{name}": [((one["project"], ",".join(one["agent"])), one[key] / unit) for one in items]

@@ -33,8 +33,9 @@ _WOKEN_AT_ONCE: Final = 32
 
 
 class FeedBatch(Frozen, kw_only=False):
-    """Server-sent events of the change feed that are ready to be sent to a client, and the position from which that
-    client continues afterwards.
+    """A batch of cluster changes, encoded as server-sent events and ready to be sent to one client.
+
+    `position` is the place in the change feed at which the client's next batch starts.
     """
 
     events: bytes

@@ -76,10 +76,10 @@ class FeedHandlers(Mutable, kw_only=False):
             return await sender.end()
 
     async def _position_of(self, index: int) -> FeedPosition | None:
-        """Find where to resume the change feed for a reconnecting client that has seen all changes up to the Raft log
-        index `index`.
+        """Find the position in the change feed at which a reconnecting client should resume.
 
-        Returns None if this master cannot supply all later changes.
+        The client has seen all changes up to the Raft log index `index`. Return None if this master cannot supply all
+        later changes.
         """
         replica = self.replica
         if index > replica.applied_index:

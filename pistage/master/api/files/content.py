@@ -50,9 +50,10 @@ async def send_part(
 
 
 def _range_in(request: web.Request, size: int, etag: str) -> tuple[int, int] | None:
-    """Return the requested byte range as (start, exclusive end), or None to send everything.
+    """Parse the Range header into (start, exclusive end), or return None to send the whole file.
 
-    Multiple ranges, and a range of a different version, are ignored (RFC 9110, sections 13.1.5 and 14.2).
+    The header is ignored if it has multiple ranges, or if If-Range names a version of the file other than `etag` (RFC
+    9110, sections 13.1.5 and 14.2).
     """
     text = request.headers.get("Range", "")
     if not text or "," in text or request.headers.get("If-Range", etag) != etag:

@@ -106,12 +106,10 @@ class PreviewHandlers(Mutable, kw_only=False):
                 assert_never(other)
 
     async def _is_kept(self, bundle: str, holder: TicketHolder | None) -> bool:
-        """Return whether the files behind a signed URL still belong to an existing artifact.
+        """Return whether the files that a signed URL points to still belong to an existing artifact.
 
-        `bundle` is the digest of these files.
-
-        Only the project that the URL was issued for (`holder`) is checked, so that the response does not reveal that
-        another project has the same files.
+        `bundle` is the digest of the files, and `holder` names the project that the URL was issued for. Only that
+        project's artifacts are checked, so that the response does not reveal that another project has the same files.
         """
         async with self.replica.reader.single() as snapshot:
             return await artifact_queries.has_bundle(snapshot, bundle, None if holder is None else holder.project)

@@ -69,9 +69,10 @@ class FileTickets:
         self._now_ms = now_ms
 
     def make(self, bundle: str, holder: TicketHolder | None = None) -> str:
-        """Create a ticket: the signed part of a URL, which grants temporary access to an artifact's files (`bundle`).
+        """Create the signed part of a URL (a "ticket") that grants temporary access to an artifact's files.
 
-        Tickets created in the same hour are identical, so that browsers can cache the files.
+        `bundle` is the digest that identifies the files. Repeated calls within the same hour return the same ticket, so
+        that browsers can cache the files.
         """
         hour = self._now_ms() // _HOUR_MS + _HOURS + 1
         said = hour.to_bytes(_HOUR_BYTES, "big") + bytes.fromhex(bundle)

@@ -128,12 +128,11 @@ class RunEvents:
         return self._cache.page(self._name_of(source), start)
 
     def _name_of(self, source: int) -> str:
-        """Return the cache key for the logs of the run at index `source` in the selection.
+        """Return the key under which the encoded logs of one run are cached.
 
-        That is either the run being followed, or an earlier run whose logs are shown with it.
-
-        An earlier run's logs are cached separately for each run that shows them, because the encoded events contain the
-        `source` index, which differs between those runs.
+        A log stream can include the logs of earlier runs, and `source` is the index of a run in the stream. The encoded
+        events contain that index, which differs between streams. The key of an earlier run therefore also names the run
+        being followed.
         """
         run_id = self.selection.sources[source]
         return run_id if run_id == self.selection.run_id else f"{run_id} in {self.selection.run_id}"
@@ -141,11 +140,12 @@ class RunEvents:
     async def page(
         self, source: int, start: int, live: LiveRuns, news: asyncio.Event, count: int | None
     ) -> EventPage | None:
-        """Return a page of log records that starts at record number `start`, from the cache or else from disk.
+        """Return a page of a run's log records from the cache, or else from disk.
 
-        Return None if that record does not exist yet.
+        The page starts at record number `start`. Return None if that record does not exist yet.
 
-        `source` is the index of the run to read, and `count` is that run's total number of records, if known.
+        A log stream can include several runs, and `source` is the index of the run to read. `count` is that run's total
+        number of records, if known.
         """
         page = self.cached_page(source, start)
         if page is None:
@@ -184,7 +184,7 @@ class RunEvents:
         return page
 
     async def share(self, key: object, make: Callable[[], Awaitable[T]]) -> T:
-        """Await `make` and return its result. Concurrent callers with the same key share a single call."""
+        """Call and await `make`, so that concurrent callers with the same `key` share one call and its result."""
         while (pending := self._pending.get(key)) is not None:
             try:
                 return cast(T, await asyncio.shield(pending))

@@ -59,10 +59,10 @@ class EventStream:
         await self._sender.end_events()
 
     async def _write_source(self) -> None:
-        """Stream the logs of the next run in the selection, which is either the requested run or an earlier run whose
-        logs are shown with it.
+        """Stream the logs of one run to the client.
 
-        For the requested run, continue to send new output until it finishes.
+        A response can consist of the logs of several runs: the requested run, and earlier runs whose task results it
+        uses. Each call handles one of these runs. For the requested run, new output is sent until that run finishes.
         """
         run_id = self._selection.sources[self._source]
         is_growing = self._selection.is_growing(self._source)

@@ -29,7 +29,7 @@ class JsonFormat:
         self._origins: dict[StreamKey, str] = {}
 
     def piece(self, item: OutputPiece, data: bytes) -> str:
-        """Encode a log chunk, or a part of one, as a JSON object.
+        """Encode a chunk of step output, or a part of a chunk, as an object for a JSON log response.
 
         `data` holds the bytes to encode, and `item.skip` is their offset within the chunk.
         """
@@ -107,7 +107,7 @@ class TextFormat:
         return rest + self._note_line_end(f"{'' if self._is_at_start else chr(10)}[{missing.text}]\n")
 
     def rest(self) -> str:
-        """Flush and return the buffered text of all streams."""
+        """Return the text that is still buffered for any log stream, and empty the buffers."""
         streams, self._streams = self._streams, {}
         return "".join(self._note_line_end(stream.feed(b"", is_last=True)) for stream in streams.values())
 

@@ -117,9 +117,9 @@ class LiveRunStatus(Frozen):
                 raise PistageError(Code.STORAGE, f"the masters that had its {count:,} bytes are gone")
 
     async def layout(self, selection: StreamSelection) -> SelectionLayout:
-        """Return a `SelectionLayout`, which locates positions in the requested logs and gives their sizes.
+        """Build an index of the requested logs, used to find positions in the logs and to get their sizes.
 
-        It covers only the records that this master may currently serve.
+        The index covers only the log records that this master may currently serve.
         """
         readable = [
             await self.readable(run_id) if self.is_read(selection, source) else 0
@@ -147,9 +147,9 @@ class LiveRunStatus(Frozen):
         ]
 
     def is_read(self, selection: StreamSelection, source: int) -> bool:
-        """Return whether to send the logs of the run `selection.sources[source]`.
+        """Return whether a log response should include the logs of the run `selection.sources[source]`.
 
-        The requested run's own logs are always sent. Logs from earlier runs, whose task results it reuses, are sent
-        only if the client asked for them.
+        The logs of the requested run are always included. The other sources are earlier runs whose task results the
+        requested run reuses. Their logs are included only if the client asked for them.
         """
         return self.includes_kept or selection.sources[source] == selection.run_id

@@ -78,10 +78,10 @@ class LogRequestOptions(Frozen):
 
     @property
     def is_simple_stream(self) -> bool:
-        """Return whether the request asks for server-sent events from a given log chunk number on, without a limit or a
-        start time.
+        """Return whether the logs can be streamed at once, without first searching for the start position.
 
-        Such a stream can start at once, without searching the logs for its start position.
+        That is the case if the request asks for server-sent events, gives its start as a log chunk number, and has
+        neither a limit nor a start time.
         """
         is_all = self.by is OutputUnit.PIECE and self.offset >= 0 and self.limit == WITHOUT_LIMIT
         return self.form is LogResponseFormat.EVENTS and is_all and not self.query.since

@@ -347,10 +347,10 @@ class LogResponse:
         return await self._files.do(lambda: line_starts_of(directory, keys, self._start.record))
 
     async def _open_lines(self, read: LineSplitter | LineSearch) -> list[LineSpan]:
-        """Return the unfinished last line of each log stream, that is, any text after its last newline.
+        """Return the unfinished last line of each log stream, that is, any text after the last newline.
 
-        `read` is the line splitter or search that has processed this response's logs. If it has seen a stream, its
-        version of the line is used. For other streams, the line is taken from the stored logs.
+        `read` is the object that split or searched the logs for this response. For streams that `read` has processed,
+        the line is taken from `read`. For other streams, the line is taken from the stored logs.
         """
         options, until = self._options, self._selection.query.until
         is_counted = options.limit < WITHOUT_LIMIT and not options.counts_lines
@@ -367,9 +367,9 @@ class LogResponse:
         return open_lines({key: found[key] for key in found.keys() - read.streams} | read.unfinished(), read.number)
 
     def _select(self, found: Sequence[LineSpan | OutputPiece]) -> list[LineSpan | OutputPiece]:
-        """Return the log lines that match the requested line range and time range, up to the requested limit.
+        """Filter the log lines in `found` by the requested line range, time range and limit.
 
-        Markers for missing output are filtered by time only.
+        `found` can also contain markers for missing output. These markers are filtered by time only.
         """
         wanted: list[LineSpan | OutputPiece] = []
         times = self._selection.query

@@ -37,12 +37,12 @@ def openapi(routes: Sequence[Route]) -> dict[str, Any]:
 
 
 def _query(routes: Sequence[Route]) -> list[dict[str, Any]]:
-    """Return the OpenAPI description of the query parameters that `routes` accept.
+    """Return the OpenAPI description of the query parameters that one URL path accepts.
 
-    The routes share one URL path, and each parameter lists the HTTP methods that accept it.
+    `routes` are the routes of that path. Each parameter's description lists the HTTP methods that accept the parameter.
 
-    Parameters are declared on the path instead of on its operations, so that the operations look the same as in the
-    OpenAPI documents of earlier releases.
+    Parameters are declared per path instead of per method, so that the methods are described exactly as in earlier
+    releases.
     """
     methods: dict[str, list[str]] = {}
     for route in routes:

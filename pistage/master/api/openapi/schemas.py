@@ -75,10 +75,9 @@ class Components:
         return self._with_parts_apart(JsonDefinition.__name__, json.loads(text))
 
     def _with_parts_apart(self, name: str, made: Schema) -> Schema:
-        """Turn each nested definition in the `$defs` of the schema `made` into its own OpenAPI component, named
-        `<name>.<definition>`.
+        """Move the nested definitions (`$defs`) of the JSON Schema `made` into separate OpenAPI components.
 
-        Return the schema without `$defs`.
+        Each component is named `<name>.<definition>`. Return the schema without `$defs`.
         """
         self.schemas |= {f"{name}.{part}": schema for part, schema in made.pop("$defs", {}).items()}
         return made

@@ -77,11 +77,10 @@ class ForgeHook(Frozen):
                 await self.repository.remove_hook(hook_id)
 
     async def try_delivery(self, hook_id: str, arrived: asyncio.Event) -> AddedHook:
-        """Check whether the Git provider can reach the masters, by asking it to send a test request to the webhook
-        `hook_id`.
+        """Check whether the Git provider can reach the masters, by having the provider test a webhook.
 
-        `arrived` is the event that is set when that request comes in. Return whether it did, and otherwise the problem
-        and a hint.
+        `hook_id` is the webhook's id at the provider, and the event `arrived` is set when the test request comes in.
+        The result either confirms the arrival, or describes the problem and gives a hint.
         """
         try:
             async with asyncio.timeout(_DELIVERY_WAIT_S):

@@ -73,10 +73,10 @@ class _Addition(Frozen):
     forge_id: str = ""  # the provider's id for the repository at the requested URL
 
     def is_other_at(self, url: str) -> bool:
-        """Return whether `url` points to a different repository than the one already stored under this name, according
-        to the ids that the Git provider assigns.
+        """Return whether `url` points to a different repository than the one stored under the requested name.
 
-        Return False if the two are on different servers, because their ids are then not comparable.
+        The comparison uses the ids that the Git provider assigns to repositories. Ids from different servers are not
+        comparable, so the result is False if `url` is on another server.
         """
         if self.known is None or not is_same_server(url, self.known.settings.url):
             return False
@@ -97,9 +97,9 @@ class _Addition(Frozen):
         return ForkRule(self.sent.forks or (self.known.settings.forks if self.known else ForkRule.APPROVE))
 
     def with_marks(self, settings: Repository) -> Repository:
-        """Return a copy of a repository's `settings` with the lists of untrusted branches and authors filled in.
+        """Return a copy of a repository's `settings` with the lists of untrusted branches and authors added.
 
-        Each list comes from the request, or keeps its stored value if the request omits it.
+        Each list is taken from the API request. If the request omits a list, the previously stored list is used.
         """
         branches, authors = self.sent.untrusted_branches, self.sent.untrusted_authors
         known = self.known.settings if self.known else settings

@@ -168,9 +168,10 @@ def _listed(
 
 
 def _people_at_forge(run: RunHead) -> tuple[str | None, str | None]:
-    """Return the Git provider logins of a run's pull request author and of its pusher.
+    """Return (pull request author, pusher) for a run, as user names at the Git provider.
 
-    The run's `owner` is neither of them; it is the user who added the repository.
+    Each is None if it does not apply. The run's `owner` field cannot be used for this, because it names the user who
+    added the repository.
     """
     git = run["git"]
     pull = git["pull_request"] if git else None

@@ -70,9 +70,9 @@ _LAST_RUNS, _LAST_RUNS_MAX = 20, 100
 
 
 class _RunRequest(Frozen):
-    """A request that creates runs.
+    """An API request that creates runs, with the values needed to recognize a retry of the request.
 
-    `key` is its Idempotency-Key, scoped to the project and owner. `sha256` is the digest of its body.
+    `key` is the Idempotency-Key header, scoped to the project and owner. `sha256` is the digest of the request body.
     """
 
     project: str

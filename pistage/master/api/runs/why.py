@@ -143,7 +143,10 @@ def _attempt(row: Row, retry: Mapping[str, Any]) -> ExplainedAttempt:
 
 
 class _RunFacts(Frozen):
-    """The stored data of a run that explanations need: its tasks, attempts, approvals, retries and cancellations."""
+    """The stored data from which `pistage why` explains the state of a run's tasks.
+
+    This includes the tasks and their attempts, approvals, retries and cancellations.
+    """
 
     tasks: list[Row]
     states: dict[str, State]

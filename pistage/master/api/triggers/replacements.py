@@ -42,10 +42,10 @@ class _Trigger(Frozen, kw_only=False):
 async def load_trigger_changes(
     replica: Replica, put: PutSchedules, put_after: PutAfter | None
 ) -> list[TriggerChange] | None:
-    """Preview how a pipeline's stored triggers would change if they were replaced by the schedules in `put` and the
-    `after` rule in `put_after`.
+    """Preview how an update would change a pipeline's stored triggers.
 
-    Return the differences, or None if the pipeline has no triggers yet.
+    `put` has the new schedules, and `put_after` the new `after` rule, which starts the pipeline when another one
+    finishes. Return the differences, or None if the pipeline has no triggers yet.
     """
     async with replica.reader.snapshot() as snapshot:
         rows = {row["name"]: row for row in await schedule_queries.of_definition(snapshot, put.project, put.definition)}

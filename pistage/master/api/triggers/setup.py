@@ -75,9 +75,10 @@ async def set_up_triggers(
 
 
 def new_schedule(replica: Replica, name: str, schedule: Schedule, given: Mapping[str, Any]) -> NewSchedule:
-    """Build the record under which a new schedule is stored.
+    """Build the record to store for a new schedule, with a new id and the parameters for its runs.
 
-    Its run parameters are the submitted ones (`given`), overridden by those that the schedule itself sets.
+    The parameters are the values submitted with the request (`given`). Values in the schedule's own definition take
+    precedence.
     """
     stored = to_stored({**given, **schedule.parameters}, is_exact=replica.command_version > versions.FIRST)
     return NewSchedule(id=wire.new_id(), name=name, schedule=replace(schedule, **stored))
@@ -111,8 +112,9 @@ async def _check(
 
 
 def _overridden(given: Mapping[str, Any], schedules: Mapping[str, Schedule]) -> list[FindingAnswer]:
-    """Warn about submitted parameter values (`given`) that have no effect on a schedule, because the schedule sets the
-    same parameter under `with` in the pipeline file.
+    """Warn about submitted parameter values (`given`) that a schedule will ignore.
+
+    A schedule ignores a submitted value if the pipeline file sets the same parameter under the schedule's `with` key.
     """
     return [
         finding_view(

@@ -125,9 +125,9 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
             return accepted, original, limits.WEBHOOK_ANSWER_S if is_fresh else patience_s
 
     async def _is_fresh(self) -> bool:
-        """Briefly try to bring this master's state up to date with the leader, and return whether that succeeded.
+        """Wait briefly for this master's state to catch up with the leader, and return whether it has.
 
-        If it did not, the webhook request is checked against possibly outdated state.
+        After False, the caller has to check an incoming webhook request against state that may be outdated.
         """
         if self._has_no_leader_for_long():
             return False

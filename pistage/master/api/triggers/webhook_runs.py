@@ -194,11 +194,10 @@ class DeliveryRuns(Frozen, kw_only=False):
     async def _propose(
         self, command: DeliverWebhook, known: _StoredWebhook, accepted: AcceptedDelivery, outcome: AuditOutcome
     ) -> Mapping[str, object]:
-        """Submit the Raft command that creates a webhook delivery's run, together with an audit log entry, and return
-        the command's result.
+        """Submit the Raft command that creates a run for a webhook delivery, and return the command's result.
 
-        The audit entry cannot be derived from the sender's HTTP request as usual, because that request may have gone to
-        another master or finished long ago.
+        The audit log entry is built here and submitted with the command. Other commands get their entry from the
+        current HTTP request, but a webhook's request may have gone to another master or finished long ago.
         """
         entry = AuditEntry(
             user=printable(f"webhook:{known.name}"),

@@ -162,9 +162,10 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
         return sent is None
 
     async def _refuse_unless_runnable(self, sent: WebhookBody, webhook: Webhook, project: str) -> Sequence[Finding]:
-        """Reject a webhook whose every delivery would fail, and otherwise return the warnings.
+        """Validate a webhook's configuration, and return warnings about the pipeline that the webhook runs.
 
-        This catches unknown inputs, invalid constants and missing parameters.
+        Raise PistageError if no request to the webhook could ever start a run, for example because of an unknown input,
+        an invalid constant or a missing parameter.
         """
         planner = self.planner
         given = dict(webhook.inputs) | dict(webhook.parameters)

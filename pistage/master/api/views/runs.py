@@ -155,10 +155,10 @@ def warnings_view(head: Row) -> list[Finding]:
 
 
 def _former_caption(tasks: Sequence[Row]) -> Caption | None:
-    """Recover the parameters to display for a run that an earlier release created, and return them as a `Caption`.
+    """Return the parameters to display for a run that an older version of Pistage created.
 
-    Such a run has its parameters only in the steps of its `tasks`. Run lists do not read those, so they cannot use this
-    function.
+    Older versions stored the parameters only inside the steps of the run's `tasks`. Run lists do not load tasks, so
+    they cannot use this function.
     """
     first = [with_shared_parameters(codec.from_json(Task, row["spec"]), has_origins=True) for row in tasks[:1]]
     return caption_of("", {name: value for name, value in supplied_parameters(first).items() if isinstance(value, str)})

@@ -145,7 +145,7 @@ def fire_view(row: Row) -> Fire:
 
 
 def run_reference(row: Row) -> RunReference:
-    """Return a reference to the run that a trigger created."""
+    """Return the id, name, number and state of a run that a trigger created, for an API response."""
     return {"id": row["run_id"], "name": row["name"], "number": row["number"], "state": row["state"]}
 
 

@@ -48,11 +48,10 @@ async def is_accepted(snapshot: Snapshot, project: str, name: str, version: int 
 
 
 async def unaccepted_in(snapshot: Snapshot, run_id: str) -> str | None:
-    """Find out whether a run uses registered actions that no admin has accepted as reviewed.
+    """Return the registered actions that a run uses although no admin has accepted them as reviewed.
 
-    Return the details as JSON, or None if it uses none. The run must exist.
-
-    `unaccepted_actions.influencing_actions` takes this JSON as input.
+    The result is JSON for `unaccepted_actions.influencing_actions` to parse, or None if there are no such actions. The
+    run must exist.
     """
     [(found,)] = await snapshot.rows(f"SELECT {UNACCEPTED} FROM run WHERE id = ?", (run_id,))
     return None if found is None else str(found)
@@ -64,9 +63,10 @@ async def pipeline_names(snapshot: Snapshot, project: str) -> set[str]:
 
 
 async def mentions(snapshot: Snapshot, project: str, action: str | None, word: str) -> list[Row]:
-    """Find the schedules, webhooks, `after` rules and registered actions that may depend on an object.
+    """Find the resources that may depend on a given action or name, such as a notification channel's name.
 
-    A resource matches if it runs the action named `action`, or if its pipeline file contains the text `word`.
+    The resources are schedules, webhooks, `after` rules and registered actions. A resource matches if it runs the
+    action named `action`, or if its pipeline file contains the text `word`.
     """
     return await snapshot.rows(_MENTIONS, (project, action, word))
 
@@ -102,9 +102,10 @@ ORDER BY kind, name
 
 
 async def with_texts(snapshot: Snapshot, project: str, sha256s: Sequence[str]) -> dict[str, bool]:
-    """Find the registered actions that have a version whose text has one of the hashes in `sha256s`.
+    """Find a project's registered actions by the SHA-256 hashes of their source text.
 
-    The result maps each action's name to whether the matching version is its latest.
+    An action matches if any of its versions has one of the hashes in `sha256s`. The result maps each matching action's
+    name to whether its latest version matches.
     """
     rows = await snapshot.rows(_WITH_TEXTS, (project, json.dumps(sha256s)))
     return {row["name"]: bool(row["is_present"]) for row in rows}  # for each name, the latest version comes last

@@ -43,10 +43,10 @@ WHERE after_due.after_id = ? ORDER BY after_due.at DESC, after_due.run_id DESC L
 
 
 async def due_runs(snapshot: Snapshot, count: int) -> list[tuple[Row, tuple[str, ...], str | None]]:
-    """Return the oldest finished runs for which an `after` rule has yet to start a downstream run.
+    """Return the oldest finished runs that should trigger a downstream run but have not done so yet.
 
-    The runs are grouped by rule and, if they were scheduled, by the date that they ran for. Each group is a tuple of
-    the rule's row, the run ids, and that date as JSON.
+    The result is a list of (row of the triggering `after` rule, run ids, scheduled date as JSON). Runs share a tuple if
+    they have the same rule and the same scheduled date. The date is None for runs that no schedule started.
     """
     runs: dict[tuple[str, str | None], list[str]] = {}
     for rule_id, run_id, scheduled in await snapshot.rows(_DUE, (count,)):

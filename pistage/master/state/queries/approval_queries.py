@@ -86,9 +86,9 @@ async def of_run(snapshot: Snapshot, run_id: str) -> dict[int, Row]:
 
 
 async def planned_task(snapshot: Snapshot, run_id: str, name: str) -> Task | None:
-    """Return the definition of the task `name` from a run's plan, including the approval that it is waiting for.
+    """Load the task `name` from a run's plan, including the settings of the task's pending approval.
 
-    Return None if `name` is a single job of a matrix.
+    Return None if the plan has no such task, as for a single job of a matrix.
     """
     if (row := await snapshot.row(_PLANNED, (run_id, name))) is None:
         return None

@@ -395,16 +395,18 @@ async def cache_hashes(snapshot: Snapshot, project: str, key: str) -> list[str]:
 
 
 async def is_recorded(snapshot: Snapshot, run_id: str, event: ArtifactStored) -> bool:
-    """Return whether the artifact upload that `event` reports is already in the cluster state, or has been superseded
-    there by a later version of the artifact.
+    """Return whether the cluster state already has the artifact whose upload `event` reports.
+
+    A later version of the same artifact also counts.
     """
     about = (run_id, event.attempt_id, event.name, event.bundle, event.at)
     return await snapshot.row(_IS_RECORDED, about) is not None
 
 
 async def storing_since(snapshot: Snapshot) -> int | None:
-    """Return the earliest time at which a still running attempt that can upload artifacts or caches was assigned to its
-    agent, or None if there is no such attempt.
+    """Return the start of the oldest running attempt that can upload artifacts or caches, or None.
+
+    The start is the time at which the attempt was assigned to its agent.
     """
     since: int | None = await snapshot.value(_FIRST_STORING, (f'"{Feature.FILES}"',))
     return since

@@ -26,9 +26,10 @@ def held_now(holds: list[Hold]) -> list[Hold]:
 
 
 async def orders_for(snapshot: Snapshot, agent_id: str) -> list[wire.EndHold]:
-    """Return the messages that order an agent to end the debugging pauses of failed steps.
+    """Return the messages to send to an agent so that it ends the debugging pauses of failed steps.
 
-    There is one for each pause whose outcome has been decided and that the agent has not ended yet.
+    A pause gets a message once its outcome, such as resuming the task, has been decided, and until the agent has ended
+    the pause.
     """
     return [
         wire.EndHold(attempt_id=attempt_id, number=number, outcome=HoldOutcome(outcome), by=by or "")

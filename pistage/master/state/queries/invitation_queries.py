@@ -15,10 +15,10 @@ ID_CHARS: Final = 12  # length of the digest prefix that serves as a join token'
 
 
 async def invitations(snapshot: Snapshot, now: int, token_digest: str) -> list[Row]:
-    """Return all join tokens, with the column `is_open` for those that agents can still use.
+    """Return all join tokens, with which agents join the cluster.
 
-    `token_digest` identifies the current cluster token. A join token that was created under a different cluster token
-    cannot be used.
+    The column `is_open` is true for tokens that are still usable. A join token is usable only under the cluster token
+    that it was created with, and `token_digest` is the digest of the current cluster token.
     """
     return await snapshot.rows(_INVITATIONS, (now, token_digest))
 
@@ -111,9 +111,10 @@ OR EXISTS (SELECT 1 FROM agent_credential WHERE (agent_id = ?1 OR name = ?1) AND
 
 
 async def credential(snapshot: Snapshot, digest: str) -> Row | None:
-    """Look up an agent's credential by the digest of its secret, or return None.
+    """Look up an agent's credential by the digest of its secret, or return None if there is no match.
 
-    The row has `agent_id`, `revoked_at`, `granted_from` and `once`.
+    The row names the agent (`agent_id`) and the time of any revocation (`revoked_at`). It also has the columns
+    `granted_from` and `once` of the table `agent_credential`.
     """
     return await snapshot.row(
         "SELECT agent_id, revoked_at, granted_from, once FROM agent_credential WHERE digest = ?", (digest,)

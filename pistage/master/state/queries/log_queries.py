@@ -47,7 +47,7 @@ class AttemptOrigin(NamedTuple):
     matrix: str | None = None
 
     def is_of(self, task: str | None) -> bool:
-        """Return whether this attempt matches a filter by task name.
+        """Return whether this attempt belongs to the task named `task`, for filtering logs by task.
 
         The name of a matrix matches the attempts of all its jobs, and None matches every attempt.
         """
@@ -55,9 +55,10 @@ class AttemptOrigin(NamedTuple):
 
 
 async def attempts_with_output(snapshot: Snapshot, run_id: str) -> dict[str, AttemptOrigin]:
-    """Map the id of each attempt whose logs are shown with a run to its `AttemptOrigin`, which identifies its task.
+    """Return the task name and attempt number of each attempt in a run's logs, keyed by attempt id.
 
-    For tasks that a retry carried over, this includes the attempts of the earlier run.
+    If the run is a retry that took some task results from an earlier run, the earlier attempts of those tasks are
+    included.
     """
     return {row[0]: AttemptOrigin(*row[1:]) for row in await snapshot.rows(_ATTEMPTS_WITH_OUTPUT, (run_id,))}
 
@@ -70,9 +71,9 @@ WHERE task.run_id = ?
 
 
 async def output_dropped(snapshot: Snapshot, run_ids: Sequence[str]) -> dict[str, tuple[int, str]]:
-    """Return when (milliseconds UTC) and why logs were deleted, for each given run that has lost them.
+    """Map the id of each given run whose logs were deleted to the time and reason of the deletion.
 
-    Deleted runs are included.
+    The time is in milliseconds UTC. Runs that were themselves deleted are included.
     """
     ids = json.dumps(list(run_ids))
     return {row["id"]: (row["at"], row["reason"]) for row in await snapshot.rows(DROPPED, (ids, ids))}

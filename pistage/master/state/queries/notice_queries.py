@@ -50,7 +50,7 @@ async def waiting(snapshot: Snapshot) -> list[WaitingNotice]:
 
 
 async def waiting_among(snapshot: Snapshot, keys: Iterable[Key]) -> list[WaitingNotice]:
-    """Return the notifications with these keys that are still pending."""
+    """Return the notifications that have one of the given `keys` and are still waiting to be sent."""
     wanted = sorted(keys)
     found: list[WaitingNotice] = []
     for start in range(0, len(wanted), _READ_AT_ONCE):
@@ -71,8 +71,8 @@ def _waiting(row: Row) -> WaitingNotice:
 class Notice(Frozen):
     """A notification with everything needed to send it.
 
-    `receiver` is the notification channel, and `told` is the message's content. Each is None if it cannot be read from
-    the database.
+    The field `receiver` is the notification channel to send to, and the field `told` is the content of the message.
+    Either field is None if its value cannot be read from the database.
     """
 
     key: Key

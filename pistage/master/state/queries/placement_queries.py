@@ -40,9 +40,9 @@ async def movable_attempts(snapshot: Snapshot) -> list[UnplacedAttempt]:
 
 
 async def fits_other_agent(snapshot: Snapshot, attempt_id: str) -> bool:
-    """Return whether another agent could run an attempt's task, now or once it has capacity.
+    """Return whether the task of an attempt could run on an agent other than the assigned one.
 
-    Agents that rejected the task are excluded.
+    Agents that are busy at the moment count, but agents that have rejected the task do not.
     """
     row = await snapshot.row(_TASK_OF, (attempt_id,))
     if row is None:

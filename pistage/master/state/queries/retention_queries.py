@@ -135,7 +135,10 @@ async def every_pipeline(snapshot: Snapshot) -> list[Pipeline]:
 
 
 async def history(snapshot: Snapshot, pipeline: Pipeline, *, is_untrusted: bool | None = None) -> RetainedTotals:
-    """Count a pipeline's finished, unpinned runs, whether or not they still have logs."""
+    """Count the finished, unpinned runs of a pipeline, in order to apply the retention policy.
+
+    Runs whose logs were already deleted are counted too.
+    """
     sql = "SELECT COUNT(*) FROM run WHERE project = ? AND name = ? AND finished_at IS NOT NULL AND is_pinned = 0"
     count = await snapshot.value(f"{sql} AND {_IS_OF_TRUST}", (*pipeline, is_untrusted))
     return RetainedTotals(runs=int(count), output_bytes=0)

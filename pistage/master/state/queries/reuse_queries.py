@@ -158,16 +158,18 @@ async def result(snapshot: Snapshot, run_id: str, key: str, now_ms: int) -> tupl
 
 
 async def last_with_key(snapshot: Snapshot, key: str) -> Row | None:
-    """Return the most recent task with the reuse `key` that had to run because it found no earlier result to reuse, or
-    None.
+    """Return the latest task with this reuse `key` that ran because no earlier result was reusable.
+
+    Tasks with the same reuse key can share a result. Return None if there is no such task.
     """
     return await snapshot.row(_LAST_WITH_KEY, (key,))
 
 
 async def last_result(snapshot: Snapshot, run_id: str, task: str, refs: Iterable[str]) -> Row | None:
-    """Return a task's most recent stored result, whether or not its reuse key matches the current one.
+    """Return the latest result that was stored for reuse by a task, even if the task's inputs have changed.
 
-    The Git refs in `refs` are tried in order until one has a result. Return None if none does.
+    The result's reuse key is not compared with the task's current key. The Git refs in `refs` are tried in order.
+    Return None if no ref has a result.
     """
     for ref in refs:
         if (row := await snapshot.row(_LAST_RESULT, (run_id, task, ref))) is not None:
@@ -176,9 +178,9 @@ async def last_result(snapshot: Snapshot, run_id: str, task: str, refs: Iterable
 
 
 async def of_run(snapshot: Snapshot, run_id: str) -> dict[int, TaskReuse]:
-    """Report for a run's tasks with `reuse` whether each reused an earlier result, with the reason and the time saved.
+    """Report which tasks of a run reused an earlier result instead of running, keyed by task position.
 
-    The result is keyed by task position.
+    Only tasks with the `reuse` setting are included. Each entry also has the reason and the time saved.
     """
     return {
         position: {"is_hit": state == "hit", "reason": reason, "saved_s": saved_ms and max(0, saved_ms) / 1000}

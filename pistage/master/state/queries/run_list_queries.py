@@ -57,10 +57,10 @@ class RunFilter(Frozen):
 async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor: str | None) -> Sequence[Row]:
     """Return up to `count` runs that match the filter `wanted`, newest first.
 
-    With a `cursor`, only runs with a lower id are returned.
+    `cursor` is a run id for pagination: if given, only runs with a lower id are returned.
 
-    The query uses the index on pipeline name or on state if that narrows the search enough. Otherwise it scans the
-    project's index, which includes the columns of most other conditions.
+    The query uses the SQL index on pipeline name or on run state if either narrows the search enough. Otherwise the
+    query scans the index on project, which includes the columns of most other conditions.
     """
     also = _conditions_of(wanted, cursor)
     if wanted.git is not None:
@@ -88,10 +88,10 @@ async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor:
 async def _newest_of_commits(
     snapshot: Snapshot, wanted: RunFilter, git: GitFilter, also: _Conditions, count: int
 ) -> Sequence[Row]:
-    """Return the newest `count` runs for a run list that is filtered by Git context (`git`), such as a commit or a
-    branch.
+    """Return the newest `count` runs for a run list that is filtered by Git fields, such as the branch.
 
-    The query uses the SQL index for the most selective of these fields.
+    `git` holds the Git filters, and `wanted` the whole filter. The query uses the SQL index of the most selective Git
+    field.
     """
     if wanted.name is not None:
         also.add_one_of("name", await matching_pipeline_names(snapshot, wanted.project, wanted.name))
@@ -133,9 +133,9 @@ def _by_states(wanted: RunFilter) -> RunFilter:
 
 
 async def _names_of(snapshot: Snapshot, wanted: RunFilter) -> Sequence[str] | None:
-    """Return the pipeline names that match a filter for the run list.
+    """Return the pipeline names that match `wanted`, the filter of a request to list runs.
 
-    Return None if the filter does not restrict names, or if too many names match to list them.
+    Return None if the filter does not restrict names, or if more than `_NAMES_MAX` names match.
     """
     if wanted.name_part is None:
         return None if wanted.name is None else await matching_pipeline_names(snapshot, wanted.project, wanted.name)

@@ -360,7 +360,10 @@ async def events_after(snapshot: Snapshot, run_id: str, after: int, count: int) 
 
 
 async def retries_and_cancellations(snapshot: Snapshot, run_id: str) -> list[Row]:
-    """Return a run's task retry and cancellation events in order, to explain how its tasks finished."""
+    """Return the events in which a run's tasks were retried or cancelled, in order.
+
+    These events are used to explain how each task finished.
+    """
     return await snapshot.rows(_EVENTS, (run_id,))
 
 

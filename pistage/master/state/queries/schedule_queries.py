@@ -95,8 +95,9 @@ async def files_with_schedules(snapshot: Snapshot, repository_id: str) -> set[st
 
 
 async def queue_of(snapshot: Snapshot, group: str) -> tuple[int, bool]:
-    """Return two facts about a concurrency group: the number of runs waiting in it, and whether the pipeline of any
-    unfinished run names this group explicitly.
+    """Return how many runs are waiting in a concurrency group, and whether the group is explicit.
+
+    A group is explicit if the pipeline of any unfinished run refers to the group by name.
     """
     ((waiting, named),) = await snapshot.rows(_QUEUE, (group,))
     return waiting, named > 0

@@ -94,9 +94,9 @@ ORDER BY attempt.fence, attempt.id
 
 
 def schedulable(change: Change) -> Change:
-    """Protect the scheduler from a task whose requirements on agents cannot be parsed.
+    """Filter a state change, so that the scheduler never gets a task with unparsable agent requirements.
 
-    If `change` queues such a task, return a change that marks it as not queued instead. Return any other change as is.
+    If `change` queues such a task, return a change that removes the task from the queue. Return any other change as is.
     """
     if isinstance(change, TaskQueued) and not _can_be_read(change.task.demand):
         return TaskUnqueued(run_id=change.task.run_id, position=change.task.position)

@@ -123,10 +123,10 @@ async def given_until(snapshot: Snapshot, at: int) -> list[tuple[str, str]]:
 
 
 def sources_with_given_secrets(state: Path) -> Iterator[str]:
-    """Yield each stored pipeline file that may refer to a secret supplied at submission, that is, each one that
-    contains the name prefix `SECRET_GIVEN`.
+    """Yield each stored pipeline file that may refer to a secret that was submitted along with a run.
 
-    This call blocks while it reads the database file `state`.
+    The names of such secrets start with `SECRET_GIVEN`, so the files are searched for that text. This call blocks while
+    it reads the database file `state`.
     """
     with closing(connect_reader(state)) as db:
         db.execute("BEGIN")  # read all tables consistently, because a reference may move between them

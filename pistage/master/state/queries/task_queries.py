@@ -119,12 +119,12 @@ async def due_to_resolve(snapshot: Snapshot, count: int) -> list[Row]:
 
 
 async def needed_by(snapshot: Snapshot, due: Row, read: Sequence[str]) -> tuple[int, list[Row]]:
-    """Load the upstream tasks whose outputs are needed to evaluate the runtime expressions of the task `due`.
+    """Load the upstream tasks whose outputs are needed to evaluate a task's runtime expressions.
 
-    `read` names the tasks whose outputs the expressions read.
+    `due` is the row of the task to evaluate, and `read` names the tasks whose outputs the expressions refer to.
 
-    Return the total length of those outputs, and the rows of the tasks that `due` depends on. No rows are returned if
-    that length exceeds the limit.
+    Return the total length of those outputs, and the rows of the upstream tasks. The list of rows is empty if the
+    length exceeds `READ_OUTPUTS_CHARS_MAX`.
     """
     about = (due["run_id"], due["needs"], json.dumps(read))
     size = int(await snapshot.value(_READ_CHARS, about) or 0)

@@ -39,7 +39,8 @@ WHERE (?1
 async def users(snapshot: Snapshot, after: str, count: int) -> list[Row]:
     """Return a page of users, ordered by name.
 
-    `roles` is a JSON list of project and role pairs, in which a project can appear twice.
+    In each row, the column `roles` is a JSON list of the user's (project, role) pairs. The same project can appear in
+    two pairs.
     """
     return await snapshot.rows(f"{_USERS} WHERE name > ? ORDER BY name LIMIT ?", (after, count))
 

@@ -28,10 +28,10 @@ async def of_user(snapshot: Snapshot, name: str, now: int) -> list[Row]:
 
 
 async def stop_reason(snapshot: Snapshot, kind: DependentKind, project: str, name: str, *makers: str) -> str:
-    """Explain why a trigger or notification channel has stopped working, or return "" if it has not.
+    """Return a message if a trigger or notification channel is disabled because a user lost access.
 
-    It stops if one of `makers`, the users that it depends on, was removed or is no longer an editor of the project. The
-    state machine applies the same rule.
+    `makers` are the users that the trigger or channel depends on. Each must still exist and be an editor of the
+    project, and the result is "" if they all are. The Raft state machine applies the same rule.
     """
     for maker in makers:
         ((was_user, is_editor),) = await snapshot.rows(_STANDING, (maker, project))

@@ -69,10 +69,10 @@ class OrderedDeployment(Frozen):
 
 
 class DeploymentCase(Frozen):
-    """All data that the leader needs to decide whether one waiting deployment may proceed, such as the environment's
-    rule and its earlier deployments.
+    """The data from which the leader decides whether a waiting deployment may proceed.
 
-    `fence` is the version number that the environment's state had when this data was read.
+    This includes the access rule of the target environment and the earlier deployments to that environment. `fence` is
+    the version number of the environment's state at the time the data was read.
     """
 
     run_id: str

@@ -71,13 +71,13 @@ async def success_of(snapshot: Snapshot, name: str, run_id: str) -> Row | None:
 
 
 async def previous_success(snapshot: Snapshot, project: str, name: str) -> Row | None:
-    """Return the deployment that a rollback of an environment returns to by default, or None if there is none.
+    """Return the deployment that a rollback of an environment restores by default, or None.
 
-    Normally, the target is the release that was last deployed successfully before the current release first appeared. A
-    second rollback therefore goes further back. If the latest deployment is a rollback that did not succeed, the target
-    is the same as for that rollback.
+    The target is the last release that was deployed successfully before the current release first appeared. For
+    example, after the releases A, B and C, one rollback restores B and a second one restores A. If the latest
+    deployment is a rollback that did not succeed, the target is that rollback's target.
 
-    Of several deployments of the target release, the last successful one is returned.
+    If the target release was deployed several times, its last successful deployment is returned.
     """
     row = await current(snapshot, project, name)
     if row is not None and not (row["is_rollback"] and row["state"] != State.SUCCEEDED):

@@ -109,14 +109,15 @@ async def heads(snapshot: Snapshot, repository_id: str, prefix: str, after: tupl
 async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[HeadRun]:
     """Return the runs that determine the status shown for a branch, tag or pull request (`head`).
 
-    For each pipeline file, these are the newest runs on the ref's latest commit. If a `paths` filter skipped the file,
-    the earlier run that justified the skip is used. If there is neither, the file's newest run on the ref is used.
+    For each pipeline file, the newest runs on the ref's latest commit are used. If a `paths` filter skipped the file,
+    the earlier run that justified the skip is used. Failing both, the file's newest run on the ref is used.
 
-    A pull request includes the runs of its source branch. If a push started a run, a scheduled run counts only if it
-    failed later. Deleted files and manual runs are ignored. The file name "" represents a whole commit that could not
-    be read.
+    A pull request includes the runs of its source branch. If a file has both a run from a push and a scheduled run, the
+    scheduled run counts only if it is a later failure. Deleted files and manual runs are ignored. The file name ""
+    represents a whole commit that could not be read.
 
-    A successful run is not marked `is_current` if a failed run for the same commit status was deleted.
+    Deleting a failed run does not make a commit pass: a successful run for the same commit status is then not marked
+    `is_current`.
     """
     project, ref = repository["project"], head["ref"]
     about: PullRequest | None = head["pull_request"] and codec.from_json(PullRequest, head["pull_request"])
@@ -155,10 +156,10 @@ async def pull_request_runs(snapshot: Snapshot, repository: Row, commit: str) ->
 
 
 def due_files(head: Row) -> dict[str, bool]:
-    """Return which pipeline files needed a run for the latest commit of a branch, tag or pull request, whose row is
-    `head`.
+    """Map each pipeline file to whether the latest commit of a ref required a run of that file.
 
-    The result maps each file to True or False. It is empty if this information was not recorded.
+    `head` is the database row of the ref: a branch, tag or pull request. The result is empty if the row does not record
+    this information.
     """
     if head["skips"] is None:
         return {}

@@ -61,14 +61,13 @@ class LastPass(Frozen):
 async def last_passes(
     snapshot: Snapshot, repository_id: str, git: GitFacts, key: str, *, tree: tuple[str, str] = ("", "")
 ) -> list[LastPass]:
-    """Load the commits at which a repository's tasks last succeeded, so that tasks whose files have not changed since
-    can be skipped.
+    """Load the commits at which a repository's tasks last succeeded, in order to skip unchanged tasks.
 
-    `git` is the Git context of the new run. Records for its ref come first, then those for the default branch, then
-    those for any ref. Each group is ordered newest first.
+    `git` is the Git context of the new run. Successes on the new run's ref come first, then successes on the default
+    branch, then successes on any ref. Each group is ordered newest first.
 
-    For a local working tree, pass an empty `repository_id`, and the project and pipeline name as `tree`. Only that
-    pipeline is then loaded.
+    For a run of a local working tree, pass an empty `repository_id`, and pass (project, pipeline name) as `tree`. Only
+    the tasks of that pipeline are then loaded.
     """
     refs = (git.ref, BRANCHES + git.default_branch, ANY_REF) if repository_id else ("",)
     own = (git.file if repository_id else tree[1], key)

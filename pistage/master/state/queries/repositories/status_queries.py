@@ -39,11 +39,10 @@ ORDER BY task.position
 
 
 class OpenStatus(Frozen):
-    """The state of one ref's run, as input for a commit status that must be posted to the Git provider.
+    """A commit status that is yet to be posted to the Git provider, with the state of the run behind it.
 
-    If several refs point to the same commit, their states are combined into one status.
-
-    `posted` and `problem` record the outcome of the latest attempts to post the status.
+    Each instance covers one ref. If several refs point to the same commit, their instances are combined into one
+    status. `posted` and `problem` record the outcome of the latest attempts to post the status.
     """
 
     run_id: str

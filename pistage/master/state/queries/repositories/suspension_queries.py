@@ -42,10 +42,10 @@ ORDER BY branch
 async def suspended(
     snapshot: Snapshot, project: str, *, secret: str | None = None, repository: str | None = None
 ) -> list[SuspendedBinding]:
-    """List, in JSON form, the suspended permissions of repositories or branches to use a project's secrets, each with
-    the reason.
+    """List the repositories and branches whose access to a secret of the project is suspended.
 
-    `secret` and `repository` optionally filter the list.
+    Each JSON item names the secret, the repository, the branch and the reason. `secret` and `repository` optionally
+    filter the list.
     """
     return [
         {

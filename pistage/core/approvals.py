@@ -133,11 +133,10 @@ def _refusal_by_definition(who: Approver, terms: ApprovalTerms) -> PistageError 
 
 
 def satisfies_approved_by(who: Approver, terms: ApprovalTerms, approved_by: Sequence[str]) -> bool:
-    """Return whether an approval by `who` gives a task access to a secret that requires one of the approvers in
-    `approved_by`.
+    """Return whether an approval by `who` unlocks a secret that requires approval by certain users.
 
-    `who` must be a human user on that list who did not cause the run. The keys `by` and `self` in the pipeline file
-    have no effect on this check.
+    `approved_by` lists the approvers that the secret accepts. `who` must be a human user who matches that list and did
+    not cause the run. The pipeline file's own approval settings, `by` and `self`, have no effect on this check.
     """
     return who.is_person and not who.is_named_in(terms.starters) and who.is_among(approved_by)
 

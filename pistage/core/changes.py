@@ -103,10 +103,11 @@ class AttemptReturned(Frozen, kw_only=False):
 
 
 class GangBound(Frozen, kw_only=False):
-    """Scheduler event: the agent for a group of tasks that must share one (a "gang") may have changed.
+    """Scheduler event that updates which agent a group of co-located tasks (a "gang") must run on.
 
-    It is sent when an agent gives back one of their attempts without starting it. `agent_id` is the agent that ran an
-    earlier attempt of these tasks, or None if there is none.
+    Co-located tasks share networks or volumes, so they all need the same agent. The event is sent when an agent gives
+    back an attempt of such a task without starting the attempt. `agent_id` is the agent that ran an earlier attempt of
+    the group, or None if no agent did.
     """
 
     run_id: str
@@ -171,9 +172,10 @@ class QueueChanged(Frozen, kw_only=False):
 
 
 class QueueScopeChanged(Frozen, kw_only=False):
-    """Scheduler event that sets whether queue limits count runs per project or across all projects.
+    """Scheduler event that sets whether a queue's limit on concurrent runs applies to each project separately.
 
-    Runs are counted across all projects in a cluster that does not isolate projects yet.
+    `is_by_project` is false until the cluster has turned on project isolation. The runs of all projects then share the
+    limit.
     """
 
     is_by_project: bool

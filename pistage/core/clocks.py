@@ -73,13 +73,12 @@ class ClockAgreement:
         self._is_by_majority = False
 
     def look(self, own: int, others: Collection[int], now_ms: int, *, witness: int | None = None) -> int:
-        """Choose which clock to trust: this machine's (`own`) or one of the other machines' (`others`).
+        """Choose and return the clock to trust: this machine's (`own`) or another machine's (`others`).
 
-        Return the chosen clock.
+        Each clock is given as the time that it showed when this machine booted. `now_ms` is the time since that boot.
 
-        Each clock is represented by its base, the time that it showed when this machine booted. `now_ms` is the time
-        since that boot. `witness` is a further base that only breaks ties: if there are just two clocks on the first
-        call and they differ, the one closer to it wins.
+        `witness` is an extra clock that only breaks ties. If the first call has just two clocks and they differ, the
+        clock that is closer to `witness` wins.
         """
         clocks = sorted((own, *others))
         middles = clocks[(len(clocks) - 1) // 2], clocks[len(clocks) // 2]
@@ -106,11 +105,10 @@ class ClockAgreement:
 
 
 class ConservativeBase:
-    """A cautious estimate of this machine's boot time, which protects irreversible actions such as deletions from clock
-    jumps.
+    """A boot time for this machine that lags behind forward clock jumps, so that nothing is deleted early.
 
-    Callers add the time since boot to get the current time. If the clock jumps forward, the estimate follows only after
-    an hour, so a time that is computed from it has certainly passed.
+    Callers add the time since boot to `base_ms` to get the current time for irreversible actions. If the clock jumps
+    forward, `base_ms` follows only after an hour. The computed time has therefore certainly passed.
     """
 
     def __init__(self, base_ms: int) -> None:

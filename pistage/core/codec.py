@@ -66,7 +66,11 @@ def from_json_or_none(kind: Any, text: str | bytes) -> Any:
 
 
 def _readable(kind: Any) -> Any:
-    """Return the type to decode as. The base class of a tagged union is replaced by the union of its subclasses."""
+    """Return the type that the JSON decoder needs in order to decode a value of the class `kind`.
+
+    If `kind` is the base class of a tagged union, the result is the union of its subclasses, so that the tag can select
+    a subclass. Any other type is returned unchanged.
+    """
     is_family = isinstance(kind, type(Tagged)) and not hasattr(kind, "kind")
     return reduce(or_, kind.__subclasses__()) if is_family else kind
 

@@ -104,9 +104,10 @@ def demand_with(
     event: str | None = None,
     needs_dates: bool = False,
 ) -> Demand:
-    """Return a task's requirements on its agent, with the label `constraints` added to its own.
+    """Compute what a task requires of an agent, such as resources, labels and features.
 
-    `gang` lists the other tasks that must run on the same agent.
+    `constraints` are label constraints that apply in addition to those of the task. `gang` lists the other tasks that
+    must run on the same agent.
     """
     task = replace(task, constraints=(*task.constraints, *constraints))
     of_run = _features_of_run(is_of_commit=is_of_commit, event=event)

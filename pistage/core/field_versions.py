@@ -15,10 +15,10 @@ from pistage.value import Frozen, default_of, fields
 
 
 class Since(Frozen, kw_only=False):
-    """`Annotated` metadata that gives the Raft command version in which a field was introduced.
+    """A type annotation that marks a field of a Raft command as new in the command version `version`.
 
-    Older masters would ignore the field, so any non-default value requires this version. If `is_new` is set, only the
-    values for which it returns true require it.
+    Masters of older releases would ignore the field, so a command that sets the field to a non-default value requires
+    that version. With the predicate `is_new`, only the values for which the predicate is true require the version.
     """
 
     version: int

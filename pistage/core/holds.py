@@ -9,10 +9,10 @@ import shlex
 
 
 def hint_without_hold(title: str, state: str) -> str:
-    """Return the hint for a user who tries to debug a run or task that has no paused step.
+    """Suggest a command to a user who tries to debug a run or task in which no step is paused.
 
-    For a failed or lost one, the hint shows how to retry it with pausing enabled. `title` is the run's title, such as
-    CI#12.
+    If `state` is failed or lost, the command retries the run and pauses a step that fails. Otherwise the command is
+    `pistage why`. `title` is the run's title, such as CI#12.
     """
     if state in {"failed", "lost"}:
         return f"pistage retry --failed --hold 30m {shlex.quote(title)} reruns it and pauses when a step fails"

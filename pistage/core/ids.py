@@ -19,12 +19,13 @@ def make_id(at_ms: int, entropy: bytes) -> str:
 
 
 def next_id(last: str, at_ms: int, entropy: bytes) -> str:
-    """Return a new ID that is greater than `last` (unless that is ""), even within one millisecond or after a clock
-    step.
+    """Generate an ID that sorts after the previous ID `last`, even if the clock has not advanced.
 
-    IDs serve as keys, so the increment over `last` is a random 72-bit number, not 1 as in the ULID specification. A
-    `last` that is more than `ID_AHEAD_MAX_MS` in the future came from a wrong clock and is ignored, because searches by
-    time rely on the timestamps in IDs.
+    `last` is "" if there is no previous ID. If the time `at_ms` does not give a greater ID, a random 72-bit number is
+    added to `last`. The ULID specification adds 1, but IDs serve as keys and must not be predictable.
+
+    A `last` that is more than `ID_AHEAD_MAX_MS` in the future came from a wrong clock. Such an ID is ignored, because
+    searches by time rely on the timestamps in IDs.
     """
     fresh = make_id(at_ms, entropy)
     if fresh > last or time_of(last) > at_ms + limits.ID_AHEAD_MAX_MS:

@@ -85,10 +85,10 @@ class Receiver(Frozen):
     format: Annotated[NoticeFormat, Since(5)] = "json"  # body format when there is no template
 
     def is_told_of(self, pipeline: str, end: str) -> bool:
-        """Return whether this notification channel subscribes to `end`, such as `failed` or `fixed`, for the given
-        pipeline.
+        """Return whether this notification channel subscribes to a certain result or event of `pipeline`.
 
-        Only the channel's own settings are considered, not the key `notify` in the pipeline file.
+        `end` names the result or event, such as `failed` or `fixed`. Only the channel's own settings are considered,
+        not the key `notify` in the pipeline file.
         """
         return end in occasions_of(self) and (self.pipelines is None or pipeline in self.pipelines)
 

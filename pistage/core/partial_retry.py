@@ -46,10 +46,12 @@ def kept_when_retrying_failed(tasks: Sequence[RetryCandidate]) -> tuple[str, ...
 
 
 def kept_when_retrying_from(tasks: Sequence[RetryCandidate], start: str) -> tuple[str, ...]:
-    """Return the tasks that keep their results when `start`, the failed tasks, and all tasks that they affect are
-    retried.
+    """Return the tasks that need not run again when a user retries a run from the task `start`.
 
-    Raise a `not_found` error if there is no task `start`, and a `conflict` error if the plan skips it.
+    The retry reruns `start`, the failed tasks, and every task that these affect, such as their dependents. The returned
+    tasks keep their earlier results.
+
+    Raise a `not_found` error if there is no task `start`, and a `conflict` error if the plan skips that task.
     """
     found = next((task for task in tasks if task.name == start), None)
     if found is None:
@@ -67,11 +69,13 @@ def kept_when_retrying_from(tasks: Sequence[RetryCandidate], start: str) -> tupl
 
 
 def kept_when_rolling_back(tasks: Sequence[RetryCandidate], start: str, title: str) -> tuple[str, ...]:
-    """Return the tasks that keep their results in a rollback, which repeats the deployment task `start` of an earlier
-    run.
+    """Return the tasks that need not run again when an environment is rolled back to an earlier run.
 
-    These are the successful tasks that do not have to run again with `start`. Raise a `conflict` error if the rollback
-    needs artifacts that have been removed. `title` names the earlier run in that error.
+    A rollback repeats the deployment task `start` of that run. The returned tasks are those that succeeded and that
+    repeating `start` does not affect. They keep their results.
+
+    Raise a `conflict` error if the rollback needs artifacts that have been removed. `title` names the earlier run in
+    that error.
     """
     begun = [start, *(task.name for task in tasks if task.leg_of == start)]
     again = _run_again([replace(task, lacks_files_of=()) for task in tasks], begun)
@@ -89,11 +93,10 @@ def _without(tasks: Sequence[RetryCandidate], begun: Sequence[str]) -> tuple[str
 
 
 def _replaced_before(tasks: Sequence[RetryCandidate], again: set[str]) -> set[str]:
-    """Return the deployment tasks that a retry must also rerun because a newer deployment has replaced what they
-    deployed.
+    """Return the deployment tasks that a retry must repeat because a newer deployment replaced theirs.
 
-    `again` holds the tasks that the retry reruns anyway. Only deployments that these depend on, directly or indirectly,
-    are returned, since these tasks cannot rely on their old results.
+    `again` holds the tasks that the retry reruns anyway. A deployment task is returned only if a task in `again`
+    depends on it, directly or indirectly, and would otherwise run against the wrong deployed version.
     """
     needs = {task.name: list(task.needs) for task in tasks}
     for task in tasks:

@@ -48,9 +48,10 @@ def typical_duration_s(timings: Sequence[Timing]) -> float | None:
 
 
 def change(newest_first: Sequence[Timing]) -> float | None:
-    """Return the relative change in median duration from the older half of the successes to the newer half.
+    """Return the trend in the duration of successful runs, tasks or steps: 0.2 means 20 % slower.
 
-    Return None if there are too few successes.
+    The median duration of the newer half is compared with that of the older half. Return None if there are too few
+    successes.
     """
     durations = _durations(newest_first, {State.SUCCEEDED})
     half = len(durations) // 2

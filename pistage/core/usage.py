@@ -54,11 +54,12 @@ class StepLoad(Frozen):
 
 
 def usage_hint(own: StepLoad, reserved: Resources, most: StepLoad | None) -> str:
-    """Return advice to raise or lower a step's CPU or memory request, or "" if the request suits its usage (`own`).
+    """Return advice to raise or lower the CPU or memory that a step reserves, or "" if none is needed.
 
-    A step that came close to a limit is advised to raise it. The advice to lower a request goes only to the step with
-    the highest usage among the task's steps with that same request. `most` is that highest usage, or None if some of
-    those steps did not run.
+    `own` is the step's measured usage. If the usage came close to a limit, the advice is to raise that limit.
+
+    Several steps of a task may have the same reservation. Only the step that used the most is advised to lower the
+    reservation. `most` is the highest usage among those steps, or None if some of them did not run.
     """
     hints = []
     if memory := reserved.memory_bytes:

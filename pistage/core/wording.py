@@ -1,11 +1,13 @@
-"""Display wording for stored reasons and error messages.
+"""Rewrites stored reasons and error messages into the wording that users should see.
 
-Some strings are data: the state machine stores or digests them, or they are part of a plan. Masters of different
-releases must produce the same bytes, so these strings can never be edited. `displayed` rewords them as they leave the
-master, which also covers the history of older releases. Code that compares a stored string must do so before that.
+The state machine stores or hashes some messages, and others are part of a plan. Masters of different releases must
+produce the same bytes, so these messages can never be edited in the code. Instead, `displayed` rewords them as they
+leave the master, which also covers the history of older releases. Code that compares a stored message must use the
+original.
 
-A template matches only at the start of a string, or directly after another template: at its `{reason}`, or after "; ".
-Rewording stops at the first part that no template matches, so quoted names, comments and logs remain unchanged.
+Stored messages are recognized by templates. A template matches only at the start of a string, or directly after another
+template: at that template's `{reason}`, or after "; ". Rewording stops at the first part that no template matches, so
+quoted names, comments and logs remain unchanged.
 """
 
 from __future__ import annotations

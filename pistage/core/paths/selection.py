@@ -143,11 +143,11 @@ def _name(part: str) -> str:
 
 
 def _apart(pieces: Sequence[str], between: str) -> str:
-    """Build the regular expression for a glob such as `a*b*c` from its parts, without catastrophic backtracking.
+    """Build the regular expression for a glob such as `a*b*c`, avoiding catastrophic backtracking.
 
-    `pieces` are the expressions for `a`, `b` and `c`, and `between` is the one for the wildcard. Each part except the
-    last is matched only at its earliest position. A later position could not be better, and trying them all would take
-    exponential time.
+    `pieces` holds the regular expressions for `a`, `b` and `c`, and `between` is the regular expression for `*`. Each
+    part except the last is matched only at its earliest position. Later positions cannot produce more matches, and
+    trying them all would take exponential time.
     """
     first, *others = pieces
     if not others:

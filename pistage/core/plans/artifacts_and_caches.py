@@ -45,11 +45,12 @@ class FilesFrom(Frozen):
 
 
 class Cache(Frozen):
-    """A cache: files in a step's container that are restored in later runs of the pipeline.
+    """A step's `cache` setting: files that are saved after the step and restored before it in later runs.
 
-    `paths` and `files` are globs, either absolute or relative to the step's working directory. `paths` are restored
-    before the step and saved after it, under `key` and the hash of `files`. If no cache has that hash, the newest one
-    with the same key is restored.
+    `paths` selects the files to cache. `files` selects the files, such as lock files, whose hash identifies the cache
+    together with `key`. If no saved cache has that hash, the newest cache with the same key is restored.
+
+    `paths` and `files` are globs, either absolute or relative to the step's working directory.
     """
 
     paths: tuple[str, ...]

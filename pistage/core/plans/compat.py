@@ -121,8 +121,10 @@ def compat_variables(compat: Compat, git: GitFacts | None, own: Mapping[str, str
 
 
 def is_set_by(compat: Compat, name: str) -> bool:
-    """Return whether steps that emulate the CI system `compat` get the variable `name` wherever that system would set
-    it.
+    """Return whether Pistage provides the variable `name` when it emulates GitHub Actions or GitLab CI.
+
+    `compat` selects the emulated system. A variable counts even if that system sets it only in some runs. The importers
+    use the result to find scripts that read a variable which would be missing.
     """
     return name in compat_names(compat) or (name.isupper() and f" {name}=" in _BEFORE[compat])
 

@@ -24,8 +24,9 @@ _ACCOUNT: Final = rf"[A-Za-z0-9_.@+$\\{_NON_ASCII}-]*"
 
 
 class Alphabet(Enum):
-    """A kind of string that is passed to a container engine, such as an image name, with the pattern that it must match
-    and a description of that pattern.
+    """The allowed syntax for each kind of string that is passed to a container engine, such as image names.
+
+    Each member has a regular expression, and a description of the syntax for error messages.
     """
 
     MOUNT_PATH = (

@@ -39,10 +39,10 @@ def external_name(project: str, name: str) -> str:
 
 
 def with_external_names(plan: Plan, task: Task, project: str) -> tuple[Plan, Task]:
-    """Prefix the names of external volumes and networks with the project, so that projects cannot use each other's.
+    """Add the project's name to external volume and network names, to isolate projects from each other.
 
-    Return the renamed plan and `task`, which is one of its tasks. Raise `ReservedNameError` if a name already has the
-    reserved prefix.
+    `task` is a task of `plan`. Return copies of both that use the new names. Raise `ReservedNameError` if a name in the
+    plan already has the prefix that is reserved for this purpose.
     """
     volumes = {one.name: external_name(project, one.name) for one in plan.volumes if one.is_external}
     networks = {one.name: external_name(project, one.name) for one in plan.networks if one.is_external}

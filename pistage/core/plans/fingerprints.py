@@ -1,4 +1,7 @@
-"""Task fingerprints, with which path filters (`paths`) compare a plan's tasks with those of another run."""
+"""Digests ("fingerprints") of task definitions, which show whether a task changed between two runs.
+
+Path filters (`paths`) use this comparison when they decide whether a task can be skipped.
+"""
 
 from __future__ import annotations
 

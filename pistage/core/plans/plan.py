@@ -80,7 +80,7 @@ class OnPartition(StrEnum):
 
 
 class Workspace(StrEnum):
-    """Whether the containers of a task share one /workspace or each have their own."""
+    """A task's setting for the directory /workspace: shared by all its containers, or separate for each."""
 
     SHARED = "shared"
     OWN = "own"  # a separate workspace per container

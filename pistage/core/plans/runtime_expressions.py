@@ -53,9 +53,9 @@ class LateText(Frozen):
 
 
 class LateKind(StrEnum):
-    """The part of a task that a runtime expression fills in, such as a variable, an image or a condition.
+    """The kind of task setting, such as a variable or an image, whose value is computed during the run.
 
-    In the comments on the members, `at` and `name` are the fields of `LateValue` that locate this part.
+    The comments below explain how the fields `at` and `name` of a `LateValue` identify the exact setting for each kind.
     """
 
     ENV = "env"  # the variable `name` of the step or service `at`
@@ -99,9 +99,9 @@ class Matrix(Frozen):
 
 
 def has_newer_type(declared: str) -> bool:
-    """Return whether a task output uses the type `date` or `version`, which Pistage 0.3.0 cannot check.
+    """Return whether a task output is declared with a type that Pistage 0.3.0 does not support.
 
-    `declared` is the output's declaration as JSON.
+    These types are `date` and `version`. `declared` is the output's declaration as JSON.
     """
     return re.search(r'"(?:type|items)": ?"(?:date|version)"', declared) is not None
 

@@ -30,17 +30,17 @@ ID_TOKEN: Final = "id_token:"
 
 
 class SecretRule(Frozen):
-    """The access rule of a secret, which can bind it to actions, agents, approvers, repositories and refs.
+    """The restrictions on which runs and steps may read a secret, and where the secret's value comes from.
 
     - `actions`: only steps of these registered actions get the secret. If empty, every run of the project does.
-    - `agents`: the agent must satisfy all these constraints.
+    - `agents`: the task's agent must satisfy all these label constraints.
     - `allows_untrusted`: untrusted runs get the secret too.
-    - `source`: where the value is fetched at the time of use, such as `vault:team/app#password`. It is "" if the value
-      is stored encrypted in the state.
+    - `source`: where the value is fetched at the time of use, such as `vault:team/app#password`, or "" if the value is
+      stored encrypted in the state.
     - `approved_by`: the task must have been approved by one of these approvers.
-    - `repositories`: only runs of these repositories get it. They are matched by `repository_ids`, which were resolved
-      when the rule was set.
-    - `branches` and `tags`: only runs of the refs that match these patterns get it.
+    - `repositories`: only runs of these repositories get the secret. They are matched by `repository_ids`, which were
+      resolved when the rule was set.
+    - `branches` and `tags`: only runs of the refs that match these patterns get the secret.
     """
 
     actions: tuple[str, ...] = ()
@@ -83,8 +83,8 @@ def stored_password_names(task: Task) -> tuple[str, ...]:
 def secret_uses_of(task: Mapping[str, Any], late_values: str | None) -> list[StepSecret]:
     """Return the secrets that a task's steps and services request, read from the task's JSON.
 
-    `late_values` is the JSON list of the task's evaluated runtime expressions. Steps that one of these skips are left
-    out.
+    Steps whose `when` condition turned out false during the run are left out. The results of these conditions come from
+    `late_values`, the JSON list of the values of the task's runtime expressions.
     """
     late = zip(task.get("late") or (), json.loads(late_values or "[]"), strict=False)
     skipped = {one["at"] for one, reason in late if one["kind"] == "when" and reason}

@@ -1,4 +1,7 @@
-"""Keeps plans small by storing shared parameters once per task, and copies them back to the steps for agents."""
+"""Reduces the size of plans by storing the parameters that a task's steps have in common only once.
+
+The parameters are copied back into each step before the task is sent to an agent.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +23,9 @@ def size_of(parameters: Iterable[Parameter]) -> int:
 
 
 class SharedParameters(Mutable, kw_only=False):
-    """Collects the parameters that a task's steps share, so that the plan stores them only once.
+    """Reduces a plan's size by storing the parameters that a task's steps inherit once, not in every step.
 
-    The first large set of parameters that a step inherits becomes the shared set.
+    A task has only one such shared set of parameters: the first inherited set that exceeds a size threshold.
     """
 
     parameters: tuple[Parameter, ...] = ()

@@ -122,10 +122,11 @@ def without_date(plan: Plan) -> Plan:
 
 
 def _exposed(secret: StepSecret) -> StepSecret:
-    """Return a step's request for a secret, marked as exposed to the user who starts the run.
+    """Return a copy of a step's secret request, marked as readable by the user who starts the run.
 
-    The request no longer counts as coming from a registered action, because a mount that this user adds could replace a
-    program of the action, and so capture the secret.
+    The copy no longer names the registered action that made the request, so secrets that are restricted to the action
+    are denied. The reason is that the user could mount their own program over a program of the action, and so capture
+    the secret.
     """
     return replace(secret, action="", is_exposed=True)
 

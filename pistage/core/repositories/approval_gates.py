@@ -58,13 +58,13 @@ class CheckedTask(NamedTuple):
 
 
 def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[str]) -> tuple[State, str] | None:
-    """Return the state and reason for a run's commit status, ignoring the tasks that await a deployment approval or
-    were denied one.
+    """Compute a run's commit status so that a deployment without approval does not block the commit.
 
-    Only tasks that have not run are ignored. Return None if the run's own state should be reported.
+    Tasks that have not run are ignored if they await a deployment approval or were denied approval. Return the state
+    and reason from the remaining tasks, or None if the run's own state should be reported.
 
-    Tasks in `failed_before`, which already failed for this commit, are never ignored: waiting for an approval again
-    must not hide a failure.
+    `failed_before` names the tasks that already failed for this commit. These are never ignored, because a new wait for
+    approval must not hide a failure.
     """
     behind, called_off = _behind_gates(tasks)
     unrun = behind & {task.name for task in tasks if not (State(task.state).is_terminal or task.has_bad_leg)}

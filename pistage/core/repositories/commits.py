@@ -19,11 +19,13 @@ _BYTES: Final = "latin-1"
 
 
 class Commit(Frozen):
-    """A Git commit as the planner sees it: its Git context, its pipeline files, and the paths that it changes.
+    """The data of a Git commit that is needed to plan its runs.
 
-    `files` holds the contents of the files in the pipeline directory (`DIRECTORY`), by path from the repository root.
-    `changed` lists the paths that differ from an earlier commit at which everything passed. If it is None, `paths`
-    filters skip no task.
+    - `git` is the Git context: repository, ref, commit and event.
+    - `files` maps the path of each file in the pipeline directory (`DIRECTORY`) to its contents. Paths start at the
+      repository root.
+    - `changed` lists the paths that differ from an earlier commit at which everything passed. If `changed` is None,
+      `paths` filters skip no task.
     """
 
     git: GitFacts

@@ -38,9 +38,10 @@ class Push(Frozen):
 
 
 class RefSpan(Frozen):
-    """The sequence of pushes that moved a Git ref from the commit `before` to the commit `after`.
+    """A change of a Git ref from the commit `before` to the commit `after`, made by one or more pushes.
 
-    If the earlier commit is unknown, `before` is `UNTOLD`, and only the last push is meant.
+    If the earlier commit is unknown, `before` is the constant `UNTOLD`. The record then refers only to the push that
+    set the ref to `after`.
     """
 
     ref: str
@@ -51,12 +52,12 @@ class RefSpan(Frozen):
 
 
 class Causes(Frozen):
-    """The pushes that led to a commit, and the accounts that made them.
+    """A record of who caused a commit to arrive in a repository, by pushing or through a pull request.
 
     - `at` is the time when the commit arrived.
-    - `accounts` lists who made the known pushes.
-    - `authors` lists who opened the pull requests that these pushes merged.
-    - `has_gap` is true if there were further pushes that cannot be identified any more.
+    - `accounts` lists the Git provider accounts that made the known pushes.
+    - `authors` lists the accounts that opened the pull requests which these pushes merged.
+    - `has_gap` is true if there were further pushes that can no longer be identified.
     """
 
     repository_id: str = ""

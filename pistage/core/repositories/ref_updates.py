@@ -31,13 +31,13 @@ class FileSkip(Frozen):
 
 
 class HeadMove(Frozen):
-    """The update of a branch, tag or pull request from the commit `before` to the commit `after`, with the runs it
-    starts.
+    """An update of a branch, tag or pull request, together with the runs that the update starts.
 
-    A commit of "" means that the ref does not exist. Changing the base of a pull request also counts as an update.
+    The ref moved from the commit `before` to the commit `after`, where "" means that the ref does not exist. Changing
+    the base branch of a pull request also counts as an update.
 
-    `files` lists the pipeline files of the new commit, if they were read. `skips` lists those that need no run, if
-    known. `reason` explains why pipeline files started no run.
+    `files` lists the pipeline files of the new commit, or is None if they were not read. `skips` lists the pipeline
+    files that need no run, or is None if that is unknown. `reason` explains why pipeline files started no run.
     """
 
     ref: str

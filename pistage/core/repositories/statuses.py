@@ -79,10 +79,11 @@ class RunStatusInputs(Frozen):
     warnings: int = 0  # number of warnings about the pipeline file
 
     def without_gates(self, tasks: Sequence[CheckedTask], failed_before: Collection[str]) -> RunStatusInputs:
-        """Return these run details with the result that the commit status should show.
+        """Return a copy of these run details whose result ignores deployments that lack an approval.
 
-        That result ignores deployments that have not run because they need an approval, so that they do not keep a
-        tested commit from passing. `failed_before` names the tasks that failed in earlier runs of the commit.
+        The commit status shows this result, so that a tested commit passes even if it is never deployed. Only
+        deployments that have not run are ignored. `failed_before` names the tasks that failed in earlier runs of the
+        commit, which are never ignored.
         """
         if (found := check_without_gates(tasks, failed_before)) is None:
             return self
@@ -130,10 +131,10 @@ class RefStatusInputs(Frozen):
 
     @property
     def is_abandoned(self) -> bool:
-        """Return whether this ref will never produce a result for the commit.
+        """Return whether this branch, tag or pull request will never produce a CI result for the commit.
 
-        That is the case if the ref now points elsewhere, and its run for the commit was cancelled or failed without
-        running.
+        That is the case if the ref has moved to another commit, and the run for the old commit was cancelled or failed
+        before it started.
         """
         if self.is_at_head or self.run is None:
             return False
@@ -161,9 +162,10 @@ def verdict_of(refs: Sequence[RefStatusInputs]) -> tuple[StatusState, str, str]:
 
 
 def context_of(git: GitFacts) -> str:
-    """Return the status name for a pipeline file.
+    """Return the name under which a pipeline's commit status appears at the Git provider.
 
-    Pushes and pull requests share the name, so that one required check at the Git provider covers both.
+    The name is derived from the pipeline's file name. Runs for pushes and for pull requests use the same name, so that
+    one required check covers both.
     """
     name = f"{_PREFIX}/{PurePosixPath(git.file).stem}" if git.file else _PREFIX
     return f"{name} ({git.event})" if git.event in {GitEvent.TAG, GitEvent.SCHEDULE, GitEvent.MANUAL} else name

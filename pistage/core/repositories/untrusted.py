@@ -33,10 +33,11 @@ class UntrustedRules(Frozen):
     def of(settings: Repository, *, is_strict: bool) -> UntrustedRules:
         """Build the rules for which branches and authors start untrusted runs, from a repository's settings.
 
-        In a strict project, the branches and logins of dependency bots are added.
+        A strict project also distrusts the branches and logins of dependency update bots.
 
-        If the repository's own settings list untrusted authors, a push by an unknown account is untrusted too, since it
-        could be from one of them. The bots need no such precaution, because their branch names also identify them.
+        If the settings list untrusted authors, a push by an unknown account is untrusted too, because a listed author
+        could have made the push. The bots' logins alone do not have this effect, because bots are also recognized by
+        their branch names.
         """
         branches, authors = (BOT_BRANCHES, BOT_AUTHORS) if is_strict else ((), ())
         return UntrustedRules(
@@ -46,11 +47,11 @@ class UntrustedRules(Frozen):
         )
 
     def marked(self, git: GitFacts, *others: str) -> GitFacts:
-        """Return a run's Git context, marked as untrusted if its branch, its pull request or the account that pushed is
-        untrusted.
+        """Return a run's Git context, marked as untrusted if these rules match the run.
 
-        The default branch is always trusted. `others` lists the logins of further accounts that pushed, with "" for an
-        unknown account.
+        The rules are checked against the branch, the pull request and the account that pushed. A run of the default
+        branch is always trusted. `others` lists the logins of further accounts that pushed, with "" for an unknown
+        account.
         """
         if git.is_of_fork or (git.branch and git.branch == git.default_branch):
             return git

@@ -134,10 +134,10 @@ class CommitFiles:
 
 
 def checked_patterns(patterns: Sequence[str], *, without: Collection[str] = ()) -> tuple[str, ...]:
-    """Return the file patterns that should each match at least one file, so that outdated ones can be detected.
+    """Select the file patterns to check for matching no file, which suggests that a pattern is outdated.
 
-    This leaves out exclusions, the patterns in `without`, and a `**` that no exclusion follows.
-    `CommitFiles.empty_patterns` performs the check.
+    Three kinds of pattern need no check: `!` exclusions, the patterns in `without`, and a `**` that no exclusion
+    follows. The check itself is in `CommitFiles.empty_patterns`.
     """
     return tuple(term[0] for term in _terms_of(patterns) if term != ("**",) and term[0] not in without)
 
@@ -148,10 +148,10 @@ def selecting_patterns(patterns: Sequence[str], paths: Collection[str]) -> tuple
 
 
 def shapes_checkout(patterns: Sequence[str], path: str, submodules: Sequence[str] = ()) -> bool:
-    """Return whether `path` is a `.gitattributes` or `.gitmodules` file that affects the checkout of the files that
-    `patterns` select.
+    """Return whether `path` is a Git settings file that can change how the selected files are checked out.
 
-    `submodules` lists the submodules among those files.
+    `patterns` selects the files. A `.gitattributes` file counts if it may apply to any of them. `.gitmodules` counts if
+    the selected files include submodules, which `submodules` lists.
     """
     directory, _, name = path.rpartition("/")
     if name != _ATTRIBUTES:
@@ -177,10 +177,10 @@ def digest_of_file(mode: int, target: str, content: Iterable[bytes]) -> str:
 
 
 def named_files(digests: Mapping[str, str]) -> dict[str, str]:
-    """Return a short digest for each file of a working tree, to report later which change prevented a result's reuse.
+    """Return a short digest of each file in a working tree, to show later which file's change caused a rerun.
 
-    If there are too many files, they are grouped by directory. The digests must be recorded now because, unlike the
-    files of a commit, these files cannot be read later.
+    If there are too many files, there is a digest per directory instead. The digests must be recorded now because a
+    working tree, unlike a commit, cannot be read again later.
     """
     groups = {path: [path] for path in digests}
     depth = max((path.count("/") for path in digests), default=0)

@@ -1,7 +1,7 @@
-"""The reuse key of a task: a digest of the resolved task and of all its inputs.
+"""Computes a task's reuse key: a digest of the task and its inputs that finds a reusable earlier result.
 
-Each input also has its own digest under a user-facing label, so that a miss can report what changed. These labels are
-part of the key, so changing one invalidates stored results.
+Each input also has its own digest under a label that users see. If no result is found, these digests show which input
+changed. The labels are part of the key, so renaming a label invalidates the stored results.
 """
 
 from __future__ import annotations
@@ -130,9 +130,10 @@ def key_of(inputs: TaskInputs) -> ResultKey:
 
 
 def files_key_of(scope: tuple[str, ...], task: str, files: str) -> str:
-    """Return a key that identifies a task together with its checked-out files, ignoring its other inputs.
+    """Return a hash of a task and its checked-out files, used to invalidate its results after a failure.
 
-    When the task fails, this key finds all its reusable results for the same files, so that they can be invalidated.
+    The hash ignores the task's other inputs. It therefore finds every result that the task has stored for reuse with
+    the same files.
     """
     return _hashed((scope, task, files))
 

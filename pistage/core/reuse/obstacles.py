@@ -1,4 +1,8 @@
-"""Conditions that rule out result reuse: side effects that a hit would skip, and inputs that no key can cover."""
+"""Finds the reasons why a task must always run instead of reusing the result of an earlier run.
+
+A task may have side effects that reuse would skip, such as a deployment. It may also have inputs that cannot be hashed
+into its reuse key, such as a mounted volume.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ class Obstacle(NamedTuple):
 
 
 def obstacles_of(task: Task) -> Iterator[Obstacle]:
-    """Yield the reasons why an earlier result cannot replace the task."""
+    """Yield the reasons why a task must always run instead of reusing a result, such as that it deploys."""
     if task.deploys is not None:
         yield Obstacle("it has 'deploys'", _APART)
     if task.approval is not None:

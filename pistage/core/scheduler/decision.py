@@ -62,10 +62,13 @@ class Decision(Frozen):
 
 
 def decide(view: View, now: int, *, most: int = PLACED_AT_ONCE_MAX) -> Decision:
-    """Run one scheduling pass at `now` (milliseconds UTC), and place at most `most` tasks.
+    """Run one scheduling pass, which assigns at most `most` queued tasks to agents.
 
-    The view treats each placement as done: `View.take` confirms it once it is committed, and `View.give_back` undoes
-    it. The cost depends on the changes since the last pass, not on the number of queued tasks.
+    `view` is the scheduler's model of the cluster, and `now` is in milliseconds UTC. Each assignment takes effect in
+    `view` immediately. Later, `View.take` confirms an assignment that Raft has committed, and `View.give_back` undoes a
+    rejected assignment.
+
+    The cost depends on the changes since the last pass, not on the number of queued tasks.
     """
     expired = view.advance(now)
     placements = _place_on_kept_agents(view, now)
@@ -114,8 +117,9 @@ def _is_allowed(view: View, line: WaitingLine) -> bool:
 class _Turns:
     """Determines the order in which one scheduling pass tries to assign queued tasks to agents.
 
-    Tasks are grouped by project, user, queue and priority. These groups (bands) take turns, using priority queues. The
-    tasks within a band are ordered only when its turn comes, which for most bands is rare.
+    Tasks with the same project, user, queue and priority form a group (`Band`). The groups take turns, and heaps track
+    which group is next. To save time, a group's tasks are sorted only when the group gets a turn, which most groups
+    rarely do.
     """
 
     def __init__(self, view: View, now: int) -> None:
@@ -208,11 +212,10 @@ class _Turns:
         return found
 
     def _join_new_lines(self) -> None:
-        """Include the internal task queues (`WaitingLine`) that were created during this scheduling pass in the rest of
-        the pass.
+        """Let the current scheduling pass also try the tasks that moved to a new internal queue during the pass.
 
-        A pass creates such a queue when it starts a run, for the run's remaining tasks. It also creates one when it
-        chooses the agent for tasks that must share an agent.
+        A new queue (`WaitingLine`) is created in two cases. When a run starts, its remaining tasks move there. When an
+        agent is chosen for tasks that must share an agent, those tasks move there.
         """
         for line in self._view.joined:
             lines = self._lines.get(id(line.band))
@@ -253,10 +256,10 @@ def _forget_refusals(view: View, now: int) -> None:
 
 
 def _place_on_short_agents(view: View, now: int, most: int) -> list[Placement]:
-    """Assign tasks to agents that are low on disk space, where that lets a run finish and so frees its volumes.
+    """Assign tasks to agents that are low on disk space, if the runs of these tasks have volumes there.
 
-    Such agents normally take no work. A task qualifies only if the agent holds volumes of the task's run, and no other
-    agent could run it.
+    Such agents normally take no work. The exception lets a run finish, which deletes its volumes and frees space. A
+    task qualifies only if no other agent could run it.
     """
     agents = view.fleet.agents
     short = {agent_id for agent_id, agent in agents.items() if agent.finishes_gangs and not agent.takes_work}

@@ -35,11 +35,12 @@ class Shortage(Frozen):
 def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shortage]:
     """Count the tasks that could start now if there were more agents, as input for autoscalers.
 
-    Tasks that a concurrency limit or quota blocks do not count: of 100 runs with `concurrency: 1`, only one does.
+    Tasks that are blocked by a concurrency limit or a quota are left out. For example, of 100 runs with `concurrency:
+    1`, only one run counts. The cost depends on the number of distinct requirements and limits, not on the number of
+    tasks.
 
-    The cost depends on the number of distinct requirements and limits, not on the number of tasks. `is_detailed` also
-    counts the tasks that share an agent with another or whose run has started. For that, it examines at most `LEGS_MAX`
-    tasks in each internal queue.
+    `is_detailed` adds two counts: tasks that share an agent with another task, and tasks whose run has started. These
+    counts cover at most `LEGS_MAX` tasks in each of the scheduler's internal queues.
     """
     lines = [line for one in view.shapes if one.pin is None for line in islice(_open_lines(view, one), LINES_MAX)]
     lines.sort(key=lambda line: (-line.band.level(now), line.first))
@@ -61,11 +62,12 @@ def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shorta
 
 
 def _shortage(view: View, line: WaitingLine, count: int, gangs: set[tuple[str, str]], examined: int) -> Shortage:
-    """Summarize for autoscalers the first `count` tasks in the internal queue `line`, which are waiting only for an
-    agent.
+    """Build the record that shows an autoscaler that `count` similar tasks are waiting for an agent.
 
-    At most `examined` of them are inspected individually, to count those that share an agent with a task that was
-    already counted. `gangs` collects such groups of tasks across calls.
+    The tasks are the first `count` in the scheduler's internal queue `line`. Up to `examined` of them are inspected for
+    two further counts: tasks whose run has started, and tasks that need no extra agent because they must share the
+    agent of a task that was already counted. The set `gangs` remembers, across calls, the groups of tasks that share an
+    agent.
     """
     followers = begun = 0
     for _, run_id, position in islice(line, min(count, examined)):
@@ -88,11 +90,11 @@ def _open_lines(view: View, shape: Shape) -> Iterator[WaitingLine]:
 
 
 def _let_through(gates: RunLimits, line: WaitingLine, most: int, begun: list[str]) -> int:
-    """Simulate starting the tasks in the internal queue `line`, and return how many the limits on runs allow, up to
-    `most`.
+    """Count how many tasks in the internal queue `line` could start within the limits on concurrent runs.
 
-    The simulated runs stay counted in `gates`, so that they affect later calls. Their ids are appended to `begun`, and
-    the caller must release them.
+    The count is at most `most`. It is found by simulation: each run that could start is recorded as active in `gates`,
+    which tracks the limits, so later calls take that run into account. The IDs of these runs are appended to `begun`.
+    The caller must release the runs from `gates` afterwards.
     """
     band, gate = line.band, line.gate
     if gate.is_begun or (gate.group is None and band.queue.limit is None and band.project.quota.runs is None):

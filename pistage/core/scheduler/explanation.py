@@ -36,9 +36,9 @@ class Obstacles(Frozen):
 
 
 class QueuePosition(Frozen):
-    """A task's estimated position (`place`) among all `count` queued tasks.
+    """A waiting task's estimated position in the queue: number `place` of `count` queued tasks.
 
-    `behind` names the user who has the most tasks ahead of this one.
+    `behind` names the user who has the most tasks ahead of the waiting task.
     """
 
     place: int
@@ -203,10 +203,10 @@ class Explainer:
         return QueuePosition(place=place_now, count=max(total, place_now), behind=behind)
 
     def _standing_of(self, band: Band) -> tuple[int, float, int]:
-        """Return the figures from which the queue position of the tasks in `band` is estimated.
+        """Return the priority, usage and size of a group of tasks, to estimate a task's position in the queue.
 
-        A band holds the queued tasks of one project, user, queue and priority. The figures are its effective priority,
-        the share of the cluster that its user has reserved, and its number of tasks.
+        `band` is the group: the queued tasks of one project, user, queue and priority. The three values are the group's
+        effective priority, the fraction of the cluster that the user has reserved, and the number of tasks.
         """
         known = self._standings.get(id(band))
         if known is None:

@@ -159,7 +159,7 @@ class Fleet:
         return bool(self._grown)
 
     def grown(self) -> list[AgentLoad]:
-        """Return the agents that may have gained free capacity since the last call."""
+        """Return the agents that may have freed capacity since the last call, and reset that list."""
         found = [agent for agent_id in self._grown if (agent := self.agents.get(agent_id)) is not None]
         self._grown.clear()
         return found
@@ -191,9 +191,10 @@ class AgentChangeLog:
 
     @property
     def end(self) -> int:
-        """Return the position of the end of this log, from which a reader can later ask for newer entries with `since`.
+        """Return a bookmark for the current end of this log of agent changes.
 
-        The position counts all entries so far, including those that were dropped.
+        Pass the bookmark to `since` later to get the agents that have changed in the meantime. The bookmark is the
+        number of entries ever logged, including dropped entries.
         """
         return self._begin + len(self._agents)
 
@@ -204,17 +205,18 @@ class AgentChangeLog:
             self._begin += _MOVES_KEPT
 
     def since(self, end: int) -> list[str] | None:
-        """Return the ids of the agents that were logged after the position `end`, without duplicates.
+        """Return the IDs of the agents that changed since a reader last checked this log, without duplicates.
 
-        Return None if the log has already dropped some of those entries, so that the caller must consider all agents.
+        `end` is the position at which the log ended at that check. Return None if some later entries have already been
+        dropped. The reader must then treat all agents as changed.
         """
         return None if end < self._begin else list(dict.fromkeys(self._agents[end - self._begin :]))
 
 
 class AgentKind:
-    """The set of agents that meet a task's requirements if capacity is ignored.
+    """The set of agents that have the labels and features that a task needs, regardless of their capacity.
 
-    Tasks whose requirements differ only in the amount of resources share one `AgentKind`.
+    Tasks whose requirements differ only in CPU, memory or GPU amounts share one such set.
     """
 
     __slots__ = ("__weakref__", "_demand", "agents")
@@ -226,9 +228,7 @@ class AgentKind:
             self.consider(agent)
 
     def consider(self, agent: AgentLoad) -> None:
-        """Recheck whether a new or changed agent meets this agent set's task requirements, and add or remove it
-        accordingly.
-        """
+        """Add a new or changed agent to this set if the agent meets the set's requirements, or else remove it."""
         if next(demands.mismatches_except_size(self._demand, agent.info), None) is None:
             self.agents.add(agent.info.id)
         else:

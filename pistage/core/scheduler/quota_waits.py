@@ -62,9 +62,10 @@ class QuotaBlockedShapes:
                     yield shape
 
     def contenders(self) -> dict[ProjectLoad, list[Shape]]:
-        """Return, for each project, the groups of similar tasks that compete for its quota.
+        """Return, for each project, the groups of similar tasks that are waiting for the project's quota.
 
-        These are the groups that the quota blocks, and the group for which quota has been reserved.
+        The result includes the groups that found too little quota left, and the group for which quota is being reserved
+        so that it does not starve.
         """
         found = {project: list(shapes) for project, shapes in self._held.items()}
         for project, shape in self._kept.items():

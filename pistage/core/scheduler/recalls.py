@@ -38,8 +38,9 @@ class UnplacedAttempt(Frozen):
 def to_recall(view: View, unplaced: Sequence[UnplacedAttempt], now: int) -> list[UnplacedAttempt]:
     """Choose which stuck attempts to take back from their agents, so that they can run elsewhere.
 
-    `unplaced` lists the attempts that are waiting for capacity on their agents. They are chosen in order, for as long
-    as other agents have capacity. Attempts that must share an agent with a chosen one are chosen too.
+    `unplaced` lists the attempts that were assigned to an agent but are waiting for capacity there. Each attempt, in
+    order, is chosen if another agent still has capacity for it. Attempts that must share an agent with a chosen attempt
+    are chosen too.
     """
     held: list[Reservation] = []
     gangs = set()

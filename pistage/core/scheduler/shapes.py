@@ -27,10 +27,10 @@ _CHECKS_IN_A_ROW = 32
 
 
 class _Ranking(Mutable, kw_only=False):
-    """A heap of the agents that have capacity for a group of similar tasks, best agent first.
+    """A heap of the agents that have capacity for a group of similar tasks, with the best agent on top.
 
-    Entries are updated lazily. A stored score may be better than the agent's current score, but never worse, so it is
-    enough to recheck an entry when it reaches the top.
+    Scores are updated lazily. An agent's score in the heap may be better than its real score, but is never worse.
+    Finding the best agent therefore only requires rechecking the top entry.
     """
 
     heap: list[tuple[Score, int, str]] = field(default_factory=list)
@@ -161,10 +161,10 @@ class Shapes:
         project: str = DEFAULT_PROJECT,
         refused_by: frozenset[str] = frozenset(),
     ) -> Shape:
-        """Return the group of tasks (`Shape`) that have the given requirements, creating it if necessary.
+        """Return the shared record (`Shape`) for all queued tasks that have the same requirements on an agent.
 
-        `demand` is the JSON of the tasks' requirements on an agent. `pin` is the only agent on which they may run, or
-        None.
+        The record is created on first use. `demand` holds the requirements as JSON. `pin` is the only agent on which
+        the tasks may run, or None if any suitable agent will do.
         """
         shape = self._shapes.get((demand, pin, is_untrusted, project, refused_by))
         if shape is None:
@@ -194,10 +194,11 @@ class Shapes:
         return self._is_swept and not fleet.has_grown
 
     def _sweeping(self, grown: Sequence[AgentLoad]) -> Iterator[Shape | None]:
-        """Find the groups of tasks that lacked capacity and that one of the agents in `grown` can now run.
+        """Search for waiting tasks that can now be placed because agents have freed capacity.
 
-        These agents have gained free capacity, and are checked in batches. Each check of a batch against a group yields
-        the group's `Shape` if it can be unblocked, and otherwise None, so that the caller can limit its work.
+        `grown` lists these agents, which are checked in batches against each blocked group of similar tasks (`Shape`).
+        Every check yields a value, so that the caller can pause the search: the group if it should be tried again, and
+        otherwise None.
         """
         for begin in range(0, len(grown), _CHECKS_IN_A_ROW):
             some = grown[begin : begin + _CHECKS_IN_A_ROW]

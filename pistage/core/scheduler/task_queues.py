@@ -108,9 +108,9 @@ class RunLimits(Mutable, kw_only=False):
             self.groups.setdefault(group, set()).add(run_id)
 
     def release(self, run_id: str) -> tuple[str, str | None, str] | None:
-        """Stop counting a run towards the limits of its queue, concurrency group and project.
+        """Stop counting a run towards the limits on concurrent runs, so that another run can start.
 
-        Return the names of these three, or None if the run was not being counted.
+        Return the names of the run's queue, concurrency group and project, or None if the run was not being counted.
         """
         held = self.begun.pop(run_id, None)
         self.apart.discard(run_id)
@@ -128,8 +128,8 @@ class RunLimits(Mutable, kw_only=False):
     def count_in_queue(self, band: Band) -> int:
         """Return the number of active runs that count towards a queue's limit on concurrent runs.
 
-        `band` is a group of queued tasks, and identifies the queue and the project. If projects are isolated, only that
-        project's runs count.
+        The queue is that of the waiting tasks in `band`. If the limit applies per project, only the runs in the project
+        of these tasks count.
         """
         by_project = self.queues.get(band.queue.name, {})
         if self.are_queues_by_project:
@@ -144,10 +144,10 @@ class RunLimits(Mutable, kw_only=False):
         return self._count(self.projects.get(band.project.name, set()), band)
 
     def is_open(self, band: Band, gate: ConcurrencyGate) -> bool:
-        """Return whether the limits of their queue, project and concurrency group allow certain queued tasks to start.
+        """Return whether a group of queued tasks may start without exceeding a run limit or the storage quota.
 
-        `band` identifies the tasks' queue and project, and `gate` their concurrency group. The tasks of runs that have
-        already started are always allowed.
+        `band` identifies the tasks' queue and project, and `gate` their concurrency group. Each of the three can limit
+        concurrent runs. Tasks whose run has already started are always allowed.
         """
         if gate.is_begun:
             return True

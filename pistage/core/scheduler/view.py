@@ -201,9 +201,10 @@ class View:
         return expired
 
     def begin_ageing(self, now: int) -> None:
-        """Count the waiting time that raises the priority of queued tasks from `now`.
+        """Restart at `now` the timers that raise the priority of queued tasks the longer they wait.
 
-        A new leader needs this because it does not know when each group of tasks last had a task placed on an agent.
+        Each group of tasks has such a timer, which measures the time since one of its tasks was assigned to an agent. A
+        newly elected leader restarts the timers because it does not know these times.
         """
         for band in self.bands.values():
             band.served_at = max(band.served_at, now)
@@ -357,11 +358,10 @@ class View:
                 self._leave_group(line, line.gate.group)
 
     def _leave_group(self, line: WaitingLine, group: str) -> None:
-        """Stop tracking `line`, an internal queue of tasks that has become empty, as waiting for the concurrency group
-        `group`.
+        """Remove `line`, an internal task queue that is now empty, from the waiters of a concurrency group.
 
-        Backfill runs yield to the group's ordinary runs. If this was the last queue with ordinary runs, the backfill
-        runs may now start.
+        Backfill runs may start only when no ordinary run is waiting for the same concurrency group. If `line` held the
+        last such ordinary run, the next scheduling pass therefore tries the backfill runs.
         """
         del self._lines_of_group[group][line]
         if not line.band.is_backfill:

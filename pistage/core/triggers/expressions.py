@@ -37,7 +37,11 @@ class ExpressionError(Exception):
 
 
 class PathExpression(Frozen, kw_only=False):
-    """A parsed payload expression: a path, and an optional default for absent values."""
+    """A parsed expression that selects a value from a webhook payload, such as `release.tag ?? "none"`.
+
+    `path` holds the keys and list indexes that lead to the value. With `has_default`, `default` replaces an absent
+    value.
+    """
 
     path: tuple[str | int, ...]
     has_default: bool = False
@@ -52,7 +56,10 @@ class PathResult(Frozen, kw_only=False):
 
 
 def parse_expression(text: str) -> PathExpression:
-    """Parse a payload expression. Raise `ExpressionError` if it is invalid."""
+    """Parse an expression that selects a value from a webhook payload, such as `commits[0].id ?? "none"`.
+
+    Raise `ExpressionError` if the expression is invalid.
+    """
     if len(text) > limits.EXPRESSION_CHARS_MAX:
         raise ExpressionError(f"has {len(text)} characters; at most {limits.EXPRESSION_CHARS_MAX} are allowed")
     path, mark, literal = text.partition("??")
@@ -61,7 +68,11 @@ def parse_expression(text: str) -> PathExpression:
 
 
 def find(expression: PathExpression, payload: object) -> PathResult:
-    """Evaluate an expression on the decoded JSON `payload`. This never raises an exception."""
+    """Look up the value at a path, such as `commits[0].id`, in a webhook's decoded JSON payload.
+
+    A missing value never raises an exception. The result then holds the expression's default or, without a default, is
+    marked as absent.
+    """
     value: object = payload
     for part in expression.path:
         match value:

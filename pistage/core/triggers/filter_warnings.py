@@ -18,9 +18,10 @@ _ONE_BY_ONE: Final = "give each value separately"
 
 
 def suspicious_filters(webhook: Webhook) -> Iterator[Finding]:
-    """Yield diagnostics for suspicious webhook filters.
+    """Yield diagnostics for webhook filters that are probably mistakes, such as a misspelled event name.
 
-    A broken fork condition is an error, because forks would be trusted. All others are warnings.
+    A broken condition for detecting forks is an error, because runs from forks would be trusted. All other diagnostics
+    are warnings.
     """
     if not isinstance(webhook.untrusted, bool):
         yield from _of_forks(webhook.untrusted)

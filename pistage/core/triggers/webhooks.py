@@ -100,11 +100,13 @@ def reason_to_skip(webhook: Webhook, payload: Mapping[str, Any], event: str | No
 
 
 def is_untrusted(webhook: Webhook, payload: Mapping[str, Any], event: str | None = None) -> bool:
-    """Return whether a delivery starts an untrusted run.
+    """Return whether the run for a webhook request must be untrusted, for example because of a fork.
 
-    If the webhook's `untrusted` setting lists conditions, the run is trusted only if the payload proves each of them
-    false. Conditions about pull requests are false for a push event, because only members can push. The condition for
-    forks is true for every pull request that does not come from a branch of the repository itself.
+    The webhook's `untrusted` setting is a boolean or a set of conditions on the payload. With conditions, the run is
+    trusted only if the payload proves every condition false.
+
+    For a push event, conditions about pull requests count as false, because only members can push. The condition that
+    detects forks counts as true for every pull request that does not come from a branch of the repository itself.
     """
     if isinstance(webhook.untrusted, bool):
         return webhook.untrusted
@@ -121,7 +123,7 @@ def is_untrusted(webhook: Webhook, payload: Mapping[str, Any], event: str | None
 
 
 def pull_request_in(payload: Mapping[str, Any], event: str | None) -> int | None:
-    """Return the ID of the pull request that a delivery is about, or None."""
+    """Return the ID of the pull request that a webhook payload describes, or None if there is none."""
     found = find(PathExpression((_REQUESTS.get(event or "", "pull_request"), "id")), payload).value
     return int(found) if isinstance(found, int) and 0 < found < 2**63 else None
 

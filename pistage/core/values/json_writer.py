@@ -1,7 +1,7 @@
-"""A JSON encoder that preserves the original spelling of numbers, such as 3.10.
+"""A JSON encoder that writes numbers as the user spelled them, so that 3.10 does not become 3.1.
 
-Values that carry their spelling (see `scalars`) are recognized by their attribute `text`, so that a client without such
-values need not import that module.
+The module `scalars` defines the values that remember their spelling. The encoder recognizes these values by their
+attribute `text` rather than by class, so that a client without such values need not import `scalars`.
 """
 
 from __future__ import annotations

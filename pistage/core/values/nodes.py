@@ -155,7 +155,11 @@ def text_values(node: Node) -> Any:
 
 
 class UnreadableError(Exception):
-    """Raised if a YAML or JSON document cannot be parsed at all. Its attributes become the only diagnostic."""
+    """Raised if a YAML or JSON document cannot be parsed at all.
+
+    The error has a code, a message, a hint and a source position. No other problem of the document is reported to the
+    user.
+    """
 
     def __init__(self, code: str, message: str, hint: str | None, at: SourcePosition) -> None:
         super().__init__(message)
@@ -176,9 +180,10 @@ class DocumentBounds(Mutable, kw_only=False):
     faults: list[UnreadableError] | None = None  # if set, recoverable errors are collected here and parsing continues
 
     def refuse(self, fault: UnreadableError) -> None:
-        """Report an error after which parsing could continue.
+        """Report `fault`, a recoverable error in the YAML or JSON document that is being parsed.
 
-        If the caller collects errors in `faults`, add it there. Otherwise raise it.
+        If the parser is collecting errors in the list `faults`, append the error so that parsing continues. Otherwise
+        raise the error.
         """
         if self.faults is None:
             raise fault

@@ -69,15 +69,13 @@ def read_parameters(given: Mapping[str, Any] | str) -> dict[str, Any]:
 
 
 def to_stored(parameters: Mapping[str, Any], *, is_exact: bool) -> dict[str, Any]:
-    """Encode the parameters of a later run, such as a scheduled one, for storage without losing how numbers are
-    spelled.
+    """Encode parameters for future runs, such as a schedule's, so that numbers keep their spelling.
 
     The result has two keys:
-
     - `parameters` is plain JSON. A number that Python would spell differently, such as 3.10, becomes a string there.
-    - `written` is a string with the exact spellings, or "" if these are the same as in `parameters`.
+    - `written` holds all parameters as one string with the exact spellings, or is "" if `parameters` is already exact.
 
-    Pass `is_exact=False` for older masters that do not support `written`. It is then always "".
+    Pass `is_exact=False` for older masters that do not support `written`, which is then always "".
     """
     plain = {name: _plain(value) for name, value in parameters.items()}
     written = dumps(parameters) if is_exact else ""
@@ -85,9 +83,10 @@ def to_stored(parameters: Mapping[str, Any], *, is_exact: bool) -> dict[str, Any
 
 
 def from_stored(parameters: Mapping[str, Any], written: str) -> dict[str, Any]:
-    """Decode the stored parameters of a later run, such as a scheduled one. This reverses `to_stored`.
+    """Decode the parameters that `to_stored` saved for future runs, such as those of a schedule.
 
-    `written` preserves the exact spelling of numbers, and is used instead of `parameters` unless it is empty.
+    They are stored in two forms. `written` is a string that preserves the spelling of numbers, such as 3.10, and is
+    preferred. If `written` is empty, the plain JSON values in `parameters` are used.
     """
     return read_parameters(written) if written else dict(parameters)
 

@@ -120,7 +120,7 @@ class _Reader(FlowReader):
     # --- blocks --------------------------------------------------------------------------------------------------
 
     def _block(self, parent: int, path: Path, depth: int) -> Node:
-        """Parse the list, mapping or scalar at the start of a line or after a `-`."""
+        """Parse a YAML list, mapping or scalar that starts at the beginning of a line or after a list item's `-`."""
         row, at = self.row, self.at
         if row[at] == "-" and row[at + 1 : at + 2] in BLANK:
             return self._list(at, path, depth)
@@ -173,9 +173,10 @@ class _Reader(FlowReader):
                 return
 
     def _deeper_entries(self, node: MapNode, column: int, depth: int) -> None:
-        """Parse keys that are wrongly indented deeper than the only key above them, and record the repair.
+        """Recover from a YAML mistake in which the keys after a mapping's first key are indented too far.
 
-        They are treated as siblings of that key.
+        The over-indented keys are parsed into the mapping `node` as siblings of its first key, which starts at
+        `column`. A warning with the correction is recorded.
         """
         first, indent = self.n, self.indent
         if not _KEY.match(self.row, self.at):
@@ -269,7 +270,10 @@ class _Reader(FlowReader):
         return null
 
     def _begins_with_anchor(self, path: Path, *, is_second: bool) -> bool:
-        """Return whether the line starts with an anchor that applies to a value rather than to a key."""
+        """Return whether the next token is a YAML anchor on a value (`&a text`), not on a key (`&a key: text`).
+
+        `is_second` means that the value already has an anchor, so that a further anchor is an error.
+        """
         anchor = ANCHOR.match(self.row, self.at) if self.row.startswith("&", self.at) else None
         if anchor is None or _KEY.match(self.row, skip_blanks(self.row, anchor.end())):
             return False

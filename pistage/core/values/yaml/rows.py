@@ -21,10 +21,11 @@ INDENT: Final = "give keys of one mapping, and '-' of one list, the same indenta
 
 
 class RowReader:
-    """The YAML parser's cursor, which is in line `n` (counted from 0) at character `at`.
+    """The base class of the YAML parser, which tracks the current position in the document's lines.
 
-    `indent` is the indentation of that line, or -1 at the end. `before` is the previously parsed line, and
-    `has_comment` is true if there was a comment between the two.
+    The position is character `at` of line `n`, counted from 0. `indent` is the indentation of that line, or -1 at the
+    end of the document. `before` is the number of the previously parsed line. `has_comment` is true if there was a
+    comment between the previous line and the current line.
     """
 
     def __init__(self, text: str) -> None:

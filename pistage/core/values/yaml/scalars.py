@@ -82,7 +82,11 @@ class ScalarReader(RowReader):
         return text
 
     def _continued(self, text: str, parent: int, path: Path) -> tuple[str, tuple[str, ...]]:
-        """Join a plain scalar with its continuation lines. Return the result, and the lines if there are several."""
+        """Read the remaining lines of an unquoted YAML string whose first line is `text`.
+
+        The string continues on lines that are indented deeper than `parent`. Return the joined string and its separate
+        lines. The second result is empty if the string has only one line.
+        """
         parts = [text]
         while self.indent > parent and not self.has_comment:
             row = self.row

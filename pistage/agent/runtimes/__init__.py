@@ -32,9 +32,10 @@ def refuse_unless_allowed(settings: AgentConfig) -> None:
 def create(
     settings: AgentConfig, agent_id: Callable[[], str], lease_left_s: Callable[[], float] = lambda: math.inf
 ) -> Runtime:
-    """Create the configured runtime. Raises PistageError `usage` if it is not allowed.
+    """Create the runtime that the agent's settings select, such as `docker` or `kubernetes`.
 
-    `lease_left_s` returns how long work may continue if no master responds again.
+    Raises PistageError `usage` if the settings do not allow that runtime. The callback `lease_left_s` returns for how
+    many more seconds the agent may run tasks without contact with the masters.
     """
     refuse_unless_allowed(settings)
     match settings.runtime:

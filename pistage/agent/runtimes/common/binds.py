@@ -57,7 +57,10 @@ def refuse_engine_socket(descriptor: int, source: str, socket_path: str) -> None
 
 
 def contains(descriptor: int, path: Path) -> bool:
-    """Return whether an open directory is an ancestor of `path`. Inodes are compared, since names may change."""
+    """Return whether `path` is inside the open directory `descriptor`, at any depth.
+
+    Inodes are compared instead of names, because a directory can be renamed.
+    """
     opened = os.fstat(descriptor)
     above = Path(os.path.realpath(path)).parents
     return any(os.path.exists(one) and os.path.samestat(opened, one.stat()) for one in above)  # noqa: PTH110 - never raises

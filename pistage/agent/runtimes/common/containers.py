@@ -68,10 +68,10 @@ def owner_of(users: Iterable[str | None]) -> str:
 
 
 def own_check(interval_s: float, retries: int) -> HealthCheck:
-    """Return the schedule for running an image's HEALTHCHECK, given the image's `interval_s` and `retries`.
+    """Return how often, and how many times, to run an image's own HEALTHCHECK.
 
-    A long interval is shortened, so that readiness is noticed sooner. The retries are increased to allow the same total
-    time. A value of 0 means Docker's default.
+    `interval_s` and `retries` are the image's settings, where 0 means Docker's default. A long interval is shortened,
+    so that readiness is noticed sooner. The retries are then increased to allow the same total time.
     """
     interval_s = interval_s or _CHECK_INTERVAL_S
     every_s = min(interval_s, _CHECK_EVERY_S)

@@ -261,7 +261,7 @@ class AttemptNotes(Protocol):
         """Return the value stored under `key`, or None."""
 
     def notes(self, prefix: str) -> Iterable[tuple[str, Any]]:
-        """Return the (key, value) pairs whose keys start with `prefix`."""
+        """Return the attempt's stored journal entries whose keys start with `prefix`, as (key, value) pairs."""
 
     def write(self, key: str, note: Any) -> None:
         """Store a value. It immediately survives an agent restart, but survives a reboot only after `flush`."""
@@ -329,10 +329,10 @@ class Executor(Protocol):
         """
 
     async def variables(self, step: Step) -> Mapping[str, bytes]:
-        """Return the variables that `step` exported to subsequent steps, as the files in its $PISTAGE_ENV directory, by
-        name.
+        """Return the environment variables that `step` exported to subsequent steps, keyed by name.
 
-        The limits and errors are those of `outputs`. This is called only if the task's steps export variables
+        A step exports a variable by writing a file to its $PISTAGE_ENV directory. The limits and errors are the same as
+        for the `outputs` method. The agent calls this method only if the task's steps export variables
         (`hands_on_variables`).
         """
 

@@ -86,10 +86,10 @@ def release(pool: GpuPool, attempt_id: str) -> None:
 
 
 def claim(pool: GpuPool, attempt_id: str, notebook: AttemptNotes, contexts: set[str]) -> None:
-    """After an agent restart, mark the GPUs that an attempt's containers were given as taken again in `pool`.
+    """Restore an attempt's GPU reservations in `pool` after an agent restart.
 
-    The assignments are read from `notebook`, the attempt's journal entries. Only the containers whose ids are in
-    `contexts` count.
+    The reservations are read from `notebook`, the attempt's journal entries. `contexts` holds the ids of the containers
+    whose reservations are restored.
     """
     for key, ids in notebook.notes(_NOTE):
         if (context_id := key.removeprefix(_NOTE)) in contexts:

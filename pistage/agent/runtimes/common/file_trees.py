@@ -39,7 +39,7 @@ class FileTree(Protocol):
         """Return the absolute path of the home directory of the step's user."""
 
     async def find(self, selection: Selection) -> FoundFiles:
-        """Return all entries that match `selection`."""
+        """List the files, directories and links that match the path patterns in `selection`."""
 
     async def look_at(self, paths: Sequence[str]) -> Sequence[BundleEntry]:
         """Return the entries at exactly these paths, without descending into directories."""

@@ -111,16 +111,16 @@ class LinkedTree:
 
 
 def named_by(selection: Selection) -> set[str]:
-    """Return the paths that should be resolved if they are symbolic links, given the file patterns in `selection`.
+    """Return the paths that file patterns name explicitly, so that symbolic links there can be followed.
 
-    These are the fixed start of each pattern, such as `a/b` for `a/b/*.txt`, and those of its parent directories that
-    the patterns also select.
+    For each pattern in `selection`, the result has the part before the first wildcard, such as `a/b` for `a/b/*.txt`. A
+    parent directory, such as `a`, is included too if the patterns select that directory.
     """
     return {part for start in selection.starts for part in _way_to(start) if part == start or selection.takes(part)}
 
 
 def _way_to(path: str) -> Iterator[str]:
-    """Yield each ancestor of `path`, outermost first, and then `path` itself."""
+    """Yield each prefix of `path`, shortest first: for `a/b/c`, these are `a`, `a/b` and `a/b/c`."""
     at = -1
     while (at := path.find("/", at + 1)) >= 0:
         yield path[:at]

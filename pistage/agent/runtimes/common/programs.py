@@ -38,7 +38,10 @@ _TARBALL = re.compile(r"(?P<name>.+?)-(?P<version>\d[0-9A-Za-z.+-]*)\.tgz")
 
 
 def files_of(program: Program) -> dict[str, bytes]:
-    """Return the contents of the files in the script's directory, keyed by name."""
+    """Return the files that must be written to run a script step, as a map from name to contents.
+
+    These are the script's source code and, if the script has input, a file with its stdin.
+    """
     files = {f"script{program.ending}": program.text.encode()}
     return files | ({_STDIN: base64.b64decode(program.stdin)} if program.stdin else {})
 
@@ -54,7 +57,11 @@ def input_of(program: Program, directory: str) -> str:
 
 
 def variables_of(program: Program, env: Mapping[str, str], packages: str) -> dict[str, str]:
-    """Return `env` with `packages` added to PYTHONPATH, if the script has pip requirements."""
+    """Return the environment variables for a script, so that the script can import its packages.
+
+    If the script has pip requirements, the directory `packages` is prepended to PYTHONPATH. Otherwise the result is a
+    copy of `env`.
+    """
     if not program.requirements or program.installer is not Installer.PIP:
         return dict(env)
     return {**env, "PYTHONPATH": f"{packages}:{env['PYTHONPATH']}" if env.get("PYTHONPATH") else packages}
@@ -67,7 +74,10 @@ def links_of(program: Program, packages: str) -> dict[str, str]:
 
 
 def directory_of(command: StepCommand, program: Program) -> str:
-    """Return the script's directory in a container. Raises ExecutionError `refused` if its language has no image."""
+    """Return the directory in a container that holds the files of a script step.
+
+    Raises ExecutionError `refused` if no container image is known for the script's language.
+    """
     if not program.command:
         reason = f"no image is known for the language {program.language}, and this agent only runs containers"
         raise ExecutionError(FailureClass.REFUSED, reason)
@@ -139,10 +149,11 @@ def packages_key(program: Program, where: Sequence[str], source: Interpreter) ->
 def install_argv(
     program: Program, command: Sequence[str], source: Interpreter, *, packages: str, index: str
 ) -> list[str]:
-    """Return the pip or npm command line that installs a script's required packages into the directory `packages`.
+    """Return the pip or npm command line that installs a script's requirements into `packages`.
 
-    The agent may be configured to install from a local directory, `source.packages`. In that case `index` is the path
-    at which the installer sees that directory, and ExecutionError is raised if it lacks a required npm package.
+    The agent may be configured to install from a local directory, `source.packages`, instead of a registry. `index` is
+    then the path at which the installer sees that directory. Raises ExecutionError if a required npm package is missing
+    from that directory.
     """
     match program.installer:
         case Installer.PIP:

@@ -39,14 +39,12 @@ class PullProgress:
 
 
 class AttemptPulls:
-    """Tracks the image pulls of one attempt, and reports on them through three callbacks that the caller may set.
+    """Tracks the image pulls of one attempt, and reports their progress and results.
 
-    `tell` periodically receives a line that describes the progress, and "" when pulling ends.
-
-    `remark` receives warnings to display with the run.
-
-    `record` reports a resolved image. It takes the image's name, its digest and whether all jobs of a matrix must use
-    the same image. It returns the digest to use.
+    The reports go to three optional callbacks, which the caller sets as attributes. `tell` periodically receives a
+    progress message, and "" when pulling ends. `remark` receives warnings to display with the run. `record` receives a
+    resolved image's name, the digest, and whether all jobs of a matrix must use the same image. `record` returns the
+    digest that the attempt must use.
     """
 
     def __init__(self) -> None:

@@ -47,10 +47,11 @@ async def users_of(task: Task, known_user: KnownUser) -> StepUsers:
 async def marked_if_private(
     task: Task, context: Context, known_user: KnownUser, directories: Sequence[str]
 ) -> list[str]:
-    """Return `directories` with a `=` before each one that only its owner needs to write to.
+    """Return the paths in `directories`, with the prefix `=` on those that only one user needs to write to.
 
-    The step supervisor reads that mark when it creates the directories. None is marked if several non-root users share
-    the workspace. Directories on mounts are never marked, since steps of other tasks may use them.
+    When the step supervisor creates the directories, the prefix determines their permissions. No path gets the prefix
+    if several non-root users share the workspace. Directories on mounts never get the prefix, since steps of other
+    tasks may use them.
     """
     if task.shares_workspace and await users_of(task, known_user) is StepUsers.OTHERS:
         return list(directories)

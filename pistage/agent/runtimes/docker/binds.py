@@ -128,9 +128,10 @@ class BindPolicy:
         return str(target)
 
     def unpin(self, attempt_id: str) -> None:
-        """Unmount the temporary mounts through which `pin` passed an attempt's host paths to the container engine.
+        """Remove the temporary mounts that protected an attempt's bind mounts against symlink races.
 
-        Call this once the attempt's containers have mounted those paths themselves, or are gone.
+        `pin` creates those mounts, and the container engine receives them in place of the original host paths. Call
+        this method once the attempt's containers have mounted the paths themselves, or are gone.
         """
         if (self._pins / attempt_id).is_dir():
             with contextlib.suppress(OSError):  # the engine is gone; the next sweep removes them
@@ -146,7 +147,10 @@ class BindPolicy:
             directory.rmdir()
 
     def sweep(self, attempts: Collection[str]) -> None:
-        """Remove mounts of attempts that no longer exist."""
+        """Remove the temporary mounts that were made to pass host paths to attempts that no longer exist.
+
+        `attempts` contains the ids of the attempts that still exist.
+        """
         if self._pins.is_dir():
             for directory in list(self._pins.iterdir()):
                 if ids.is_id(directory.name) and directory.name not in attempts:

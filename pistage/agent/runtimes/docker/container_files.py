@@ -93,7 +93,10 @@ class ContainerTree(ListedTree):
         return [path for path in above if path not in there]
 
     async def _who(self) -> _User:
-        """Return the user's uid, gid and home directory, as the engine resolves them for this image."""
+        """Return the uid, gid and home directory of the user as whom the container's files are accessed.
+
+        The values come from a helper process that the container engine runs as that user.
+        """
         if self._known is None:
             async with self._helper(await self._opened(), "who", user=self._user) as stream:
                 text = b""

@@ -1,10 +1,9 @@
-"""Reads a container's output from the engine's log, and records a gap for each engine outage ("absence" in
-identifiers).
+"""Reads a container's output from the container engine's log, and marks where output may be lost.
 
-When an engine stops, it loses what it had read from the container but not yet written: an incomplete line and the most
-recent output. Both its log and the data that an attached client received are prefixes of the real output, so the longer
-of the two is used. Output logged after the engine restarts follows a gap. Message timestamps distinguish output before
-the outage from output after it.
+Output is lost in an engine outage ("absence" in identifiers). An engine that stops loses what it had read from the
+container but not yet logged: an incomplete line and the most recent output. The engine's log and the data that an
+attached client received are both prefixes of the real output, so the longer of the two is used. A gap is recorded
+before the output that is logged after the engine restarts. Message timestamps show which output came before the outage.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ class ReceivedOutput:
         self._held = len(tail)
 
     def add(self, data: bytes) -> None:
-        """Append received bytes."""
+        """Record a chunk of the container's output, retaining only the total length and the last bytes."""
         self.length += len(data)
         self._pieces.append(data)
         self._held += len(data)
@@ -154,10 +153,10 @@ class ContainerLog(Mutable, kw_only=False):
                 await self._cross(walk, sink)
 
     async def _cross(self, walk: _Walk, sink: Sink) -> None:
-        """Handle the point in a stream's log at which the container engine had an outage.
+        """Mark a gap in a command's output, at the point where the container engine had an outage.
 
-        Write any output that the agent had received but the log lost, and then mark a gap in `sink`. Any incomplete
-        line is not continued after the gap.
+        `walk` is the read position in the log of stdout or stderr. Before the gap, write to `sink` any output that the
+        agent received live but that the engine's log lost. An incomplete line is not continued after the gap.
         """
         heard = self._absences[walk.crossed].heard[walk.stream]
         if (lacking := heard.length - walk.offset) > 0:

@@ -236,11 +236,11 @@ class DockerExecutor:
             await self._shared_container(context).forget_secrets(command)
 
     async def _needs_keeper(self, context: Context, command: StepCommand) -> bool:
-        """Return whether a container with only one command still needs Pistage's supervisor as its main process.
+        """Return whether a single-command container needs the step supervisor as its main process.
 
-        It does if the engine has no init process to add. It also does if the command runs as a non-root user, because
-        the engine creates directories and volumes owned by root. Neither applies if the command is itself an init
-        program.
+        The supervisor is needed if the container engine provides no init process. The supervisor is also needed if the
+        command runs as a non-root user, because the engine creates directories and volumes owned by root. In both
+        cases, the result is still False if the command is itself an init program.
         """
         if self._notebook.is_inherited:
             known = await self._engine.inspect(f"{self._prefix}-{context.id}")
@@ -497,9 +497,10 @@ class DockerExecutor:
         return joined
 
     def _mounts(self, context: Context | Service) -> tuple[list[policy.VolumeMount], tuple[str, ...]]:
-        """Return the mounts for a step or service container, with their sources translated for the container engine.
+        """Return the mounts for a step or service container, and the approved bind mount paths.
 
-        The second result lists the host paths among them that were checked and approved as bind mounts.
+        The source of each mount is the volume name or host path that the container engine must use. The second result
+        lists the host paths that passed the agent's checks for bind mounts.
         """
         names = volume_names(self._assign)
         mounts, vetted = [], []
@@ -578,7 +579,8 @@ class DockerExecutor:
     async def close(self) -> None:
         """Remove the attempt's containers, networks and volumes.
 
-        Anything created during this call is left for the next call, which checks everything again.
+        A resource that is created while the removal is in progress may remain. Calling `close` again removes that
+        resource too.
         """
         await self._notebook.flush()
         with translated_errors():

@@ -49,9 +49,10 @@ _KILLED = frozenset({137, 143, 255})  # exit codes of containers that were runni
 
 
 class MainProcess:
-    """Follows a command that runs as the main process of its Docker container: streams its output and reports its exit.
+    """Streams the output and reports the exit of a command that is a Docker container's main process.
 
-    `absences` is the number of container engine outages recorded before the container started, which are ignored.
+    `absences` is the number of container engine outages that were recorded before the container started. Those earlier
+    outages are ignored.
     """
 
     def __init__(self, engine: Engine, log: ContainerLog, stream: Stream | None, *, absences: int = 0) -> None:

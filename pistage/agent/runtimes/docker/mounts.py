@@ -115,9 +115,10 @@ def call_in_engine_namespace(socket_path: str | None, call: Callable[[], T]) -> 
 
 
 def _other_namespace(socket_path: str) -> int | None:
-    """Open the mount namespace of the process that listens on the socket.
+    """Open the mount namespace of the container engine, and return the file descriptor.
 
-    Return None if it is the agent's own namespace or nothing is listening.
+    The engine is the process that listens on `socket_path`. Return None if the engine is in the agent's own mount
+    namespace, or if nothing is listening.
     """
     with socket.socket(socket.AF_UNIX) as client:
         try:

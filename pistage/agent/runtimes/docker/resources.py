@@ -67,9 +67,9 @@ class DockerResources:
         return self._agent_id()
 
     def limits_of(self, wanted: Resources) -> Resources:
-        """Return `wanted` with the CPU limit capped at the machine's cores.
+        """Return the resource limits for a container, with the CPU limit capped at the machine's core count.
 
-        An agent may be configured to offer more cores than exist, but engines reject such limits.
+        An agent may be configured to offer more cores than exist, but container engines reject such limits.
         """
         if not self.cores or not wanted.cpus_milli:
             return wanted

@@ -40,7 +40,7 @@ class DockerPackages:
         self.shelf = Packages(settings.data_dir / "packages", self.removed)
 
     def volume_of(self, key: str) -> str:
-        """Return the name of the volume for the package set `key`."""
+        """Return the name of the volume that holds the installed script packages with this cache `key`."""
         return f"pistage-packages-{self._agent_id()}-{key}"
 
     async def is_there(self, key: str) -> bool:
@@ -140,9 +140,10 @@ class DockerPrograms:
         await self._packages.shelf.ensure(key, self._assign.attempt_id, is_there=is_there, make=make)
 
     async def _install(self, context: Context, program: Program, key: str) -> None:
-        """Install a script's packages in a separate container.
+        """Install the packages that a script requires into a cache volume, using a separate container.
 
-        The container gets no variables, mounts or commands from the pipeline file, because other runs share the result.
+        That container gets no variables, mounts or commands from the pipeline file, because other runs reuse the
+        installed packages.
         """
         source = programs.source_of(self._packages.settings, program)
         words = programs.install_argv(

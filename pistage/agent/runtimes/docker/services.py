@@ -127,10 +127,11 @@ class Services:
     async def _complaint(
         self, name: str, service: Service, state: Mapping[str, Any] | None = None, *, is_starting: bool = False
     ) -> str | None:
-        """Return a description of the service's failure, with its last output, or None if it has not failed.
+        """Return a message if a service container has failed, or None otherwise.
 
-        Two rules differ while the service is starting. Exit code 0 counts as a failure. An "unhealthy" status counts
-        only if the pipeline file configures the health check; otherwise the service has until its timeout to become
+        The message includes the service's last output. Set `is_starting` if the service is not ready yet, which changes
+        two rules. First, exit code 0 then counts as a failure. Second, an "unhealthy" status then counts only if the
+        pipeline file configures the health check. Without such a check, the service has until the timeout to become
         ready.
         """
         state = await self._state(name) if state is None else state

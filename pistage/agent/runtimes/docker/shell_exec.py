@@ -23,9 +23,10 @@ class ShellExec:
 
     @classmethod
     async def start(cls, engine: Engine, container: str, user: str) -> ShellExec:
-        """Start the shell supervisor in a container that already has its binary.
+        """Start the helper process that serves a debug shell in a container, and return the connection.
 
-        An empty `user` selects the container's default user.
+        The step supervisor's binary must already be in the container. An empty `user` selects the container's default
+        user.
         """
         streams = {"AttachStdin": True, "AttachStdout": True, "AttachStderr": True}
         body = {"Cmd": [supervisor.PATH, "shell"], "User": user, "WorkingDir": "/", **streams}

@@ -31,11 +31,10 @@ def needs_supervisor(service: Service, image: Mapping[str, Any]) -> bool:
 
 
 class ExecService(SupervisedService):
-    """A service whose command is started with `docker exec`, in a container whose main process is Pistage's step
-    supervisor.
+    """A service, such as a test database, that is started with `docker exec` in its container.
 
-    The class also implements `RunningCommand`. The service's exit is only noticed by reading its output, so that
-    reading must go through this object.
+    The container's main process is Pistage's step supervisor. The class also implements `RunningCommand`. Callers must
+    read the service's output through this object, because the object detects the service's exit only from that output.
     """
 
     def __init__(

@@ -26,10 +26,10 @@ _KEEP_S: Final = 30.0
 
 
 class _NamespaceRules(Frozen):
-    """What a namespace's admission control requires of pods.
+    """The requirements that admission control imposes on pods in a Kubernetes namespace.
 
-    `ranges` is None if the agent may not list LimitRanges. `refusal` is the error, if any, from a dry run of a pod
-    without user and group ids.
+    `ranges` holds the namespace's LimitRanges, or None if the agent may not list them. The agent also tries a dry run
+    of a pod without user and group ids. `refusal` is the error from that dry run, if any.
     """
 
     ranges: Sequence[Manifest] | None
@@ -86,7 +86,7 @@ class PodAdmission:
                 return made
 
     def forget(self) -> None:
-        """Clear the cached rules, so that they are fetched again for the next pod."""
+        """Discard the namespace's cached admission rules, so that the rules are fetched again for the next pod."""
         self._known.clear()
 
     async def _other_pull_secrets(self, pod: Manifest) -> list[Manifest]:

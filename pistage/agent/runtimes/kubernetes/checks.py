@@ -84,7 +84,7 @@ async def _rights(api: KubernetesApi) -> ClusterFinding:
 async def _admissions(
     api: KubernetesApi, settings: AgentConfig, template: PodTemplate
 ) -> AsyncIterator[ClusterFinding]:
-    """Yield the results of dry runs of the Job and the pods that an agent would create."""
+    """Check with dry runs whether Kubernetes would accept an agent's Job and pods, and yield each result."""
     agent_id = new_id()
     owner = specs.ObjectOwner(
         agent_id=agent_id, job="pistage-doctor", uid=agent_id, program="pistage-doctor", program_uid=new_id()

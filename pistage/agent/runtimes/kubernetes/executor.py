@@ -213,11 +213,10 @@ class KubernetesExecutor:
         return replace(command, env={**command.env, **secret_paths(command)}), before
 
     async def _directories(self, container: specs.PodContainer, context: Context) -> list[bytes]:
-        """Return the requests that create the directories for a container's steps, or none if that has been done
-        already.
+        """Return the step supervisor requests that create the directories for a container's steps.
 
-        They are sent with the container's first command and no sooner, because an earlier step in another container may
-        need an empty workspace.
+        Return an empty list if the directories have already been created. The requests are deferred until the
+        container's first command, because an earlier step in another container may need an empty workspace.
         """
         if container.name in self._furnished:
             return []
@@ -246,7 +245,10 @@ class KubernetesExecutor:
         return await PodTree(self._pod(), step.context, top=output_files.variables_directory(step.id)).small_files(ENV)
 
     async def workspace(self) -> FileTree:
-        """Return the workspace, accessed through the first step's container, which lives as long as the pod."""
+        """Return an object for listing, reading and writing the files in the task's workspace.
+
+        The files are accessed through the first step's container, which lives as long as the pod.
+        """
         return await self._tree(self._assign.task.first_step(), WORKSPACE)
 
     async def known_user(self, step: Step) -> str | None:

@@ -60,7 +60,11 @@ class PodTree(SupervisorFileTree):
                 await self._pod.recover(gone)
 
     async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
-        """Write files into the container. A broken connection is fatal, because `contents` can be read only once."""
+        """Create the files in `entries` in the pod's container, with the data from `contents`.
+
+        If the connection breaks, raise `ExecutionError` (`lost`). The write cannot be retried, because `contents` can
+        be read only once.
+        """
         link = await self._pod.persist(lambda: self._pod.open(self._container))
         try:
             await self.write_by(link, entries, contents)

@@ -86,9 +86,10 @@ class PodImages:
 
 
 def as_pulled(image: str, image_id: str) -> str:
-    """Return a reference to `image` with the digest that the node pulled, since the tag may have moved.
+    """Return a reference to the exact version of `image` that a Kubernetes node pulled.
 
-    Return `image` unchanged if `image_id` has no digest for its repository.
+    The tag may have moved since the pull, so the result uses the digest in `image_id`, the id that the node reported.
+    Return `image` unchanged if `image_id` has no digest for the same repository.
     """
     asked, pulled = parse_reference(image), _PULLED.fullmatch(image_id)
     # A node that has the same image from several repositories may report any of them.

@@ -60,11 +60,11 @@ class OwnerJob:
             self.owner = await self._ensure_program(job["metadata"])
 
     async def _ensure_program(self, job: Manifest) -> specs.ObjectOwner:
-        """Ensure that a ConfigMap exists that supplies pods with the binaries of Pistage's step supervisor.
+        """Create the ConfigMap that supplies pods with the step supervisor's binaries, if it is missing.
 
-        Return an `ObjectOwner` that identifies this ConfigMap and `job`, the Job that owns all of the agent's
-        Kubernetes objects. The agent may not read ConfigMaps, so it stores the ConfigMap's name and uid in an
-        annotation on that Job.
+        `job` is the metadata of the Job that owns all of the agent's Kubernetes objects. Return an `ObjectOwner` that
+        identifies both the Job and the ConfigMap. The agent has no permission to read ConfigMaps, so the ConfigMap's
+        name and uid are stored in an annotation on the Job.
         """
         version = supervisor.version()[:8]
         note = f"{LABEL}supervisor-{version}"

@@ -72,11 +72,11 @@ class PodPlacement:
     async def place(
         self, tell: ReportWaiting | None, tell_progress: ReportWaiting | None = None, task: Task | None = None
     ) -> PodState:
-        """Create the pod, and return its state once all containers run. Raise `ExecutionError` if they never will.
+        """Create the attempt's pod, wait until all its containers run, and return the pod's state.
 
-        During the wait, the callback `tell` receives problems that block the pod, so that the task can be moved to
-        another agent. `tell_progress` receives ordinary progress messages. If `task` is given, the pod is built from it
-        instead of the assigned task.
+        Raise `ExecutionError` if the containers will never run. During the wait, the callback `tell` receives problems
+        that block the pod, so that the task can be moved to another agent. The callback `tell_progress` receives
+        ordinary progress messages. The optional `task` replaces the assigned task as the definition of the pod.
         """
         self._assign = replace(self._assign, task=task or self._assign.task)
         self._tell, self._tell_progress = tell, tell and (tell_progress or tell)
@@ -235,9 +235,10 @@ class PodPlacement:
                 raise ExecutionError(FailureClass.OOM if known.is_oom else FailureClass.FAILURE, reason)
 
     def _raise_if_blocked(self, name: str, known: ContainerState) -> None:
-        """Raise `ExecutionError` if an init container blocks the pod permanently.
+        """Raise `ExecutionError` if the init container `name` will never let the pod start.
 
-        Init containers are not part of the task, so this does not count as an ordinary task failure.
+        An init container comes from the administrator's pod template or a webhook, not from the task. The error
+        therefore has the class `pull` or `lost`, and is not an ordinary task failure.
         """
         blocked = f"its pod is blocked by the init container {name} (from kubernetes_template or a webhook)"
         if said := self._pull_error(name, known):

@@ -132,7 +132,7 @@ class AttemptPod:
 
     @asynccontextmanager
     async def linked(self, container: str) -> AsyncIterator[ContainerLink]:
-        """Open an exec connection to a container for the duration of the block."""
+        """Yield an exec connection to one of the pod's containers, and close the connection afterwards."""
         link = await self.open(container)
         try:
             yield link
@@ -306,9 +306,9 @@ class AttemptPod:
     def _is_explained(self) -> bool:
         """Return whether the agent can stop waiting for Kubernetes to report why the pod was terminated.
 
-        That is the case if the reason has arrived or the pod's state is unknown. It is also the case if a container
-        restarted for a reason other than an OOM kill, because the kubelet never restarts containers of a pod that it is
-        terminating.
+        The wait is over if the reason has arrived or the pod's state is unknown. The wait is also over if a container
+        has restarted, other than after an OOM kill. Such a restart shows that the pod is not being terminated, because
+        the kubelet never restarts the containers of a terminating pod.
         """
         state, own = self._watched.state, map(self.container, self._containers)
         return state is None or bool(state.end) or any(one.restarts and not one.is_oom for one in own)

@@ -32,7 +32,11 @@ def parse_quantity(quantity: object) -> Fraction | None:
 
 
 def capacity_in(settings: AgentConfig, quotas: Sequence[Manifest]) -> Capacity:
-    """Return the capacity that the agent offers. Scoped quotas are ignored, because they may apply to other pods."""
+    """Compute the CPUs, memory, GPUs and task slots that a Kubernetes agent offers to the masters.
+
+    Values in `settings` take precedence over the namespace's ResourceQuotas, `quotas`. Quotas with scopes are ignored,
+    because they may apply only to other pods.
+    """
     specs = [quota.get("spec") or {} for quota in quotas]
     bounds = [spec.get("hard") or {} for spec in specs if not (spec.get("scopes") or spec.get("scopeSelector"))]
 

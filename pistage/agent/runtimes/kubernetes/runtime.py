@@ -95,10 +95,10 @@ class KubernetesRuntime:
         self._services += filter(None, (site.begin(site.watch.serve()), site.begin(self._keep_tending(site))))
 
     def _current_site(self) -> AgentNamespace:
-        """Return the object that manages this agent's Kubernetes resources, replacing it if the agent's id has changed.
+        """Return the `AgentNamespace`, which manages this agent's Kubernetes resources.
 
-        The id changes if another agent uses a copy of the same data directory. The two agents then have separate pods,
-        and separate Jobs that own those pods.
+        A new `AgentNamespace` is created if the agent's id has changed. The id changes when two agents run from copies
+        of one data directory. Each agent then gets separate pods, and a separate Job that owns those pods.
         """
         assert self._site is not None and self._background is not None, "it was opened"
         if self._site.agent_id != self._agent_id():
@@ -129,9 +129,10 @@ class KubernetesRuntime:
         self._trouble = ""
 
     async def _remove_strays(self, site: AgentNamespace) -> None:
-        """Delete pods that had no attempt in two consecutive checks.
+        """Delete the agent's orphaned pods, which no attempt uses.
 
-        Such a pod remains if its node is gone, or if a cancelled request created it after all.
+        A pod is deleted only if two consecutive calls find that pod unused. Orphans arise when a pod's node is gone, or
+        when a request to create a pod succeeds despite being cancelled.
         """
         strays = {name for name in site.watch.pods if not site.watch.is_followed(name)} if self._is_swept else set()
         for name in strays & self._strays:

@@ -38,7 +38,10 @@ class PodScripts:
         self._installed: set[str] = set()
 
     async def prepared(self, command: StepCommand, program: Program) -> tuple[StepCommand, list[bytes]]:
-        """Install a script's packages, and return its command and the supervisor requests that write its files."""
+        """Prepare a script step to run in the pod, installing the script's required packages.
+
+        Return the command that runs the script, and the step supervisor requests that write the script's files.
+        """
         directory = programs.directory_of(command, program)
         packages = await self._install(program) if program.requirements else ""
         return programs.in_container(command, program, packages), list(program_orders(program, directory, packages))
@@ -71,7 +74,10 @@ class PodScripts:
         await programs.install(program, run, stop=lambda: command.signal("KILL"))
 
     async def _copy(self, directory: Path, index: str) -> None:
-        """Copy the agent's package directory into the pod, which cannot mount it."""
+        """Copy the agent's local directory of installable packages into the pod, at the path `index`.
+
+        A copy is needed because the pod cannot mount the agent's directories.
+        """
         try:
             sizes = await asyncio.to_thread(_sizes_in, directory)
             if sum(sizes.values()) > _INDEX_BYTES_MAX:

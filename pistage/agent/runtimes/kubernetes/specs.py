@@ -316,9 +316,9 @@ def _for_own_claims(assign: Assign, settings: AgentConfig, ids: Mapping[str, int
 
 
 def _model(container: PodContainer, settings: AgentConfig, model: Manifest) -> Manifest:
-    """Return the base manifest for a container: Pistage's defaults, overridden by the administrator's settings.
+    """Return the base manifest for a container: Pistage's defaults plus the administrator's overrides.
 
-    `model` contains those settings. It is a container entry from the pod template.
+    `model` holds the overrides, as a container entry from the administrator's pod template.
     """
     # Only root could change the workspace's owner, and Git rejects a repository that another user owns.
     env = {"GIT_CONFIG_PARAMETERS": f"'safe.directory={WORKSPACE}'"} if container.context else {}

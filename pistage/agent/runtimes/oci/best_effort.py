@@ -20,7 +20,10 @@ _NO_DRIVERS: Final = "external networks and drivers need an engine: the run uses
 
 
 def best_effort_notes(assign: Assign, machine: OciMachine) -> tuple[str, ...]:
-    """Return a note for each requested feature that the attempt runs without."""
+    """Return messages for the user about requested features that the attempt must run without.
+
+    For example, the `oci_best_effort` setting lets a task run on a machine that cannot enforce resource limits.
+    """
     lacks = {
         _NO_LIMITS: any(possible_resources(one.resources, machine) != one.resources for one in assign.task.containers),
         _ONLY_ROOT: machine.settings.oci_best_effort and machine.privileges.has_only_root,
@@ -45,9 +48,10 @@ def with_possible_user(image: StoredImage, machine: OciMachine) -> StoredImage:
 
 
 def with_possible_drivers(assign: Assign, machine: OciMachine) -> Assign:
-    """Return the assignment with its network and volume drivers reset to the defaults, if best-effort mode is on.
+    """Return the task assignment without the custom network and volume drivers that `oci` cannot provide.
 
-    Otherwise return it unchanged.
+    This lets the task run with the default drivers. If the `oci_best_effort` setting is off, the assignment is returned
+    unchanged.
     """
     if not machine.settings.oci_best_effort:
         return assign

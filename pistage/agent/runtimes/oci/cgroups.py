@@ -41,10 +41,10 @@ class ContainerCgroups(Frozen):
 
     @classmethod
     def find(cls, *, is_rootless: bool, root: Path = Path("/")) -> ContainerCgroups | None:
-        """Find the cgroups for containers on this machine, or return None if this user cannot create any.
+        """Find the cgroup under which the agent can create containers, or return None if there is none.
 
-        System files are read below `root`. If the agent runs in a container, this moves that container's processes to a
-        child cgroup.
+        `root` is the directory that contains /sys and /proc. If the agent itself runs in a container, there is a side
+        effect: that container's processes are moved to a child cgroup.
         """
         top = root / _TOP
         is_unified = (top / "cgroup.controllers").exists()
@@ -69,12 +69,19 @@ class ContainerCgroups(Frozen):
 
 
 def would_move_processes(root: Path = Path("/")) -> bool:
-    """Return whether `ContainerCgroups.find` would move processes to another cgroup, which is never undone."""
+    """Return whether setting up cgroups for containers would move existing processes to a child cgroup.
+
+    `ContainerCgroups.find` does that setup. The move is a permanent side effect, so this function lets a caller check
+    first.
+    """
     return bool(_in_the_way(root / _TOP)) and os.access(root / _TOP, os.W_OK)
 
 
 def _delegated(root: Path) -> PurePosixPath | None:
-    """Return the highest ancestor of this process's cgroup in which its user may create child cgroups."""
+    """Find a cgroup under which a non-root agent may create cgroups for containers, or return None.
+
+    The result is the highest ancestor of the agent's own cgroup that the agent's user may subdivide.
+    """
     lines = _text_in(root / "proc/self/cgroup").splitlines()
     own = next((PurePosixPath(line[3:]) for line in lines if line.startswith("0::/")), PurePosixPath("/"))
     for group in reversed(own.parents) if ".." not in own.parts else ():

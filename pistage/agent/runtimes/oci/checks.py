@@ -78,9 +78,10 @@ def _scratch(settings: AgentConfig) -> Iterator[Path]:
 
 
 async def _lend(lent: asyncio.Future[asyncio.TaskGroup]) -> None:
-    """Provide a task group for the background tasks of a runtime under test, and keep it open until cancelled.
+    """Create a task group for the background tasks of the runtime that is being checked.
 
-    The caller receives the group as the result of the future `lent`.
+    The caller receives the group as the result of the future `lent`. The group stays open until this coroutine is
+    cancelled.
     """
     async with asyncio.TaskGroup() as group:
         lent.set_result(group)

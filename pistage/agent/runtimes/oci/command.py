@@ -35,10 +35,11 @@ _TAIL_BYTES: Final = 4_096
 
 
 class OciCommand:
-    """A `RunningCommand` that the supervisor runs in an OCI container.
+    """Starts one command in an OCI container through the step supervisor, and follows the command.
 
-    `key` must be unique within the container. `salt` goes into the trailer, the marker that ends the command's output
-    and carries its exit status. Steps do not know it, so they cannot fake a trailer.
+    Implements `RunningCommand`. `key` is the command's id, and must be unique within the container. When the command
+    exits, a marker with the exit status is appended to the output. The marker is derived from `salt`, which steps do
+    not know, so a step cannot fake the marker.
     """
 
     def __init__(self, container: OciContainer, key: str, salt: str) -> None:
@@ -118,10 +119,11 @@ class OciCommand:
             await asyncio.sleep(_AGAIN_S)  # the container is at its process limit
 
     async def _untold(self, *, has_spools: bool) -> Exit:
-        """Determine the exit status of a command whose output lacks the final marker that normally carries it.
+        """Determine how a command ended when the step supervisor did not report an exit status.
 
-        `has_spools` is whether the files with the command's output still exist. Raise `ExecutionError` if the command
-        has no usable result, for example because its container stopped.
+        The supervisor normally appends that status to the command's output. `has_spools` is whether the files with that
+        output still exist. Raise `ExecutionError` if the command has no usable result, for example because the
+        container stopped.
         """
         container = self._container
         is_oom, runs = container.has_killed_for_memory, await container.answers()
@@ -142,9 +144,10 @@ class OciCommand:
         return Exit(code=_KILLED)
 
     def last_words(self, count: int) -> tuple[Exit | None, bytes]:
-        """Return the exit status, if any, and about the last `count` bytes of each output stream.
+        """Return a command's exit status (None if there is none yet) and the end of its saved output.
 
-        This is for commands whose output is not being followed.
+        The output is about the last `count` bytes of stdout and of stderr. Use this method for a command whose output
+        is not being streamed.
         """
         said, scanners = b"", {stream: TrailerScanner(self._nonce) for stream in _FILES}
         for stream, scanner in scanners.items():

@@ -163,9 +163,10 @@ class OciContainer:
 
 
 def _lay_out(upper: Path, image: StoredImage, files_of_etc: Iterable[str]) -> None:
-    """Create the files that Docker adds to every image, in the overlay's upper directory.
+    """Create the files that Docker adds to every container, in the writable overlay directory `upper`.
 
-    They are the mount points, which must not be symlinks, and /.dockerenv and /etc/mtab, which programs check for.
+    These include mount points such as /proc, which must not be symlinks. They also include /.dockerenv and /etc/mtab,
+    which some programs expect.
     """
     for point in ("/proc", "/sys", "/dev", HOME):
         make_directory(upper / point.lstrip("/"))

@@ -78,7 +78,7 @@ class AttemptContainers:
         return OciCommand(self.named(name), key, salt)
 
     def is_used(self, name: str) -> bool:
-        """Return whether a command may have started in the named container."""
+        """Return whether the journal shows that a command may already have started in the container `name`."""
         return bool(self._notebook.read(_USED + name))
 
     def note_use(self, name: str) -> None:
@@ -113,9 +113,10 @@ class AttemptContainers:
 
 
 async def stop_containers(machine: OciMachine, attempt_id: str, named: Callable[[str], OciContainer]) -> None:
-    """Stop every container of an attempt, as found from the subdirectories of the attempt's directory.
+    """Stop all OCI containers of an attempt.
 
-    `named` returns the `OciContainer` for a container's name.
+    The containers are found on disk, where each has a subdirectory in the attempt's directory. The callback `named`
+    takes a container's name and returns the `OciContainer`.
     """
     bundles = (machine.attempts / attempt_id).glob("*")
     await all_of(named(bundle.name).stop() for bundle in bundles if bundle.name != WORKSPACE_DIRECTORY)

@@ -155,8 +155,10 @@ class OciExecutor:
         return self._known_images[context.id]
 
     async def _opened(self, context: Context) -> OciContainer:
-        """Return the container for the steps of `context`, first starting it and creating their directories if
-        necessary.
+        """Return the running container for a group of steps, starting the container if necessary.
+
+        `context` is the plan's definition of the container. The directories that the steps need are created too, unless
+        a command may already have run there.
         """
         container = await self._containers.opened(context.id, partial(self._make, context))
         if not self._containers.is_used(context.id):

@@ -97,11 +97,11 @@ class Privileges(Frozen):
         return self.holder is not None and not self.holder.is_alive
 
     def seen(self, path: Path) -> Path:
-        """Translate an absolute `path` in the mount namespace that containers are started from into one that the agent
-        can open.
+        """Return a path through which the agent can open a file in the containers' parent mount namespace.
 
-        The translation grants no permissions, so the agent still cannot read private files of other container users. An
-        absolute symlink under that path resolves against the agent's own root directory.
+        `path` is the file's absolute path in that namespace. The result grants no extra permissions, so the agent still
+        cannot read private files of other container users. An absolute symlink below the result resolves against the
+        agent's own root directory.
         """
         return path if self.holder is None else Path(f"/proc/{self.holder.pid}/root{path}")
 

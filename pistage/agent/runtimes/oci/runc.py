@@ -112,10 +112,10 @@ def failed_start(bundle: Path) -> ExecutionError:
 
 
 def _words_of(mount: DirectoryMount) -> list[str]:
-    """Return the arguments with which the container launcher (BIND in launch.c) mounts exactly the file that the agent
-    checked.
+    """Return the arguments that make the container launcher (BIND in launch.c) create one bind mount.
 
-    They identify the file by its device and inode. The list is empty for a mount without an open descriptor.
+    The arguments include the device and inode of the source that the agent checked, so that no other file can be
+    mounted instead. Return an empty list if `mount` has no open file descriptor.
     """
     if mount.descriptor is None:
         return []

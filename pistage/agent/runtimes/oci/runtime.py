@@ -154,11 +154,11 @@ class OciRuntime:
             log.warning("%s", lack)
 
     async def _state(self) -> Path:
-        """Return the directory in which runc records its containers, and delete such directories from earlier boots or
-        from a copied data directory.
+        """Return runc's state directory for the current boot, and delete outdated state directories.
 
-        Each boot needs a new one. runc does not sync its state files, and cannot delete a container whose file is empty
-        after a power loss.
+        Outdated directories come from earlier boots, or from a copy of another agent's data directory. Each boot needs
+        a new directory, because runc does not sync its state files. A power loss can leave such a file empty, and runc
+        then cannot delete the container.
         """
         state = self._root / f"runc-{self._root.stat().st_ino}-{boot_id()}"
         for other in set(self._root.glob("runc-*")) - {state}:

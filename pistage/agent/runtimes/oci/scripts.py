@@ -69,10 +69,10 @@ class OciPackages:
     async def _install(
         self, program: Program, image: StoredImage, installer: OciContainer, packages: DirectoryMount
     ) -> None:
-        """Install a script's required packages, by running the package manager in the container `installer`.
+        """Install the packages that a script requires, by running pip or npm in the container `installer`.
 
-        That container gets no variables, mounts or commands from the pipeline file, because other runs reuse the
-        installed packages.
+        `packages` is the mount that receives the packages. The container gets no variables, mounts or commands from the
+        pipeline file, because other runs reuse the installed packages.
         """
         source = programs.source_of(self._machine.settings, program)
         words = programs.install_argv(

@@ -207,9 +207,10 @@ def _bind(source: str, target: str, *options: str) -> dict[str, Any]:
 
 
 def _read_only(mount: DirectoryMount) -> list[str]:
-    """Return the options for a read-only mount, including the restrictions that its source already has.
+    """Return the mount options that make a bind mount read-only.
 
-    runc 1.1 would otherwise try to lift those restrictions, which a user namespace forbids.
+    The options repeat any `nosuid`, `nodev` and `noexec` flags of the source file system. Otherwise runc 1.1 would try
+    to clear those flags, which a user namespace forbids.
     """
     try:
         flags = os.statvfs(mount.source if mount.descriptor is None else mount.descriptor).f_flag

@@ -99,7 +99,10 @@ class SocketLink:
             await asyncio.get_running_loop().sock_sendall(self.socket, data)
 
     async def ask(self, answer: SupervisorAnswer, *orders: bytes) -> None:
-        """Send encoded requests and wait for a response of type `answer`. Raise `ExecutionError` if a request fails."""
+        """Send the encoded requests `orders` to the step supervisor, and wait for the response.
+
+        `answer` is the expected type of the response. Raise `ExecutionError` if a request fails.
+        """
         await self.write_in(b"".join(orders))
         if (await self._next()).kind is not answer:
             raise LinkBrokenError("its supervisor sent an unexpected response")

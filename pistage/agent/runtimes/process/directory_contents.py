@@ -107,7 +107,10 @@ class ContentWriter(_OpenFile):
         self._left = 0
 
     def take(self, piece: ContentChunk) -> None:
-        """Write the next chunk of the concatenated file contents."""
+        """Write the next chunk of data to the files that are being created.
+
+        The data is the contents of all the files, concatenated in order, so one chunk may span several files.
+        """
         if isinstance(piece, Path):
             try:
                 source = os.open(piece, os.O_RDONLY | os.O_CLOEXEC)

@@ -128,9 +128,9 @@ class ProcessExecutor(ABC):
 
     @abstractmethod
     async def launch(self, directory: Path, context: Context, command: StepCommand) -> ChildProcess:
-        """Start `command` as a child process.
+        """Start a step's `command` as a child process of the agent.
 
-        `directory` is the local directory that contains its `workspace` and `tmp`.
+        `directory` is a local directory with the subdirectories `workspace` and `tmp`, which the step uses.
         """
 
     @abstractmethod
@@ -145,8 +145,8 @@ class ProcessExecutor(ABC):
     ) -> ChildProcess:
         """Start a package manager, such as pip, with the command line `words`.
 
-        `directory` is a private directory for it. Each of `volumes` is a local directory, its mount point, and whether
-        it is read-only.
+        `directory` is reserved for the package manager's own use. `volumes` lists the directories to mount, each as a
+        tuple of the local path, the mount point and a read-only flag.
         """
 
     @abstractmethod
@@ -355,7 +355,7 @@ class ProcessExecutor(ABC):
 
 @contextmanager
 def _room() -> Iterator[None]:
-    """Convert an OSError from creating the workspace into an ExecutionError."""
+    """Re-raise an OSError as an ExecutionError, around code that creates the task's workspace."""
     try:
         yield
     except OSError as error:

@@ -54,7 +54,7 @@ class OpenDirectories:
 
     @property
     def are_shared(self) -> bool:
-        """Return whether the last accessed directory is shared with other users of the machine."""
+        """Return whether other users of the machine share the directory tree that was accessed last."""
         return self._place is not None and self._place.is_shared
 
     def close(self) -> None:
@@ -63,9 +63,9 @@ class OpenDirectories:
         self._place = None
 
     def above(self, path: str) -> tuple[int, str]:
-        """Return the descriptor of the path's parent directory, and the path's last component.
+        """Open the parent directory of `path`, and return its file descriptor and the file's base name.
 
-        Raises FileNotFoundError if the parent does not exist.
+        Raises FileNotFoundError if the parent directory does not exist.
         """
         place = next((place for place in self._places if place.has(path)), None)
         if place is None:

@@ -46,7 +46,10 @@ class SupervisorLink(Protocol):
         """
 
     async def write_in(self, data: bytes) -> None:
-        """Send bytes to the stdin of the file operation that `turn_into` started in the container."""
+        """Send bytes to the stdin of the step supervisor's running subcommand, such as a file listing.
+
+        The subcommand must first have been started with `turn_into`.
+        """
 
 
 class SupervisorFileTree(ListedTree):

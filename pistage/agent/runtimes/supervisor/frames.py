@@ -65,7 +65,10 @@ class SupervisorFrame(NamedTuple):
 
 
 def order(kind: SupervisorOrder, *words: object) -> bytes:
-    """Encode a request with its arguments. Raises ExecutionError if an argument contains a NUL byte."""
+    """Encode a request to the step supervisor, of the type `kind` and with the arguments `words`.
+
+    Raises ExecutionError if an argument contains a NUL byte.
+    """
     encoded = [str(word).encode("utf-8", "surrogateescape") for word in words]
     if any(b"\0" in word for word in encoded):
         raise ExecutionError(FailureClass.FAILURE, "a variable, an argument or a path has a zero byte")

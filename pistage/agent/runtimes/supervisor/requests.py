@@ -18,9 +18,10 @@ PIECE_BYTES: Final = 256 * limits.KIB
 def start_arguments(
     words: Sequence[str], env: Mapping[str, str], *, key: str, nonce: str, workdir: str, stdin: str = ""
 ) -> list[object]:
-    """Return the arguments of the request that makes the step supervisor start the command line `words`.
+    """Return the arguments for the step supervisor request that starts a command.
 
-    `key` identifies the command in its container. `nonce` becomes part of the marker that ends the command's output.
+    `words` is the command line, and `key` is the command's id within the container. `nonce` is included in the marker
+    that the supervisor appends to the output when the command exits.
     """
     variables = [f"{name}={value}" for name, value in env.items()]
     return [len(variables), *variables, key, nonce, workdir, stdin or "/dev/null", *words]

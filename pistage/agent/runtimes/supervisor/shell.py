@@ -39,7 +39,10 @@ class SupervisedShell:
         self._buffer = bytearray()
 
     async def start(self, words: Sequence[str], terminal: ShellTerminal | None) -> None:
-        """Start the command `words`, or a shell if that is empty. Raises PistageError on failure."""
+        """Start an interactive debug session that runs the command line `words`.
+
+        If `words` is empty, a shell is run. Raises PistageError on failure.
+        """
         env = dict(self._place.env) | ({} if terminal is None else {"TERM": terminal.name})
         size = ("", "0", "0") if terminal is None else ("terminal", str(terminal.rows), str(terminal.columns))
         texts = [self._place.workdir, *size, str(len(env)), *(f"{name}={value}" for name, value in env.items()), *words]

@@ -39,12 +39,12 @@ def exit_of(scanners: Mapping[int, TrailerScanner]) -> Exit | None:
 
 
 class TrailerReader:
-    """Copies a command's stdout and stderr to its log (`sink`), up to the trailer: the final marker with the exit
-    status.
+    """Copies a command's stdout and stderr to the log `sink`, and extracts the command's exit status.
 
-    The caller must feed each stream from the byte position in `offsets`. That is the length that the sink already has,
-    or 0 with `is_from_start`. If the connection breaks, create a new reader. No output is lost, because the new one
-    re-reads the bytes that this one withheld as a possible trailer.
+    The status is in the trailer, a marker at the end of the output that is not copied. The caller must feed each stream
+    from the byte position in the attribute `offsets`. That position starts at the length that the sink already has, or
+    at 0 with `is_from_start`. If the connection breaks, create a new reader. No output is lost: the new reader re-reads
+    any bytes that the old reader withheld as a possible trailer.
     """
 
     def __init__(self, nonce: str, sink: Sink, *, is_from_start: bool = False) -> None:

@@ -43,11 +43,12 @@ class PulledImages(Protocol[Image_co]):
 
 
 class AttemptImages(Generic[Image_co]):
-    """Provides the images for one attempt's containers, pulling them into the agent's store `images` when needed.
+    """Provides the images for one attempt's containers, and pulls those that are missing.
 
-    Registry credentials are fetched for each request and never stored. `tags` ensures that an image name means the same
-    image for the whole attempt, even if its tag moves. Set `takes_ids` if the store can look up a local image by its
-    id. Otherwise the store must retain the image under its name.
+    `images` is the agent's local image store. Registry credentials are fetched for each request and never stored.
+    `tags` ensures that an image name means the same image for the whole attempt, even if the tag moves. Set `takes_ids`
+    if the store can look up a local image by image id. Otherwise the store must retain each image under the image's
+    name.
     """
 
     def __init__(

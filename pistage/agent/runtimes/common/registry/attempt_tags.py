@@ -102,9 +102,10 @@ class AttemptTags:
         raise ExecutionError(FailureClass.LOST, f"image {name} was pulled, but cannot be found on this agent")
 
     async def _record(self, name: str, pin: str) -> str:
-        """Report to the masters which image `name` is pinned to, and return the pinned reference to use.
+        """Report the image that was chosen for `name` to the masters, and return the reference to run.
 
-        The result differs from the reported one if another job of the matrix has already chosen an image.
+        `pin` is the immutable reference that this agent resolved. If another job of the same matrix has already chosen
+        a different digest, the result has that job's digest, so that all jobs use the same image.
         """
         is_local = bool(pin) and not digest_in(pin)
         follows_registry = self.policies[name] in {None, PullPolicy.ALWAYS} and not (is_local or digest_in(name))

@@ -49,9 +49,9 @@ _TAG_KNOWN_S, _DIGEST_KNOWN_S, _FAILURE_KNOWN_S = 30.0, 600.0, 0.5
 class RegistryClient:
     """The agent's client for container registries. Call `close` when done.
 
-    `mirrors` maps registry hosts to URLs that are used instead, and that receive the registries' credentials. Other
-    registries are contacted over HTTPS, or plain HTTP on loopback. `timeout_s` applies to one image, and a quarter of
-    it to each request.
+    `mirrors` maps a registry's host name to a replacement URL, which also receives that registry's credentials. Other
+    registries are contacted over HTTPS, or plain HTTP on loopback. `timeout_s` limits the total time for one image.
+    Each HTTP request may take a quarter of `timeout_s`.
     """
 
     def __init__(self, mirrors: Mapping[str, str] | None = None, *, timeout_s: float = 120.0) -> None:
@@ -109,10 +109,8 @@ class RegistryClient:
     ) -> str:
         """Ask the registry for the current digest of an image, without retries or caching.
 
-        Raises RegistryError on failure.
-
-        `known` is the last known digest: if it is still current, a HEAD request is enough. `on_moved` is called as soon
-        as the registry reports a different one.
+        Raises RegistryError on failure. `known` is the digest from an earlier lookup. If that digest is still current,
+        a HEAD request is enough. The callback `on_moved` is called as soon as the registry reports a different digest.
         """
         return await self._repository(reference, auth).fetch_digest(reference.digest or reference.tag, known, on_moved)
 
@@ -171,7 +169,11 @@ class RegistryClient:
 
 
 def registry_url(registry: str, mirrors: Mapping[str, str]) -> URL:
-    """Return the base URL of a registry or its mirror. Raises RegistryError if the host name is invalid."""
+    """Return the base URL for requests to a container registry.
+
+    If `mirrors` has a replacement URL for the registry, that URL is returned. Raises RegistryError if the host name is
+    invalid.
+    """
     if registry in mirrors:
         return URL(mirrors[registry])
     try:

@@ -180,7 +180,10 @@ def read_configuration(content: bytes, digest: str) -> ImageConfiguration:
 
 
 def read_contents(configuration: bytes, digest: str, blobs: Sequence[tuple[str, int]]) -> ImageContents:
-    """Build an image's contents from its configuration blob and the digests and sizes of its layers."""
+    """Return a description of an image: the id, the parsed configuration and the list of layers.
+
+    `configuration` is the image's raw configuration blob. `blobs` has the digest and size of each layer.
+    """
     diff_ids = read_document(_Layered, "its configuration", configuration).rootfs.diff_ids or ()
     if len(diff_ids) != len(blobs):
         raise RegistryError(f"it is damaged: it has {len(blobs)} layers, and its configuration names {len(diff_ids)}")
@@ -249,9 +252,11 @@ def _user_of(text: str) -> str:
 
 
 def _rank_of(has: ImagePlatform | None, wanted: ImagePlatform) -> tuple[int, str] | None:
-    """Return a sort key for an image's platform (best first), or None if the machine cannot run it.
+    """Rank one platform of a multi-platform image, so that the best match for the machine can be chosen.
 
-    If `wanted` has no variant, any variant of its architecture is acceptable.
+    `has` is the image's platform, and `wanted` is the machine's. Return a sort key (lowest is best), or None if the
+    machine cannot run the image. If `wanted` has no CPU variant, such as `v7`, any variant of the same architecture is
+    acceptable.
     """
     if has is not None and has.os.lower() not in {"", wanted.os}:
         return None

@@ -36,10 +36,10 @@ def decode_for(kind: object, content: bytes) -> object:
 
 
 def _shaped(hint: Any, values: Sequence[object]) -> object:
-    """Return the value of a field of type `hint`, given all `values` that the JSON has for its key.
+    """Decode one JSON field as Go's decoder would, for a field of the Python type `hint`.
 
-    As in Go, the values of a repeated key are decoded into the field one after another. In `values`, a JSON object is a
-    tuple of (key, value) pairs.
+    A JSON object may repeat a key, so `values` lists every value given for the field's key. As in Go, each value is
+    decoded on top of the previous result. In `values`, a JSON object is a tuple of (key, value) pairs.
     """
     origin, parts = get_origin(hint), get_args(hint)
     if origin is Annotated:

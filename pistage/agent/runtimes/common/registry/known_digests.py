@@ -29,7 +29,10 @@ class KnownDigests:
         return self._digests.get(name, "")
 
     def put(self, name: str, digest: str) -> None:
-        """Store a digest. A failed write is only logged."""
+        """Remember `digest` as the latest known digest of the image `name`.
+
+        If the digests cannot be saved to disk, a warning is logged and no error is raised.
+        """
         if digest == self.get(name):
             return
         self._digests.pop(name, None)

@@ -29,7 +29,11 @@ class AttemptLogins:
         self.refusal = ""
 
     async def login_for(self, image: str, auth: RegistryAuth | None) -> RegistryAuth | None:
-        """Return the credentials in `auth`, or else the masters' credentials for the image's registry, or None."""
+        """Return the registry credentials with which to pull `image`, or None if there are none.
+
+        The task's own credentials, `auth`, take precedence. Otherwise the masters are asked for the credentials that
+        they store for the image's registry.
+        """
         if auth is not None and auth.username:
             return await self._with_password(auth)
         try:
@@ -51,7 +55,10 @@ class AttemptLogins:
         return ExecutionError(failure.failure, reason)
 
     async def _with_password(self, auth: RegistryAuth) -> RegistryAuth:
-        """Return a pipeline file's credentials, fetching the password if `auth` only has a reference to it."""
+        """Return the registry credentials `auth` from a pipeline file, with the actual password filled in.
+
+        If `auth` has only a reference to a stored password, the password is fetched from the masters.
+        """
         if not auth.password.startswith(KEPT_PASSWORD):
             return auth
         login = await self._fetch_login(self._assign, auth.password)

@@ -71,10 +71,11 @@ class ImageRepository:
         return verified(answer.body, tag_or_digest) if ":" in tag_or_digest else answer.body
 
     async def fetch_digest(self, tag_or_digest: str, known: str, on_moved: Callable[[], None]) -> str:
-        """Resolve a tag or digest to the manifest's digest.
+        """Return the digest of the image manifest that a tag or digest currently refers to.
 
-        If the digest is still `known`, only a HEAD request is needed, which does not count against rate limits.
-        `on_moved` is called as soon as the registry reports a different digest.
+        `known` is the digest from an earlier lookup. If that digest is still current, only a HEAD request is needed,
+        which does not count against rate limits. The callback `on_moved` is called as soon as the registry reports a
+        different digest.
         """
         try:
             head = await self._fetch(f"manifests/{tag_or_digest}", _Request(method="HEAD", accepted=_MANIFESTS))
@@ -107,9 +108,10 @@ class ImageRepository:
         return True
 
     async def send(self, layer: ImageLayer, write: WriteChunk) -> None:
-        """Download exactly `layer.size` bytes to `write`, resuming after broken connections.
+        """Download an image layer, and pass its bytes to the callback `write` in chunks.
 
-        The digest is not verified here, so `write` must check it.
+        Exactly `layer.size` bytes are delivered, and the download resumes after a broken connection. The layer's digest
+        is not verified here, so `write` must check the digest.
         """
         download, failures = _Download(layer, write), 0
         while download.received < layer.size:
@@ -168,7 +170,11 @@ class ImageRepository:
         return f"Bearer {given.access_token or given.token}"
 
     async def _follow(self, first: URL, request: _Request, authorizations: Mapping[str, str]) -> _Answer:
-        """Follow redirects and return the final response. Each of `authorizations` is sent only to its own origin."""
+        """Send a request to the URL `first`, follow any redirects, and return the final response.
+
+        `authorizations` maps each origin to an Authorization header. A header is sent only to the matching origin, so
+        that a redirect cannot leak credentials.
+        """
         url = first
         for _ in range(1 + _REDIRECTS_MAX):
             authorization = authorizations.get(_origin_of(url))

@@ -48,11 +48,11 @@ class ImageSource(Protocol):
         """
 
     async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
-        """Look up the image `name` in its registry, and return an immutable reference to its current version.
+        """Ask the registry which image `name` currently refers to, and return an immutable reference.
 
         `local` is the reference of the local copy, if any. If the tag has moved, an implementation must call
-        `on_answer` before it downloads anything, so that the caller's timeout for the lookup does not apply to the
-        download. Raises RegistryError if the registry provides no digest.
+        `on_answer` before downloading anything. The caller then stops applying the lookup timeout, which is not meant
+        for downloads. Raises RegistryError if the registry provides no digest.
         """
 
 
@@ -68,10 +68,10 @@ class ResolvedTag(Frozen):
 
 
 class TagResolver:
-    """Resolves image names to immutable references (digests or image ids) for one agent.
+    """Resolves image names, such as `alpine:3`, to immutable references (digests or image ids).
 
-    `default` is the agent's pull policy. Before the first use, the caller must set the attribute `background` to a task
-    group for background work.
+    `default` is the agent's default pull policy. Before the first use, the caller must assign an `asyncio.TaskGroup` to
+    the attribute `background`.
     """
 
     background: asyncio.TaskGroup

@@ -73,10 +73,10 @@ class UrgentReads:
 
 
 class AttachedOutput:
-    """Reads a container's live output from `docker attach`, without losing the end of it when the container exits.
+    """Reads a container's live output from `docker attach`, including the last output before the exit.
 
-    To use it, run the monitoring methods `look` and `watch` in the background, call `read_out` until it returns None,
-    and then call `close`.
+    The caller must run two methods in the background: `look` checks that reading keeps up, and `watch` waits for the
+    exit. The caller then calls `read_out` until the result is None, and finally calls `close`.
     """
 
     def __init__(self, stream: Stream, urgent: UrgentReads) -> None:
@@ -116,10 +116,10 @@ class AttachedOutput:
             await asyncio.sleep(_LOOK_EVERY_S)
 
     async def watch(self, process_end: Callable[[], Awaitable[bool]]) -> None:
-        """Wait until the container's process exits, then buffer its remaining output before the engine can discard it.
+        """Wait until the container exits, then buffer the remaining output before the engine discards it.
 
-        The callback `process_end` waits for the exit. If it returns False, it could not detect the exit, and nothing is
-        buffered.
+        The callback `process_end` does the waiting. The callback returns False if the exit cannot be detected, and then
+        nothing is buffered.
         """
         self.has_process_ended = self._is_end_told = await process_end()
         if self.has_process_ended:

@@ -98,10 +98,10 @@ def security_of(pod: Manifest, container: str) -> Manifest:
 
 
 def _blocker(pod: Manifest, status: Manifest) -> tuple[str, ContainerState] | None:
-    """Return the name and state of the init container that blocks the pod, if any.
+    """Return the name and state of the init container that a starting pod is waiting for, or None.
 
-    Init containers start in order, so only the last one reached can block. An earlier sidecar that fails later does
-    not.
+    Init containers start in order, so only the last one that the kubelet has reached can block the pod. An earlier
+    sidecar container does not block the pod, even if the sidecar fails later.
     """
     statuses = {one["name"]: one for one in status.get("initContainerStatuses") or ()}
     for spec in reversed((pod.get("spec") or {}).get("initContainers") or ()):

@@ -72,7 +72,10 @@ class PodWatch:
         return name in self._watched
 
     def note_created(self, pod: Manifest) -> None:
-        """Record a pod from an API response, unless the watch has already seen it and so has newer data."""
+        """Store the state of a newly created pod, as the API server returned it.
+
+        Do nothing if the watch has already reported the pod, because the watch's data is newer.
+        """
         if self.follow(pod["metadata"]["name"]).state is None:
             self._take(pod)
 

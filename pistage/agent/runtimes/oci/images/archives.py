@@ -135,9 +135,10 @@ class ImageArchive:
         return _piece_of(file, start, size)
 
     def _place(self, member: str) -> tuple[Path, int, int]:
-        """Return the file that holds an archive member, and the member's offset and size in it.
+        """Locate the data of a member of an image archive, and return the file path, offset and size.
 
-        For a directory layout, member names are built by this module, so they are safe to use as paths.
+        The archive is a tar file or a directory. For a directory, `member` is used directly as a path. That is safe,
+        because this module builds the member names.
         """
         with suppress(KeyError, FileNotFoundError):
             if self._members is None:

@@ -89,7 +89,10 @@ class ImageDirectory:
 
     @asynccontextmanager
     async def locked(self) -> AsyncIterator[None]:
-        """Lock the store against other tasks and processes. Raise `TimeoutError` if the lock stays taken."""
+        """Hold an exclusive lock on the image store, against other asyncio tasks and other processes.
+
+        Raise `TimeoutError` if the lock cannot be acquired in time.
+        """
         with _opened(self._root) as fd:
             async with asyncio.timeout(_LOCK_WAIT_MAX_S):
                 while not try_lock(fd):  # noqa: ASYNC110 -- another process sets no event

@@ -131,7 +131,7 @@ class ImageStore:
         await self._registries.close()
 
     def of(self, holder: str) -> HeldImages:
-        """Return a view of the store for one attempt, whose id is `holder`."""
+        """Return the object through which the attempt with the id `holder` gets images from this store."""
         return HeldImages(self, holder)
 
     def progress_of(self, reference: ImageReference) -> PullProgress:
@@ -148,7 +148,10 @@ class ImageStore:
             log.warning("attempt=%s could not release its images: %s", holder, error)
 
     def sweep(self, holders: Collection[str]) -> None:
-        """Allow eviction of the images of all attempts except those in `holders`."""
+        """Release the images of attempts that no longer exist, so that those images can be evicted.
+
+        `holders` contains the ids of the remaining attempts, whose images stay protected.
+        """
         for holder in set(self._directory.holders()).difference(holders):
             self.release(holder)
 

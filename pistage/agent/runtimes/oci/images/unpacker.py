@@ -203,7 +203,10 @@ class _Stream:
             pass
 
     def finish(self) -> None:
-        """Read to the end, where the digests are checked."""
+        """Read and discard the rest of the image layer, so that the layer's digests are verified.
+
+        The verification happens only at the end of the stream.
+        """
         self.seek(sys.maxsize)
 
 
@@ -318,7 +321,11 @@ class _Tree:
             raise _RefusalError("makes the image larger than the agent's images_max")
 
     def _enter(self, member: tarfile.TarInfo, parts: list[str]) -> int:
-        """Return a descriptor for the directory at `parts`, creating it if the layer has no entry for it."""
+        """Open a directory of the image layer that is being unpacked, and return the file descriptor.
+
+        `parts` lists the components of the directory's path. Missing directories are created, since a tar archive need
+        not have entries for them.
+        """
         shared = 0
         while shared < min(len(parts), len(self._path)) and self._path[shared].name == parts[shared]:
             shared += 1

@@ -41,10 +41,11 @@ async def unpack_layer(
     prefix: Sequence[str],
     progress: PullProgress | None = None,
 ) -> UnpackOutcome:
-    """Download an image layer from `source`, and unpack it in a subprocess.
+    """Download an image layer from `source`, and unpack the layer in a subprocess.
 
-    `order` gives the target directory and the limits. `prefix` is the command prefix that makes the subprocess run as
-    root. Raise `RegistryError` for a bad layer, and `OSError` for a problem with the machine.
+    `order` specifies the target directory and the limits for unpacking. `prefix` is prepended to the subprocess's
+    command line, to run the subprocess as root. Raise `RegistryError` for a bad layer, and `OSError` for a problem with
+    the machine.
     """
     argv = [*prefix, sys.executable, "-P", "-Xutf8", unpacker.__file__, json.dumps(order)]
     # Use a new session, so that Ctrl-C reaches only the agent. If the agent is killed, the process exits when its stdin
@@ -81,7 +82,10 @@ async def unpack_layer(
 
 
 class _EndedError(Exception):
-    """The unpacker process has stopped reading its input. Its output has the reason."""
+    """Raised if the subprocess that unpacks an image layer accepts no more data.
+
+    The subprocess reports the reason in its output.
+    """
 
 
 async def _feed(process: Process, piece: bytes) -> None:

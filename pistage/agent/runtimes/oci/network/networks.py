@@ -168,10 +168,10 @@ class Networks:
         await self._set_way_out(router)
 
     async def _ready(self) -> Router:
-        """Wait until a pre-created network namespace is available for a new container, and return the router that it is
-        connected to.
+        """Wait until a spare network namespace is available for a new container, and return the `Router`.
 
-        The caller must take the namespace from `_spares` before its next `await`, or another container may get it.
+        Spare namespaces are created in advance, and are already connected to that router. The caller must take a
+        namespace from `_spares` before the next `await`, or another container may take the namespace first.
         """
         while self._router is None or not self._spares or not self._is_whole(self._router):
             if self._tending is None or self._tending.done():

@@ -194,10 +194,10 @@ class Router:
         await self._shell(f"ip -batch - <<END\n{outer}END\n{inner}")
 
     async def join(self, number: int, tables: Collection[int]) -> None:
-        """Connect a container to networks, so that it and the other containers in them can reach each other.
+        """Add a container to networks, so that the members of each network can reach each other.
 
-        `number` is the container's offset in the subnet. Each network is identified by the id of its routing table, in
-        `tables`.
+        `number` identifies the container by the offset of its IP address in the subnet. `tables` lists the routing
+        table id of each network to join.
         """
         lines = [f"route replace {self.subnet[number]}/32 dev v{number} table {table}" for table in tables]
         await self._ip([*lines, *(f"rule add priority 100 iif v{number} lookup {table}" for table in tables)])

@@ -83,11 +83,12 @@ class KeywordOnly(StructMeta):
 
 
 class _OfKind(KeywordOnly):
-    """Metaclass of `Tagged`, the base class for members of a tagged union.
+    """Metaclass of `Tagged`, the base class for the variants of a tagged union, such as protocol messages.
 
-    It exposes a class's tag as the attribute `kind`, and lets a constructor call select the member with `kind=...`.
+    The metaclass stores each class's tag in the attribute `kind`. Passing `kind=...` to a constructor creates the
+    variant with that tag.
 
-    It also stores the class option `since`, the version that introduced the member, as the attribute `first_version`.
+    The class option `since` is the version that introduced the variant, and is stored in the attribute `first_version`.
     """
 
     def __new__(mcs, name: str, bases: tuple[type, ...], namespace: dict[str, Any], **options: Any) -> Any:
@@ -166,9 +167,10 @@ def shown_fields(kind: Any) -> tuple[str, ...]:
 
 
 def _is_hidden(hint: object) -> bool:
-    """Return whether an annotation is `Hidden[...]`, without evaluating it.
+    """Return whether a field's type annotation is `Hidden[...]`, which marks a secret that `repr` must omit.
 
-    Some annotations use names that are only imported for mypy, and `repr` must not fail on them.
+    A string annotation is not evaluated, because it may use names that are only imported for mypy, and `repr` must not
+    fail.
     """
     return hint.startswith("Hidden[") if isinstance(hint, str) else _HIDDEN in getattr(hint, "__metadata__", ())
 

@@ -141,7 +141,7 @@ class RemovedAgent(TypedDict, total=False):
 
 
 class AgentToken(TypedDict):
-    """A join token (`line`) with which new agents join the cluster."""
+    """A join token with which new agents join the cluster. The field `line` holds the token's text."""
 
     line: str
     id: NotRequired[str]  # identifies the join token in lists

@@ -83,7 +83,7 @@ class DeclaredTriggers(TypedDict, total=False):
 
 
 class ShownPlan(TypedDict, total=False):
-    """The plan of a run, with credentials masked by asterisks."""
+    """A run's plan (its pipeline with actions, parameters and defaults filled in), with credentials masked."""
 
     plan: Plan
 

@@ -36,7 +36,7 @@ class ShownSecret(TypedDict, total=False):
 
 
 class SealedAnew(TypedDict, total=False):
-    """The number of secrets that were re-encrypted."""
+    """The result of rotating the encryption key for secrets: the number of secrets that were re-encrypted."""
 
     sealed: int
 

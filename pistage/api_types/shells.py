@@ -18,9 +18,9 @@ class Shell(TypedDict, total=False):
 
 
 class Debugged(TypedDict, total=False):
-    """A record of the debug shells that affected a run.
+    """The record that a run was debugged: who opened debug shells, and when and where the first was opened.
 
-    They were opened in the run itself, or in an earlier run that it is derived from.
+    The shells may have been opened in an earlier run from which this run is derived.
     """
 
     by: list[str]

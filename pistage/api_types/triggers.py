@@ -20,7 +20,10 @@ class CatchUp(TypedDict, total=False):
 
 
 class Fire(TypedDict, total=False):
-    """The outcome of one occurrence of a schedule (a "fire"), or of several missed occurrences."""
+    """What happened when a cron schedule was due, such as the run that was started.
+
+    One record covers a single scheduled time (a "fire"), or several scheduled times that were missed.
+    """
 
     nominal: str
     until: str | None
@@ -168,10 +171,10 @@ class WebhookSource(_WrittenWith, total=False):
 
 
 class DeliveryTaken(TypedDict, total=False):
-    """The response to the sender of a webhook request.
+    """The response that a master sends to the caller of a webhook: whether the request started a run.
 
-    `run` is the run that was started. If none was, `skipped` gives the reason. If no leader was available, the request
-    was stored for later, and `kept` is the id under which it is stored.
+    `run` is the run that was started. If no run was started, `skipped` gives the reason. If the cluster had no leader,
+    the request was stored for later processing under the id in `kept`.
     """
 
     run: NotRequired[RunReference]

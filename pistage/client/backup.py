@@ -59,7 +59,10 @@ class BackupCalls:
         await self._transport.fetch_json(Request(method="POST", path=f"{API}/cluster/backup/complete", body=b""))
 
     async def confirm_restore(self, *, new_environments: bool = False) -> bool:
-        """Confirm a restore or a recovery. Return False if there is none to confirm."""
+        """Confirm the cluster's state after it was restored from a backup or recovered.
+
+        Return False if no restore or recovery is awaiting confirmation.
+        """
         given = {"new_environments": "true"} if new_environments else {}
         request = Request(method="POST", path=f"{API}/cluster/confirm", parameters=given, body=b"")
         return bool((await self._transport.fetch_json(request))["is_new"])

@@ -24,5 +24,5 @@ def run_blocking(work: Coroutine[Any, Any, T]) -> T:
 
 
 async def pause(seconds: float) -> None:
-    """Block for `seconds`."""
+    """Sleep for `seconds` by blocking the thread, for coroutines that run without an event loop."""
     time.sleep(seconds)  # noqa: ASYNC251 - there is no event loop to block

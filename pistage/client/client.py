@@ -86,10 +86,10 @@ class Client(
         return cast(dict[str, Any], await self._post("/runs/batch", body, headers=headers))
 
     async def submit_script(self, body: Mapping[str, Any], *, request_key: str | None = None) -> Run:
-        """Start a run of a script, and return the run.
+        """Start a run that executes a single script, and return the run.
 
-        `body` is {"script": code} plus the keys that accompany `script` in a pipeline file. For `request_key`, see
-        `submit_run`.
+        `body` is {"script": code}, plus any keys that a pipeline file allows next to `script`. `request_key` is an
+        idempotency key, as in `submit_run`.
         """
         headers = {"Idempotency-Key": request_key or new_idempotency_key()}
         return cast("Run", await self._post("/scripts", body, headers=headers))
@@ -155,7 +155,10 @@ class Client(
         return page
 
     async def fetch_why(self, run: str, *, task: str | None = None) -> Why:
-        """Fetch the explanation of the state of `task`, or of all the run's tasks that have not succeeded."""
+        """Fetch the explanation of why a run's tasks are waiting, running or finished, as `pistage why` shows it.
+
+        The explanation covers `task` if that is given, and otherwise all tasks that have not succeeded.
+        """
         return cast("Why", await self._get(f"{_run_path(run)}/why", {} if task is None else {"task": task}))
 
     async def retry_run(
@@ -169,8 +172,9 @@ class Client(
     ) -> Run:
         """Rerun a finished run, and return the new run.
 
-        By default all tasks run again. `is_failed_only` reruns only the unsuccessful ones, and `start` reruns from that
-        task on. With `hold_s`, a failed step is paused for that many seconds. For `request_key`, see `submit_run`.
+        By default all tasks run again. `is_failed_only` reruns only the unsuccessful tasks, and `start` names a task
+        from which to rerun. With `hold_s`, a step that fails is paused for that many seconds so that it can be
+        debugged. `request_key` is an idempotency key, as in `submit_run`.
         """
         body: dict[str, Any] = {"failed": True} if is_failed_only else {}
         body |= {"hold_s": hold_s} if hold_s else {}
@@ -211,7 +215,7 @@ class Client(
     # --- logs ----------------------------------------------------------------------------------------------
 
     def output(self, run: str) -> Output:
-        """Return a reader for the run's logs, which yields bytes, or chunks and lines as JSON objects."""
+        """Return an `Output` object for reading the run's logs as raw bytes, or as chunks or lines in JSON form."""
         from pistage.client.logs import Output
 
         return Output(self._transport, API + _run_path(run))
@@ -219,7 +223,11 @@ class Client(
     async def follow_chunks(
         self, run: str, selection: Selection | None = None, *, start: int = 0, is_followed: bool = True
     ) -> AsyncGenerator[Chunk | Gap, None]:
-        """Yield the run's log chunks, each with its step and stream, and any gaps, from chunk number `start` on."""
+        """Yield a run's log output in numbered chunks, starting at chunk number `start`.
+
+        Each `Chunk` names the step and the stream (stdout or stderr) that it came from. A `Gap` marks output that is
+        missing.
+        """
         from pistage.client.logs import piece_of
         from pistage.client.values import Selection
 
@@ -255,7 +263,11 @@ class Client(
     def follow_bytes(
         self, run: str, selection: Selection | None = None, *, offset: int = 0, is_followed: bool = True
     ) -> AsyncGenerator[bytes, None]:
-        """Yield the run's logs as raw bytes. This is the fastest way to read them, and exact for a single stream."""
+        """Yield the run's logs as raw bytes, which is the fastest way to read them.
+
+        If `selection` matches a single log stream, such as one step's stdout, the bytes are exactly those of that
+        stream.
+        """
         from pistage.client.values import Selection
 
         return self.output(run).follow_bytes(selection or Selection(), offset=offset, is_followed=is_followed)
@@ -546,9 +558,9 @@ class Client(
         return cast(dict[str, Any], await self._post("/cluster/remove", {"master": named}))
 
     async def save_snapshot(self, path: Path, *, is_stale: bool = False) -> int:
-        """Save a snapshot of the cluster's state to a file, and return its size in bytes.
+        """Download a snapshot of the cluster's state to the file `path`, and return the size in bytes.
 
-        With `is_stale`, use the responding master's state even if it is behind.
+        With `is_stale`, the master that responds may send its own copy of the state even if that copy is out of date.
         """
         from pistage.client import backup
 
@@ -569,7 +581,10 @@ class Client(
         return {"url": self.server + page, "expires_at": link["expires_at"]}
 
     def at(self, server: str) -> Client:
-        """Return a client for only this server, with the same token and without retries."""
+        """Return a new client that contacts only the master at the URL `server`, and does not retry requests.
+
+        The new client uses the same token and project as this client.
+        """
         network = self.network.another()
         return Client(
             (server,), self._token, first_patience_s=0.0, patience_s=0.0, network=network, project=self.project

@@ -22,10 +22,10 @@ _JSON_LINES = "application/x-ndjson"
 
 
 class _Position(Protocol):
-    """The interface for tracking how far a client has read a log stream in JSON Lines format, so that it can resume
-    after a disconnect.
+    """The interface for tracking how much of a log a client has read, so that a broken download can resume.
 
-    `PiecePosition` implements it for chunks, and `LinePosition` for lines.
+    It is used for log responses in JSON Lines format. `PiecePosition` implements the interface for log chunks, and
+    `LinePosition` for log lines.
     """
 
     @property
@@ -36,9 +36,9 @@ class _Position(Protocol):
 
 
 class Output:
-    """Reads the logs of the run at the API path `path`, reconnecting as needed.
+    """Reads the logs of one run from the masters, and reconnects after a disconnect.
 
-    When it follows the logs, it continues until the run finishes.
+    `path` is the run's API path. A method called with `is_followed` keeps yielding new output until the run finishes.
 
     A response that ends normally does not prove that the logs are complete, because a master that shuts down also ends
     its responses normally. The logs count as complete only when the run has finished and another request returns
@@ -155,7 +155,10 @@ class Output:
         return 0 if last is None else int(last["number"]) + 1
 
     async def _fetch_one(self, selection: Selection, place: PiecePosition | LinePosition) -> dict[str, Any] | None:
-        """Fetch the line or chunk at a position, or its first part if it is split. Return None if there is none."""
+        """Fetch the single log line or log chunk at the position `place`, or return None if there is none.
+
+        If the master sends the line or chunk in several parts, only the first part is returned.
+        """
         wanted = "line" if isinstance(place, LinePosition) else "number"
         async with aclosing(self._follow(selection, place, {"limit": "1"}, is_followed=False)) as found:
             async for value in found:
@@ -205,7 +208,9 @@ class Output:
 async def search(
     transport: Transport, path: str, parameters: Mapping[str, str], *, limit: int, cursor: str | None = None
 ) -> AsyncGenerator[dict[str, Any], None]:
-    """Search the logs of many runs. Yield at most `limit` matching lines, then an "end" object with the next cursor.
+    """Search the logs of many runs, and yield at most `limit` matching lines.
+
+    The last item is an object of kind "end". Its `next` value can be passed as `cursor` to continue the search.
 
     A master searches for only a few seconds per request, so the request is repeated while there is more to search.
     """

@@ -26,7 +26,11 @@ class BrokenError(ConnectionError):
 
 
 def untrusted_certificate_error(host: str, reason: str, advice: str = _SET_AUTHORITY) -> BrokenError:
-    """Build the error for a master's rejected TLS certificate. `advice` is the hint for an unknown CA."""
+    """Build the error that the client raises when it does not trust a master's TLS certificate.
+
+    `advice` is the hint for the user. If the certificate has expired or is not yet valid, a hint about clocks and
+    renewal is used instead.
+    """
     if "expired" in reason or "not yet valid" in reason:
         advice = "compare the clocks of this machine and the master; then restart the master, or renew its tls_cert"
     return BrokenError(f"the certificate of {host} is not trusted: {reason}", advice)

@@ -10,15 +10,15 @@ _REPLACED: Final = ("text", "data")
 
 
 class PiecePosition:
-    """Tracks which log chunks ("pieces") of a run a client has received, so that it can resume after a disconnect.
+    """Tracks which log chunks of a run a client has received, so that reading can resume after a disconnect.
 
-    Reading starts at chunk number `start`.
+    Reading starts at chunk number `start`. Identifiers call a chunk a "piece".
 
-    A large chunk arrives in parts, and the client cannot know whether it has the last part. After a disconnect, the
-    latest chunk is therefore always requested again.
+    A large chunk arrives in parts, and the client cannot know which part is the last. After a disconnect, the latest
+    chunk is therefore always requested again.
 
-    Logs that are sorted by time do not arrive in the order of their chunk numbers. In that case all chunks are
-    requested again, and a separate position for each log stream identifies the new ones.
+    If the logs are sorted by time (`is_by_time`), chunks do not arrive in the order of their numbers. All chunks are
+    then requested again, and the new chunks are identified separately for each log stream (a step's stdout or stderr).
     """
 
     is_done = False
@@ -39,10 +39,10 @@ class PiecePosition:
         """
 
     def fresh(self, piece: Mapping[str, Any]) -> dict[str, Any] | None:
-        """Remove what the client has already received from a log chunk or a marker for missing output, since a
-        reconnect can repeat data.
+        """Return the part of a log chunk that the client has not received before, or None if nothing is new.
 
-        Return the rest, or None if nothing is new.
+        The master can repeat data after a reconnect. `piece` may also be a marker for missing output, which is returned
+        only once.
         """
         number, start = int(piece["number"]), int(piece["offset"])
         is_gap = piece.get("kind") == "gap"
@@ -60,20 +60,21 @@ class PiecePosition:
 
 
 class LinePosition:
-    """Tracks which log lines a client has received, so that it can resume after a disconnect without repeating any
-    text.
+    """Tracks which log lines a client has received, so that reading can resume without repeating any text.
 
-    Reading starts at line `offset`, or that many lines from the end if it is negative, and covers at most `limit`
-    lines.
+    Reading starts at line `offset`, and covers at most `limit` lines. A negative `offset` counts from the end of the
+    log.
 
-    Set `come_again` if every response repeats all lines, as with logs sorted by time or a search of many runs. New
-    lines are then recognized by their numbers, which increase within each log stream.
+    Set `come_again` if the master sends all lines again after a reconnect, as it does for logs sorted by time and for a
+    search of many runs. New lines are then recognized by their numbers, which increase within each log stream (a step's
+    stdout or stderr).
 
-    A line that has no newline yet is called open, and its number may still change. To find the new part of an open
-    line, this class counts the characters received on its stream since the last complete line.
+    A line without a newline yet is called open. The number of an open line may still change, so its new text is found
+    by counting the characters received since the stream's last complete line.
 
-    Missing output ends an open line, and the text after it is a separate line. Search responses do not report missing
-    output. In a search, it is therefore assumed to be the cause whenever a complete line follows an open one.
+    If some output was lost, the loss ends the open line, and the text after the loss is a separate line. Search
+    responses do not report such losses. A search therefore assumes a loss whenever a complete line follows an open
+    line.
     """
 
     def __init__(self, offset: int = 0, limit: int | None = None, *, come_again: bool = False) -> None:
@@ -90,11 +91,11 @@ class LinePosition:
 
     @property
     def is_done(self) -> bool:
-        """Return whether the line limit has been reached."""
+        """Return whether the client has received as many log lines as it asked for, so that reading can stop."""
         return self._left is not None and self._left <= self._told_open
 
     def parameters(self) -> dict[str, str]:
-        """Return the query parameters for the next request."""
+        """Return the query parameters that make the next log request resume at the right line."""
         asked = {"by": "line", "offset": str(self._next)}
         return asked if self._left is None else asked | {"limit": str(self._left)}
 
@@ -185,13 +186,14 @@ class _Received:
 
 
 class BytePosition:
-    """Tracks how much of a raw log stream the client has received, so that it can resume after a disconnect.
+    """Tracks how many raw log bytes a client has received, so that reading can resume after a disconnect.
 
-    `offset` is where to start, counted in bytes, lines or chunks as `by` specifies. `lines_max` limits the number of
+    Reading starts at `offset`, whose unit is given by `by`: bytes, lines or chunks. `lines_max` limits the number of
     lines.
 
-    Normally, only the remaining bytes are requested after a disconnect. Set `must_repeat` if no offset can express
-    where they start. The whole request is then repeated, and the bytes that were already received are dropped.
+    Normally, only the remaining bytes are requested after a disconnect. Set `must_repeat` if a request cannot start in
+    the middle of the output. The original request is then repeated, and the bytes that were already received are
+    dropped.
     """
 
     def __init__(
@@ -205,7 +207,7 @@ class BytePosition:
 
     @property
     def is_done(self) -> bool:
-        """Return whether the line limit has been reached."""
+        """Return whether the client has received as many log lines as it asked for, so that reading can stop."""
         return self._left is not None and self._left <= 0
 
     def parameters(self) -> dict[str, str]:
@@ -215,9 +217,10 @@ class BytePosition:
         return asked if limit is None else asked | {"limit": str(limit)}
 
     def begin(self) -> None:
-        """Prepare to read logs from a new connection.
+        """Prepare to skip the log bytes that the master will repeat on a new connection.
 
-        The master sends everything from `offset` again, so arrange to drop the bytes that were already received.
+        After a reconnect, the master sends the log from the starting offset again. `fresh` then drops the bytes that
+        the client already has.
         """
         self._drop = self._had
 

@@ -71,7 +71,11 @@ def _flaw_of(response: client.HTTPResponse) -> str:
 
 
 class _BorrowedStream:
-    """Presents a connection's stream to `http.client` as the socket of one response, without letting it be closed."""
+    """A fake socket through which `http.client` reads one response from a reusable connection.
+
+    `http.client` closes its stream after each response. This wrapper ignores that call, so that the connection stays
+    open.
+    """
 
     def __init__(self, stream: BinaryIO) -> None:
         self._stream = stream
@@ -102,6 +106,9 @@ class _BorrowedStream:
         return end
 
     def close(self) -> None:
-        """Do nothing: the connection owns the stream and closes it."""
+        """Ignore the attempt of `http.client` to close the stream, so that the connection can be reused.
+
+        The connection owns the stream and closes the stream itself.
+        """
 
     flush = close

@@ -23,13 +23,14 @@ Entry = Mapping[str, Any]
 
 
 class ArtifactExtractor:
-    """Safely extracts a downloaded artifact into the directory `root`.
+    """Extracts a downloaded artifact into the directory `root`, without ever writing outside that directory.
 
-    For each page of the artifact's file list, in order, call `expect` with the page, and then `take` with the content
-    of those files. At the end, call `finish`. Always call `close`. A file gets its final name only once it is complete.
+    An artifact's file list arrives in pages. For each page, in order, call `expect` with the page, and then `take` with
+    the contents of the listed files. Call `finish` after the last page, and always call `close`. Each file is written
+    under a temporary name until it is complete.
 
-    Raises PistageError `storage` if a write fails, and `invalid` for a path outside the directory. Symbolic links that
-    point outside are not created, and are listed in `left_out`.
+    Raises PistageError `storage` if a write fails, and `invalid` for a path outside `root`. Symbolic links that point
+    outside `root` are not created, and are listed in `left_out`.
     """
 
     def __init__(self, root: Path) -> None:
@@ -57,9 +58,9 @@ class ArtifactExtractor:
         self._begin_next()
 
     def take(self, piece: bytes) -> None:
-        """Write the next downloaded bytes to the files being extracted.
+        """Write the next downloaded bytes of an artifact to the files that they belong to.
 
-        The download is the contents of all files joined together, so the bytes may span several files.
+        An artifact is downloaded as the concatenated contents of all its files, so `piece` may span several files.
         """
         rest = memoryview(piece)
         while rest:
@@ -137,10 +138,10 @@ class ArtifactExtractor:
         os.replace(self._unfinished, name, src_dir_fd=self._parent_fd, dst_dir_fd=self._parent_fd)
 
     def _enter(self, path: str) -> str:
-        """Make the parent directory of `path` the one in which the extractor creates files, creating missing
-        directories on the way.
+        """Open the parent directory of `path` so that the extractor can create the file there.
 
-        Return the last component of `path`, which is relative to that directory.
+        Missing directories are created, and symbolic links are not followed. The open directory is stored in
+        `_parent_fd`. Return the last component of `path`.
         """
         parent, _, name = path.rpartition("/")
         if parent != self._parent:

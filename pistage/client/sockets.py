@@ -113,7 +113,11 @@ class SocketNetwork:
             other.cut(error)
 
     def release(self, connection: _Connection, *, is_reusable: bool) -> None:
-        """Take back a connection after its response was read or abandoned, and either pool it or close it."""
+        """Put an HTTP connection back into the pool once its response has been read or abandoned.
+
+        The connection is closed instead if `is_reusable` is false, or if the pool already has a connection to the same
+        server.
+        """
         self._used.discard(connection)
         if is_reusable and connection.origin not in self._idle:
             self._idle[connection.origin] = connection

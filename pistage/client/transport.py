@@ -133,7 +133,10 @@ class Transport:
             await self._network.close()
 
     def address_of(self, path: str) -> tuple[str, Mapping[str, str], str]:
-        """Return the URL, headers and `tls_ca` for opening a WebSocket to the master that responded last."""
+        """Return the URL, HTTP headers and CA certificates needed to open a WebSocket at the API path `path`.
+
+        The URL points to the master that most recently responded to this client.
+        """
         query = f"?{urlencode(self._in_project)}" if self._in_project else ""
         return self.server + path + query, self._headers, self._tls_ca
 

@@ -48,7 +48,7 @@ class Source(ClientValue):
 
     @property
     def origin(self) -> tuple[str, int, str, str]:
-        """Return a key that identifies the log stream within its run."""
+        """Return the task, attempt, step and stream name, which together identify a log stream within a run."""
         return self.task, self.attempt, self.step, self.stream
 
 

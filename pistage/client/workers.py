@@ -89,7 +89,10 @@ class Workers:
             self._next(left_s)  # drain the queue so that no worker stays blocked on it
 
     def start(self, work: Work) -> Worker:
-        """Run `work` in a new thread, passing it a new client and a function for sending results."""
+        """Start a worker thread that runs `work`, and return the worker.
+
+        `work` receives an API client of its own, and a function with which to send results to the main thread.
+        """
         worker = Worker(self._told, self.client.another(), work)
         self._workers.append(worker)
         worker.thread.start()
@@ -110,11 +113,10 @@ class Workers:
                 yield told
 
     def _next(self, timeout_s: float) -> tuple[Worker, object] | None:
-        """Wait for the next result from any worker thread, and return the worker and its result.
+        """Wait for the next result from any worker thread, and return the pair (worker, result).
 
-        Return None after `timeout_s` seconds.
-
-        A result that is the `Worker` object itself signals that this worker has finished.
+        Return None if no result arrives within `timeout_s` seconds. A worker signals that it has finished by sending
+        its own `Worker` object as the result.
         """
         try:
             worker, told = self._told.get(timeout=timeout_s)

@@ -28,7 +28,10 @@ def open_paths(data_dir: Path, paths: Sequence[str]) -> None:
 
 
 def close_paths(data_dir: Path) -> None:
-    """Revoke the permission of the agent in `data_dir` to use the local paths that `open_paths` allowed."""
+    """Revoke the local agent's permission to mount the extra host directories that `open_paths` allowed.
+
+    `data_dir` is the agent's data directory, where the permission is stored.
+    """
     (data_dir / _FILE).unlink(missing_ok=True)
 
 
@@ -50,9 +53,10 @@ def open_tree(data_dir: Path, top: Path) -> None:
 
 
 def tree_name(data_dir: Path, top: Path) -> str:
-    """Return a working tree's name: its directory name, plus a number if an earlier tree already has that name.
+    """Return a short, unique name for the local Git working tree whose root directory is `top`.
 
-    Once `open_tree` has recorded the tree, its name is unique and never changes.
+    The name is based on the directory's name. A number is added if an earlier tree has the same name, as in "app-2".
+    The name never changes once `open_tree` has recorded the tree in the agent's data directory, `data_dir`.
     """
     names: dict[str, str] = {}
     for path in dict.fromkeys((*opened_trees(data_dir), str(top))):

@@ -31,13 +31,13 @@ class SavedLogin(NamedTuple):
 
 
 def with_login(config: Config[ClientConfig], file: Path, *, weaker_origin: str) -> Config[ClientConfig]:
-    """Return `config` completed with the servers, CA certificate and token that `pistage login` saved in `file`.
+    """Fill in the client settings with the servers, CA certificate and token that `pistage login` saved.
 
-    A saved token is used only for the masters that issued it. If neither a server nor a data directory is configured,
-    the servers of the newest login are used.
+    `file` holds the saved logins. A saved token is used only for the masters that issued the token. If `config` names
+    neither a server nor a data directory, the servers of the newest login are used.
 
-    A token that is already in `config` takes precedence over the saved one. The exception is a token whose origin is
-    `weaker_origin`, the user's own configuration file.
+    A token in `config` takes precedence over the saved token, unless the token in `config` came from the user's own
+    configuration file. `weaker_origin` is the label of that file in `config.origins`.
     """
     origins = dict(config.origins)
     if not config.settings.server and {origins["server"], origins["data_dir"]} != {"default"}:
@@ -55,7 +55,7 @@ def with_login(config: Config[ClientConfig], file: Path, *, weaker_origin: str) 
 
 
 def origin_of_login(file: Path) -> str:
-    """Return the origin that `pistage config` shows for a value from a saved login."""
+    """Return the label with which `pistage config` shows that a setting came from the saved logins in `file`."""
     return f"login {file}"
 
 

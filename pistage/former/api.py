@@ -30,7 +30,7 @@ OPEN_ROUTES = frozenset({*_OPEN, *HOOK_PATHS, "/console/{file}", *PAGES}) - OPEN
 
 
 class Exchange(Frozen, kw_only=False):
-    """The response types and the request body type of an API route."""
+    """Describes the data that an API route accepts and returns: its request body type and its response types."""
 
     answers: Mapping[int, Any]
     body: Any = None

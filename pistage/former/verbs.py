@@ -54,9 +54,9 @@ def made(declared: click.Command) -> click.Command:
 
 
 def explain_misuse(words: Sequence[str], message: str) -> int:
-    """Print `message` as a command-line usage error, and return the exit code for such errors.
+    """Print `message` as a command-line usage error, and return the exit code for usage errors.
 
-    This function exists for code written for earlier releases.
+    This is a compatibility shim for code that was written against earlier releases of Pistage.
     """
     UsageError(message, click.Context(cli, info_name="pistage")).show()
     return UsageError.exit_code

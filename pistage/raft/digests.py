@@ -18,13 +18,15 @@ from collections.abc import Sequence
 
 
 class Digests:
-    """Detects whether a follower's state differs from the leader's, by comparing their state digests at the same log
-    index.
+    """Detects state corruption by comparing a follower's state hash (digest) with the leader's.
 
-    Under steady load, a follower is always behind the index in the latest heartbeat. It therefore stores one digest
-    from the leader until its own state reaches that index, and ignores later digests meanwhile.
+    Only digests at the same log index can be compared. The leader's digests arrive in heartbeats.
 
-    The leader may also be the one that is behind, so the follower retains its own recent digests. `kept` is how many.
+    Under steady load, the follower has never reached the index in the latest heartbeat. The follower therefore stores
+    one of the leader's digests until it reaches that digest's index, and ignores later digests meanwhile.
+
+    The follower can also be ahead of the leader, so the follower retains its own most recent digests. `kept` is the
+    number of digests to retain.
     """
 
     __slots__ = ("_kept", "_ours", "_shown", "differs_at", "differs_tick", "same_at")
@@ -58,10 +60,10 @@ class Digests:
             del self._ours[next(iter(self._ours))]
 
     def shown(self, index: int, digest: bytes, applied: int, tick: int) -> None:
-        """Compare this node's state with the leader's, given the leader's state `digest` at the log index `index`.
+        """Check for corruption by comparing this follower's state hash with the hash that the leader sent.
 
-        `applied` is the last index that this node has applied. If it has not reached `index` yet, the digest is stored
-        and compared later.
+        `digest` is the leader's hash at the log index `index`, and `applied` is the last index that the follower has
+        applied. If the follower has not reached `index` yet, the leader's hash is stored and compared later.
         """
         if digest and (self._shown is None or self._shown[0] <= applied):
             self._shown = index, digest

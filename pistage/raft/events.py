@@ -66,16 +66,19 @@ class Applied(Frozen):
 
 
 class Compact(Frozen):
-    """A request to discard log entries through `index`, because the state is durable up to there."""
+    """A request to a Raft node to discard its log entries up to and including `index`.
+
+    The entries are no longer needed, because the state machine has saved their effects on disk.
+    """
 
     index: int
 
 
 class SnapInstalled(Frozen):
-    """The event that reports to a Raft node that the snapshot it requested was fetched, verified and stored alongside
-    the current state.
+    """The event that informs a Raft node that the snapshot it requested is ready to replace its state.
 
-    `base` is the snapshot's log position and membership, and `digest` is its state digest. Both must be read from the
+    The snapshot has been fetched, verified and stored, and the current state still exists. `base` is the snapshot's log
+    position and membership, and `digest` is the hash of the state in the snapshot. Both values must be read from the
     snapshot file itself.
     """
 

@@ -109,10 +109,12 @@ class AppendResp(_Message):
 
 
 class AppendReject(_Message):
-    """A follower's rejection of an `Append`, because its log has no matching entry at `prev_index`.
+    """A follower's rejection of an AppendEntries message, because its log does not match at `prev_index`.
 
-    `hint_index` and `hint_term` help the leader find where the logs match: none of the follower's entries up to
-    `hint_index` has a term above `hint_term`. This message also informs a deposed leader of the newer term.
+    `hint_index` and `hint_term` help the leader find where the two logs match: none of the follower's entries up to
+    `hint_index` has a term above `hint_term`.
+
+    A follower also sends this rejection to a deposed leader, to inform that node of the newer term.
     """
 
     prev_index: int

@@ -13,14 +13,19 @@ from pistage.raft.state import NodeState, restart_timer
 
 
 class Node(NodeState):
-    """A Raft node. Its only input is `step(event)`, whose actions must be executed in order before the next event.
+    """A Raft node that does no I/O itself: it receives events and returns actions for the caller to execute.
 
-    Create it at process start from the data on disk: `hard_state`, the log's `base`, the `entries` after it, and the
-    state machine's `applied` index and `digest`. A node that bootstraps a cluster has a base at index 0 whose config
-    lists all initial voters, identical on each of them. A node that joins has an empty config.
+    The only input is `step(event)`. Execute the returned actions, such as disk writes, in order before the next event.
 
-    `rng` randomizes election timeouts and generates tickets for forwarded reads. Seed it differently on every node and
-    at every start.
+    Create the node at process start from the data on disk: the term and vote (`hard_state`), the position up to which
+    the log was compacted (`base`), the later `entries`, and the state machine's `applied` index and state hash
+    (`digest`).
+
+    To bootstrap a cluster, give every initial voter the same `base`, at index 0, with a membership that lists them all.
+    A node that joins an existing cluster starts with an empty membership.
+
+    `rng` randomizes election timeouts and generates the ids of reads that are forwarded to the leader. Seed `rng`
+    differently on every node and at every start.
     """
 
     def step(self, event: e.Event) -> list[a.Action]:  # noqa: PLR0912 - one branch per event

@@ -67,9 +67,10 @@ class FollowerProgress:
                 return False
 
     def sent(self, last_index: int, size: int) -> None:
-        """Record that the leader sent this follower log entries up to `last_index`, of `size` bytes in total.
+        """Record for flow control that the leader has sent log entries to this follower.
 
-        This limits how much more is sent before an acknowledgment.
+        The entries end at `last_index` and total `size` bytes. They count against the limit on unacknowledged data
+        until the follower acknowledges them.
         """
         if self.feed is FeedMode.STREAM:
             self.next = last_index + 1
@@ -79,10 +80,10 @@ class FollowerProgress:
             self.is_paused = True
 
     def acknowledged(self, index: int, first_index: int) -> None:
-        """Record that the follower has acknowledged the log up to `index`.
+        """Record that the follower has acknowledged the leader's log up to `index`, so that more can be sent.
 
-        `first_index` is the oldest entry that the leader still has. Once the follower needs nothing older than that,
-        pipelined replication resumes.
+        `first_index` is the index of the oldest entry in the leader's log. If the follower needs no older entry, the
+        leader resumes sending entries without waiting for each acknowledgment.
         """
         self.is_paused = False
         self.match = max(self.match, index)

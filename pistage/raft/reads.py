@@ -47,9 +47,10 @@ def on_read_index_resp(node: NodeState, message: m.ReadIndexResp) -> None:
 
 
 def on_commit(node: NodeState, leadership: Leadership) -> None:
-    """Start serving the reads that had to wait until the new leader committed its first entry.
+    """Resume the linearizable reads that were waiting for a new leader to commit its first log entry.
 
-    This sends the round of heartbeats with which the leader confirms that it is still the leader.
+    The leader sends a round of heartbeats to confirm that it is still the leader, which it must do before serving the
+    reads.
     """
     if leadership.reads.waiting and not leadership.reads.confirming:
         _begin_round(node, leadership)

@@ -212,7 +212,10 @@ def _reject(node: NodeState, message: m.Append) -> None:
 
 
 def on_heartbeat(node: NodeState, message: m.Heartbeat) -> None:
-    """Adopt the leader's commit index, compare state digests, and respond to the heartbeat."""
+    """Handle the leader's heartbeat on a follower: advance the commit index and send a response.
+
+    The follower also compares its state hash with the hash in the heartbeat, to detect corruption.
+    """
     node.digests.shown(message.applied, message.digest, node.applied, node.now)
     if node.digests.differs_at is not None:
         _on_difference(node, node.digests.differs_at, message.same_at)
@@ -232,11 +235,11 @@ def on_heartbeat(node: NodeState, message: m.Heartbeat) -> None:
 
 
 def _on_difference(node: NodeState, index: int, same_at: int) -> None:
-    """Decide whether this follower must halt, now that its state is known to differ from the leader's at `index`.
+    """Halt a follower whose state differs from the leader's, unless the leader may still prove to be corrupt.
 
-    `same_at` is the index up to which a majority is known to agree with the leader. If it has reached `index`, this
-    follower is the corrupt one, and halts at once. Otherwise the follower halts only if no majority has emerged after
-    an election timeout.
+    The states differ at the log index `index`. A majority is known to agree with the leader up to the index `same_at`.
+    If `same_at` has reached `index`, the follower is corrupt and halts at once. Otherwise the follower waits one
+    election timeout for a majority to decide, and halts if there is still no decision.
     """
     if same_at >= index:
         node.halt(f"the state at {index} differs from that of most masters: it is damaged", is_state_damaged=True)

@@ -101,7 +101,10 @@ class NodeState:
         self._promises.append(message)
 
     def emit(self, action: a.Action) -> None:
-        """Add `action` to the list that `Node.step` returns for the current event, for the caller to execute."""
+        """Queue an action, such as sending a message, for the code that drives this Raft node to execute.
+
+        `Node.step` returns the queued actions once the current event is processed.
+        """
         self._out.append(action)
 
     def refuse(self, token: int, refusal: Refusal) -> None:
@@ -310,15 +313,16 @@ def restart_timer(node: NodeState) -> None:
 
 
 def leader_changed(node: NodeState) -> None:
-    """Reject all forwarded reads, because the leader to which they were sent has changed."""
+    """Reject the read requests that this follower forwarded to the previous leader, after a leader change."""
     for token in node.forwarded.clear():
         node.refuse(token, Refusal.NOT_LEADER)
 
 
 def reject_pending_reads(node: NodeState, rounds: ReadRounds) -> None:
-    """Reject the pending reads of this node's own clients after it has lost leadership.
+    """Reject the linearizable reads that clients are still waiting for on a node that has lost leadership.
 
-    Reads that followers forwarded get no response, because each follower rejects them when it notices the new leader.
+    Reads that followers had forwarded to this node get no response. Each follower rejects those reads itself when it
+    notices the new leader.
     """
     for reader in (*rounds.confirming, *rounds.waiting):
         if reader.node_id is None:

@@ -9,11 +9,10 @@ from pistage.raft.state import Handover, Leadership, NodeState
 
 
 def begin(node: NodeState, event: e.Transfer) -> None:
-    """Start handing leadership to the requested node.
+    """Start transferring leadership to the follower `event.target`, or reject the request.
 
-    The leader stops accepting new log entries, so that this node can catch up.
-
-    Once it has, it is asked to start an election. It wins because it does so before any other node.
+    The leader stops accepting new log entries, so that the follower can catch up. The leader then asks the follower to
+    start an election. The follower wins because no other node has started an election yet.
     """
     leadership = node.leadership
     if leadership is None:

@@ -54,10 +54,10 @@ def own_base_ms() -> int:
 
 
 def go_by(base_ms: int | None) -> None:
-    """Make this process's clock follow the time that the masters have agreed on, instead of the machine's clock.
+    """Correct this process's clock to the time that the masters have agreed on.
 
-    The correction is given as `base_ms`: the time at which this machine booted, expressed in the agreed time. None
-    removes the correction.
+    The machine's clock is not changed. `base_ms` is the time at which this machine booted, expressed in the agreed
+    time. None removes the correction.
     """
     global _agreed_base_ms  # noqa: PLW0603 - all code in a process shares one time
     _agreed_base_ms = base_ms

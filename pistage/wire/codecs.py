@@ -62,10 +62,10 @@ def compress(codec: Codec, data: bytes | memoryview) -> bytes:
 
 
 def decompress(codec: int, raw: bytes | memoryview, bytes_max: int) -> bytes:
-    """Decompress `raw`, producing at most `bytes_max` bytes so that memory use is bounded.
+    """Decompress the bytes `raw` with the algorithm `codec`, producing at most `bytes_max` bytes.
 
-    Raise `PistageError` (`invalid`) if the data is longer, if `raw` is corrupt (which RAW cannot detect), or if the
-    codec is unknown or not installed.
+    Raise `PistageError` (`invalid`) if the result would be longer, if the input is corrupt, or if the codec is unknown
+    or not installed. `Codec.RAW` means no compression, and cannot detect corrupt input.
     """
     match codec:
         case Codec.RAW:

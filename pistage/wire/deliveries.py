@@ -30,9 +30,9 @@ class AcceptedDelivery(Frozen):
     address: str = ""  # the sender's address, for the audit log
 
     def proven(self, secret: str) -> AcceptedDelivery:
-        """Sign this webhook delivery, so that the leader can see that a master verified it.
+        """Return a signed copy of this webhook delivery, as proof to the leader that a master has verified it.
 
-        Return a copy whose `proof` is an HMAC under the webhook's `secret`.
+        The signature is an HMAC whose key is the webhook's `secret`. It is stored in the field `proof`.
         """
         return replace(self, proof=self._proof(secret))
 

@@ -27,7 +27,10 @@ class GitRemote(Frozen):
 
 
 class CheckoutRequest(Frozen):
-    """An agent's request for Git credentials, identifying the attempt and the agent process that runs it."""
+    """An agent's request for the Git credentials that it needs to check out a repository for a task attempt.
+
+    `attempt_id` identifies the attempt, and `incarnation` identifies the agent process that runs the attempt.
+    """
 
     attempt_id: str
     fence: int

@@ -54,11 +54,10 @@ class RecordBatch(Frozen, kw_only=False):
 
 
 class Fit(Frozen, kw_only=False):
-    """The result of checking whether a batch of step log records follows on from a master's own copy of a run's logs,
-    during replication.
+    """Whether a batch of replicated step log records matches the end of a master's own copy of a run's logs.
 
-    If it does, `is_taken` is true, and `count` is the new number of records in that copy. Otherwise `count` is the
-    record number from which the sender should try next.
+    If the batch matches, `is_taken` is true, and `count` is the new number of records in the master's copy. Otherwise
+    `count` is the record number from which the sender should try next.
     """
 
     is_taken: bool
@@ -75,21 +74,22 @@ class Extents(Frozen, kw_only=False):
 
 
 class Copied(Frozen, kw_only=False):
-    """A master's response when the leader sends it step logs to store (`Copy`).
+    """A master's response to the leader's request to store copies of step logs (`Copy`).
 
-    For each batch of records, a `Fit` reports whether the batch matched the master's own copy.
+    `fits` has one result for each batch of log records in the request. The result shows whether the batch matched the
+    logs that the master already had.
     """
 
     fits: tuple[Fit, ...]
 
 
 class Fetched(Frozen, kw_only=False):
-    """A master's response when the leader requests part of a run's step logs from it (`Fetch`).
+    """A master's response to the leader's request for part of a run's step logs (`Fetch`).
 
-    It has the index records and their output data.
+    `data` is the log output, and `records` holds the index entries that describe that output.
 
-    If the two masters' copies already differ before the requested records, `fit.is_taken` is false, and the other
-    fields have no meaning.
+    If the master's copy of the logs differs from the leader's copy before the requested part, `fit.is_taken` is false,
+    and the other fields have no meaning.
     """
 
     fit: Fit
@@ -126,10 +126,10 @@ class Copy(Frozen, kw_only=False):
 
 
 class Fetch(Frozen, kw_only=False):
-    """The leader's request to another master for its copy of a run's step logs, from record number `start` on.
+    """The leader's request to another master to send that master's copy of a run's step logs.
 
-    `before` is the record that precedes `start` in the leader's copy, so that the other master can check that the
-    copies match.
+    The logs are a sequence of records, and the request is for those from number `start` on. `before` is the preceding
+    record in the leader's copy. The other master uses `before` to check that the two copies match.
     """
 
     term: int

@@ -50,7 +50,7 @@ class ManyGivenSecrets(Frozen):
 
 
 class RegistryLoginRequest(Frozen):
-    """A request for the credentials with which an attempt pulls from a registry, from the agent that runs it."""
+    """An agent's request for the container registry credentials that a task attempt needs to pull an image."""
 
     attempt_id: str
     fence: int

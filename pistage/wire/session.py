@@ -248,9 +248,10 @@ class Evict(Tagged, tag="evict"):
 
 
 class Recall(Tagged, tag="recall"):
-    """The leader's request to return an attempt that is still waiting to be placed, such as a pending pod.
+    """The leader's request to an agent to give back a task attempt that has not been able to start yet.
 
-    It is only sent to agents with `Feature.RECALLS`.
+    An example is an attempt whose Kubernetes pod is still pending. Only agents that support `Feature.RECALLS` receive
+    this message.
     """
 
     attempt_id: str
@@ -292,10 +293,10 @@ class OpenShell(Tagged, tag="open_shell"):
 
 
 class Reported(Tagged, tag="reported"):
-    """The leader's acknowledgment that it has committed the attempt events in an agent's `EventReport` with this
-    `number`.
+    """The leader's acknowledgment that it has committed a batch of attempt events that an agent reported.
 
-    `refused` lists the attempts whose fencing token is out of date. The agent must stop and remove them.
+    `number` identifies the agent's `EventReport`. `refused` lists the attempts whose events were rejected because their
+    fencing token is out of date. The agent must stop and remove those attempts.
     """
 
     number: int
@@ -305,15 +306,16 @@ class Reported(Tagged, tag="reported"):
 
 
 class OutputAck(Tagged, tag="log_ack"):
-    """A master's acknowledgment to an agent that a step's log stream is stored up to byte `length`.
+    """A master's acknowledgment to an agent that a step's stdout or stderr is stored up to byte `length`.
 
-    `missing` counts the bytes in that range that were reported as missing.
+    `missing` is the number of those bytes that the agent reported as lost.
 
-    `is_gap` means that the last chunk started beyond `length`, so the agent must resend from `length`.
+    If `is_gap` is set, the agent's latest chunk of output started beyond `length`, so the agent must resend from
+    `length`.
 
-    `is_full` means that the log has reached its size limit, and only its end will still be stored. The agent must then
-    send an `OutputGap` with reason `limit` for the skipped output, followed by at most `limits.LOG_TAIL_BYTES_MAX`
-    bytes.
+    If `is_full` is set, the log has reached its size limit, and only the final part of the output will still be stored.
+    The agent must then send an `OutputGap` with reason `limit` for the skipped output, followed by at most
+    `limits.LOG_TAIL_BYTES_MAX` bytes.
     """
 
     attempt_id: str
@@ -364,10 +366,10 @@ class AskImages(Tagged, tag="ask_images"):
 
 
 class ImageIds(Tagged, tag="image_ids"):
-    """An agent's response when the leader asks it to resolve container image names (`AskImages`).
+    """An agent's response to the leader's request to resolve container image names to ids (`AskImages`).
 
-    `ids` maps each name to the id of the image that a task would get on this agent, in the same form as in
-    `ObservedInputs`. It is None if the agent's runtime is currently unavailable.
+    `ids` maps each name to the id of the image that a task would get on this agent. The ids have the same format as in
+    `ObservedInputs`. `ids` is None if the agent's container runtime is currently unavailable.
     """
 
     question: str

@@ -68,7 +68,7 @@ class ShellFrame(NamedTuple):
         return self.kind in {ShellOrder.INPUT, ShellAnswer.STDOUT, ShellAnswer.STDERR}
 
     def packed(self) -> bytes:
-        """Serialize the frame as a WebSocket message."""
+        """Serialize this debug shell message for the WebSocket: one letter for the type, followed by the data."""
         return self.kind.encode() + self.data
 
 

@@ -62,7 +62,11 @@ class InvitationBody(Body):
 
 
 class JoinBody(Body):
-    """An agent's request to join the cluster: the secret of a join token, and the digest of the agent's own secret."""
+    """An agent's request to join the cluster.
+
+    `invitation` is the secret of the join token that admits the agent. `digest` is the hash of a second secret, which
+    is the agent's own credential.
+    """
 
     invitation: Hidden[Annotated[str, Meta(max_length=200)]]
     agent_id: Annotated[str, Meta(max_length=100)]
@@ -88,6 +92,6 @@ class LoginBody(Body):
 
 
 class LoginLinkBody(Body):
-    """The console page that a login link opens."""
+    """A request for a link that logs a browser in to the web console. `path` is the page that the link opens."""
 
     path: Annotated[str, Meta(max_length=limits.LOGIN_TARGET_CHARS_MAX, pattern=f"^{_TARGET}$")] = ""

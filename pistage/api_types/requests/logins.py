@@ -25,7 +25,10 @@ class DeviceLoginBody(Body):
 
 
 class DeviceSecretBody(Body):
-    """The secret that a terminal received with its device login code."""
+    """The request with which a terminal polls for its API token while the user confirms the login in a browser.
+
+    The terminal received `secret` when it started this device login.
+    """
 
     secret: Hidden[Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)]]
 

@@ -174,9 +174,10 @@ class ApprovalBody(Body):
 
 
 class AcceptanceBody(Body):
-    """A request to accept a version of a registered action as reviewed, which lets it use bound secrets.
+    """A request to mark a version of a registered action (a reusable pipeline) as reviewed.
 
-    `sha256` identifies the text that was reviewed, so that a later version is not accepted by mistake.
+    The review lets that version use the secrets that are restricted to the action. `sha256` is the hash of the reviewed
+    text, so that a later version is not marked by mistake.
     """
 
     sha256: Annotated[str, Meta(pattern="^[0-9a-f]{64}$")]

@@ -46,10 +46,10 @@ class ShellConnection:
         return unpack_shell_frame(message.data, self._kinds)
 
     async def send(self, frame: ShellFrame) -> None:
-        """Send a frame, waiting while the peer is not reading.
+        """Send one debug shell message over the WebSocket, waiting if the other end is not reading.
 
-        Errors are ignored here and reported only by `receive`, so that the frames that arrived before the socket closed
-        are still read.
+        A connection error is ignored here. `receive` reports the error later, after it has returned the messages that
+        arrived before the socket closed.
         """
         with suppress(aiohttp.ClientError, OSError):
             await self._socket.send_bytes(frame.packed())

@@ -33,9 +33,10 @@ if TYPE_CHECKING:
 
 
 class ShellSession:
-    """A shell or command that runs in a step's environment. `about` identifies the step and the agent.
+    """The client's handle on a debug shell or command that runs in the environment of a pipeline step.
 
-    Write and read concurrently, as with pipes, to avoid a deadlock.
+    `about` identifies the step and the agent. As with the pipes of a subprocess, write the input and read the output
+    concurrently to avoid a deadlock.
     """
 
     def __init__(self, line: ShellConnection, about: Shell) -> None:
@@ -120,9 +121,9 @@ async def connected(url: str, headers: Mapping[str, str], tls_ca: str, about: Sh
 
 @asynccontextmanager
 async def started_session(line: ShellConnection, about: Shell) -> AsyncIterator[ShellSession]:
-    """Wait until the debug shell on the connection `line` has started, and yield its session.
+    """Wait until a debug shell has started, and yield a `ShellSession` for its input and output.
 
-    The connection is closed when the block exits.
+    `line` is the shell's WebSocket connection, which is closed when the `async with` block exits.
     """
     try:
         async with running(_ping(line)):

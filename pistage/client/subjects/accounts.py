@@ -18,7 +18,10 @@ class AccountCalls(Calls):
     """The `Client` methods for users, API tokens and project members."""
 
     async def fetch_session(self) -> BrowserSession:
-        """Fetch the caller's identity and roles. Masters without user accounts return neither projects nor roles."""
+        """Fetch the identity of the logged-in caller, with the caller's projects and roles.
+
+        If the master has no user accounts, the response has neither projects nor roles.
+        """
         return cast("BrowserSession", await self._get("/session"))
 
     # --- users ---------------------------------------------------------------------------------------------
@@ -85,9 +88,9 @@ class AccountCalls(Calls):
         return list((await self._get(f"/users/{quoted(name)}/dependents"))["items"])
 
     async def transfer_user(self, name: str, heir: str) -> list[UserDependent]:
-        """Delete a user, and transfer the objects that depend on them to the user `heir`.
+        """Delete the user `name`, and hand that user's schedules and other dependent objects to the user `heir`.
 
-        Returns those objects with their new secrets, which cannot be fetched again.
+        Return the transferred objects with their new secrets. The secrets cannot be fetched again later.
         """
         return await self._transfer(f"/users/{quoted(name)}", heir)
 

@@ -50,7 +50,7 @@ class EnvironmentCalls(Calls):
             return cast("Run", await self._post(f"{_path(name)}/rollback", {"to": to}, headers=headers))
 
     async def fetch_changes(self, run: str, task: str) -> DeploymentChanges:
-        """Fetch the commits that a deployment task would add to its environment."""
+        """Fetch the commits that a task would deploy and that its target environment does not have yet."""
         with _known_route():
             return cast("DeploymentChanges", await self._get(f"/runs/{quoted(run)}/changes", {"task": task}))
 

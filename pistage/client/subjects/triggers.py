@@ -68,9 +68,9 @@ class TriggerCalls(Calls):
         return cast("Backfill", await self._send("DELETE", f"/schedules/{quoted(name)}/backfill", {}))
 
     async def fetch_days(self, name: str, *, limit: int | None = None, cursor: str | None = None) -> Page:
-        """Fetch one page of the results of a schedule's runs, grouped by day in the schedule's time zone, newest first.
+        """Fetch one page of daily summaries of a schedule's run results, newest day first.
 
-        The page starts at the date `cursor` and goes back `limit` days.
+        Days are in the schedule's time zone. The page starts at the date `cursor` and goes back `limit` days.
         """
         return await self._page(f"/schedules/{quoted(name)}/days", {"limit": limit, "cursor": cursor})
 
@@ -100,7 +100,10 @@ class TriggerCalls(Calls):
     # --- `after` rules -------------------------------------------------------------------------------------
 
     async def fetch_afters(self, *, limit: int | None = None, cursor: str | None = None) -> Page:
-        """Fetch one page of the pipelines that run after other pipelines, ordered by name."""
+        """Fetch one page of the `after` triggers, which start a pipeline when another pipeline's run finishes.
+
+        The triggers are ordered by name.
+        """
         return await self._page("/afters", {"limit": limit, "cursor": cursor})
 
     async def delete_after(self, name: str) -> None:

@@ -63,7 +63,7 @@ class Admission:
     def suspend(self, reason: str) -> None:
         """Reject new tasks because the agent cannot write to its write-ahead log.
 
-        `resume_with` accepts them again once it can.
+        Once the log is writable again, call `resume_with` to accept new tasks.
         """
         self._say_closed(reason)
         self._close("journal", reason)

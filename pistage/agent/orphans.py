@@ -29,9 +29,9 @@ class OrphanFinder(Protocol):
     """
 
     async def other_owners(self, cluster_id: str) -> Collection[WorkOwner]:
-        """Return the owners of the resources that other agents of the cluster created on this machine.
+        """Find the containers, networks and volumes that the cluster's other agents created on this machine.
 
-        Raises ExecutionError on failure.
+        Return their owners, so that abandoned resources can be cleaned up. Raises ExecutionError on failure.
         """
 
     async def remove_owned(self, owner: WorkOwner) -> None:

@@ -49,7 +49,10 @@ class LocalRuns:
         return bool(self._runs or self._live)
 
     def is_bound(self, run_id: str) -> bool:
-        """Return whether an active run may have volumes or networks here, which are freed only when it finishes."""
+        """Return whether a run is in progress and may have volumes or networks on this machine.
+
+        Those volumes and networks are freed only when the run finishes.
+        """
         return run_id in self._live and run_id not in self._bare
 
     def note_assigned(self, run_id: str) -> None:

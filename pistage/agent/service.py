@@ -171,11 +171,11 @@ class AgentService:
                 stop.cancel()
 
     async def _wait_for_stop(self) -> None:
-        """Wait until the agent should exit.
+        """Wait until the agent has been asked to shut down and is ready to exit.
 
-        That is immediately after `request_stop`. After `request_leave`, running attempts first get up to
-        `drain_timeout` to finish. Those that remain and cannot outlive the agent are then reported as lost, if a master
-        is connected.
+        After `request_stop`, return immediately. After `request_leave`, first give running attempts up to
+        `drain_timeout` to finish. Unfinished attempts are then reported as lost, provided that a master is connected
+        and the runtime cannot run them without the agent.
         """
         async with asyncio.TaskGroup() as group:
             waits = [group.create_task(wish.wait()) for wish in (self._admission.leaving, self._stopping)]
@@ -290,9 +290,9 @@ class AgentService:
         return caches
 
     async def _keep_session(self) -> None:
-        """Stay connected to the masters until they retire this agent.
+        """Stay connected to the masters until they retire this agent, which takes it out of service.
 
-        Then remove everything that its attempts and runs created, and shut down.
+        Then remove the resources of all attempts and runs on the agent, and shut down.
         """
         if self._settings.exit_when_idle is not None:
             self._run_in_background(self._stop_when_alone())
@@ -565,8 +565,7 @@ class AgentService:
             self._run_in_background(self._admission.resume_with(self._journal))
 
     def _check_lease(self) -> None:
-        """Check whether the agent has been out of contact with the masters for too long to run tasks, and handle that
-        at once.
+        """Stop running tasks if the agent has been out of contact with the masters for longer than its lease.
 
         Call this before starting work, because the machine may have been suspended since the last periodic check.
         """

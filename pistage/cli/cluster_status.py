@@ -134,8 +134,9 @@ def health_summary(status: Mapping[str, Any]) -> str:
 
 
 def restore_note(restore: Mapping[str, Any]) -> str:
-    """Return a one-line notice that the cluster was restored from a backup, and is either a test copy or still awaits
-    `pistage cluster confirm`.
+    """Return a one-line notice about the restrictions on a cluster that was restored from a backup.
+
+    A test restore starts no runs. After a real restore, retention is suspended until `pistage cluster confirm` is run.
     """
     if restore["is_trial"]:
         return f"this is a test restore of the state at {restore['state_at']}: it starts no runs and changes nothing"

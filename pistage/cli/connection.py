@@ -54,8 +54,9 @@ class Connection:
         self.orphaned: threading.Event | None = None  # set when the process that owned the cluster has exited
 
     def meanwhile(self, work: Callable[[], object]) -> None:
-        """Arrange for `work` to be called once during the next request, so that it overlaps with the wait for the
-        response.
+        """Schedule the function `work` to run once while the next request is waiting for its response.
+
+        This saves time, for example by importing modules during the wait.
         """
         assert isinstance(self.client.network, SocketNetwork), "commands have no event loop"
         self.client.network.meanwhile = work
@@ -286,9 +287,10 @@ def _only_awaits_approval(run: RunHead) -> bool:
 
 
 async def _wait_for_guests(leaving: ExitStack, home: LocalDataDir) -> None:
-    """Wait until no other `pistage` process uses the cluster that runs in this process, so that it can shut down.
+    """Wait until no other `pistage` command is connected to this process's embedded cluster.
 
-    New processes are then prevented from connecting until `leaving` is closed.
+    Then take a lock that prevents new connections, so that the cluster can shut down. The lock is released when the
+    exit stack `leaving` is closed.
     """
     is_told = False
     deadline = time.monotonic() + _QUIET_S

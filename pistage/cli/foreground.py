@@ -1,4 +1,8 @@
-"""Follows a run in the foreground until it finishes. Ctrl-C detaches, or cancels the run of an embedded cluster."""
+"""Shows a run's progress in the terminal until the run finishes.
+
+Ctrl-C normally stops the display and leaves the run going. If the cluster runs inside this process (an embedded
+cluster), Ctrl-C cancels the run.
+"""
 
 from __future__ import annotations
 

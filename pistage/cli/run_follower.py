@@ -162,7 +162,10 @@ async def report_pending_actions(client: Client, run: Run) -> None:
 
 
 def _say_request(run: Run, event: Event, server_hint: str = "") -> None:
-    """Report an approval request or a paused step, unless it was already resolved when `run` was fetched."""
+    """Notify the user of an `event` that needs their action: an approval request or a paused step.
+
+    Print nothing if `run` shows that the approval is already decided or the pause has ended.
+    """
     task = event.fields.get("task")
     if event.kind == "approval_asked" and not _is_decided(run, event):
         for line in request_lines(event.fields):

@@ -70,11 +70,13 @@ class StoppedError(Exception):
 
 
 class StopController:
-    """Records the request to stop an attempt early, and interrupts the attempt's work when that request arrives.
+    """Ends an attempt early, for example on cancellation or timeout, by interrupting its running work.
 
-    Work that can be interrupted runs in a `scope` block. The first stop request determines the attempt's result. Later
-    requests can only shorten the time left for cleanup steps. `check_lease` is called before each scope is entered, and
-    may itself request a stop.
+    Interruptible work runs inside `async with scope()`. The first request to stop determines the attempt's result.
+    Later requests can only shorten the time left for cleanup steps.
+
+    The callback `check_lease` runs before each scope is entered. It may request a stop if the agent has been out of
+    contact with the masters for too long.
     """
 
     def __init__(self, check_lease: Callable[[], None] = lambda: None) -> None:

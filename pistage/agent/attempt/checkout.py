@@ -42,10 +42,10 @@ def note_of(entry: JournalEntry) -> str:
 
 
 def users_in(entry: JournalEntry) -> StepUsers:
-    """Return which operating system users, other than the owner of its files, the attempt's Git checkout was prepared
-    for.
+    """Return which operating system users, apart from the file owner, the Git checkout was set up for.
 
-    This matters when the task's steps run as different users.
+    The value is read from the attempt's write-ahead log `entry`. It matters when the task's steps run as different
+    users.
     """
     return StepUsers(entry.read(_USERS) or StepUsers.NOBODY)
 
@@ -77,11 +77,10 @@ class AttemptCheckout:
         self._editing = asyncio.Lock()  # parallel steps are resumed together
 
     async def put(self) -> None:
-        """Write the Git checkout into the workspace, if the task has one and it was not already written.
+        """Write the task's Git checkout into the workspace. Raises ExecutionError on failure.
 
-        Raises ExecutionError on failure.
-
-        After an agent restart, call this again only if no step is known to have started.
+        Do nothing if the task needs no checkout, or if the checkout was already written. After an agent restart, call
+        this method again only if no step is known to have started.
         """
         assign = self._entry.assign
         if assign.task.checkout is None:

@@ -36,11 +36,11 @@ class ExportedVariables:
         self._steps = {step.id: step for step in self._task.steps()} if self._task.hands_on_variables else {}
 
     def for_step(self, step: Step) -> dict[str, str]:
-        """Return the environment variables that earlier steps exported through $PISTAGE_ENV and that apply to `step`.
+        """Return the environment variables that `step` receives from earlier steps through $PISTAGE_ENV.
 
-        If several steps exported a variable, the latest value wins. A value in the `env` key of `step` takes
-        precedence, unless the exporting step had the same value in its own `env`. A variable that both steps inherit
-        from the task can therefore be overridden.
+        If several steps exported a variable, the latest value wins. A variable that is set in the `env` of `step` is
+        left out, so that the `env` value wins. The exception is a variable with the same `env` value in both the
+        exporting step and `step`. This lets a step override a variable that all steps inherit from the task.
         """
         return {
             name: value

@@ -91,10 +91,9 @@ def _of_run(assign: Assign, agent: str, own: Mapping[str, str], *, has_several_u
 
 
 def _of_date(assign: Assign) -> dict[str, str]:
-    """Return the environment variables for the date that a run is for and the time at which it was scheduled.
+    """Return the environment variables with the run's logical date and its scheduled start time.
 
-    If later runs may reuse the task's result (`reuse`), it gets only the date variables that are compared to decide on
-    that reuse.
+    A task with `reuse` receives only the date variables that decide whether a later run can reuse the task's result.
     """
     if assign.task.reuse is not None:
         known = date_variables(assign.task, assign.scheduled, assign.git)

@@ -70,12 +70,11 @@ def of_missing_file(task: Task, step: Step, last_words: str) -> str:
 
 
 def of_reuse(task: Task, step: Step, last_words: str) -> str:
-    """Return advice for a failed step that seems to have lacked a variable or a file because its task has `reuse`.
+    """Return advice for a step that seems to have failed because `reuse` withheld a variable or a file.
 
-    Otherwise return "".
-
-    Later runs may reuse such a task's result, so it gets only the inputs that are compared to decide on that reuse.
-    `last_words` is the end of the step's log.
+    A task with `reuse` receives only the inputs that decide whether a later run can reuse the task's result.
+    `last_words` is the end of the step's log, which is searched for signs of a missing input. Return "" if no advice
+    applies.
     """
     if task.reuse is None:
         return ""

@@ -1,4 +1,7 @@
-"""Masks secrets in an attempt's events just before they are reported, after all decoding of their strings is done."""
+"""Masks secrets in an attempt's events just before the events are sent to the masters.
+
+Masking comes last, so that it is applied to strings that are already fully decoded.
+"""
 
 from __future__ import annotations
 

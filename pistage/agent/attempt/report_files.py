@@ -48,8 +48,8 @@ class ReportFiles:
     async def summary(self, result: Result, masks: Masks | None = None) -> str:
         """Read the test and coverage reports that the steps wrote, and return a summary as JSON.
 
-        Return "" if there are no reports, or if the attempt was cancelled or lost. Secrets in the summary are masked
-        only if `masks` is given. `Runner` does not pass it, because it masks everything that it reports anyway.
+        Return "" if there are no reports, or if the attempt was cancelled or lost. Pass `masks` to mask secrets in the
+        summary. `Runner` omits that argument, because `Runner` masks secrets in all events before sending them.
         """
         has_begun = any(isinstance(event, StepStarted) for event in self._entry.events)
         if self._asked is None or not has_begun or result.state in {State.CANCELLED, State.LOST}:
@@ -75,9 +75,9 @@ class ReportFiles:
 
 
 async def _read(tree: FileTree, patterns: Sequence[str], reports: _Reports) -> list[str]:
-    """Parse the files that match `patterns` into `reports`, and return any problems.
+    """Parse the test or coverage report files that match `patterns`, and add their data to `reports`.
 
-    A problem marks `reports` as incomplete.
+    Return a message for each problem, such as a missing or malformed file. Any problem marks `reports` as incomplete.
     """
     if not patterns:
         return []

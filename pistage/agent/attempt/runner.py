@@ -144,9 +144,10 @@ class Runner:
         return next((event for event in self._entry.events if isinstance(event, Finished)), None)
 
     def cancel(self, reason: str, *, cleanup_s: float = limits.CLEANUP_S) -> None:
-        """Stop all steps, first with SIGTERM and then with SIGKILL. Cleanup steps may run for `cleanup_s`.
+        """Cancel the attempt: stop its steps, first with SIGTERM and then with SIGKILL.
 
-        `Finished` is reported once all processes are gone. Another call can only shorten the cleanup time.
+        Cleanup steps (`when: always`) may run for `cleanup_s` more seconds. A later call can shorten that time but not
+        extend it. The `Finished` event is reported once all processes are gone.
         """
         stop = Stop(state=State.CANCELLED, reason=reason, spares=frozenset({When.ALWAYS}))
         self._brake.request(stop, cleanup_s=cleanup_s)
@@ -188,11 +189,11 @@ class Runner:
             self.evict(f"rescheduled before it started: {self._waits_for()}"[: limits.REASON_CHARS_MAX])
 
     def fence_off(self, reason: str, *, grace_s: float) -> Awaitable[None]:
-        """Stop the attempt and mark it as lost, because the agent has been out of contact for so long that the masters
-        may run the task elsewhere.
+        """Stop the attempt and mark it as lost, so that the task does not run on two agents at once.
 
-        The caller must await the return value, which gives the steps `grace_s` seconds to exit and then kills them, so
-        that nothing is left running. The result and the logs are retained until a master is reachable again.
+        Call this when the agent has been out of contact for so long that the masters may reassign the task. The caller
+        must await the return value. That awaitable gives the steps `grace_s` seconds to exit and then kills them. The
+        result and the logs are retained until a master is reachable again.
         """
         self.is_fenced = True
         self._files.give_up()
@@ -274,10 +275,10 @@ class Runner:
         await self._remove()
 
     async def _open_secrets(self) -> None:
-        """Fetch the secrets that the steps use from the masters.
+        """Fetch the attempt's secrets from the masters, and fail the attempt if they cannot be fetched.
 
-        If the fetch fails, the attempt fails. If an earlier agent process had already started steps, ExecutionError is
-        raised instead, because the logs of those steps cannot be masked without the secrets.
+        If an earlier agent process had already started steps, a failed fetch raises ExecutionError instead. The logs of
+        those steps cannot be masked without the secrets.
         """
         if not self._secrets.is_needed:
             return

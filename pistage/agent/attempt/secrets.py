@@ -156,10 +156,10 @@ class AttemptSecrets:
         return self._values.values()
 
     def title_of(self, value: str) -> str:
-        """Return a label that identifies the secret with this `value` in error messages without revealing it.
+        """Return a label by which error messages can refer to a secret without revealing its `value`.
 
-        The label is the secret's name if it has one, otherwise its environment variable. Any other value is labeled as
-        a registry password.
+        The label is the secret's name, or the name of the environment variable for an unnamed secret. A value that
+        matches none of the task's secrets is labeled "the password of a registry".
         """
         for use in self._assign.task.secret_uses():
             if self._values.get(use.name) == value:
@@ -175,11 +175,10 @@ class AttemptSecrets:
             raise ExecutionError(FailureClass.LOST if is_over else FailureClass.REFUSED, str(refusal)) from None
 
     async def login(self, assign: Assign, registry: str) -> RegistryLogin | None:
-        """Return the credentials for pulling images from `registry`, fetched from the masters, or None if there are
-        none.
+        """Fetch the credentials for pulling images from `registry`. Return None if the masters have none.
 
-        `registry` may instead be the name of one of the attempt's secrets. That secret is then returned as the
-        password.
+        `registry` may also be the name of a secret that the attempt uses. In that case no request is made, and the
+        secret's value is returned as the password.
         """
         if registry in self._values:
             return RegistryLogin(username="", password=self._values[registry])

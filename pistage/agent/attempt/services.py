@@ -146,9 +146,10 @@ class AttemptServices:
         return None
 
     async def stop(self, *, is_lost: bool) -> Sequence[str]:
-        """Kill the services, complete their logs, and return their failure messages.
+        """Kill the attempt's service containers, finish their logs, and return their failure messages.
 
-        With `is_lost`, only the messages are collected, without waiting for the services.
+        `is_lost` means that the attempt ended with the result `lost`. In that case, only collect the messages, without
+        waiting for the containers.
         """
         if (complaints := self._entry.read(_STOPPED)) is not None:  # by an earlier agent process
             return list(complaints)

@@ -56,9 +56,10 @@ class AttemptShells:
         self._has_secrets.set()
 
     async def serve(self, asked: OpenShell, line: ShellConnection) -> ShellFrame:
-        """Run a debug shell until it exits, and return the final protocol frame for the caller to send.
+        """Run a user's debug shell in a step's environment until the shell exits.
 
-        Raises PistageError if the shell cannot be opened, or if it is closed before it exits on its own.
+        Return the last message of the shell's connection, which the caller must send. Raises PistageError if the shell
+        cannot be opened, or if the shell is closed before it exits on its own.
         """
         # If this wait times out, `command_of` rejects the shell for a step that uses secrets.
         await wait_at_most(self._has_secrets, _START_S)

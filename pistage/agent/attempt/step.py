@@ -145,10 +145,10 @@ class StepRunner:
         return any(step.id not in self._finished and step.skip_reason is None for step in _steps_of(node))
 
     def resume_stop(self) -> None:
-        """Continue ending the attempt early after an agent restart, if the previous process had saved such a request in
-        the write-ahead log.
+        """After an agent restart, restore a cancellation or other request to end the attempt early.
 
-        If the request came from the masters, they also send it again, with the remaining time for cleanup steps.
+        The previous agent process saved the request in the write-ahead log. Do nothing if no request was saved. The
+        masters also resend their own requests, with the remaining time for cleanup steps.
         """
         if (note := self._entry.read(_STOP)) is not None:
             stop, until = note
@@ -561,7 +561,10 @@ def _steps_of(node: Node) -> Iterable[Step]:
 
 
 async def _started(executor: Executor, context: Context, command: StepCommand) -> RunningCommand | Exception:
-    """Start a command, and return any error instead of raising it, which would cancel the waiting task group."""
+    """Start a step's command, and return the running command or the error that prevented the start.
+
+    The error is not raised, because that would cancel the caller's asyncio task group.
+    """
     try:
         return await executor.start(context, command)
     except Exception as error:

@@ -35,9 +35,9 @@ class StepLogPosition(Frozen):
 
 
 class StepOutput:
-    """The stdout and stderr log streams of a step.
+    """Captures one step's stdout and stderr, masks secrets in them, and sends them to the master.
 
-    Each of its commands (including retries and hooks) appends one part.
+    A step may run several commands, such as retries and hooks. Their output is appended to the same two logs.
     """
 
     is_discarding = False
@@ -145,11 +145,11 @@ class StepOutput:
                 self._outbox.note_gap(target.key, target.length, GapReason.ENGINE)
 
     async def complete(self, *, commands: int) -> None:
-        """Wait until the master has stored the step's log, and mark the end of the log as missing if the agent did not
-        read all output.
+        """Finish the step's log, and wait until the master has stored it.
 
-        `commands` is the number of commands that the step has started, including retries and hooks. It reveals whether
-        a command's output was never read.
+        If the agent did not read all of the step's output, the log ends with a marker for missing output. `commands` is
+        the number of commands that the step has started, including retries and hooks. If the output of fewer commands
+        was captured, the marker is added too.
         """
         await self.kept()
         is_behind = any(self._outbox.kept_of(stream.key)[0] > stream.length for stream in self._streams.values())
@@ -165,7 +165,7 @@ class StepOutput:
             self._outbox.note_gap(key, ends[key], GapReason.ENGINE)
 
     def last_words(self) -> str:
-        """Return the last bytes of stderr as a string."""
+        """Return the end of the step's stderr as a string, for diagnosing why the step failed."""
         return self._streams[STDERR].tail.decode(errors="replace")
 
     async def _send(self, target: _Stream, data: bytes) -> None:
@@ -177,9 +177,10 @@ class StepOutput:
             target.digest.update(part)
 
     async def kept(self) -> None:
-        """Wait until the master has stored as much of both streams as it will accept.
+        """End the step's stdout and stderr logs, and wait until the master has stored them.
 
-        Raises OutputRefusedError if the master rejects a stream.
+        For a log that exceeds the size limit, wait only for the part that the master accepts. Raises OutputRefusedError
+        if the master rejects either log.
         """
         for key in self.keys:
             self._outbox.end(key)

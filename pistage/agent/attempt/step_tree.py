@@ -57,13 +57,13 @@ class AttemptWalk:
         return not has_failed and all(task.result() for task in background)
 
     async def _wait_for_holds(self, children: Sequence[Node], place: int) -> bool:
-        """Delay the start of `children[place]`, the next step or group in a sequence, while any step is paused for
-        debugging.
+        """Delay the start of the next step in a sequence while any step is paused for debugging.
 
-        Return True if it was delayed and a paused step earlier in the sequence was not resumed. That step counts as
-        failed, even if it runs in the background (`async`) and has not finished yet.
+        `children[place]` is that next step, or group of steps. There is no delay if a previous agent process already
+        started it or a later item of `children`.
 
-        There is no delay if the previous agent process had already started this child or a later one.
+        Return True if, after a delay, an earlier step in the sequence was paused and not resumed. The earlier step then
+        counts as failed, even if it is a background (`async`) step that has not finished.
         """
         if self._holds is None or not self._holds.is_pausing:
             return False

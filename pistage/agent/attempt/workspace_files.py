@@ -152,10 +152,10 @@ class WorkspaceFiles:
         return [one for one in self._assign.task.artifacts if self._entry.read(_STORED + one.name) is None]
 
     async def _store_after(self, result: Result) -> None:
-        """Upload what should be saved from an attempt that did not succeed. Upload errors only cause warnings.
+        """Upload the artifacts of an attempt that did not succeed. Upload errors only cause warnings.
 
-        That covers the artifacts that are configured to be stored on failure and, if the attempt was stopped on
-        request, a final version of each checkpoint.
+        Only artifacts that are configured to be stored on failure are uploaded. If the attempt was stopped on request,
+        a final version of each checkpoint is uploaded too.
         """
         stop = self._brake.stop
         is_lost = result.state is State.LOST
@@ -263,17 +263,14 @@ class WorkspaceFiles:
 
 
 def in_checkpoint(last: Mapping[str, int], file: BundleEntry, sizes: Sequence[int]) -> BundleEntry | None:
-    """Decide how to save a file that keeps changing while a checkpoint (a snapshot of a running task's files) is
-    uploaded.
+    """Decide how to include a file that keeps changing in a checkpoint of a running task's files.
 
-    Return the entry to upload, or None to omit the file.
+    Return the entry to upload, or None to omit the file. A file that only grows is saved up to its current size, as
+    after a power failure. A file that is being rewritten is omitted, unless the previous checkpoint has a complete
+    version of the file. In that case the upload fails, so that the previous checkpoint remains.
 
-    A file that only grows is saved up to its current size, as a power failure would leave it. A file that is being
-    rewritten is omitted, unless the previous checkpoint has a complete version. In that case the upload fails, so that
-    the previous checkpoint remains.
-
-    `sizes` are the file's earlier sizes during this upload. `last` maps each path in the previous checkpoint to its
-    size.
+    `sizes` are the file's earlier sizes during this upload. `last` maps each path in the previous checkpoint to the
+    file's size there.
     """
     is_growing = all(one < other for one, other in pairwise([*sizes, file.size]))
     if is_growing and sizes[0] >= last.get(file.path, 0):

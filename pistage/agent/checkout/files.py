@@ -187,9 +187,10 @@ class CheckoutFiles:
     def entries(self, *, at_s: int, is_open: bool, mounted: Collection[str] = ()) -> list[BundleEntry]:
         """Return the checkout's files, directories and links to write into the workspace, sorted by path.
 
-        All get the modification time `at_s`. With `is_open`, they are writable by every user. `mounted` lists the
-        directories where the task mounts something. Entries inside them are omitted, as is a file at a path where a
-        mount needs a parent directory.
+        Every entry gets the modification time `at_s`. With `is_open`, every entry is writable by all users.
+
+        `mounted` lists the task's mount points in the workspace. Entries under a mount point are omitted. A file is
+        also omitted if its path is needed as a parent directory of a mount point.
         """
         mode = 0o022 if is_open else 0
         return [

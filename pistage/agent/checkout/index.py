@@ -32,11 +32,11 @@ _TICK_S: Final = 0.01  # file timestamps can lag behind the clock by this much
 async def refresh_indexes(
     files: CheckoutFiles, written: Sequence[BundleEntry], tree: FileTree, *, has_mounts: bool
 ) -> None:
-    """Update each Git index in the workspace with the stat data of the checked-out files, so that Git does not report
-    them as modified.
+    """Refresh each Git index in the workspace, so that Git does not report new checkouts as modified.
 
-    The index gets the same modification time as those files. Git then compares their contents too ("racily clean"), so
-    it still detects a same-size edit made in the same second.
+    The index receives the stat data of the checked-out files, and has the same modification time as those files. The
+    equal times make Git compare file contents too ("racily clean"). Git therefore still detects a same-size edit that
+    is made in the same second.
     """
     if has_mounts:  # mounts may be too large to list; Docker's API cannot query non-UTF-8 names
         found = await tree.look_at(

@@ -107,10 +107,11 @@ def _stamp_of(made_for: object) -> bytes:
 
 
 def _begin(directory: Path, stamp: bytes) -> bool:
-    """Prepare a directory of the cached checkout for an update, and return whether its contents can be reused.
+    """Prepare a directory of the cached checkout for an update. Return whether its contents are reusable.
 
-    They can if the directory's stamp file equals `stamp`, which identifies the inputs it is to be built from. Otherwise
-    the directory is emptied. The stamp file is removed in both cases, and the caller writes it again after the update.
+    `stamp` identifies the inputs from which the directory will be built. The contents are reusable if the directory's
+    stamp file has the same value. Otherwise the directory is emptied. The stamp file is always removed, and the caller
+    must write it again after the update.
     """
     file = directory / _STAMP
     is_same = file.is_file() and file.read_bytes() == stamp

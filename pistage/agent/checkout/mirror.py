@@ -223,9 +223,9 @@ class Mirror:
             raise UnreachableError(Code.UNAVAILABLE, _in_plain_words(error.message)) from None
 
     async def fetch_refs(self, remote: GitRemote, *, with_default_branch: bool) -> NamedRefs:
-        """Fetch the list of the server's current tags and, with `with_default_branch`, its default branch.
+        """Ask the Git server for its current tags and, if `with_default_branch` is set, its default branch.
 
-        The default branch is optional because the server must then send all its refs.
+        Asking for the default branch is optional because it makes the server send the list of all its refs.
         """
         how, patterns = ("--symref", ("HEAD", f"{TAGS}*")) if with_default_branch else ("--tags", ())
         try:

@@ -1,4 +1,7 @@
-"""Checkouts from Git servers, fetched through mirrors with the credentials that the masters issue for each attempt."""
+"""Fetches the files of a checkout from a Git server, using the agent's cached repositories (mirrors).
+
+The masters issue the Git credentials for each attempt.
+"""
 
 from __future__ import annotations
 
@@ -198,9 +201,9 @@ async def _fetch_refs(work: _Collection, part: _Part, mirror: Mirror, remote: Gi
 async def _follow_submodules(
     work: _Collection, part: _Part, mirror: Mirror, access: CheckoutAccess, entries: Sequence[TreeEntry]
 ) -> dict[str, str]:
-    """Add the submodules of one repository (`part`) to the list of repositories that the checkout still has to fetch.
+    """Queue the submodules of the repository `part`, so that the checkout fetches them too.
 
-    Return their URLs by submodule name.
+    Return a map from each submodule's name to its URL.
     """
     commits = {entry.path: entry.name for entry in entries if entry.mode == listing.SUBMODULE}
     commits = {path: name for path, name in commits.items() if reached_submodules(work.patterns, [part.prefix + path])}

@@ -62,9 +62,10 @@ class WorkingTreeSource:
 async def _add_repository(
     files: CheckoutFiles, tree: _Tree, place: CheckoutRepository, commit: str, checkout: Checkout
 ) -> dict[str, bool]:
-    """Add the working files of one local repository to the checkout, together with a `.git` directory for them.
+    """Add the working files of one local repository to the checkout, and build a `.git` directory.
 
-    Return the submodules that still have to be added, as a map from each one's path to whether it is shallow.
+    Return the repository's submodules, which the caller must add next. The result maps each submodule's path to whether
+    the submodule is shallow.
     """
     listed = await list_tree(tree.git)
     copied = await run_in_thread(_add_files, files, tree.top, place.prefix, listed)

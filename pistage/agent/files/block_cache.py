@@ -139,7 +139,7 @@ class LocalBlockCache:
         return known
 
     def _trimmed(self) -> int:
-        """Remove the least recently used blocks, and return the remaining size."""
+        """Shrink the disk cache by deleting its least recently used data. Return the remaining size in bytes."""
         known = sorted(self._known())
         size = sum(length for _, length, _ in known)
         for _, length, path in known:

@@ -63,7 +63,7 @@ class FileRequests:
         return set(unpack_digests(answer))
 
     async def put(self, block: FileBlock, data: bytes | bytearray) -> None:
-        """Upload a block. On return, the masters have stored it durably."""
+        """Upload one block of artifact or cache data. On return, the masters have stored the block durably."""
         await self._ask("PUT", f"blocks/{block.name}", data)
 
     async def get(self, name: str) -> bytes:

@@ -208,12 +208,11 @@ class FileTransfers:
         is_kept: bool = False,
         mtime_ns: int | None = None,
     ) -> StoredBundle:
-        """Download a stored set of files, such as an artifact or a cache, and write it into `tree`.
+        """Download an artifact or a cache from the masters, and write its files into `tree`.
 
-        `bundle` is the digest that identifies the set.
-
-        The files go to their original paths by default. Pass `directory` to put them under that directory, or `placed`
-        to map each path to a new one. `mtime_ns` replaces their stored modification times.
+        `bundle` is the digest of the artifact or cache. By default the files go to their original paths. Pass
+        `directory` to put them under that directory, or the function `placed` to map each path to a new path.
+        `mtime_ns` replaces the stored modification times.
         """
         root, entries = await self._read(bundle, is_kept)
         if sum(block.length for block in root.contents) != sum(entry.size for entry in entries):

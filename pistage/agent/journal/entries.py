@@ -95,7 +95,7 @@ class JournalEntry:
         self._note_event(event)
 
     def read(self, key: str) -> Any:
-        """Return the value stored under `key`, or None."""
+        """Return the value that `write` saved under `key` in this attempt's write-ahead log, or None."""
         return self._notes.get(key)
 
     def write(self, key: str, note: Any) -> None:

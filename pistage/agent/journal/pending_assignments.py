@@ -46,9 +46,9 @@ class PendingAssignments:
         return attempt_id in self._pending or attempt_id in self._settled
 
     def add(self, assign: Assign) -> PendingAssignment:
-        """Track an attempt that the master has just assigned and that is not in the write-ahead log yet.
+        """Track a newly assigned attempt until the assignment is saved in the write-ahead log.
 
-        Pass the result to `begin` to write it there.
+        Return a record of the assignment. The caller passes that record to `begin`, which saves the assignment.
         """
         pending = self._pending[assign.attempt_id] = PendingAssignment(assign)
         return pending

@@ -29,7 +29,11 @@ _BASE64_WIDTHS = (64, 76)  # line lengths: PEM (RFC 7468) and openssl, MIME (RFC
 
 
 def encodings_of(secret: str) -> frozenset[bytes]:
-    """Return all encoded forms of the secret and of its sensitive parts that are long enough to mask."""
+    """Return the byte strings to mask in logs for `secret`, including its encoded forms.
+
+    These cover the whole secret and its sensitive parts, such as the password in a URL. Strings that are too short to
+    mask are omitted.
+    """
     encodings = (encoding for part in parts_of(secret) for encoding in _encodings(part))
     return frozenset(encoding.encode() for encoding in encodings if len(encoding) >= limits.MASK_CHARS_MIN)
 
@@ -97,7 +101,10 @@ def _in_json(value: str) -> Iterator[str]:
 
 
 def _in_markup(value: str) -> Iterator[str]:
-    """Yield the XML and HTML escaped forms, with each common way of escaping quotes."""
+    """Yield the ways in which a secret `value` can appear when escaped for XML or HTML, for log masking.
+
+    There is one variant for each common way of escaping quotes.
+    """
     text = html.escape(value, quote=False)
     for double, single in product(('"', "&quot;", "&#34;"), ("'", "&apos;", "&#39;", "&#039;", "&#x27;")):
         yield text.replace('"', double).replace("'", single)

@@ -222,10 +222,10 @@ class Outbox:
             self._wake(waiting.key)
 
     def _changed(self, stream: OutputStream, held: int) -> None:
-        """Update the send buffer's total size after a log stream has changed, reschedule the stream, and admit writers
-        that were waiting for space.
+        """Update the state of the log send buffer after data was added to or removed from `stream`.
 
-        `held` is the number of bytes that the stream had buffered before the change.
+        This adjusts the buffer's total size, schedules the stream's next message, and wakes writers that were waiting
+        for space. `held` is the number of bytes that the stream had buffered before the change.
         """
         if stream.is_full:
             self._bound_tail(stream)

@@ -169,10 +169,11 @@ def _of_line(line: str, depth: int) -> set[str]:
 
 
 def _of_field(key: _Key, value: str, depth: int) -> set[str]:
-    """Return the strings to mask in logs for one field of a structured secret: its value and any sensitive parts of it.
+    """Return the strings to mask in logs for one field of a secret, such as a field of a JSON document.
 
-    `key` is what the field's name suggests: a secret, a setting or neither. Return an empty set if the value appears
-    harmless, such as a region name in a setting.
+    These are the field's `value` and any sensitive parts of that value. `key` classifies the field's name as secret
+    (like `password`), an ordinary setting, or neither. Return an empty set if the value appears harmless, such as a
+    region name in a setting.
     """
     if _NO_VALUE.fullmatch(value):
         return set()

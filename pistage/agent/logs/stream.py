@@ -106,12 +106,13 @@ class QueuedGap(Mutable, kw_only=False):
 
 
 class OutputStream:
-    """Tracks the sending of one log (a step's stdout or stderr) to the master: which bytes are queued, in flight and
-    acknowledged.
+    """Tracks the upload of one log (a step's stdout or stderr) to the master.
 
-    `due` returns when to send next, and must be called again after any other method. Once the log reaches the master's
-    size limit, further output is collected in `tail`. `trim_tail` drops all but its last bytes, and `end_tail` queues
-    those for sending.
+    It records which bytes are queued, in flight and acknowledged. `due` returns when to send the next message, and must
+    be checked again after every other method call.
+
+    Once the log reaches the master's size limit, further output is collected in the buffer `tail`. `trim_tail` discards
+    the older bytes in that buffer, and `end_tail` queues the remaining bytes for sending.
     """
 
     def __init__(self, key: StreamKey, *, is_new: bool, kept: tuple[int, int] = (0, 0)) -> None:
@@ -234,9 +235,10 @@ class OutputStream:
                 self.held_back -= excess
 
     def end_tail(self, at: int) -> None:
-        """Queue the last bytes of an oversized log for sending, preceded by a marker for the bytes that were omitted.
+        """Queue the last bytes of a log that exceeded the master's size limit, so that they are sent.
 
-        Once a log reaches the master's size limit, the agent retains only the end of the further output.
+        Beyond that limit, the agent retains only the end of the output. The retained bytes are queued after a marker
+        for the omitted bytes.
         """
         assert self.tail is not None, "the stream is not full"
         base = self._waiting[-1].end if self._waiting else self.acked
@@ -414,10 +416,10 @@ class OutputStream:
                 queue.popleft()
 
     def _lose(self, ack: OutputAck, at: int) -> None:
-        """Handle an acknowledgement that shows less of the log than was acknowledged before, by queuing a marker for
-        the missing bytes.
+        """Mark part of the log as missing, because the master has lost bytes that it had acknowledged.
 
-        This happens if the masters that stored those bytes were lost.
+        The loss is detected when `ack` reports a shorter log than an earlier acknowledgement did. This happens if the
+        masters that stored those bytes were lost.
         """
         self._rewind()
         first = self._waiting[0] if self._waiting else None

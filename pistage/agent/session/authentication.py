@@ -27,7 +27,10 @@ class MasterAccess(Frozen):
 
     @classmethod
     def of(cls, settings: AgentConfig, token: str | None) -> Self:
-        """Create the credentials from the settings. Raises PistageError `usage` if `tls_ca` is not a certificate."""
+        """Create the agent's credentials for connecting to the masters: `token` and the TLS settings.
+
+        Raises PistageError `usage` if the `tls_ca` setting is not a certificate.
+        """
         authorities = read_authority(settings)
         return cls(token=token, tls=cluster_tls_context(authorities) if authorities else None)
 

@@ -243,7 +243,7 @@ class MasterSession:
     async def _read(
         self, socket: aiohttp.ClientWebSocketResponse, master: URL, silence_s: float, heartbeats: _Heartbeats
     ) -> URL | None:
-        """Handle messages until the master closes the session or is silent for `silence_s`."""
+        """Handle incoming messages until the master disconnects or sends nothing for `silence_s` seconds."""
         while True:
             async with asyncio.timeout(silence_s):
                 frame = await socket.receive()

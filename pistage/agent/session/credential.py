@@ -75,11 +75,10 @@ async def join_cluster(settings: AgentConfig, token: str | None) -> tuple[AgentC
 
 
 def _former_in(known: dict[str, Any] | None) -> str:
-    """Return the agent's secret that the masters last accepted, or "" if there is none.
+    """Return the agent's most recent secret that the masters have accepted, or "" if there is none.
 
-    `known` is the content of the agent's credential file.
-
-    If the newest secret has not been accepted yet, this is the one before it.
+    `known` is the content of the agent's credential file. If the file's newest secret is not accepted yet, return the
+    previous secret.
     """
     if known is None:
         return ""

@@ -38,9 +38,10 @@ _CODES: Final = {
 
 
 class MasterCalls:
-    """An HTTP client that tries each master in turn until one responds. Use it as an async context manager.
+    """An HTTP client that tries each master in turn until a master responds.
 
-    `masters` returns the known masters in order of preference.
+    Use the client as an async context manager. The callback `masters` returns the URLs of the known masters, in order
+    of preference.
     """
 
     def __init__(self, masters: Callable[[], Sequence[URL]], access: MasterAccess) -> None:

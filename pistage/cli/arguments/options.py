@@ -96,9 +96,9 @@ def client_options(
 
 
 def local_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the connection options to a command that starts its own cluster.
+    """Add the connection options to a CLI command that starts its own cluster.
 
-    Unlike other commands, it ignores tokens saved by `pistage login`.
+    Such a command ignores the tokens that `pistage login` has saved, unlike other commands.
     """
     return client_options(function, has_login=False)
 

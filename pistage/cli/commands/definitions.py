@@ -208,10 +208,10 @@ def _plan(
     *,
     commit: Commit | None = None,
 ) -> dict[str, Any]:
-    """Expand one pipeline into its plan for `pistage plan`, and return the plan together with any errors and warnings.
+    """Compute one pipeline's plan for `pistage plan`. Return the plan with any errors and warnings.
 
-    If the output format `fmt` is JSON or YAML, nothing is printed, and an invalid pipeline gives a plan of None. For
-    other formats the result is printed, and an invalid pipeline raises PistageError.
+    If the output format `fmt` is JSON or YAML, print nothing, and return None as the plan of an invalid pipeline. For
+    other formats, print the result, and raise PistageError for an invalid pipeline.
     """
     is_there = actions is None and (bool(config.settings.server) or LocalDataDir(config.settings.data_dir).is_used())
     try:

@@ -31,7 +31,10 @@ _FREE_BYTES_MIN = 1024**3
 
 
 class Check(Frozen):
-    """The result of one `doctor` check. The verdict `bad` needs fixing, and `note` is informational."""
+    """The result of one check by `pistage doctor`.
+
+    `verdict` is `fine` if the check passed, `note` for information, or `bad` for a problem that needs fixing.
+    """
 
     name: str
     verdict: Literal["fine", "note", "bad"]

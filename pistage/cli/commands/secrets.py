@@ -179,11 +179,10 @@ def _rule_of_repositories(
     any_ref: bool = False,
     no_repo: bool = False,
 ) -> dict[str, list[str]]:
-    """Convert command-line options into the API fields that restrict a secret to certain repositories, branches and
-    tags.
+    """Build the API fields that restrict a secret to certain repositories, branches and tags.
 
-    Giving either `branches` or `tags` replaces the secret's existing restrictions of both kinds. `any_ref` clears both,
-    and `no_repo` clears the repositories as well.
+    The arguments are the command-line options. Giving `branches` or `tags` replaces both the existing branch list and
+    the existing tag list. `any_ref` clears both lists. `no_repo` clears both lists and the list of repositories.
     """
     if no_repo and (repositories or branches or tags):
         raise click.UsageError("--no-repo cannot be used with --repo, --branch or --tag")

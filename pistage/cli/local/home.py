@@ -23,9 +23,9 @@ _START_S: Final = 15.0
 
 @dataclass(frozen=True)
 class Endpoint:
-    """The address of the master that runs in a data directory, as published for other processes.
+    """The address of a local master, saved in the data directory so that other processes can connect.
 
-    `has_agent` is false if the owning command only reads, and therefore runs no agent.
+    `has_agent` is false if the master was started by a read-only command, which runs no agent.
     """
 
     url: str
@@ -79,19 +79,21 @@ class LocalDataDir:
         return self._try_lock("guests", fcntl.LOCK_EX)
 
     def is_owned_at(self, endpoint: Endpoint) -> bool:
-        """Return whether a process still holds the directory's lock and publishes `endpoint` as its master's
-        address.
+        """Return whether the local master at `endpoint` is still running in this data directory.
+
+        That is the case if a process holds the directory's lock and the saved address still equals `endpoint`.
         """
         with self.lock() as is_free:
             return not is_free and self._read() == endpoint
 
     async def endpoint(self, *, needs_agent: bool) -> Endpoint | None:
-        """Return the address of the local master that another `pistage` process runs in this data directory, waiting
-        for it to start if necessary.
+        """Return the address of the master that another `pistage` process runs in this data directory.
 
-        Return None as soon as no process has the directory locked. With `needs_agent`, keep waiting while the other
-        process is a read-only command, which runs no agent and exits soon. Raises PistageError `unavailable` on
-        timeout.
+        If that master is still starting, wait for it. Return None as soon as no process has the directory locked.
+        Raises PistageError `unavailable` on timeout.
+
+        With `needs_agent`, also wait while the other process is a read-only command, because such a command runs no
+        agent and exits soon.
         """
         deadline = time.monotonic() + _START_S
         while time.monotonic() < deadline:

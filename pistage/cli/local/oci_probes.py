@@ -93,9 +93,10 @@ async def check_oci_image(settings: AgentConfig, image: str) -> Probe:
 
 
 def probe_oci_mounts(settings: AgentConfig, paths: Sequence[str]) -> Probe:
-    """Check that steps can mount these directories.
+    """Check that the `oci` runtime would let steps mount the directories `paths`.
 
-    The runtime refuses to mount a directory that contains its own data, as the user's home directory usually does.
+    The runtime refuses to mount a directory that contains the runtime's own data. The user's home directory usually
+    contains that data.
     """
     own = [one.resolve() for one in (settings.data_dir, settings.images_dir or settings.data_dir)]
     for path in paths:

@@ -78,7 +78,10 @@ def _list_at(document: object, *keys: str) -> list[object]:
 
 
 def _listed_for(name: str, project: object, setup: str) -> Iterator[object]:
-    """Yield the dependencies listed under `name` in the tool-specific tables of Hatch, PDM, Rye, uv and setuptools."""
+    """Yield the dependencies in a Python project's dependency group `name`, such as "test" or "dev".
+
+    This reads the tool-specific configuration of Hatch, PDM, Rye, uv and setuptools.
+    """
     tool = table_at(project, "tool")
     for environment in (name, f"hatch-{name}", *(["default"] if name == "dev" else [])):
         for key in ("dependencies", "extra-dependencies"):

@@ -27,9 +27,10 @@ _SPARSE = "S"
 
 
 def read_tree(top: Path, named: str | None = None) -> Commit:
-    """Read the current state of a working tree. The file `named` is included even if Git ignores it.
+    """Read the Git context and the pipeline files of the local working tree at `top`, for a local run.
 
-    Raises PistageError if the tree has no pipeline file.
+    `named` is the path of a pipeline file that the user specified. That file is read even if Git ignores it. Raises
+    PistageError if the tree has no pipeline file.
     """
     git, tags = asyncio.run(_ask_git(top))
     paths = {path for path in tags if path.endswith(ENDINGS) and os.path.lexists(top / path)}

@@ -17,8 +17,8 @@ _CONTROL = re.compile("[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 def start_logging(verbose: int, *, quiet: bool = False, is_brief: bool = False, is_json: bool = False) -> None:
     """Send this process's log messages to stderr. A higher `verbose` shows more of them.
 
-    `quiet` shows only warnings and errors, for a command that runs a temporary cluster in its own process. `is_brief`
-    selects the short format of the command's other messages. `verbose` overrides both.
+    `quiet` shows only warnings and errors, which suits a command that runs an embedded cluster. `is_brief` selects a
+    short log format that matches ordinary CLI messages. A nonzero `verbose` overrides both `quiet` and `is_brief`.
     """
     base = logging.WARNING if quiet else logging.INFO
     level = [base, logging.INFO if quiet else logging.DEBUG, logging.DEBUG][min(verbose, 2)]

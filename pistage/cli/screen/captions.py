@@ -13,7 +13,11 @@ from pistage.cli.screen import terminal
 
 
 def caption_of(run: Mapping[str, Any]) -> str:
-    """Return the run's title, or else its scheduled time, parameters and schedule. Return "" if it has none of them."""
+    """Return a short text that distinguishes a run from other runs of the same pipeline.
+
+    The text is the run's title. Without a title, the text lists the run's scheduled time, parameters and schedule name.
+    Return "" if the run has none of these.
+    """
     by = run.get("started_by") or {}
     schedule = f"({by['name']})" if by.get("kind") == "schedule" and by["name"] != run["name"] else ""
     return run.get("title") or " ".join(filter(None, (_scheduled_time(run), _parameters(run), schedule)))

@@ -19,8 +19,8 @@ _STREAMS = ("stdout", "stderr")
 def gap_warnings(run: Run, progress: RunProgress, selection: Selection, count: int | None) -> Iterator[str]:
     """Yield a warning for each selected step whose stdout or stderr log has bytes missing.
 
-    `count` is the number of log bytes that the command received, or None if the logs were filtered. If the run has
-    finished and should have more bytes than that, a further warning reports the difference as lost.
+    `count` is the number of log bytes that the CLI downloaded, or None if the logs were filtered. If a finished run's
+    records show more bytes than `count`, a further warning reports the difference as lost.
     """
     kept: int | None = 0
     for place, step in _steps(run, selection):

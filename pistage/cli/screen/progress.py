@@ -90,10 +90,10 @@ class TaskProgress(ProgressItem):
 
 
 class RunProgress:
-    """The known state of a run and its tasks. Pass each event to `apply` once, in order.
+    """Tracks the state of a run and its tasks for display. Pass each event to `apply` once, in order.
 
-    `is_runtime_known` means that the command has already printed which runtime it uses, so the agent's notes about that
-    are omitted. Notes from the `oci` runtime depend on the task, so they are always included.
+    Set `is_runtime_known` if the CLI has already printed which runtime is in use. The agent's notes about the runtime
+    are then hidden. Notes from the `oci` runtime are always shown, because they differ between tasks.
     """
 
     def __init__(self, run: Run, plan: Mapping[str, Any], *, is_runtime_known: bool = False) -> None:

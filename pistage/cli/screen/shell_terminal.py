@@ -32,7 +32,10 @@ _RESET: Final = b"\x1b[?1047l\x1b[?25h\x1b[?1l\x1b[?1000l\x1b[?1002l\x1b[?1003l\
 
 
 class ShellAttachment:
-    """Connects the local terminal to one debug shell. `title` names the task in the greeting."""
+    """Connects the user's terminal to a debug shell in a task.
+
+    `title` is the task's display name, for the message that is printed when the shell opens.
+    """
 
     def __init__(self, title: str, *, has_terminal: bool) -> None:
         self._title, self._has_terminal = title, has_terminal

@@ -69,12 +69,12 @@ def print_result(value: Any, *, fmt: str, text: str | None = None) -> None:
 
 
 def print_items(items: Sequence[Item], columns: Mapping[str, Cell], *, fmt: str, name: str = "id") -> None:
-    """Print a list of items in the format `fmt`.
+    """Print a list of API objects in the output format `fmt`, such as a table or JSON.
 
-    `columns` maps each heading to a function that formats a cell, and `name` is the key that `-o name` prints.
+    `columns` maps each table heading to a function that formats a cell. `name` is the field that `-o name` prints.
 
-    An item's `stopped` field explains why it stopped working. It is printed below the table, because a cell would
-    truncate the command that it suggests.
+    An object that has stopped working has an explanation in its `stopped` field. The explanation is printed below the
+    table, because it may suggest a command that a cell would truncate.
     """
     match fmt:
         case "table":

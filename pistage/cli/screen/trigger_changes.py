@@ -14,7 +14,10 @@ _KINDS = {"schedule": "the schedule", "after": "the after rule"}
 
 
 def print_changes(changes: Sequence[TriggerChange] | None, verb: str = "changed") -> None:
-    """Print the changes, grouped by trigger. `changes` is None for a first registration, which prints nothing."""
+    """Print how registering a pipeline changes its triggers, such as schedules, grouped by trigger.
+
+    `changes` is None if the pipeline is registered for the first time. Nothing is printed in that case.
+    """
     if changes is None:
         return
     if not changes:

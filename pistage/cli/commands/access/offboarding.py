@@ -70,7 +70,10 @@ def offboarding_command(
 async def _announce(
     name: str, fetching: Awaitable[Sequence[UserDependent]], heir: str | None, *, is_dry_run: bool, is_sure: bool
 ) -> Sequence[UserDependent]:
-    """Print and return the objects that depend on a user. Raise PistageError if the removal is declined at a prompt."""
+    """Before a user is removed, print and return what depends on that user, such as triggers and tokens.
+
+    Raise PistageError if the administrator is asked to confirm the removal and declines.
+    """
     try:
         dependents = await fetching
     except PistageError as error:

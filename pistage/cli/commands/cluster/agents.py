@@ -286,7 +286,10 @@ async def revoke_agent(client: Client, *, name: str, fmt: str = "table") -> None
 
 
 async def _print_changed(client: Client, agent: Agent, fmt: str) -> None:
-    """Print the updated agent if the format is JSON or YAML. If the agent is gone, print its last known state."""
+    """Print an agent's record after a command has changed it, if the output format is JSON or YAML.
+
+    If the agent has since been removed from the cluster, print the earlier record `agent`.
+    """
     if fmt != "table":
         agents: list[Agent] = (await client.fetch_agents())["items"]
         stdio.print_value(next((one for one in agents if one["id"] == agent["id"]), agent), fmt=fmt)

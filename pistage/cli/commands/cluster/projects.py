@@ -81,7 +81,10 @@ def _or_none(parse: Callable[[str], int]) -> ParsedParamType:
 
 
 def _setting_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options of `project add` and `project set`. Each is passed under its API key, as None if omitted."""
+    """Add the options for project settings to the `project add` or `project set` command.
+
+    The command receives each value as a keyword argument with the name of the API field. An omitted option is None.
+    """
     given = [
         click.option("--public/--private", "is_public", default=None, help="Whether anyone can read the project."),
         click.option(

@@ -207,12 +207,13 @@ async def _start_instead(client: Client, body: dict[str, Any], refusal: PistageE
 
 
 async def _submit(client: Client, body: dict[str, Any], again: str) -> Run | Triggers | None:
-    """Submit a pipeline to the cluster.
+    """Submit a pipeline to the cluster, and return the new run.
 
-    Return the new run or, if the pipeline has triggers such as schedules, the triggers that were registered.
+    If the pipeline has triggers, such as schedules, return the registered triggers instead. They replace the pipeline's
+    existing triggers.
 
-    New triggers replace the pipeline's existing ones. On a terminal, the user must confirm that if the request sets
-    parameters or the triggers belong to another user. Return None if the user declines.
+    On a terminal, the user must confirm the replacement in two cases: the request sets parameters, or the existing
+    triggers belong to another user. Return None if the user declines.
     """
     if not terminal.is_interactive():
         return await client.submit(body)

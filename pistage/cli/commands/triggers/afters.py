@@ -50,11 +50,12 @@ async def remove_after(client: Client, *, name: str, fmt: str = "table") -> None
 
 
 def print_registered(after: Mapping[str, Any] | None, target: str, *, again: str = "", fmt: str = "table") -> None:
-    """Confirm that a pipeline was registered to run after other pipelines (an `after` trigger), and suggest a command
-    that runs it immediately.
+    """Print a confirmation that a pipeline is registered to run after other pipelines.
 
-    `again` is the command line to suggest. Without it, `pistage run --now` is suggested for `target`, the pipeline as
-    the user named it. Does nothing if `after` is None.
+    `after` is the registered trigger. If it is None, print nothing.
+
+    The message also suggests the command line `again` for running the pipeline immediately. The default is `pistage run
+    --now TARGET`, where `target` is the user's pipeline argument.
     """
     if after is not None:
         stdio.print_message(f"{after['name']}: runs after {_afters(after)}")

@@ -195,10 +195,11 @@ def _wanted(option: str, pairs: tuple[str, ...]) -> dict[str, list[Any]]:
 
 
 def _values_matching(text: str) -> list[Any]:
-    """Return the JSON values in a webhook payload that satisfy a PATH=VALUE condition, given its VALUE.
+    """Return the JSON values that satisfy the webhook condition PATH=VALUE, where `text` is VALUE.
 
-    VALUE matches both as a string and as the typed value that `--with` would parse, so `1` matches `"1"` and `1`.
-    `true`, `false` and `null` match only the JSON value, and a double-quoted VALUE matches only that string.
+    VALUE normally matches both a string and the typed value that `--with` would parse. For example, `1` matches `"1"`
+    and `1`. The words `true`, `false` and `null` match only those JSON literals. A double-quoted VALUE matches only a
+    string.
     """
     from pistage.core.values.parameters import value_of_flag
     from pistage.core.values.scalars import Boolean, Number

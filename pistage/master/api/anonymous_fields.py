@@ -20,11 +20,11 @@ FieldFilter = Callable[[Any], Any]
 
 
 def _only(shown: str, blank: Mapping[str, object] | None = None, /, **nested: FieldFilter) -> FieldFilter:
-    """Build a filter that removes all but the allowed fields from a JSON object, or from each object in a list.
+    """Build a function that removes all but the allowed fields from a JSON object or a list of objects.
 
-    `shown` lists the fields that pass unchanged, separated by spaces. Each field in `nested` goes through its own
-    filter. Each field in `blank` is replaced with the empty value given there, because clients expect the field to be
-    present.
+    `shown` has the space-separated names of the fields that pass unchanged. `nested` maps field names to the filters to
+    apply to their values. `blank` maps field names to empty replacement values, for hidden fields that clients expect
+    to be present.
     """
     names, blanks = frozenset(shown.split()), blank or {}
 

@@ -26,10 +26,10 @@ def idempotency_key(request: web.Request) -> str | None:
 
 
 def digest_of_request(request: web.Request, *about: str | bool) -> str:
-    """Return a digest with which to recognize retries of a request, or "" if the request has no idempotency key.
+    """Return a digest that is the same for a request and its retries, or "" without an idempotency key.
 
-    The digest covers the idempotency key and `about`, which are further values that a retry must have in common with
-    the original request.
+    The digest covers the request's Idempotency-Key header and the values in `about`. A request with different `about`
+    values therefore does not count as a retry.
     """
     key = idempotency_key(request)
     return "" if key is None else hashlib.sha256(json.dumps([key, *about]).encode()).hexdigest()

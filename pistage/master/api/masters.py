@@ -9,9 +9,7 @@ from pistage.value import Frozen
 
 
 class Masters(Frozen, kw_only=False):
-    """Finds the URLs of the leader and the other masters, and holds the components needed to forward a request to one
-    of them.
-    """
+    """Looks up the URLs of the cluster's masters, including the leader, for forwarding requests to them."""
 
     replica: Replica
     peers: Peers

@@ -1,7 +1,7 @@
 """A master's on-disk copy of the replicated state.
 
-`database` applies Raft entries to `state.db` and provides readers, which `read_connection` and `step_budget` stop from
-blocking the event loop. `queries` holds the SQL that reads the state. `checksums` detects disk corruption, `snapshots`
-copies the state for other masters and backups, and `layout` defines the data directory. See
+`database` applies Raft entries to `state.db` and provides read connections. `read_connection` and `step_budget` prevent
+slow queries from blocking the event loop. `queries` holds the SQL that reads the state. `checksums` detects disk
+corruption, `snapshots` copies the state for other masters and backups, and `layout` defines the data directory. See
 docs/internals/decisions/0003-storage.md and docs/internals/decisions/0027-master-performance.md.
 """

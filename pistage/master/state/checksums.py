@@ -150,13 +150,12 @@ class PageChecksums:
         return db
 
     def checkpoint(self, db: ChecksummedConnection, mark: int) -> bool:
-        """Copy SQLite's write-ahead log (WAL) into the database file, and update the checksums of the changed pages.
+        """Copy SQLite's write-ahead log into the database file, and update the checksums of the changed pages.
 
-        Return False if an open read transaction prevents this.
+        Return False if an open read transaction prevents the copy.
 
-        `mark` records how far the database has progressed, for example as a Raft log index. It is stored with the
-        checksums, and `verify` returns it at the next start. If the database is then behind that number, it has lost
-        data.
+        `mark` is a number that records the database's progress, such as a Raft log index. The number is stored with the
+        checksums, and `verify` returns it at the next start. A database that is then behind that number has lost data.
         """
         self._page_size = self._page_size or int(db.execute("PRAGMA page_size").fetchone()[0])
         changed = self._pages_in_log()

@@ -115,14 +115,12 @@ class StateDatabase:
         return cls(path)
 
     def prepare(self, entries: Sequence[raft.Entry], slice_s: float) -> bool:
-        """Do the work of applying Raft entries in short time slices, so that it can safely run on the event loop.
+        """Apply Raft entries without committing, in slices that are short enough to run on the event loop.
 
-        Nothing is committed.
+        Each call works for about `slice_s` seconds, and returns True if another call is needed. After a call returns
+        False, call `apply` with the same entries to commit the work.
 
-        Each call works for about `slice_s` seconds, and returns True if another call is needed. Once it returns False,
-        call `apply` with the same entries, which then only has to commit.
-
-        If an entry is large, is slow or hits a full disk, the work is rolled back, and `apply` handles the whole batch.
+        If an entry is large, is slow or hits a full disk, the work is rolled back, and `apply` redoes the whole batch.
         Other errors are raised as in `apply`.
         """
         if self._prepared is None and any(len(entry.payload) > _SMALL_ENTRY_BYTES for entry in entries):
@@ -182,9 +180,9 @@ class StateDatabase:
     def _begin(self, *, undo_in: str) -> _OpenBatch:
         """Start the SQLite transaction in which a batch of Raft entries is applied.
 
-        SQLite keeps a journal so that a single rejected command can be rolled back. `undo_in` selects where that
-        journal is stored, as a value of the `temp_store` pragma. By default, it moves from memory to a file once it
-        exceeds 64 KiB.
+        To roll back a single rejected command, SQLite writes an undo journal. `undo_in` is the value for SQLite's
+        `temp_store` pragma, which selects where the journal is stored. With SQLite's default, the journal moves from
+        memory to a file above 64 KiB.
         """
         self._db.execute(f"PRAGMA temp_store = {undo_in}")
         self._db.execute("BEGIN IMMEDIATE")
@@ -225,10 +223,10 @@ class StateDatabase:
         return position, outcome
 
     def checkpoint(self) -> None:
-        """Make the applied Raft entries durable with a SQLite checkpoint, and advance `durable_index` to the last of
-        them.
+        """Make the applied Raft entries durable on disk by running a SQLite checkpoint.
 
-        If an open read transaction blocks the checkpoint, `durable_index` stays unchanged.
+        On success, `durable_index` advances to the last applied entry. If an open read transaction blocks the
+        checkpoint, `durable_index` stays unchanged.
         """
         try:
             if self._sums.checkpoint(self._db, self.position.index):
@@ -404,9 +402,9 @@ class Reader:
             await self.open()
 
     async def close(self) -> None:
-        """Close all connections of the pool, waiting for any that are in use.
+        """Close all connections of the pool, first waiting for any that are in use.
 
-        This also works if a switch to another database file (`move`) was cancelled halfway.
+        This is safe even after a cancelled call of `move`, the method that switches the pool to another database file.
         """
         while self._open:
             db = await self._free.get()

@@ -19,9 +19,11 @@ class OnRepair(Enum):
 class MasterPath(Enum):
     """The top-level files and directories in a master's data directory.
 
-    Each member has a file name, how `cluster join`, `restore` and `recover` treat it, and optionally a glob pattern for
-    related files. Code that writes to the data directory must get the top-level path from here, and may choose any
-    names below it.
+    Each member defines a file name and, optionally, a glob pattern for related files. It also defines whether the
+    commands `cluster join`, `restore` and `recover` reuse, preserve, move aside or delete the file.
+
+    Code that writes to the data directory must take its top-level path from this enum, and may choose any names below
+    that path.
     """
 
     LOCK = "lock", OnRepair.REUSE

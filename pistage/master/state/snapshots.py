@@ -45,10 +45,10 @@ class Snapshots:
         self._newest: Manifest | None = None
 
     def offer(self, state_path: Path, index: int) -> Manifest:
-        """Provide a snapshot for another master that covers the Raft log at least up to `index`, and return its
-        manifest (its description and checksums).
+        """Prepare a state snapshot for another master to download, and return its size and checksums.
 
-        If the existing snapshot is too old, this blocks while it creates a new one.
+        The snapshot covers the Raft log at least up to `index`. If the existing snapshot is older, this call blocks
+        while a new snapshot is created.
         """
         with self._lock:
             if self._newest is None or self._newest.index < index:
@@ -91,7 +91,10 @@ class Snapshots:
 
 
 def _copy_checked(state_path: Path, to: Path) -> int:
-    """Copy the state, verify the copy and return its index. Raise DamagedError if the state itself is corrupt."""
+    """Copy the state database to the path `to`, verify the copy, and return the copy's Raft log index.
+
+    Raise DamagedError if the original database is corrupt.
+    """
     try:
         copy_state(state_path, to)
     except sqlite3.DatabaseError as error:

@@ -92,10 +92,11 @@ class _Console(Frozen, kw_only=False):
 def console_routes(is_outsider: Callable[[web.Request], bool] = lambda _: False) -> list[tuple[str, str, Handler]]:
     """Return the routes that serve the web console's pages and static files.
 
-    They need no login, because all data comes from the authenticated API.
+    These routes need no login, because all data comes from the authenticated API.
 
-    Some pages have a header that makes the browser preload their API data. The callback `is_outsider` returns whether a
-    request has no access to the default project. If so, that header is omitted, because the preload would be rejected.
+    Some pages are sent with a Link header that makes the browser preload their API data. The header is omitted if
+    `is_outsider(request)` is true, meaning that the caller has no access to the default project. The API would reject
+    that caller's preload.
     """
 
     async def send_page(request: web.Request) -> web.Response:

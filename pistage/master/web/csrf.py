@@ -86,14 +86,13 @@ def origin_of(request: web.Request) -> PageOrigin:
 
 
 def reject_cross_origin(request: web.Request, *, is_by_cookie: bool = False) -> None:
-    """Protect against cross-site request forgery.
+    """Raise PistageError `forbidden` if a request may be a cross-site request forgery.
 
-    Raise PistageError `forbidden` if a page from another origin sends a modifying request, or opens a WebSocket or an
-    event stream.
+    A page from another origin may not send a modifying request, or open a WebSocket or an event stream.
 
-    `is_by_cookie` means that the request is authenticated by a session cookie. Such a request is also rejected if its
-    origin is unknown, unless it only opens an event stream. Without TLS, browsers send no origin for same-origin
-    streams, and they never expose a stream to another origin.
+    Pass `is_by_cookie` if the request is authenticated by a session cookie. Modifying requests and WebSockets of
+    unknown origin are then rejected too. Event streams of unknown origin are allowed, because without TLS browsers send
+    no origin for same-origin streams. That is safe because browsers never expose a stream to another origin.
     """
     page, is_socket = origin_of(request), request.headers.get(hdrs.UPGRADE, "").lower() == "websocket"
     is_change = request.method not in _READS or is_socket
@@ -166,10 +165,10 @@ def url_of(request: web.Request) -> str:
 
 
 def link_to(request: web.Request, path: str) -> dict[str, str | bool]:
-    """Return the response fields for a link to `path`: its `url`, and `is_public_url` if the URL is based on the
-    `public_url` setting.
+    """Return the JSON fields with which an API response links to `path` on this cluster.
 
-    Clients use such a URL unchanged.
+    `url` is the full URL. `is_public_url` is added, as true, if the URL is based on the `public_url` setting. Clients
+    use the URL unchanged in that case.
     """
     url = url_of(request) + path
     return {"url": url, "is_public_url": True} if has_public_url(request) else {"url": url}

@@ -105,10 +105,10 @@ def _filter_in(request: web.Request, project: str | None) -> AuditFilter:
 
 
 def _details(row: Row) -> dict[str, str | int | bool]:
-    """Decode the `details` column of an audit log entry for display.
+    """Decode the JSON in the `details` column of an audit log entry for display.
 
-    Text that Pistage itself generated is converted to the wording shown to users, and text that users wrote is left
-    unchanged.
+    Messages that Pistage generated are translated from their stored wording to the wording shown to users. Text that
+    users wrote is left unchanged.
     """
     is_own_reason = row["action"] in {"tokens.remove", "secrets.suspend"}  # other reasons are written by users
     return displayed_fields(json.loads(row["details"]), "reason" if is_own_reason else "unknown_starter")

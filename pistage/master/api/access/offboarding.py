@@ -89,10 +89,10 @@ class DependentTransfer(Frozen, kw_only=False):
     async def _renewed(self, one: Dependent, heir: str, tokens: Mapping[str, Row]) -> UserDependent:
         """Give a webhook or API token a new secret after its transfer to the user `heir`.
 
-        Return the new secret, or the error message if that fails.
+        Return the new secret, or the error message if the renewal fails.
 
-        A failure is not raised, because the HTTP response must still be sent: it has the only copy of the other
-        resources' new secrets.
+        Errors are not raised, because the same HTTP response carries the only copy of the new secrets of other
+        resources, and so must still be sent.
         """
         if not one.is_transferable or one.kind not in _RENEWED:
             return {}

@@ -157,10 +157,10 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
         return web.Response(status=204)
 
     def _waiting_for(self, request: web.Request) -> DeviceCode:
-        """Return the pending terminal login whose device code is in the request path, so that the user can confirm it.
+        """Return the pending `pistage login` request that a user is about to confirm in the browser.
 
-        The caller must be logged in through a browser. Otherwise an API token could confirm a login, and so obtain a
-        token with more rights and a longer lifetime.
+        The request path has the login's device code. The caller must have a browser session. Otherwise the holder of an
+        API token could confirm a login, and so obtain a token with more rights and a longer lifetime.
         """
         caller = self.callers.caller_of(request)
         if caller.session is None or caller.name not in self.directory.accounts:

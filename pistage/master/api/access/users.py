@@ -266,11 +266,10 @@ class UserHandlers(ClientHandlers, kw_only=False):
         return row
 
     def _refuse_lockout(self, request: web.Request) -> None:
-        """Prevent cluster administrators from removing their own account or rights, so that at least one administrator
-        remains.
+        """Prevent cluster administrators from removing their own account or their own administrator rights.
 
-        This applies only after the cluster token has been retired, because until then that token also grants
-        administrator rights.
+        This ensures that at least one administrator remains. The check is skipped while the shared cluster token is
+        still valid, because that token also grants administrator rights.
         """
         if self.gate.is_cluster_token_revoked and request.match_info["name"] == self.callers.owner_of(request):
             raise PistageError(

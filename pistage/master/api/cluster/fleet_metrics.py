@@ -92,8 +92,8 @@ class FleetMetrics:
     async def values(self, snapshot: Snapshot) -> dict[str, Samples]:
         """Return the current values of the cluster-wide Prometheus metrics, by metric name.
 
-        A master that is not the leader returns only its histograms, so that what it observed while it was the leader
-        can still be scraped.
+        Only the leader measures these metrics. Any other master returns just its histograms, so that the observations
+        from its own time as leader can still be scraped.
         """
         values: dict[str, Samples] = {**self._histograms}
         if not self._replica.is_leading:
@@ -174,11 +174,12 @@ def _projects_label(projects_json: str | None) -> str:
 
 
 def _by_label(agents: Iterable[Row]) -> dict[str, list[str]]:
-    """Map each agent label, as `key=value`, to the ids of the agents that have it, for per-label metrics.
+    """Map each agent label, as `key=value`, to the ids of the agents with that label, for metrics.
 
-    The `host` label is omitted, because it would add a metric series for every ephemeral agent. The number of series is
-    limited, so keys with few distinct values come first. A key with a different value on every agent then cannot
-    displace them.
+    The `host` label is omitted, because it would add a metric series for every ephemeral agent.
+
+    Only a limited number of series is exported, so the result is ordered by usefulness: keys with few distinct values
+    come first. A key with a different value on every agent then cannot crowd out the other keys.
     """
     keys: dict[str, dict[str, list[str]]] = {}
     for agent in agents:

@@ -94,12 +94,12 @@ class ClusterHandlers(Mutable, kw_only=False):
         return http.answer(body, headers=freshness(self.masters))
 
     async def _with_own_state(self, request: web.Request, master: MasterOfGroup, here: ClusterAnswer) -> MasterOfGroup:
-        """Ask a master for its Raft progress and disk status, and return its entry `master` with the answer added as
-        `own`.
+        """Add a master's self-reported Raft progress and free disk space to its entry in the cluster status.
 
-        `own` is None if it does not respond.
+        Return a copy of the entry `master` with these values in the field `own`, which is None if that master does not
+        respond.
 
-        `here` is the local master's status, which is used instead of a request if `master` is the local one.
+        Other masters are asked over HTTP. For the local master, the values come from `here`, the local status.
         """
         is_here = master["id"] == here["node"]
         said = here if is_here else master["url"] and await fetch_from_master(self.masters, request, master["url"])

@@ -63,8 +63,8 @@ class Audience(Frozen):
     def hears(self, change: RecentChange) -> bool:
         """Return whether a client with these access rights may see `change` in the change feed.
 
-        Call this only after the change has been encoded as an event, because the change's project may be unknown until
-        then.
+        Encode the change as an event before calling this method. The check needs the change's project, which may be
+        unknown until the change is encoded.
         """
         if not change.project:
             return self.is_operator
@@ -125,11 +125,11 @@ class ClusterFeed:
         return self._ring.position_of(index)
 
     async def next_batch(self, position: FeedPosition, audience: Audience) -> FeedBatch | None:
-        """Return the next events to send to a client of the change feed: those after its `position` that its access
-        rights (`audience`) allow.
+        """Return the next batch of change feed events for a client.
 
-        The batch is empty if there is nothing new. Returns None if the client is so far behind that some changes are no
-        longer buffered.
+        The batch has the changes after the client's `position` that the client's access rights (`audience`) allow. It
+        is empty if there is nothing new. Return None if the client is so far behind that some changes are no longer
+        buffered.
         """
         if (known := self._batches.get((position, audience))) is not None:
             return known
@@ -146,10 +146,12 @@ class ClusterFeed:
         return batch
 
     async def wait(self, position: FeedPosition, status: FeedStatus) -> bool:
-        """Wait until a client of the change feed has something new to receive: a change after its `position`, or a
-        cluster status other than the `status` that it knows.
+        """Wait until the change feed has something new for a client.
 
-        Returns False if it is time to send the client a heartbeat instead.
+        That is either a change after the client's `position`, or a cluster status that differs from `status`, the last
+        one that the client received.
+
+        Return False if the wait times out, in which case the client should be sent a heartbeat.
         """
         if self._told.number > position.number or self.status != status or self.is_over:
             return True
@@ -253,9 +255,10 @@ class ClusterFeed:
 
 
 def _batch_of(changes: Sequence[RecentChange], end: FeedPosition, audience: Audience) -> FeedBatch:
-    """Join the server-sent events of `changes` into one batch for a client, stopping early at the size limit.
+    """Join the server-sent events of `changes` into one batch for a client, up to a size limit.
 
-    `end` is the feed position from which the client continues if the batch includes all of the changes.
+    The batch also records where in the change feed the client's next batch starts. That position is `end` if all of
+    `changes` were included, and otherwise just after the last included change.
     """
     parts: list[bytes] = []
     size = 0

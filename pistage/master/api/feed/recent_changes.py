@@ -59,9 +59,10 @@ class RecentChanges:
         self.newest = self._oldest = FeedPosition(0, index)
 
     def add(self, index: int, thing: ChangedObject, *, project: str = "", is_gone: bool = False) -> None:
-        """Record for the change feed that the Raft log entry `index` changed or deleted `thing`, such as a run.
+        """Add an entry to the change feed: the object `thing`, such as a run, was changed or deleted.
 
-        If the object's project is not known yet, `set_event` can supply it later.
+        `index` is the Raft log index of the change. If the object's project is not known yet, `set_event` can supply
+        the project later.
         """
         if (known := self._changes.pop(thing, None)) is not None:
             self._bytes -= len(known.event or b"")
@@ -78,7 +79,8 @@ class RecentChanges:
     def restart(self, index: int) -> None:
         """Empty the change feed's buffer and continue from the Raft log index `index`.
 
-        Use this when the changes up to that index are unknown, so that clients cannot resume from an earlier position.
+        Call this when the changes up to `index` are unknown. Clients can then no longer resume from an earlier
+        position, which would make them miss those changes.
         """
         self._changes.clear()
         self._bytes = 0

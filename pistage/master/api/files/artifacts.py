@@ -212,10 +212,10 @@ def _cursor_in(request: web.Request) -> tuple[int, str]:
 
 
 def _place_in(request: web.Request) -> tuple[int, int]:
-    """Parse the pagination cursor for an artifact's file list.
+    """Parse the ?cursor= parameter of a request for a page of an artifact's file list.
 
-    The list is stored in blocks, so the result is the number of a block, and the index in that block at which the page
-    starts.
+    The file list is stored in numbered blocks. Return where the page starts, as (block number, index within that
+    block).
     """
     numbers = request.query.get("cursor", "0.0").split(".")
     if len(numbers) != 2 or not all(one.isascii() and one.isdigit() and len(one) < 10 for one in numbers):

@@ -1,8 +1,9 @@
 """Signed URLs ("tickets") that let a browser read the files of one artifact for a limited time.
 
-An artifact may contain untrusted HTML, so browsers display it with an opaque origin and without the session cookie. Its
-links to other files of the artifact therefore carry no login, and the URL itself must grant access. The URL identifies
-the credential that requested it, and is valid only while that credential may read the project.
+An artifact may contain untrusted HTML, so browsers display artifacts with an opaque origin and without the session
+cookie. Requests for linked files of the artifact therefore carry no login, and the URL itself must grant access. Each
+URL identifies the API token or session that requested the URL, and works only while that credential may read the
+project.
 """
 
 from __future__ import annotations

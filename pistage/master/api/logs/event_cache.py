@@ -111,10 +111,10 @@ class RunEvents:
         self._has_watcher = False
 
     def include(self, other: StreamSelection) -> None:
-        """Extend the list of runs whose logs are streamed, if a client's selection `other` has more of them.
+        """Add runs to this shared log reader when a client reports runs that the reader does not know yet.
 
-        A run's logs can include those of earlier runs whose results it reuses, and a client may learn of these only
-        while it is following the run.
+        The logs of a run include the logs of earlier runs whose task results it reuses, and that list of runs can grow
+        while the run is in progress. `other` has the client's list, which is adopted if it is longer.
         """
         if len(other.sources) > len(self.selection.sources):
             self.selection.sources = other.sources
@@ -209,8 +209,9 @@ class RunEvents:
     async def is_over(self, live: LiveRuns, news: asyncio.Event) -> bool:
         """Return whether the run whose logs are being streamed has finished.
 
-        `news` is the asyncio event on which the caller waits for new output. Clients that have the same event share one
-        database query, so the result is never older than that event.
+        `news` is the asyncio event on which the caller waits for new output. To save work, clients that wait on the
+        same event share one database query. Sharing only among these clients ensures that the query did not run before
+        the event was created.
         """
         run_id = self.selection.run_id
         if not self._has_ended:
@@ -218,10 +219,10 @@ class RunEvents:
         return self._has_ended
 
     async def gaps(self, what: str, source: int, live: LiveRuns) -> Gaps:
-        """Return the missing parts of a run's logs that have no log record of their own. The result is cached.
+        """Return the gaps in a run's logs that are not already marked by a log record. The result is cached.
 
-        `source` is the index of the run among those whose logs are shown. `what` is "dropped" for logs that were
-        deleted, or "lost" for logs that were lost.
+        `what` selects the kind of gap: "dropped" for deleted logs, or "lost" for lost logs. A log stream can include
+        several runs, and `source` is the index of the run to check.
         """
         found = self._gaps.get((what, source))
         if found is None:
@@ -250,11 +251,11 @@ class RunEvents:
         ]
 
     async def wait(self, news: asyncio.Event) -> None:
-        """Suspend a client's log stream until there is new output, which the event `news` signals, or until a heartbeat
-        is due.
+        """Suspend a client's log stream until the run has new output or a heartbeat is due.
 
-        If many clients follow the same run, only one waits for `news` itself, and the others are then woken in turns.
-        Waking a thousand asyncio tasks at once for each line would block the event loop.
+        The asyncio event `news` signals new output. If many clients follow the same run, only one client waits on that
+        event, and the other clients are then woken in turns. Waking a thousand asyncio tasks at once for each log line
+        would block the event loop.
         """
         turns = self._cache.turns
         if self._has_watcher and not news.is_set():

@@ -174,9 +174,10 @@ class EventStream:
         return self._selection.origin(gap.attempt_id).is_of(self._selection.query.task)
 
     async def _send_heartbeat(self) -> None:
-        """Keep an idle connection alive by sending a comment line in the stream of server-sent events.
+        """Send a heartbeat comment if the log stream has been idle, so that the connection stays open.
 
-        Clients take turns at sending. Call this during this client's turn, which continues afterwards.
+        Concurrent log streams take turns at sending. The caller must hold this stream's turn, and still holds the turn
+        afterwards.
         """
         if time.monotonic() - self._sent_at >= limits.SSE_HEARTBEAT_S / 2:
             try:

@@ -23,7 +23,7 @@ from pistage.value import Frozen, replace
 
 
 class OutputContext(Frozen, kw_only=False):
-    """The master components that track how much of a run's logs is stored and replicated."""
+    """The components of a master that are needed to check which of a run's logs are stored and replicated."""
 
     replica: Replica
     output_store: OutputStore

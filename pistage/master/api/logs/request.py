@@ -147,10 +147,10 @@ def last_event(request: web.Request) -> tuple[int, int] | None:
 
 
 def last_run_event(request: web.Request) -> int:
-    """Return the id of the last run event that a reconnecting client received, or 0 if the request has none.
+    """Return the id of the last run event that a reconnecting client received, or 0 if it sent no id.
 
-    The special id `LAST_EVENT` marks the end of a stream, and is mapped to the highest possible id. It cannot be used
-    as is, because real ids can exceed it after a restore from backup.
+    A client that has seen the end of the stream sends the special id `LAST_EVENT`. The highest possible id is returned
+    in that case, because real ids can exceed `LAST_EVENT` after a restore from backup.
     """
     match = _event_id_in(request)
     number = 0 if match is None else int(match[1])

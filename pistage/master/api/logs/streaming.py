@@ -136,10 +136,10 @@ class SlicedResponse:
         return self._response
 
     async def wait(self, news: asyncio.Event) -> None:
-        """Send any buffered data, then wait for the event `news`, which signals that there is more to send.
+        """Send any buffered data, then wait until the asyncio event `news` signals that there is more to send.
 
-        The wait also ends after the heartbeat interval. A stream of server-sent events then gets a comment line to keep
-        the connection alive.
+        The wait times out after the heartbeat interval. On a timeout, a response that consists of server-sent events
+        sends a comment line, so that the connection stays open.
         """
         await self.flush()
         try:

@@ -84,7 +84,10 @@ class Components:
 
 
 def _either(schemas: list[Schema]) -> Schema:
-    """Return the union of several schemas, as a plain list of types if they specify nothing but a type."""
+    """Return a JSON Schema that accepts any value that one of `schemas` accepts.
+
+    The result is an `anyOf`, or the shorter `{"type": [...]}` if each schema specifies only a type.
+    """
     if all(schema.keys() == {"type"} for schema in schemas):
         return {"type": [schema["type"] for schema in schemas]}
     return {"anyOf": schemas}

@@ -82,9 +82,10 @@ class BadgeHandlers(ClientHandlers, kw_only=False):
 
 
 def badge_image(label: str, state: State | None, *, is_debugged: bool = False, text: str = "") -> str:
-    """Render an SVG badge with `label` on the left, and `text` or the state on the right.
+    """Render an SVG status badge with `label` on the left, and `text` or the run's `state` on the right.
 
-    A success that involved a debug shell is not shown in green.
+    `is_debugged` means that a user opened a debug shell in the run. A success is then marked "(debugged)" and is not
+    green.
     """
     label, word = "".join(filter(str.isprintable, label))[:_LABEL_CHARS_MAX], str(text or state or "no runs")
     colour = _COLOURS.get(state, _OTHER_COLOUR)

@@ -81,10 +81,10 @@ def _refuse_unless_planned(checkout: dict[str, Any] | None, asked: CheckoutReque
 
 
 async def _permitted(snapshot: Snapshot, attempt: Row, own: StoredRepository, url: str) -> StoredRepository | None:
-    """Find the stored repository with this `url` whose credentials an attempt may use for a checkout, or return None.
+    """Return the stored repository at `url` if an attempt may clone it with the stored credentials.
 
-    An attempt may always use its run's `own` repository. Only a trusted run may also use the project's other
-    repositories.
+    Return None otherwise. `own` is the repository of the attempt's run, and is always allowed. The project's other
+    repositories are allowed only for trusted runs.
     """
     others = [] if attempt["is_untrusted"] else await checkout_queries.of_project(snapshot, own.project)
     same = (

@@ -149,7 +149,7 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
     async def _wake(self, wake: _Wake) -> None:
         """Record the pushes that a Git provider's webhook reported, then trigger a poll of the repository.
 
-        This order ensures that the poll sees the pushes.
+        The pushes are recorded first, so that the poll can use the information on who pushed each commit.
         """
         try:
             if wake.pushes and self.replica.command_version >= versions.PUSHES_SINCE:

@@ -208,10 +208,10 @@ class RunHandlers(Mutable, kw_only=False):
         schedule: str = "",
         repository_id: str = "",
     ) -> web.Response:
-        """Handle a submission: plan the run, create it, and build the HTTP response.
+        """Handle a request to start a run: plan the run, create it, and build the HTTP response.
 
-        If the body is a pipeline file, pass the HTTP request as `by`. A file that declares triggers then has its
-        triggers set up instead of being run, unless the request asks for a run now.
+        If the body is a pipeline file, pass the HTTP request as `by`. If that file declares triggers such as schedules,
+        the triggers are set up and no run is created, unless the request has ?now.
         """
         if (earlier := await self._earlier_runs(sent)) is not None:
             return await self._answer_run(earlier[0][0], [], status=200)

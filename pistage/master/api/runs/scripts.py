@@ -34,9 +34,10 @@ def script_finding_view(finding: Finding) -> FindingAnswer:
 
 
 def without_lines(error: PistageError) -> PistageError:
-    """Adapt a validation error for a client that submitted a script and never sees the pipeline file generated from it.
+    """Return a copy of a validation error without line and column numbers, for a submitted script.
 
-    In the returned copy, the diagnostics have no line and column, and the message names the first invalid key.
+    The numbers refer to the pipeline file that was generated from the script, which the client never sees. The message
+    of the copy names the first invalid key instead.
     """
     found = error.details.get("findings")
     if not isinstance(found, list) or not found:

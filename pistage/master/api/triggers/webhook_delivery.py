@@ -142,18 +142,20 @@ class Delivery(Frozen):
 
 
 class BodySlots:
-    """Limits how many unverified webhook bodies are in memory at once, because anyone can send them. Others wait."""
+    """Limits how many webhook request bodies are in memory at once before their signatures are verified.
+
+    Anyone can send such requests, so they must not be able to exhaust the memory. Requests over the limit wait.
+    """
 
     def __init__(self) -> None:
         self._small = asyncio.Semaphore(limits.WEBHOOKS_AT_ONCE)
         self._large = asyncio.Semaphore(limits.WEBHOOKS_LARGE_AT_ONCE)
 
     def of(self, request: web.Request) -> AbstractAsyncContextManager[Any]:
-        """Return a context manager that waits for permission to read a webhook request's body into memory.
+        """Return a context manager that limits how many webhook request bodies are in memory at once.
 
-        Read and verify the body inside it.
-
-        Small and large bodies have separate limits on concurrent reads, and tiny ones never wait.
+        Read and verify the body of `request` inside the `async with` block. Small and large bodies have separate
+        limits, and tiny bodies never wait.
         """
         size = request.content_length
         if size is not None and size <= limits.WEBHOOK_TINY_BYTES_MAX:

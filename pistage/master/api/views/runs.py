@@ -190,9 +190,9 @@ async def approvals_of(snapshot: Snapshot, run_id: str) -> dict[int, Approval]:
 
 
 def is_waiting(approval: Approval | None) -> bool:
-    """Return whether a task's manual approval was requested and has not been decided yet.
+    """Return whether a task is waiting for a user to approve or reject it.
 
-    None means that it was not requested.
+    `approval` is None if no approval was requested for the task.
     """
     return approval is not None and approval["state"] == ApprovalState.WAITING
 

@@ -144,9 +144,9 @@ def slowest_steps(tasks: Sequence[Row], steps: Sequence[Row]) -> list[SlowStep]:
 
 
 def flaky_tests(runs: Sequence[Row], reports: Sequence[Row]) -> list[FlakyTest]:
-    """Return a pipeline's flakiest tests, ranked by the number of `runs` in which they were flaky.
+    """Return a pipeline's flakiest tests, ranked by the number of `runs` in which each test was flaky.
 
-    Each comes with the latest of those runs.
+    Each entry also names the latest run in which the test was flaky.
     """
     subject_of: dict[str, str] = {}
     for run in reversed(runs):
@@ -200,9 +200,10 @@ def _timing(row: Row, idle_ms: int = 0) -> Timing:
 
 
 def _step_names(spec: str) -> dict[str, tuple[str, int]]:
-    """Build keys by which a task's steps can be matched across runs. `spec` is the task's plan as JSON.
+    """Map each step id of a task to a key that identifies the same step in other runs.
 
-    Each step id maps to the step's name and a counter that distinguishes steps with the same name, starting at 0.
+    `spec` is the task's plan as JSON. A key is (step name, counter), where the counter starts at 0 and distinguishes
+    steps with the same name.
     """
     task: Task | None = codec.from_json_or_none(Task, spec)
     names, counts = {}, defaultdict[str, int](int)

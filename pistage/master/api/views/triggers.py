@@ -37,10 +37,10 @@ GAPS_SHOWN: Final = 20
 async def show_schedule(
     replica: Replica, project: str, name: str, count: int = 10, gaps: int = GAPS_SHOWN
 ) -> ScheduleAnswer:
-    """Describe a schedule for the API, with its next `count` occurrences and the latest periods in which it had no
-    successful run.
+    """Describe a schedule for the API, including its upcoming run times and recent gaps.
 
-    `gaps` is the number of such periods to include.
+    `count` is the number of upcoming run times to include. `gaps` is the number of gaps to include, where a gap is a
+    period in which the schedule had no successful run.
 
     Raises PistageError `not_found` if the schedule does not exist.
     """

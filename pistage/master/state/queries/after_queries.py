@@ -58,7 +58,8 @@ async def due_runs(snapshot: Snapshot, count: int) -> list[tuple[Row, tuple[str,
 
 
 async def source_of(snapshot: Snapshot, rule_id: str) -> str:
-    """Return the pipeline file that an `after` rule runs when another pipeline finishes, or "" if the rule was
-    deleted.
+    """Return the text of the pipeline file that an `after` rule runs, or "" if the rule was deleted.
+
+    An `after` rule is a trigger that starts a pipeline when another pipeline finishes.
     """
     return str(await snapshot.value("SELECT source FROM after_rule WHERE id = ?", (rule_id,)) or "")

@@ -80,11 +80,12 @@ ORDER BY attempt.assigned_at, attempt.id
 
 
 async def lost_since(snapshot: Snapshot, ephemeral: int, other: int) -> dict[str, int]:
-    """Return the agents that have been lost since before a cutoff time.
+    """Return the agents that were declared lost before a cutoff time and have not come back.
 
-    `ephemeral` is the cutoff for ephemeral agents, and `other` for the rest. Draining agents are excluded.
+    The parameter `ephemeral` is the cutoff time for ephemeral agents, and `other` is the cutoff time for all other
+    agents. Agents that are being drained are excluded.
 
-    The result maps each agent's id to its `epoch` column.
+    The result maps each agent's id to the agent's `epoch` column.
     """
     return {row["id"]: row["epoch"] for row in await snapshot.rows(_LOST, (ephemeral, other))}
 

@@ -97,9 +97,10 @@ async def planned_task(snapshot: Snapshot, run_id: str, name: str) -> Task | Non
 
 
 async def given_to(snapshot: Snapshot, run_id: str, task: str) -> Row | None:
-    """Return who approved a task (`approver`) and what the approval covers (`terms`), or None if it was not approved.
+    """Return the manual approval that was granted to a task, or None if the task was not approved.
 
-    For a matrix job, the approval of its matrix counts.
+    The row has the approving user (`approver`) and what the approval covers (`terms`). A matrix job uses the approval
+    of the whole matrix.
     """
     return await snapshot.row(_GIVEN, (run_id, task))
 

@@ -16,7 +16,11 @@ from pistage.value import Frozen
 
 
 class StoredArtifact(Frozen):
-    """An artifact as listed for a run. If its task was carried over or reused, `run_id` is the original run."""
+    """An entry in the list of a run's artifacts.
+
+    A run may take a task's result from an earlier run instead of running the task. `run_id` is then the earlier run,
+    which produced the artifact.
+    """
 
     run_id: str
     position: int

@@ -67,10 +67,10 @@ async def live_runs(snapshot: Snapshot, agent_id: str) -> list[str]:
 
 
 async def is_orphaned(snapshot: Snapshot, owner: WorkOwner) -> bool:
-    """Return whether the containers, networks or volumes that belong to `owner` are orphaned.
+    """Return whether leftover containers, networks or volumes are orphaned, so that they can be removed.
 
-    They are orphaned if their attempt has finished and their agent is not up to remove them. For resources that belong
-    to a whole run, the run must have finished.
+    `owner` names the agent and the attempt or run that created these resources. The resources are orphaned if that
+    attempt or run has finished and that agent is not up to remove them.
     """
     return bool(await snapshot.value(_IS_ORPHANED, (owner.agent_id, owner.attempt_id, owner.run_id)))
 
@@ -97,10 +97,10 @@ async def run_of_attempt(snapshot: Snapshot, attempt_id: str, agent_id: str, *, 
 
 
 async def attempts_to_evict(snapshot: Snapshot, now: int, accept_ms: int) -> list[tuple[str, str, bool]]:
-    """Return the attempts that must be taken away from their agents, as (attempt id, agent id, was not accepted).
+    """Return the attempts that must be taken away from their agents, as (attempt id, agent id, flag).
 
-    The last item is true if the agent failed to accept the attempt within `accept_ms`. It is false if the agent is
-    being drained and its deadline has passed.
+    The flag gives the reason. True means that the agent failed to accept the attempt within `accept_ms`. False means
+    that the agent is being drained and the deadline for draining has passed.
     """
     rows = await snapshot.rows(_TO_EVICT, (now, now - accept_ms))
     return [(row["id"], row["agent_id"], row["drain_until"] is None or row["drain_until"] > now) for row in rows]

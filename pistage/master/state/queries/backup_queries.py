@@ -114,10 +114,10 @@ class RestoreEffects(Frozen):
 
 
 def restore_effects(db: sqlite3.Connection, mark: RestoreMark) -> RestoreEffects:
-    """List what an administrator should review after a restore because the backup may be out of date, such as
-    unfinished runs, pending approvals, users and admitted agents.
+    """List what an administrator should review after restoring a backup, which may be out of date.
 
-    `mark` holds the time of the restore and the time that the restored data dates from.
+    Examples are unfinished runs, pending approvals, users, and agents that are allowed to connect. `mark` holds the
+    time of the restore and the time that the restored data dates from.
     """
     return RestoreEffects(
         unfinished_runs=_column(db, _UNFINISHED),

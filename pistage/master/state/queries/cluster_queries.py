@@ -47,10 +47,9 @@ _COUNTS: Final = {
 
 
 async def named(snapshot: Snapshot, table: Literal["agent", "schedule"], ids: Sequence[str]) -> dict[str, Row]:
-    """Look up agents or schedules, as `table` selects, and map each existing id in `ids` to a row with `name` and
-    `project`.
+    """Map the ids of agents or schedules to rows with their `name` and `project`.
 
-    For agents, `project` is "".
+    `table` selects which of the two to look up. Unknown ids are omitted. For agents, `project` is "".
     """
     project = "''" if table == "agent" else "project"
     sql = f"SELECT id, {project} AS project, name FROM {table} WHERE id IN (SELECT value FROM json_each(?))"
@@ -80,7 +79,10 @@ async def offers(snapshot: Snapshot) -> list[Row]:
 
 
 async def reservations(snapshot: Snapshot) -> list[Row]:
-    """Return the resources reserved by unfinished attempts, summed by agent, queue, project and agent requirements."""
+    """Return the agent resources that unfinished attempts have reserved, for the Prometheus metrics.
+
+    There is one row of totals for each combination of agent, queue, project and the task's requirements on agents.
+    """
     return await snapshot.rows(_RESERVATIONS)
 
 

@@ -167,10 +167,10 @@ _OTHER_BYTES: Final = "SELECT TOTAL(size) FROM artifact WHERE run_id = ? AND NOT
 async def unstored(
     snapshot: Snapshot, run_id: str, uploads: Mapping[tuple[str, str], int]
 ) -> dict[tuple[str, str], int]:
-    """Filter a run's announced artifact `uploads` down to those that are still in progress: the attempt is running, and
-    the artifact is not stored yet.
+    """Return those of a run's artifact `uploads` that are still in progress.
 
-    `uploads` and the result both map (attempt id, artifact name) to the upload's size.
+    An upload is in progress if its attempt is running and its artifact is not stored yet. `uploads` and the result both
+    map (attempt id, artifact name) to the upload's size.
     """
     if not uploads:
         return {}
@@ -386,9 +386,9 @@ def cache_key(row: Row) -> CacheKey:
 
 
 async def cache_hashes(snapshot: Snapshot, project: str, key: str) -> list[str]:
-    """List the stored variants of the cache named `key`, newest first.
+    """Return the hashes that identify the stored versions of the cache named `key`, newest first.
 
-    Each is identified by the hash of the key files that it was saved with.
+    Each hash covers the contents of the files that the cache depends on, such as a lock file.
     """
     sql = "SELECT DISTINCT files_hash FROM cache WHERE project = ? AND key = ? ORDER BY at DESC"
     return [files_hash for (files_hash,) in await snapshot.rows(sql, (project, key))]

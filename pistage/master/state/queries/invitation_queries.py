@@ -29,9 +29,9 @@ async def joined_agents(snapshot: Snapshot) -> list[Row]:
 
 
 async def invitation_with_id(snapshot: Snapshot, invitation_id: str) -> str | None:
-    """Look up a join token by id, and return its digest or None.
+    """Return the digest of the join token with this id, or None if the id is unknown.
 
-    A token that is no longer stored is still found if agents have joined with it.
+    A deleted join token is still found if any agent joined the cluster with that token.
     """
     digest: str | None = await snapshot.value(_WITH_ID, (invitation_id,))
     return digest
@@ -128,10 +128,10 @@ async def credentials_of(snapshot: Snapshot, agent_id: str) -> dict[str, bool]:
 
 
 async def credentials_to_refresh(snapshot: Snapshot, now: int, *, seen_before: int) -> list[Row]:
-    """Return a batch of agent credentials that need maintenance.
+    """Return a batch of agent credentials that must be either marked as still in use or deleted.
 
-    If a row's `is_known` is true, the credential belongs to a registered agent and its timestamp should be refreshed,
-    because that was last done at or before `seen_before`. Otherwise the credential is obsolete and should be deleted.
+    If a row's `is_known` is true, the credential belongs to a registered agent and was last marked at or before the
+    time `seen_before`. Otherwise the credential is obsolete and should be deleted.
     """
     bounds = (seen_before, now - limits.CREDENTIAL_KEPT_MS, now)
     return await snapshot.rows(_TO_REFRESH, (*bounds, limits.CREDENTIALS_REFRESHED_AT_ONCE))

@@ -14,13 +14,13 @@ from pistage.master.state.database import Snapshot
 
 
 async def output_sources(snapshot: Snapshot, run_id: str, task: str | None = None) -> list[str]:
-    """Return the ids of the runs whose logs together make up the displayed logs of a run.
+    """Return the ids of the runs whose logs together make up the displayed logs of the run `run_id`.
 
-    First come the earlier runs from which a retry carried over tasks, then the run itself, and last the runs whose task
-    results it reuses.
+    The order is as follows. If the run is a retry, the earlier runs from which it took finished tasks come first. Next
+    is the run itself. Last are the runs that supplied task results through the `reuse` setting.
 
-    The last group is included only once the run has finished, or the given `task` has. Until then, the run's own logs
-    still grow, which would shift the offsets at which readers resume.
+    The last group is added only after the run, or the given `task`, has finished. Before that, the run's own logs still
+    grow, which would shift the offsets at which clients resume reading.
     """
     rows = await snapshot.rows(_SOURCES, (run_id,))
     reused = [source for source, decided in rows if decided is not None]
@@ -98,9 +98,9 @@ async def ended_steps(snapshot: Snapshot, run_id: str) -> list[Row]:
 
 
 async def kept_tasks(snapshot: Snapshot, run_id: str, kept_from: str) -> list[Row]:
-    """Return the tasks that a retry did not run again because it took their results from the earlier run `kept_from`.
+    """Return the tasks that the retry `run_id` skipped by taking their results from an earlier run.
 
-    Each row includes the task's last attempt in that earlier run.
+    `kept_from` is the id of the earlier run. Each row includes the task's last attempt in the earlier run.
     """
     return await snapshot.rows(_KEPT_TASKS, (run_id, kept_from))
 

@@ -83,7 +83,7 @@ class Notice(Frozen):
 
     @property
     def delivery(self) -> str:
-        """Return the delivery id, which is the same for every delivery attempt."""
+        """Return an id for this notification that stays the same when sending is retried."""
         return f"{self.key[0]}-{self.key[1]}"
 
 
@@ -190,12 +190,10 @@ def _told_of_missed(row: Row) -> NoticeContent:
 
 
 def _with_approval(told: NoticeContent, row: Row | None) -> NoticeContent:
-    """Turn the content of a notification about a run into a request to approve one of its tasks.
+    """Turn the content of a notification about a run into a request to approve one of the run's tasks.
 
-    `row` is the pending approval.
-
-    The request is also described in the run's `reason` field, so that message templates written for finished runs still
-    work.
+    `row` is the pending approval. Message templates written for finished runs display the run's `reason` field, so the
+    approval request is also described in that field.
     """
     if row is None:
         raise PistageError(Code.INTERNAL, "its approval request does not exist")

@@ -29,8 +29,8 @@ async def has_unplaced(snapshot: Snapshot) -> bool:
 async def movable_attempts(snapshot: Snapshot) -> list[UnplacedAttempt]:
     """Return the attempts that could be moved to another agent, oldest run first.
 
-    These attempts are waiting for capacity on their assigned agent, and that agent supports returning them to the
-    leader.
+    An attempt can be moved if it is still waiting for capacity on its assigned agent, and that agent supports handing
+    attempts back to the leader.
     """
     found = []
     for attempt_id, agent_id, since, tried_on, *row in await snapshot.rows(_MOVABLE):
@@ -69,8 +69,7 @@ async def agents_of_project(snapshot: Snapshot, project: str) -> list[AgentChang
 
 
 async def unplaced_work(snapshot: Snapshot) -> list[Shortage]:
-    """Count the attempts that a new agent could take over: those that are assigned to an agent but are still waiting
-    for capacity there.
+    """Count the attempts that a new agent could take over, because their assigned agent has no capacity.
 
     The counts are grouped by project and by what the tasks require of an agent.
     """

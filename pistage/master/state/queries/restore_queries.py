@@ -25,8 +25,8 @@ async def unconfirmed_restore(reader: Reader) -> RestoreMark | None:
 
 
 async def counted_from(snapshot: Snapshot) -> int:
-    """Return the base from which new runs and versions are numbered after a restore from backup.
+    """Return the number from which new runs and versions are counted since the last restore from backup.
 
-    It is 0 if the cluster was never restored.
+    The result is 0 if the cluster was never restored.
     """
     return int(await snapshot.value("SELECT value FROM meta WHERE key = ?", (COUNTED_FROM,)) or 0)

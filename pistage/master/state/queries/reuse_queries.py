@@ -123,9 +123,10 @@ async def patterns_of(snapshot: Snapshot, run_id: str) -> list[tuple[str, ...]]:
 
 
 async def owners_in(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> dict[int, CacheOwner]:
-    """Return the scope within which each task in `due` may share a reusable result, keyed by task position.
+    """Return the cache scope of each task in `due`, which limits whose results the task may reuse.
 
-    This is the same scope as for the task's caches, because caches can influence the result.
+    The result is keyed by task position. Result reuse has the same scope as caches, because a cache can influence a
+    task's result.
     """
     [row] = await snapshot.rows(OWNER_OF_TASK, (run_id, due[0]["position"]))
     # Query only the first task, and substitute each task's spec. The other columns are the same for all these tasks,
@@ -135,20 +136,20 @@ async def owners_in(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> dict
 
 
 async def secrets(snapshot: Snapshot, project: str, names: Iterable[str]) -> dict[str, tuple[str, str]]:
-    """Map the name of each of these secrets to a pair: a version string, and the secret's restrictions as JSON.
+    """Map the name of each secret in `names` to (version string, access restrictions as JSON).
 
-    The version string changes whenever the secret's value or restrictions change.
+    The version string changes whenever the secret's value or restrictions change. Result reuse can thus detect a
+    changed secret without reading its value.
     """
     rows = await snapshot.rows(_SECRETS, (project, json.dumps(list(names))))
     return {name: (version, rule) for name, version, rule in rows}
 
 
 async def result(snapshot: Snapshot, run_id: str, key: str, now_ms: int) -> tuple[str, str, Row] | None:
-    """Find the newest earlier task result with the reuse `key` that the run `run_id` may use instead of running the
-    task.
+    """Find the newest earlier result that the run `run_id` may reuse instead of running a task.
 
-    Return the id and title of the run that produced it, and a row with details of that execution. Return None if there
-    is no such result.
+    `key` is the task's reuse key, which the earlier task must share. Return (id of the earlier run, title of the
+    earlier run, row with details of the earlier task), or None if there is no such result.
     """
     found = await snapshot.row(REUSABLE, (run_id, key, now_ms))
     if found is None:

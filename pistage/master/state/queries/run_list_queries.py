@@ -117,7 +117,7 @@ async def _newest_of_commits(
 def _index_for(git: GitFilter) -> str:
     """Return the name of the SQL index to use for listing runs by Git repository or ref.
 
-    Within one Git event and run state, each of these indexes is ordered by run id.
+    Each of these indexes returns runs in id order, provided that the query also fixes the Git event and the run state.
     """
     if git.ref is not None:
         return "run_by_ref_alone" if git.repository is None else "run_by_ref"
@@ -162,7 +162,7 @@ class _Conditions:
     def add_one_of(self, column: str, values: Sequence[str]) -> None:
         """Add the SQL condition that `column` has one of `values`.
 
-        It is written as `+column IN (...)`, because the unary plus stops SQLite from using an index for it.
+        The SQL is `+column IN (...)`. The unary plus stops SQLite from using an index for this condition.
         """
         self.add(f"+{column} IN ({', '.join('?' * len(values))})", *values)
 

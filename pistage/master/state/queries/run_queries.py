@@ -61,12 +61,12 @@ def caption_view(row: Row, fallback: Caption | None = None) -> RunCaption:
 async def earlier_request(
     snapshot: Snapshot, key: str, digests: Sequence[str], now: int
 ) -> list[tuple[str, int]] | None:
-    """Detect a retried submission.
+    """Detect a retried submission, and return the runs that the original request created.
 
-    If a recent request had the same Idempotency-Key (`key`) and the same body, return the id and number of each run
-    that it created. Otherwise return None.
+    A retry has the same Idempotency-Key (`key`) and the same body as a recent request. The body counts as the same if
+    the stored digest is one of `digests`.
 
-    `digests` are the possible digests of the body, any of which counts as a match.
+    Return the id and number of each run, or None if the request is not a retry.
     """
     runs = await snapshot.value(
         "SELECT runs FROM request WHERE key = ? AND sha256 IN (SELECT value FROM json_each(?)) AND at >= ?",

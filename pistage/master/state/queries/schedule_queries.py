@@ -188,10 +188,10 @@ async def load_timeline(
     *,
     count: int = -1,
 ) -> Timeline:
-    """Load a schedule's history for the time range (`after`, `until`].
+    """Load the history of a schedule's results for the time range (`after`, `until`].
 
-    The history is stored as periods, each a stretch of time with the result of the schedule's occurrences in it. The
-    nearest stored period on each side of the range is included too. At most `count` periods are loaded.
+    The history is stored as a list of time periods, each with the result of the scheduled runs in that period. At most
+    `count` periods are loaded. They include the nearest period before the range and the nearest period after the range.
     """
     rows = await snapshot.rows(_AROUND, (schedule_id, after, until, count))
     if len(rows) > _ROWS_INLINE_MAX:  # inferring thousands of intervals would block the event loop for a second
@@ -208,8 +208,9 @@ def _timeline_in(rows: Sequence[Row], schedule: Schedule) -> Timeline:
 
 
 async def load_dates(snapshot: Snapshot, schedule_id: str, schedule: Schedule, first: date, last: date) -> Timeline:
-    """Load the history of a schedule's occurrences and their results for the dates from `first` to `last`, in the
-    schedule's time zone.
+    """Load when a schedule was due on the dates from `first` to `last`, and the result each time.
+
+    The dates are in the schedule's time zone.
     """
     after, until = Recurrence(schedule.cron, schedule.timezone).bounds(first, last)
     return await load_timeline(snapshot, schedule_id, schedule, after - DRIFT_MS, until + DRIFT_MS)

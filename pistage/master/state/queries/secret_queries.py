@@ -84,7 +84,7 @@ async def newest_data_key(snapshot: Snapshot) -> Row | None:
 
 
 async def data_key(snapshot: Snapshot, key_id: str) -> Row:
-    """Return the data key with this id, which must exist."""
+    """Return the stored key with this id, one of the keys that encrypt secrets. The key must exist."""
     [row] = await snapshot.rows(f"{_DATA_KEYS} WHERE id = ?", (key_id,))
     return row
 
@@ -116,8 +116,9 @@ async def set_after(snapshot: Snapshot, project: str, names: Iterable[str], at: 
 
 
 async def given_until(snapshot: Snapshot, at: int) -> list[tuple[str, str]]:
-    """Return the project and name of each secret that was supplied with a submitted run, and has not been supplied
-    again after the time `at`.
+    """Return the secrets that were submitted along with a run, most recently at or before the time `at`.
+
+    Each item is a pair of the project and the secret's name.
     """
     return [(project, name) for project, name in await snapshot.rows(_OLD, (at,))]
 
@@ -138,9 +139,9 @@ def sources_with_given_secrets(state: Path) -> Iterator[str]:
 def texts_with_passwords(db: sqlite3.Connection, of: TextOf, after: int) -> Iterator[Any]:
     """Find stored pipeline files or tasks whose text may contain a container registry password.
 
-    `of` selects the table to search, and the search starts after the rowid `after`.
+    The parameter `of` selects the table to search. Only rows with a rowid above `after` are searched.
 
-    Each row has the rowid, the text, the project, and then the table's key columns.
+    Each result row has the rowid, the text, the project, and then the table's key columns.
     """
     table, column, keys = SOURCE_COLUMNS[of]
     project = "(SELECT project FROM run WHERE id = run_id)" if of is TextOf.TASK else "project"

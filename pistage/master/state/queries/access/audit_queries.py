@@ -53,7 +53,7 @@ def _query(
 
 
 async def last_done(snapshot: Snapshot, action: str, target: str) -> int | None:
-    """Return the time at which `action` last succeeded on `target` according to the audit log, or None."""
+    """Return the time of the latest successful audit log entry with this `action` and `target`, or None."""
     at: int | None = await snapshot.value(
         """
         SELECT at FROM audit INDEXED BY audit_by_action

@@ -41,20 +41,19 @@ async def stop_reason(snapshot: Snapshot, kind: DependentKind, project: str, nam
 
 
 async def stop_reason_of_schedule(snapshot: Snapshot, row: Row) -> str:
-    """Explain why a schedule has stopped running if the cause is that its owner lost their role. Return "" otherwise.
+    """Return a message if a schedule is disabled because its owner lost access to the project, or else "".
 
-    If the schedule is declared in a repository, the message names the repository instead, because a new owner must take
-    over the whole repository.
+    For a schedule that is declared in a repository, the message names the repository instead of the schedule, because a
+    new owner must take over the whole repository.
     """
     kind = DependentKind.REPOSITORY if row["repository"] else DependentKind.SCHEDULE
     return await stop_reason(snapshot, kind, row["project"], row["repository"] or row["name"], row["owner"])
 
 
 async def tokens_of_others(snapshot: Snapshot, maker: str) -> dict[str, Row]:
-    """Return the API tokens whose secret the user `maker` knows although they belong to other users, for example
-    because `maker` created them.
+    """Return the API tokens of other users whose secret the user `maker` has seen, keyed by token id.
 
-    The result is keyed by token id.
+    For example, `maker` has seen the secret of a token that they created for a service account.
     """
     sql = f"SELECT id, user, project, role, ends_at, name FROM token WHERE {owners.HAS_SEEN.format('token')}"
     return {row["id"]: row for row in await snapshot.rows(f"{sql} AND user != ?1", (maker,))}

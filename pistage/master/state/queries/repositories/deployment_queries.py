@@ -101,10 +101,10 @@ async def due_environments(snapshot: Snapshot) -> list[tuple[str, str]]:
 
 
 async def due_cases(snapshot: Snapshot, project: str, name: str) -> list[DeploymentCase]:
-    """Load the next deployments to an environment that the leader must allow or reject, each with the data for that
-    decision.
+    """Load the next deployments to the environment `name` that the leader must allow or reject.
 
-    They are in the order in which they would get the environment's lock.
+    Each item has the data needed for that decision. The items are in the order in which the deployments would get the
+    environment's lock.
     """
     fence, rule, home = await snapshot.row(_ENVIRONMENT, (project, name)) or (0, "{}", None)
     begun = tuple(map(_ordered, await snapshot.rows(_BEGUN, (project, name, limits.DEPLOYMENTS_KEPT))))

@@ -42,7 +42,10 @@ ORDER BY name LIMIT ?3
 
 
 async def page(snapshot: Snapshot, project: str, after: str, count: int, *, pipeline: str | None) -> list[Row]:
-    """Return a page of environments, ordered by name. With `pipeline`, return only those that it deploys to."""
+    """Return a page of a project's deployment environments, ordered by name.
+
+    If `pipeline` is given, return only the environments that this pipeline deploys to.
+    """
     return await snapshot.rows(_PAGE, (project, after, count, pipeline))
 
 

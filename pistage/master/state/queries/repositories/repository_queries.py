@@ -68,10 +68,10 @@ async def pusher_of(
 
 
 async def past_of_commit(snapshot: Snapshot, repository_id: str, ref: str, commit: str) -> tuple[bool, bool]:
-    """Look up a commit in the recorded history of a ref.
+    """Look up a commit in the recorded history of a Git ref.
 
-    Return two flags: whether the ref ever pointed to that commit, and whether the runs that it started then were
-    untrusted.
+    Return two flags. The first is whether the ref ever pointed to the commit. The second is whether the runs started
+    for that commit on the ref were untrusted.
     """
     ((was_head, was_untrusted),) = await snapshot.rows(_PAST, (repository_id, ref, commit))
     return bool(was_head), bool(was_untrusted)

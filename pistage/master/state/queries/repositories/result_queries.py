@@ -89,12 +89,11 @@ async def last_results(
 ) -> dict[str, LastResult]:
     """Return the latest known result of each task in a pipeline file, by task name.
 
-    `git` is the Git context of a new run, and names the file and the ref.
+    `git` is the Git context of a new run, and names the pipeline file and the ref. Results come from that ref. A task
+    without a result there gets its result from the default branch.
 
-    A result comes from that ref, or from the default branch if the ref has none.
-
-    `stands_for` lists other refs for which the new run's result also counts. A task is omitted if it failed to pass in
-    a later run on one of them.
+    `stands_for` lists other refs for which the new run's result also counts. A task is omitted if a later run on one of
+    those refs needed the task and the task did not pass.
     """
     found = await _of_ref(snapshot, repository_id, BRANCHES + git.default_branch, git)
     found |= await _of_ref(snapshot, repository_id, git.ref, git)

@@ -71,7 +71,7 @@ class Approver(Frozen):
         return self.role is not None and self.role.includes(role)
 
     def is_among(self, by: Sequence[str]) -> bool:
-        """Return whether an entry of `by` matches the approver's name, role or one of their groups."""
+        """Return whether this user is one of the permitted approvers in `by`, by name, role or group."""
         names = {self.name, *self.former_names, *(_GROUP + group for group in self.groups)}
         return not names.union(word for word, role in _ROLES.items() if self.has(role)).isdisjoint(by)
 
@@ -95,11 +95,11 @@ def refusal_of(
 ) -> PistageError | None:
     """Return the error that explains why `who` may not approve or reject a task, or None if they may.
 
-    A secret can require an approval by certain users. `demands` maps the name of each such secret of the task to its
-    `approved_by` list.
+    Two things restrict the approvers: the pipeline file, and any secrets of the task that require approval by certain
+    users. `demands` maps the name of each such secret to those users.
 
-    In a cluster without human users, a caller with the cluster token may decide, whichever approvers the pipeline file
-    names. That caller never satisfies a secret's `approved_by`.
+    In a cluster without human users, a caller with the cluster token is exempt from the pipeline file's restriction,
+    but not from those of the secrets.
     """
     if (has_people or who.name not in {CLUSTER, LOCAL}) and (refusal := _refusal_by_definition(who, terms)) is not None:
         return refusal
@@ -147,7 +147,7 @@ def needs_second_person(terms: ApprovalTerms, demands: Mapping[str, Sequence[str
 
 
 def describe_secret_requirement(secret: str, approved_by: Sequence[str]) -> str:
-    """Describe the approval that a secret requires."""
+    """Return a message for users that names the approvers whose approval a task needs to use `secret`."""
     return displayed(_stored_demand_text(secret, approved_by))
 
 

@@ -121,10 +121,10 @@ class HoldEnded(Tagged, tag="hold_ended", since=4):
 
 
 class ShellOpened(Tagged, tag="shell_opened", since=4):
-    """Event: the user `by` opened their first debug shell in the attempt.
+    """An agent's report that the user `by` opened a debug shell in an attempt for the first time.
 
-    Masters normally record this before the shell opens, with the command `MarkDebugged`. The event repeats the fact in
-    case their state has since been restored to an earlier point.
+    The masters normally already know this from the command `MarkDebugged`, which precedes the shell. The agent reports
+    the shell again in case the masters' state has since been restored to an earlier point.
     """
 
     at: Instant

@@ -47,9 +47,10 @@ def measure(sent_ms: int, heard_ms: int, answered_ms: int, received_ms: int) -> 
 
 
 def preferred_reading(known: ClockReading | None, new: ClockReading) -> ClockReading:
-    """Choose which measurement of another machine's clock to use: the earlier one (`known`) or `new`.
+    """Return the better of two measurements of another machine's clock: the earlier `known`, or `new`.
 
-    The more precise one wins. `new` always wins if `known` is too old, or if the clock has been set in between.
+    The more precise measurement normally wins. `new` always wins if `known` is too old, or if the clock was changed
+    between the two measurements.
     """
     if known is None or new.at_ms - known.at_ms > _FRESH_MS:
         return new
@@ -58,12 +59,12 @@ def preferred_reading(known: ClockReading | None, new: ClockReading) -> ClockRea
 
 
 class ClockAgreement:
-    """Chooses which clock a machine trusts: its own, unless a majority of the known machines' clocks disagrees with it.
+    """Chooses the clock to trust: this machine's own, unless most of the known machines show another time.
 
-    If there is no majority, a clock that jumped is trusted once it has been stable for `SETTLING_MS`.
+    Without a majority, a clock that jumped is trusted only after it has been stable for `SETTLING_MS`.
 
-    Each clock is represented by its base: the time that it showed when this machine booted. To continue with an earlier
-    choice, pass its base as `held`, provided that the machine has not rebooted since.
+    Each clock is given as the time that it showed when this machine booted. The argument `held` restores an earlier
+    choice of clock, and is valid only if the machine has not rebooted since that choice.
     """
 
     def __init__(self, held: int | None = None) -> None:
@@ -96,10 +97,10 @@ class ClockAgreement:
         return self._held
 
     def is_sure(self, now_ms: int) -> bool:
-        """Return whether the chosen clock is trustworthy enough to correct timestamps that disagree with it.
+        """Return whether the chosen clock is reliable enough to be used for correcting timestamps.
 
-        It is if a majority of the clocks agrees with it, or if it has not just jumped and the machine has not just
-        booted.
+        A clock is reliable if a majority of the known clocks agrees with it. Without a majority, the clock must not
+        have jumped recently, and this machine must not have booted recently.
         """
         return self._is_by_majority or (self._set_to is None and now_ms > STARTING_MS)
 

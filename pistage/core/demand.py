@@ -61,11 +61,11 @@ PROGRAMS: Final = {Feature.CHECKOUT: "git", Feature.LFS: "git-lfs"}
 
 
 class Demand(Frozen):
-    """A task's requirements: the resources to reserve for it, and the properties that its agent must have.
+    """A task's requirements: the resources to reserve for the task, and the properties its agent must have.
 
-    `whole` is the minimum total capacity that the agent must have. Co-located tasks all run on the same agent. For such
-    a task, `whole` is therefore the largest request in its group, and `constraints` holds the constraints of the whole
-    group.
+    `whole` is the minimum total capacity that the agent must have. Some tasks must run together on one agent because
+    they share networks or volumes. For each of them, `whole` is the largest request in the group, and `constraints`
+    holds the label constraints of the entire group.
     """
 
     resources: Resources
@@ -135,8 +135,9 @@ def with_memory(demand: Demand, memory_bytes: int) -> Demand:
 
 
 def with_hold(demand: Demand, *, is_held: bool) -> Demand:
-    """Return a copy of a task's requirements on an agent, with support for pausing failed steps required or not
-    (`is_held`).
+    """Return a copy of a task's agent requirements with the need for debugging pauses added or removed.
+
+    If `is_held` is true, the agent must support pausing a failed step for debugging.
     """
     others = set(demand.features) - {Feature.HOLD}
     return replace(demand, features=tuple(sorted(others | {Feature.HOLD} if is_held else others)))
@@ -148,7 +149,10 @@ def has_inner_secrets(task: Task) -> bool:
 
 
 def traits_of(task: Task) -> Iterator[Trait]:
-    """Yield the capabilities that this task needs and that some container runtimes lack, ignoring co-located tasks."""
+    """Yield the optional runtime capabilities that a task needs, such as bind mounts or CPU limits.
+
+    Other tasks that must run on the same agent are not considered.
+    """
     if any(mount.kind == "bind" for one in task.containers for mount in one.mounts):
         yield Trait.BINDS
     if sum(context.resources.gpus for context in task.contexts) > task.resources.gpus:

@@ -26,9 +26,10 @@ class Since(Frozen, kw_only=False):
 
 
 def versions_in(value: object) -> Iterator[int]:
-    """Yield the Raft command versions that a master must support to understand `value`.
+    """Yield the versions of the Raft command format that a master must support to understand `value`.
 
-    One version is yielded for each class, and for each field marked with `Since`, that `value` uses at any depth.
+    `value` is searched recursively. Each object yields the version that introduced its class, and the version of each
+    `Since` field that the object uses.
     """
     inner: list[Any] = [value]
     for one in inner:

@@ -61,14 +61,14 @@ class Notify(Frozen):
 
 
 class Receiver(Frozen):
-    """A notification channel ("receiver" in identifiers): a URL to which a project sends notifications about its runs.
+    """A notification channel ("receiver" in identifiers): a URL that is notified about a project's runs.
 
-    The channel is notified about the pipelines in `pipelines`, or about all pipelines if that is None. It is also
-    notified about any pipeline that names it in `notify`.
+    The channel covers the pipelines in `pipelines`, or all pipelines if `pipelines` is None. A pipeline can also name
+    the channel in its key `notify`.
 
-    `url`, `headers` and `secret` may contain credentials, so they are never logged or shown. Once they are encrypted,
-    `kept_as` holds the project and name of the secret that stores them, and the values that remain here are for display
-    only.
+    `url`, `headers` and `secret` may contain credentials, so they are never logged or shown. Once these three have been
+    encrypted and stored as a secret, `kept_as` holds the project and name of that secret. The three fields then hold
+    values for display only.
     """
 
     url: Hidden[str]

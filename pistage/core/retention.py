@@ -52,11 +52,13 @@ class Retention(Frozen):
 
 
 class EndedRun(Frozen):
-    """A finished run that still has its logs, as input for retention decisions. Times are in milliseconds UTC.
+    """A finished run that still has its logs, as input for deciding which logs to delete.
 
-    `is_read` is true if a pinned or unfinished retry carried over tasks of this run, and therefore still shows its
-    logs. Such logs are not deleted. Once they are due for deletion, however, they stop counting towards the retention
-    limits.
+    Times are in milliseconds UTC.
+
+    `is_read` is true if another run still shows these logs: a pinned or unfinished retry that carried over tasks of
+    this run. Logs that are in such use are not deleted. They do, however, stop counting towards the retention limits
+    once they are due for deletion.
     """
 
     run_id: str
@@ -91,11 +93,13 @@ class RetentionDecision(Frozen):
 
 
 def decide(retention: Retention, runs: Iterable[EndedRun], kept: RetainedTotals, now: int) -> RetentionDecision:
-    """Decide which of a pipeline's finished runs lose their logs under a retention policy, one batch at a time.
+    """Decide which of a pipeline's finished runs lose their logs under a retention policy.
 
-    `runs` is the batch, oldest first. `kept` holds the number of runs and log bytes that the whole pipeline currently
-    retains. If `is_all` is false in the result, more logs may have to go: call again with the next batch, and pass the
-    result's `kept`.
+    The runs are processed in batches. `runs` is the current batch, oldest first. `kept` holds the number of runs and
+    log bytes that the whole pipeline still retains.
+
+    If the result's `is_all` is false, more logs may have to be deleted. In that case, call again with the next batch
+    and the result's `kept`.
     """
     drops: list[Drop] = []
     for run in runs:

@@ -49,7 +49,7 @@ class StepLoad(Frozen):
         return cls(memory_bytes=usage.memory_bytes, cpus=cpus)
 
     def or_more(self, other: StepLoad) -> StepLoad:
-        """Return a load with the higher memory and the higher CPU usage of this load and `other`."""
+        """Return the maximum of two steps' resource usage, taken separately for memory and for CPU."""
         return StepLoad(memory_bytes=max(self.memory_bytes, other.memory_bytes), cpus=max(self.cpus, other.cpus))
 
 

@@ -320,11 +320,13 @@ def actor_name(name: str) -> str:
 
 @cache
 def _compiled(initial: str) -> tuple[re.Pattern[str], dict[int, tuple[str, list[str]]]]:
-    """Compile the regular expression that recognizes the stored messages in `WORDINGS` that start with the character
-    `initial`.
+    """Compile a regular expression that recognizes stored messages which need rewording for display.
 
-    `WORDINGS` pairs each stored message template with the wording that users should see. Each template becomes one
-    capture group. The second result maps a group's number to that wording and to the names of its placeholders.
+    `WORDINGS` pairs each stored message template with the wording that users should see. The expression covers the
+    templates that can start with the character `initial`, with one capture group for each.
+
+    Return the expression, and a mapping from each group's number to the display wording and the names of the template's
+    placeholders.
     """
     alternatives, rows, group = [], {}, 1
     for stored, shown in (row for row in WORDINGS if row[0][0] in {initial, "{"}):

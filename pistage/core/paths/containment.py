@@ -9,10 +9,13 @@ def is_clean(path: str) -> bool:
 
 
 def stays_inside(path: str, target: str) -> bool:
-    """Return whether a symbolic link at the relative `path` that points to `target` stays inside the base directory.
+    """Return whether a symbolic link points to a location inside the base directory.
 
-    `target` may contain `..` only at its start. There, each `..` leads to a parent of `path`, which is known to be a
-    real directory and not a link. The remaining components may be links, which is safe because these stay inside too.
+    `path` is the link's location relative to the base directory, and `target` is the link's content.
+
+    `..` is allowed only at the start of `target`. There it leads to a parent of `path`, which is known to be a real
+    directory and not a link. Later components of `target` may be links, which is safe because those links stay inside
+    the base directory too.
     """
     above = path.count("/")
     parts = [part for part in target.split("/") if part not in {"", "."}]

@@ -18,9 +18,10 @@ class KeepWhen(StrEnum):
 class Artifact(Frozen):
     """A named set of files that a task uploads. `paths` and `exclude` are globs relative to the workspace.
 
-    With `every_s`, the artifact is a checkpoint that is also uploaded while steps run. With `is_resumed`, the task's
-    next attempt, and its retry in another run, start with these files. `keep_s` retains the artifact beyond the run's
-    retention period; None follows that period.
+    - `every_s` makes the artifact a checkpoint, which is also uploaded at this interval while the steps run.
+    - `is_resumed` restores the files at the start of the task's next attempt, and of a retry in another run.
+    - `keep_s` is how long to retain the artifact, even beyond the run's retention period. None means the run's
+      retention period.
     """
 
     name: str

@@ -114,7 +114,10 @@ def script_of(step: Step) -> str | None:
 
 
 def compat_variables(compat: Compat, git: GitFacts | None, own: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that the emulated CI system would set. `own` holds the run's PISTAGE_ variables."""
+    """Return the environment variables that GitHub Actions or GitLab CI would set, for a step that emulates it.
+
+    `compat` selects the CI system. The values come from the Git context and from `own`, the run's PISTAGE_ variables.
+    """
     facts = git or GitFacts(repository="", event=GitEvent.LOCAL, commit="")
     made = (_of_github if compat is Compat.GITHUB else _of_gitlab)(facts, own)
     return {"CI": "true"} | {name: as_variable(value) for name, value in made.items() if value is not None}
@@ -130,8 +133,9 @@ def is_set_by(compat: Compat, name: str) -> bool:
 
 
 def is_fact_of_run(compat: Compat, name: str) -> bool:
-    """Return whether `name` is a GitHub Actions or GitLab CI variable that `compat` sets to a value specific to the run
-    or commit.
+    """Return whether `name` is an emulated GitHub Actions or GitLab CI variable that varies between runs.
+
+    Such a variable describes the run or its commit. `compat` selects the emulated CI system.
     """
     return name not in _CONSTANT and name in compat_names(compat)
 

@@ -51,8 +51,9 @@ class Alphabet(Enum):
 
 
 def problems_of(task: Task, storage: Iterable[Volume | Network] = (), *, has_images: bool = True) -> Iterator[str]:
-    """Yield a message for each string in a task, volume or network that has characters which are unsafe for a container
-    engine.
+    """Yield an error message for each name or path that is unsafe to pass to a container engine.
+
+    The strings of `task`, and of the volumes and networks in `storage`, are checked for forbidden characters.
     """
     strings = [*_strings_of(task), *(one for item in storage for one in _strings_of_storage(item))]
     if has_images:

@@ -15,10 +15,10 @@ WHOLE_FILE: Final = ""
 
 
 class Fingerprint(Frozen):
-    """A digest of a task's definition, or of a whole pipeline file, together with its `paths` filter.
+    """A record of a task's definition and `paths` filter, used to decide whether a later run can skip the task.
 
-    Fingerprints are compared between runs to decide whether a task can be skipped. The task's input files are the files
-    in the run's commit that match `paths`.
+    The definition is stored as a digest. The task's input files are the files in the run's commit that match `paths`. A
+    fingerprint can also cover a whole pipeline file instead of one task.
     """
 
     task: str

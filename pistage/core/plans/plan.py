@@ -73,7 +73,10 @@ class Backoff(Frozen):
 
 
 class OnPartition(StrEnum):
-    """The policy for running tasks when an agent has lost contact with the masters and its lease has expired."""
+    """What an agent does with its running tasks once it has been cut off from the masters for too long.
+
+    The time limit is the agent's lease.
+    """
 
     KILL = "kill"  # stop the tasks before they are started elsewhere
     CONTINUE = "continue"  # let them run; a task may then run twice concurrently, and only one result counts
@@ -192,11 +195,11 @@ class Service(Frozen):
 
 
 class Context(Frozen):
-    """A container in which one or more steps run. `id` is unique within the task: "c1", "c2", …
+    """A container in which one or more steps of a task run. `id` is unique within the task: "c1", "c2", …
 
-    If the pipeline file names no image, `image` is a default: that of the script's language, or the masters'
-    `default_image` for `run` steps. `language` is set only in that case. If there is no default either, `image` is "",
-    and the steps need an agent that runs without containers (see `Task.needs_image`).
+    If the pipeline file names no image, `image` holds a default and `language` is set. The default is the language's
+    image for `script` steps, and the masters' `default_image` for `run` steps. Without a default, `image` is "", and
+    the steps need an agent that runs without containers (see `Task.needs_image`).
     """
 
     id: str
@@ -232,14 +235,15 @@ def _is_inside(variable: str) -> bool:
 
 
 class StepSecret(Frozen):
-    """A step's request for the secret `name`, with the facts that decide whether it is granted.
+    """A step's request for the secret `name`, with the facts that decide whether the request is granted.
 
-    - `variable` names the environment variable that holds the value or, with `is_file`, the path of a file that
-      contains it.
-    - `action` is the registered action that requests the secret. It is "" if the run's own pipeline file requests it.
-    - If an action is not isolated from its caller, `action` is also "", and `shared` describes what the two share.
-    - `is_exposed` means that the user who started the run could read the secret: they added their own mount, or named
-      the secret in a parameter.
+    - `variable` is the environment variable that receives the value or, with `is_file`, the path of a file with the
+      value.
+    - `action` is the registered action that requests the secret, or "" for the run's own pipeline file.
+    - `shared` describes what an action shares with its caller, if the two are not isolated. `action` is then "" as
+      well.
+    - `is_exposed` means that the user who started the run could read the secret, because that user added a mount or
+      named the secret in a parameter.
     """
 
     variable: Annotated[str, Since(4, _is_inside)]
@@ -436,11 +440,10 @@ class Task(Frozen):
         return next(context for context in self.contexts if context.id == step.context)
 
     def needs_image(self, context: Context) -> bool:
-        """Return whether the steps of the container `context` require its image, or could also run on an agent without
-        containers.
+        """Return whether the steps in the container `context` can run only with the container's image.
 
-        The image is optional if the pipeline file did not name it, so that it is only a language's default, and all
-        these steps are `script:` steps.
+        Otherwise an agent without containers can run them too. The image is optional if all the steps are `script:`
+        steps and the image is merely their language's default, not an image that the pipeline file names.
         """
         is_by_language = context.language is not None
         return bool(context.image) and not (
@@ -453,9 +456,10 @@ class Task(Frozen):
         return tuple(dict.fromkeys(auth.password for auth in auths if auth is not None and auth.password))
 
     def is_shared(self, context: Context) -> bool:
-        """Return whether the container `context` must stay alive after its first command.
+        """Return whether the container `context` must stay alive after its first command has finished.
 
-        It must if it runs further steps, if a step may be retried, or if a failed step may be paused for debugging.
+        The container is still needed if it runs further steps, if a step may be retried, or if a failed step may be
+        paused for debugging.
         """
         steps = self.steps_in(context)
         return len(steps) > 1 or bool(self.hold_s) or any(step.retries or step.reentry or step.failed for step in steps)
@@ -547,11 +551,11 @@ class Plan(Frozen):
 
     @property
     def selected_steps(self) -> frozenset[tuple[object, ...]]:
-        """Return a description of each step that the plan's conditions do not skip, to compare which steps two plans
-        would run.
+        """Return the set of steps that this plan would run, in a form that can be compared between plans.
 
-        A description includes the step's command and the conditions that its task evaluates during the run. Steps of
-        tasks that a `paths` filter skips are included.
+        Each element includes the step's command, and the conditions that the step's task evaluates during the run.
+        Steps that a condition has already ruled out are omitted. Steps of tasks that a `paths` filter skips are
+        included.
         """
         found: set[tuple[object, ...]] = set()
         for task in self.tasks:
@@ -568,10 +572,11 @@ class Plan(Frozen):
         return replace(bare, caption=self.caption)
 
     def for_time(self, time: ScheduledTime | None) -> Plan:
-        """Return the plan with the logical date `time`.
+        """Return a copy of the plan for the scheduled time (logical date) `time`.
 
-        A backfill run gets the lowest priority, cancels no other run, cannot deploy, and does not count as a passing
-        run for `paths`.
+        If `time` belongs to a backfill, which runs the pipeline for past dates, the plan is also restricted. The run
+        gets the lowest priority, cancels no other run and cannot deploy. Its success does not let `paths` filters skip
+        tasks in later runs.
         """
         if time is None or not time.is_backfill:
             return replace(self, scheduled=time)

@@ -158,9 +158,10 @@ def _with_ref(given: Mapping[str, str]) -> dict[str, str]:
 
 
 def _full_ref(given: Mapping[str, str], kind: str) -> str:
-    """Expand the tag or branch name in `given[kind]` to a full ref, such as `main` to `refs/heads/main`.
+    """Return the full Git ref for a branch or tag name, such as `refs/heads/main` for `main`.
 
-    A value that is already a full ref, as in a webhook's push payload, is returned unchanged.
+    `kind` is the key under which `given` holds the name, and determines the prefix. A value that is already a full ref,
+    as in a webhook's push payload, is returned unchanged.
     """
     return given[kind] if given[kind].startswith("refs/") else _PREFIXES[kind] + given[kind]
 

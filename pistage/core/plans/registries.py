@@ -85,9 +85,10 @@ def registries_of(task: Task) -> frozenset[str]:
 
 
 def policies_of(task: Task, default: PullPolicy | None = None) -> dict[str, PullPolicy | None]:
-    """Return the pull policy of each image of a task.
+    """Return the pull policy for each container image that a task uses.
 
-    If an image has several, the policy that contacts the registry most often applies.
+    Several containers may use the same image with different policies. The policy that contacts the registry most often
+    then applies.
     """
     ranked = sorted(task.containers, key=lambda one: _POLICIES.index(one.pull or default))
     return {one.image: one.pull or default for one in ranked if one.image}
@@ -99,7 +100,7 @@ def digest_in(image: str) -> str:
 
 
 def with_digest(image: str, digest: str) -> str:
-    """Return the reference of `image` at this digest."""
+    """Pin a container image to `digest`, by returning the reference `NAME@DIGEST`."""
     return f"{image.partition('@')[0]}@{digest}"
 
 

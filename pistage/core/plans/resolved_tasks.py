@@ -18,11 +18,13 @@ _Values = Mapping[tuple[LateKind, str, str], str]
 
 
 def with_runtime_values(task: Task, values: Sequence[str]) -> Task:
-    """Return the task with its runtime expressions replaced by their evaluated `values`.
+    """Return a copy of the task in which each runtime expression is replaced by its evaluated value.
 
     `values` has one entry for each expression in `task.late`, in the same order. For a step's `when` condition, the
-    entry is the reason to skip the step, or "" if the step runs. The entries for the task's own condition and its agent
-    constraints are ignored here, because they are applied before the task is assigned to an agent.
+    entry is the reason to skip the step, or "" if the step runs.
+
+    The entries for the task's own condition and for its agent constraints are ignored, because those were already
+    applied before the task was assigned to an agent.
     """
     if not values:
         return task

@@ -1,4 +1,7 @@
-"""The result reuse settings of a task, and the inputs that an agent reports for its reuse key."""
+"""Data types for skipping a task by reusing an earlier result that had the same inputs.
+
+They hold a task's `reuse` settings, and the inputs that an agent reports for the task's reuse key.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +12,11 @@ from pistage.value import Frozen, field
 
 
 class Reuse(Frozen):
-    """A task's `reuse` settings: an earlier result with the same inputs replaces the task for `for_s` seconds.
+    """A task's `reuse` settings, which let the task be skipped if an earlier result had the same inputs.
 
-    The period starts when that result was produced. `paths` selects the files of the checkout. With `is_fresh`, the
-    task does not use an earlier result, but still stores its own.
+    A result can be reused for `for_s` seconds after it was produced. `paths` selects the repository files that are
+    checked out. With `is_fresh`, the task runs regardless of earlier results, but still stores its result for later
+    runs.
     """
 
     paths: tuple[str, ...] = ("**",)
@@ -21,7 +25,10 @@ class Reuse(Frozen):
 
 
 class ObservedInputs(Frozen):
-    """The inputs that an attempt actually used, which may have changed since the leader computed its reuse key."""
+    """The files and container images that an attempt really used, as reported by its agent.
+
+    They may differ from those that the leader assumed when it computed the key for reusing the task's result.
+    """
 
     files: str = ""  # digest of the attempt's copy of a working tree
     images: Mapping[str, str] = field(default_factory=dict)  # by image name: `NAME@DIGEST`, or the ID of a local image

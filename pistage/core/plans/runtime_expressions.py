@@ -22,13 +22,14 @@ def _names_places(late: Mapping[str, object]) -> bool:
 
 
 class LateText(Frozen):
-    """A runtime expression: a template that is evaluated during the run, together with the parameters that it uses.
+    """A runtime expression: a template that is evaluated during the run, with the parameters that it reads.
+
+    Evaluation must wait because the template reads, for example, the output of another task.
 
     - `given` holds the parameters whose values are already known, as JSON with numbers in their original spelling.
+      Names that start with `$` are instead options for processing the result (see
+      `core.definition.readers.runtime_expressions`).
     - `late` holds the parameters that are runtime expressions themselves.
-
-    Names in `given` that start with `$` are not parameters. They are options for processing the evaluated text (see
-    `core.definition.readers.runtime_expressions`).
     """
 
     template: str
@@ -37,17 +38,18 @@ class LateText(Frozen):
 
     @property
     def is_structure(self) -> bool:
-        """Return whether this value is a list or mapping that contains runtime expressions, rather than a single
-        template.
+        """Return whether this value is a list or mapping of runtime expressions rather than a single template.
 
-        The field `template` then holds its JSON, and the field `late` holds the nested expressions by path.
+        For a list or mapping, the field `template` holds the structure as JSON, and the field `late` maps paths within
+        the structure to the expressions there.
         """
         return _names_places(self.late)
 
     @property
     def has_structure(self) -> bool:
-        """Return whether this value, or a parameter that it uses, is a list or mapping that contains runtime
-        expressions.
+        """Return whether this expression involves a list or mapping with runtime expressions inside.
+
+        The expression may be such a list or mapping itself, or read one through a parameter at any depth.
         """
         return self.is_structure or any(inner.has_structure for inner in self.late.values())
 

@@ -14,10 +14,10 @@ SCHEDULE_PREFIX: Final = "PISTAGE_SCHEDULE_"
 
 
 class ScheduledTime(Frozen):
-    """The logical date of a run, which covers the interval from `previous` to `at`.
+    """The scheduled time that a run represents (its logical date), regardless of when the run executes.
 
-    Both are RFC 3339 timestamps in `timezone`, and `previous` may be "". The leader formats them, since masters and
-    agents may have different time zone data.
+    The run covers the interval from `previous` to `at`. Both are RFC 3339 timestamps in `timezone`, and `previous` may
+    be "". Only the leader formats the timestamps, because masters and agents may have different time zone data.
     """
 
     at: str

@@ -63,7 +63,11 @@ class DataKey(Frozen):
 
 
 class SealedSecret(Frozen):
-    """An encrypted secret value, which only its data key can decrypt, and only under this name and version."""
+    """The encrypted value of one version of a secret.
+
+    Decryption needs the key that `data_key` identifies. The ciphertext is also tied to the secret's name and version,
+    so it cannot be decrypted as another secret or version.
+    """
 
     project: str
     name: str

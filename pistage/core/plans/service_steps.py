@@ -1,6 +1,6 @@
-"""Pseudo step IDs for the services of a task, used in logs, results and runtime expressions.
+"""Gives each service container of a task a step ID, for use in logs, results and runtime expressions.
 
-They are numbers above those of all real steps.
+These IDs are numbers that are higher than the IDs of all real steps.
 """
 
 from __future__ import annotations

@@ -35,10 +35,10 @@ class SharedParameters(Mutable, kw_only=False):
     _known: dict[str, Parameter] = field(default_factory=dict)
 
     def kept(self, step: Step, around: tuple[Parameter, ...]) -> Step:
-        """Remove from a step the parameters that are stored once for the whole task, to make the plan smaller.
+        """Return the step without the parameters that are stored once for its whole task, to shrink the plan.
 
-        `around` holds the parameters that the step inherits. If these are not the ones that the task stores, the step
-        is returned unchanged.
+        `around` holds the parameters that the step inherits. The step is returned unchanged unless `around` is the set
+        of parameters that the task stores.
         """
         if not self._known and (size := size_of(around)) > limits.PARAMETERS_APART_BYTES_MAX:
             self.parameters, self.size, self._known = around, size, {each.name: each for each in around}

@@ -38,9 +38,10 @@ def with_mounts(plan: Plan, mounts: Sequence[Mount]) -> Plan:
 
 
 def with_exposed_secrets(plan: Plan, why: str = "") -> Plan:
-    """Mark every secret that the plan requests as readable by the user who starts the run, and return the new plan.
+    """Return a copy of the plan with all secret requests marked as readable by the user who starts the run.
 
-    Secrets that are restricted to a registered action are then denied to the run, with `why` as the reason.
+    The mark makes the masters deny the run any secret that is restricted to a registered action. `why` is the reason
+    given for such a denial.
     """
 
     def exposed(secret: StepSecret) -> StepSecret:
@@ -103,7 +104,7 @@ def with_date_exported(task: Task, time: ScheduledTime) -> Task:
 
 
 def with_exports(task: Task, variables: Mapping[str, str]) -> Task:
-    """Return the task with scripts that export these variables in their first line."""
+    """Return a copy of the task in which each step's shell script starts with an `export` of `variables`."""
     if not variables:
         return task
     start = f"export {shlex.join(f'{name}={value}' for name, value in variables.items())}; "

@@ -59,10 +59,10 @@ def _allowed(found: re.Match[str]) -> str:
 
 
 def _encoding(start: bytes) -> str:
-    """Detect a report's encoding from its first bytes.
+    """Detect the character encoding of a test or coverage report from its first bytes.
 
-    The declared encoding is used only if the declaration itself is written in it, because .NET declares UTF-16 in files
-    that are UTF-8.
+    The encoding in the XML declaration is trusted only if the declaration's own bytes are in that encoding. The check
+    is needed because .NET declares UTF-16 in files that are really UTF-8.
     """
     with suppress(LookupError, UnicodeError):
         if (declared := _DECLARED.match(start)) and b"<?xml".decode(name := declared[1].decode(), "replace") == "<?xml":

@@ -68,10 +68,10 @@ class CoverageReport:
         marks[line] = max(marks[line], _COVERED if is_covered else _KNOWN)
 
     def mark_block(self, place: bytes, statements: int, *, is_covered: bool) -> None:
-        """Record a block of statements from a Go coverage profile, and whether the tests executed it.
+        """Record a block of statements from a Go coverage profile, and whether the tests executed the block.
 
-        The profiles of several packages may list the same block. It counts once, and as covered if any of them covers
-        it.
+        The profiles of several packages may list the same block. Such a block counts only once, and is covered if any
+        profile marks it as covered.
         """
         if place not in self._blocks and len(self._blocks) >= _BLOCKS_MAX:
             raise ReportError("covers too many blocks")

@@ -7,13 +7,13 @@ from typing import Any
 
 
 def passed_on_repeat(earlier: Sequence[Mapping[str, Any]], later: Mapping[str, Any]) -> list[str]:
-    """Return the names of the tests that failed in an earlier attempt of a task and passed in a later one.
+    """Return the names of flaky tests: those that failed in an earlier attempt of a task and passed later.
 
-    `earlier` holds the test summaries of the earlier attempts, of which the last one with any tests is used. `later` is
-    the summary of the later attempt.
+    `later` is the test summary of the later attempt. It is compared with the last summary in `earlier` that has any
+    tests.
 
-    Summaries name only the failed tests. A test that `later` does not name therefore counts as passed only if the same
-    number of tests ran, no more were skipped, and all reports were read.
+    Summaries name only failed tests, so a pass must be inferred. A test that is missing from `later` counts as passed
+    only if the same number of tests ran, no more tests were skipped, and all reports were read.
     """
     before = next((one for one in reversed(earlier) if any(one.get("tests", {}).get(key) for key in _ENDS)), None)
     if before is None or not later.get("tests") or later["tests"].get("is_incomplete"):

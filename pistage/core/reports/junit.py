@@ -261,11 +261,11 @@ class JUnitReader:
 
 
 def _tests_of(suite: _Suite, *, is_of_jest: bool) -> Iterator[_Test]:
-    """Yield the distinct tests of a suite, merging retries of the same test.
+    """Yield the distinct tests of a JUnit suite, merging the elements that are retries of the same test.
 
-    Several elements with the same name normally are separate tests, as in reports of Jest and Maven. They are treated
-    as retries of one test if the suite's own test count shows that. The count is needed because pytest writes failed
-    tries as if they had passed.
+    Elements with the same name are normally separate tests, as in reports of Jest and Maven. They are merged only if
+    the suite's declared number of tests implies that they are retries. The elements alone do not reveal retries,
+    because pytest writes failed tries as if they had passed.
     """
     counted = suite.number("tests")
     elements = len(suite.tests) - (suite.number("ignored") or 0)  # TestNG excludes ignored tests from its count

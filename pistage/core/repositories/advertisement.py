@@ -52,7 +52,11 @@ def read_advertisement(answer: bytes) -> Advertisement:
 
 
 def _packets(answer: bytes) -> Iterator[bytes]:
-    """Yield the payload of each pkt-line. The service name and the ref list each end with a flush packet."""
+    """Split a Git server's ref listing into its length-prefixed packets (pkt-lines), and yield their data.
+
+    Reading stops at the second flush packet (`0000`). The first flush packet ends the service name, and the second ends
+    the list of refs.
+    """
     at = flushes = 0
     while flushes < 2:
         length = int(answer[at : at + 4], 16) if _LENGTH.match(answer, at) else -1

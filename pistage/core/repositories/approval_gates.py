@@ -48,10 +48,10 @@ class CheckedTask(NamedTuple):
 
     @property
     def is_called_off(self) -> bool:
-        """Return whether the task was called off: cancelled before it ran, as a deployment or for lack of approval.
+        """Return whether the task is a deployment or unapproved task that was cancelled before it ran.
 
-        Lack of approval means that the approval was rejected or expired. A deployment that a newer one superseded
-        counts as cancelled.
+        Unapproved means that the task's approval was rejected or expired. A deployment that a newer deployment
+        superseded also counts as cancelled.
         """
         is_declined = self.approval in {ApprovalState.REJECTED, ApprovalState.EXPIRED}
         return self.is_cancelled_unrun and (is_declined or self.environment is not None)
@@ -86,10 +86,10 @@ def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[
 
 
 def failed_after(tasks: Sequence[CheckedTask], failed_before: Collection[str]) -> list[str]:
-    """Return the names of the tasks that the next run of the same commit must treat as having failed before.
+    """Return the names of the tasks whose failure must be remembered for the next run of the same commit.
 
-    These are the tasks that failed in this run or were cancelled after they started, and the tasks in `failed_before`
-    that have still not succeeded.
+    These are the tasks that failed in this run or were cancelled after they started. The tasks in `failed_before`,
+    which failed in earlier runs, are included too unless they have now succeeded.
     """
     return [
         task.name
@@ -101,13 +101,14 @@ def failed_after(tasks: Sequence[CheckedTask], failed_before: Collection[str]) -
 
 
 def _behind_gates(tasks: Sequence[CheckedTask]) -> tuple[set[str], set[str]]:
-    """Find the tasks that a manual deployment approval holds up. Return two sets of task names.
+    """Find the tasks of a run that depend on the manual approval of a deployment.
 
-    The first set holds the deployments that need approval, and all tasks that depend on them. The second holds those of
-    the first set that were cancelled before they ran, and their dependents.
+    Return two sets of task names:
+    - the deployments that need approval, and all tasks that depend on them;
+    - the subset that was cancelled before running, again with all dependent tasks.
 
-    A deployment is included only once it has requested approval or was superseded. Until then, its environment's rule
-    may still reject it.
+    A deployment is included only once it has requested approval or was superseded. Before that, the environment's rule
+    may still forbid the deployment.
     """
     gates = {task.name for task in tasks if task.is_gated and (task.approval or task.is_superseded)}
     needs = {task.name: json.loads(task.needs) for task in tasks} if gates else {}

@@ -42,9 +42,10 @@ class Commit(Frozen):
 
 
 class StoredCommit(Frozen):
-    """A commit as the replicated state stores it for schedules, so that they need no Git mirror.
+    """A commit's Git context and pipeline files, stored so that scheduled runs need no Git clone.
 
-    The contents in `files` are decoded as Latin-1, with one character per byte.
+    The record is part of the replicated state. `files` holds the bytes of each file as a Latin-1 string, with one
+    character per byte.
     """
 
     git: GitFacts
@@ -58,9 +59,7 @@ class StoredCommit(Frozen):
         return self.files[file].encode(_BYTES)
 
     def for_file(self, file: str) -> Commit:
-        """Return the commit's Git context and files in the form that the planner needs to plan a run of the pipeline
-        file `file`.
-        """
+        """Convert this stored commit to a `Commit`, from which a run of the pipeline file `file` is planned."""
         return Commit(git=replace(self.git, file=file), files={path: self.content_of(path) for path in self.files})
 
 

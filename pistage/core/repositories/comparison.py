@@ -21,10 +21,10 @@ class ObservedHead(Frozen):
 
 
 class RepositoryEvent(Frozen):
-    """A change in a repository: a new commit on one or more refs, or the deletion of a ref.
+    """A change in a Git repository: a new commit on one or more refs, or the deletion of a ref.
 
-    `moves` holds the update of each ref, with a branch before its pull requests. `pull_requests` lists all open pull
-    requests of the ref, including those whose commit has not changed.
+    One push can update both a branch and the pull requests from that branch. `moves` lists these updates, with the
+    branch first. `pull_requests` lists all open pull requests of the ref, including those whose commit has not changed.
     """
 
     moves: tuple[HeadMove, ...]
@@ -60,10 +60,11 @@ def heads_of(commits: Mapping[str, str], pull_requests: Iterable[ObservedHead]) 
 def events_between(
     known: Mapping[str, str], seen: Mapping[str, ObservedHead], pull_requests: Iterable[ObservedHead] = ()
 ) -> list[RepositoryEvent]:
-    """Return the events that explain the difference between the processed refs (`known`) and the current refs (`seen`).
+    """Compare a repository's current refs with the last processed refs, and return the changes as events.
 
-    Events from forks come last. `pull_requests` holds the pull requests as they were last processed. If the base branch
-    of one has changed since, that is an event too.
+    `seen` holds the current refs, and `known` the last processed commit of each ref. `pull_requests` holds the pull
+    requests as they were last processed, so that a changed base branch also yields an event. Events from forks come
+    last.
     """
     bases = {about.ref: about.base for one in pull_requests if (about := one.pull_request) is not None}
     retargeted = {
@@ -89,8 +90,9 @@ def events_between(
 
 
 def move_to(ref: str, head: ObservedHead, before: str = "") -> HeadMove:
-    """Build the record that `ref` moved from the commit `before` to the commit that the Git server now reports in
-    `head`.
+    """Build the record of an update of `ref` from the commit `before` to its current commit.
+
+    `head` is the current state of the ref, as the Git server reports it.
     """
     return HeadMove(ref=ref, before=before, after=head.commit, pull_request=head.pull_request)
 

@@ -14,9 +14,10 @@ ENVIRONMENT_NAMES: Final = "write a name without spaces, such as production or r
 
 
 class DeploymentState(StrEnum):
-    """The states through which a task's deployment to an environment passes.
+    """The progress of a task's deployment to an environment, such as queued, running or superseded.
 
-    A deployment that ends with the result of its task, such as `succeeded` or `failed`, has a `State` value instead.
+    Final results that come from the task, such as `succeeded` and `failed`, are not listed here. They use the enum
+    `State`.
     """
 
     PLANNED = auto()  # its task is waiting for other tasks
@@ -31,10 +32,10 @@ class DeploymentState(StrEnum):
 
 
 class EnvironmentRule(Frozen):
-    """The repositories, and optionally the branch and tag patterns, that may deploy to an environment.
+    """The restriction on which repositories, branches and tags may deploy to an environment.
 
-    A rule without repositories means that the environment has no rule. Repositories are matched by `repository_ids`,
-    which were resolved from their names when the rule was set.
+    If `repositories` is empty, no restriction has been set. The patterns in `branches` and `tags` are optional.
+    Repositories are matched by `repository_ids`, which were resolved from the names when the rule was set.
     """
 
     repositories: tuple[str, ...] = ()

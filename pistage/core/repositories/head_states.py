@@ -40,8 +40,8 @@ def state_of_all(states: Collection[str]) -> State | None:
 def head_state_of(runs: Sequence[HeadRun], due: Mapping[str, bool], *, is_lost: bool = False) -> HeadState:
     """Compute the overall CI result of a branch, tag or pull request from the newest run of each pipeline file.
 
-    `due` maps each file to whether the ref's latest commit should have started a run of it. If such a run is missing,
-    the result is not a success.
+    `due` maps each pipeline file to whether the ref's latest commit should have triggered that pipeline. If an expected
+    run is missing, the result is not a success.
     """
     state = state_of_all([run.state for run in runs])
     current = [run for run in runs if run.is_current]

@@ -18,9 +18,9 @@ _ENTRY: Final = re.compile(r"refs/heads/gh-readonly-queue/(?P<base>.+)/pr-(?P<nu
 
 
 def queued_in(ref: str, pull_requests: Mapping[int, PullRequest]) -> PullRequest | None:
-    """Return the pull request of a merge queue branch, or None for any other ref.
+    """Return the pull request that a branch of GitHub's merge queue tests, or None if `ref` is another ref.
 
-    An unknown pull request is assumed to come from a fork.
+    A pull request that is missing from `pull_requests` is assumed to come from a fork.
     """
     if (found := _ENTRY.fullmatch(ref)) is None:
         return None
@@ -33,9 +33,9 @@ def has_code_of_fork(
 ) -> bool:
     """Return whether a branch of GitHub's merge queue may contain code from a fork.
 
-    `added` holds the commits that the branch adds to its base. The result is true if one of these commits belongs to a
-    queued pull request from a fork. It is also true if one was merged on top of a pull request that has since left the
-    queue, because the origin of that pull request is unknown.
+    `added` holds the commits that the branch has on top of its base branch. The result is true if any of these commits
+    belongs to a queued pull request from a fork. The result is also true if the branch builds on a pull request that
+    has since left the queue, because the origin of that pull request is unknown.
     """
     entries = {ref: about for ref in seen if seen[ref].commit in added and (about := queued_in(ref, pull_requests))}
     known = {seen[ref].commit for ref in entries}

@@ -22,11 +22,11 @@ class ForgeAccount(Frozen, order=True):
 class Push(Frozen):
     """A record that an account at a Git provider moved `ref` from the commit `before` to the commit `after`.
 
-    A commit of "" means that the ref does not exist.
-
-    If `is_author` is set, the account instead opened the pull request that contained the commit, regardless of who
-    pushed or merged it. `at` is set only for a deletion that was read from the provider's history rather than from a
-    webhook. It is the time of that deletion by the provider's clock.
+    - "" in place of a commit means that the ref does not exist.
+    - `is_author` means that the account opened the pull request which contained the commit. Another account may have
+      pushed or merged the commit.
+    - `at` is the time when the ref was deleted, by the provider's clock. The field is set only for deletions that were
+      read from the provider's history rather than from a webhook.
     """
 
     ref: str

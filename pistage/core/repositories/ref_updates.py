@@ -12,7 +12,10 @@ from pistage.value import Frozen
 
 
 class FileRun(Frozen):
-    """A run to create for one pipeline file of a commit. Its plan holds the Git context."""
+    """A planned run that is to be created for one pipeline file of a new commit.
+
+    The repository, ref and commit are recorded in `plan`.
+    """
 
     run_id: str
     plan: Plan
@@ -20,10 +23,10 @@ class FileRun(Frozen):
 
 
 class FileSkip(Frozen):
-    """A pipeline file that needs no run for a commit.
+    """A record that a commit needs no run of the pipeline file `file`.
 
-    If `fingerprint` is set, the pipeline has already passed with the same inputs, which that digest identifies.
-    Otherwise the file's `on` key does not match the ref.
+    There are two possible reasons. If `fingerprint` is set, the pipeline has already passed with the same inputs, and
+    `fingerprint` is the digest of those inputs. Otherwise the file's trigger filter (`on`) does not match the ref.
     """
 
     file: str

@@ -148,10 +148,12 @@ class RefStatusInputs(Frozen):
 
 
 def verdict_of(refs: Sequence[RefStatusInputs]) -> tuple[StatusState, str, str]:
-    """Combine the runs that several refs have for the same commit into one commit status.
+    """Combine the runs of one commit on several branches, tags or pull requests into one commit status.
 
-    Return the status's state and description, and the ID of the run that determined it. The worst state wins. However,
-    anyone can open a pull request with any commit, so a fork's run counts only if it has steps that no trusted run has.
+    The run with the worst state determines the status. Return the state, the description and the ID of that run.
+
+    Anyone can open a pull request from a fork with any commit. A fork's run therefore counts only if it has steps that
+    no trusted run has.
     """
     counted = [one for one in refs if not (one.is_abandoned or one.is_covered)] or refs
     newest_first = sorted(counted, key=lambda one: one.run_id, reverse=True)
@@ -180,10 +182,10 @@ def deployment_context(context: str, environment: str) -> str:
 
 
 def in_scope(context: str, scope: str) -> str:
-    """Insert `scope` into the commit status name `context`, to distinguish repositories that have the same URL.
+    """Add `scope` to a commit status name, so that repositories with the same URL post separate statuses.
 
-    The scope is set off by slashes. File names contain no slash, so no pipeline file can produce the same name without
-    the scope.
+    `context` is the original name. `scope` is inserted between slashes. Pipeline file names contain no slash, so the
+    result can never equal a status name without a scope.
     """
     if not scope:
         return context
@@ -201,8 +203,9 @@ def source_ref_of(git: GitFacts) -> str:
 
 
 def rank_of(git: GitFacts) -> int:
-    """Return how much a run is trusted to set its commit's status: 0 for a fork, 2 for the default branch, and
-    otherwise 1.
+    """Return a run's trust level for setting a commit status: higher means more trusted.
+
+    The level is 0 for a run from a fork, 2 for a run of the default branch, and 1 for any other run.
     """
     if git.is_of_fork:
         return 0

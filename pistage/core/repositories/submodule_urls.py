@@ -17,13 +17,13 @@ _CHARS_MAX: Final = 2_000
 
 
 def submodule_url(written: str, parent: str, forge: str = "") -> str | None:
-    """Convert a submodule URL from `.gitmodules` to an HTTP(S) URL without credentials.
+    """Convert a submodule URL from `.gitmodules` to an HTTP(S) URL without credentials, or return None.
 
-    Return None if that is impossible.
+    `parent` is the URL of the repository that contains the submodule. Relative URLs, and SSH URLs with the host of
+    `parent`, are converted to URLs on the server of `parent`.
 
-    `parent` is the URL of the repository that contains the submodule. Relative URLs, and SSH URLs on the same host,
-    resolve to the server of `parent`. `forge` is the Git provider's home page. If it is on that server, the path of an
-    SSH URL is appended to it.
+    `forge` is the Git provider's home page, such as https://example.org/git. If `forge` is on that same server, an SSH
+    URL is converted by appending its path to `forge`.
     """
     if len(written) > _CHARS_MAX or (base := _HTTP.fullmatch(parent)) is None:
         return None
@@ -38,7 +38,11 @@ def submodule_url(written: str, parent: str, forge: str = "") -> str | None:
 
 
 def redirected_url(url: str, location: str) -> str | None:
-    """Resolve a redirect from `url` to an HTTP(S) URL without credentials, or return None. `location` may be a path."""
+    """Return the URL to which an HTTP redirect from `url` leads, without credentials.
+
+    `location` is the redirect's target, either a full URL or a path. Return None if the result would not be an HTTP(S)
+    URL.
+    """
     if len(location) > _CHARS_MAX or (base := _HTTP.fullmatch(url)) is None:
         return None
     start = f"{base['scheme']}:" if location.startswith("//") else _server(base) if location.startswith("/") else ""

@@ -12,11 +12,11 @@ from pistage.core.plans.scheduled_time import ScheduledTime
 
 
 def date_variables(task: Task, time: ScheduledTime | None, git: GitFacts | None) -> dict[str, str]:
-    """Return the PISTAGE_SCHEDULE_* variables, which hold the run's logical date, for a task with `reuse`.
+    """Select the date variables (PISTAGE_SCHEDULE_*) for a task that may reuse an earlier result.
 
-    In a scheduled run, or a run downstream of one, the task gets all of them. In other runs, such as for a push, the
-    logical date is just the current time, which would prevent all reuse if it were an input. There, the task gets only
-    the variables that its steps mention.
+    In a scheduled run, or a run downstream of a scheduled run, the task gets all these variables. In other runs, such
+    as for a push, the variables merely hold the current time. As inputs of the task they would then prevent all reuse,
+    so the task gets only the variables that its steps mention.
     """
     if time is None:
         return {}

@@ -75,9 +75,9 @@ class CommitFiles:
         return self._empty[term] and not reached_submodules(term, self._submodules)
 
     def _count_matches(self, count: int) -> None:
-        """Limit the time spent on a run's file patterns by counting `count` more match operations against a budget.
+        """Charge `count` pattern matches to a budget that limits the time spent matching a run's file globs.
 
-        Raise a `too_large` error if the budget is exceeded.
+        Raise a `too_large` error once the budget is exceeded.
         """
         self._matches_left -= count
         if self._matches_left < 0:
@@ -143,7 +143,7 @@ def checked_patterns(patterns: Sequence[str], *, without: Collection[str] = ()) 
 
 
 def selecting_patterns(patterns: Sequence[str], paths: Collection[str]) -> tuple[str, ...]:
-    """Return the patterns that select at least one of these files."""
+    """Return the glob patterns that match at least one file in `paths`, taking `!` exclusions into account."""
     return tuple(term[0] for term in _terms_of(patterns) if any(map(expression_of_list(term).fullmatch, paths)))
 
 

@@ -147,10 +147,13 @@ def changed_inputs(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
 
 
 def _parts_of(value: Any, place: str) -> Iterator[tuple[str, object]]:
-    """Yield the parts of a task's definition that go into its reuse key, each as a user-facing label and a value.
+    """Yield the settings of a task that must be unchanged for an earlier result of the task to be reused.
 
-    `value` is the task or something nested in it, such as a step. `KEYED` lists the fields to include. `place` is the
-    ID of the enclosing step.
+    Each setting is a pair of a label for users and a value, and becomes part of the task's reuse key. `KEYED` lists the
+    fields that count.
+
+    The function is recursive: `value` is the task or a part of the task, such as a step, and `place` is the ID of the
+    enclosing step.
     """
     kind, place = type(value), value.id if isinstance(value, Step) else place
     yield from [("the order of the steps", _shape_of(value))] if isinstance(value, Block) else ()

@@ -57,9 +57,10 @@ def obstacle_of_action(name: str) -> Obstacle:
 
 
 def absent_variables(step: Step) -> Iterator[str]:
-    """Yield the variables that a step mentions but will not get, because its task has `reuse`.
+    """Yield the environment variables that a step reads but would lack if its task has `reuse`.
 
-    These are the variables that describe the run or its commit.
+    A task with `reuse`, whose result may be reused by other runs, does not get the variables that describe the run or
+    its commit.
     """
     named = dict.fromkeys(name for text in texts_in(step) for name in _VARIABLE.findall(_COMMENT.sub("", text)))
     for name in (name for name in named if name not in step.env):

@@ -105,9 +105,10 @@ class AgentLoad(Mutable, kw_only=False):
 
     @property
     def finishes_gangs(self) -> bool:
-        """Return whether the agent still accepts tasks that must run on it because it holds their volumes.
+        """Return whether the agent accepts the remaining tasks of runs whose volumes are on this agent.
 
-        Low disk space does not prevent this, since finishing these tasks frees the space.
+        Such tasks can run nowhere else. They are accepted even if the agent is low on disk space, because finishing
+        them frees the space.
         """
         return self.is_up and not self.is_draining and (self.is_present or self.refusal.startswith(LOW_DISK))
 

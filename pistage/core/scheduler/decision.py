@@ -177,10 +177,10 @@ class _Turns:
         return -band.level_among_projects(self._now), self._view.fleet.share_of(band.owner), band.served_at
 
     def _first_of(self, band: Band) -> WaitingLine | None:
-        """Find the oldest task that might be placed on an agent among `band`, the tasks of one project, user, queue and
-        priority.
+        """Find the oldest task in a group of queued tasks that is not known to be blocked.
 
-        Return the internal queue that this task is at the front of, or None if all the tasks are blocked.
+        The group, `band`, holds the tasks of one project, user, queue and priority. Return the internal queue whose
+        first entry is that task, or None if all the tasks are blocked.
         """
         lines = self._lines.get(id(band))
         if lines is None:
@@ -298,10 +298,10 @@ def _keep_agents_for_starving_tasks(view: View, now: int) -> None:
 
 
 def _keep_quota_for_starving_tasks(view: View, now: int) -> None:
-    """Keep smaller tasks from using up a project's quota forever while a larger task waits for it.
+    """Reserve project quota for a large task that smaller tasks would otherwise overtake forever.
 
-    In each project, find the next task in line that the quota blocks. Reserve quota for it if it has waited for
-    `KEEP_AFTER_MS`, unless it belongs to a backfill.
+    In each project, only the quota-blocked task whose turn is next is considered. That task gets the reservation if it
+    has waited for `KEEP_AFTER_MS` and is not part of a backfill.
     """
     for project, shapes in view.held.contenders().items():
         lines = [
@@ -319,8 +319,9 @@ def _keep_quota_for_starving_tasks(view: View, now: int) -> None:
 
 
 def _could_run(view: View, shape: Shape) -> bool:
-    """Return whether the tasks in the group `shape` would have enough project quota and a suitable agent if nothing
-    else were running.
+    """Return whether a task from `shape`, a group of similar tasks, could start in an idle cluster.
+
+    The task must be within its project's quota, and a suitable agent must exist.
     """
     is_within = shape.project.quota.has_room((0, 0, 0), amounts_of(shape.demand.resources))
     return is_within and _has_agent(view, shape)

@@ -57,11 +57,11 @@ class Fleet:
         project.uses_shared_agents = is_shared
 
     def moves_for(self, placing: PlacementStrategy) -> AgentChangeLog:
-        """Return a log of the agents that may have become a better choice for a task, so that only these need to be
-        ranked again.
+        """Return the log of agent changes that is needed to update a ranking of agents for a task.
 
-        Which agents these are depends on the placement strategy `placing`. With `spread`, they are those that freed
-        capacity. With `pack`, which prefers busy agents, they include those that took on new tasks.
+        Only the agents in this log can have become a better choice, so only they must be ranked again. For the
+        placement strategy `spread`, the log lists the agents that freed capacity. For `pack`, which prefers busy
+        agents, the log also lists the agents that took on new tasks.
         """
         return self._growths if placing == "spread" else self._moves
 
@@ -88,9 +88,10 @@ class Fleet:
         self._note_growth(change.info.id)
 
     def count_again(self, agent_id: str, held: Iterable[Reservation]) -> None:
-        """Recompute how much of a newly added agent's capacity is in use.
+        """Recompute how much of an agent's capacity is in use, after the agent was added to the pool.
 
-        `held` lists the resource reservations of the attempts on all agents. Those on `agent_id` are added up.
+        `held` lists the resource reservations of all attempts in the cluster. Only the reservations on `agent_id` are
+        counted.
         """
         agent = self.agents[agent_id]
         agent.used = Amounts()
@@ -140,12 +141,18 @@ class Fleet:
             del self._owners[held.owner]
 
     def keep(self, task: TaskId, agent: AgentLoad) -> None:
-        """Reserve a whole agent for a starving task. Nothing else is placed on the agent until that task is."""
+        """Reserve an agent for a task that has waited too long for capacity.
+
+        No other task is assigned to the agent until the waiting task has been placed.
+        """
         self.kept[task] = agent.info.id
         agent.kept_for = task
 
     def unkeep(self, task: TaskId) -> None:
-        """Release the agent that is reserved for `task`, if there is one."""
+        """Cancel the reservation of an agent for the long-waiting `task`, so that other tasks can use the agent.
+
+        Do nothing if no agent is reserved for the task.
+        """
         agent_id = self.kept.pop(task, None)
         if agent_id is not None and (agent := self.agents.get(agent_id)) is not None and agent.kept_for == task:
             agent.kept_for = None

@@ -9,9 +9,10 @@ from pistage.core.scheduler.shapes import Shape
 
 
 class QuotaBlockedShapes:
-    """The groups of similar tasks (see `Shape`) that a project's resource quota blocks.
+    """Tracks the queued tasks that cannot start because their project has too little CPU, memory or GPU quota.
 
-    When a project frees quota, the scheduler tries only these groups again.
+    The tasks are tracked in groups with equal requirements (`Shape`). When a project frees quota, the scheduler retries
+    only that project's blocked groups.
     """
 
     def __init__(self) -> None:
@@ -52,9 +53,7 @@ class QuotaBlockedShapes:
             self._grown[project] = None
 
     def released(self) -> Iterator[Shape]:
-        """Yield the groups of similar tasks that their project's quota blocked, and that can proceed now that quota was
-        freed.
-        """
+        """Yield the groups of similar tasks that were waiting for project quota and now have enough of it."""
         grown, self._grown = self._grown, {}
         for project in grown:
             for shape in self._held.pop(project, {}):
@@ -73,9 +72,9 @@ class QuotaBlockedShapes:
         return found
 
     def keep(self, project: ProjectLoad, shape: Shape | None) -> None:
-        """Set aside some of the project's quota for a task that has waited too long, so that other tasks cannot use it.
+        """Reserve part of a project's quota for one task that has waited too long, so that others cannot use it.
 
-        `shape` is the group of similar tasks that it belongs to. None clears the reservation.
+        `shape` is the task's group of similar tasks, and determines the amount. Pass None to cancel the reservation.
         """
         if self._kept.get(project) is shape:
             return
@@ -86,8 +85,10 @@ class QuotaBlockedShapes:
         self.note_growth(project)
 
     def note_placed(self, shape: Shape) -> None:
-        """Release the quota that was reserved for a task from the group `shape`, because one has now been assigned to
-        an agent.
+        """End the quota reservation for `shape`, a group of similar tasks, after one of its tasks got an agent.
+
+        The quota was reserved so that smaller tasks could not starve the group. Do nothing if the group has no
+        reservation.
         """
         if self._kept.get(shape.project) is shape:
             self.keep(shape.project, None)

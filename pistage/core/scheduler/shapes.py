@@ -78,9 +78,9 @@ class Shape(Mutable, kw_only=False, eq=False):
         )
 
     def block(self) -> None:
-        """Record that no agent has capacity for this group of tasks, so that the scheduler stops trying to place them.
+        """Record that no agent has capacity for this group of similar tasks, so that the scheduler skips them.
 
-        The group's ranking of agents is cleared. Agents enter it again as they gain capacity.
+        The group's list of candidate agents is emptied. An agent returns to the list when the agent frees capacity.
         """
         self.is_blocked = True
         for ranking in self._rankings.values():
@@ -177,9 +177,10 @@ class Shapes:
         return shape
 
     def which_may_fit(self, fleet: Fleet) -> Iterator[Shape]:
-        """Yield the groups of waiting tasks that are worth trying again because an agent has gained free capacity.
+        """Yield the blocked groups of similar tasks to try again because an agent has freed capacity.
 
-        Each call does a limited amount of work, so call it again until `is_swept` is true.
+        Each call checks only a limited number of groups. Repeat the call until `is_swept` reports that all groups have
+        been checked.
         """
         if self._is_swept and fleet.has_grown:
             self._sweep, self._is_swept = self._sweeping(fleet.grown()), False
@@ -188,8 +189,9 @@ class Shapes:
                 yield shape
 
     def is_swept(self, fleet: Fleet) -> bool:
-        """Return whether `which_may_fit` has finished looking for waiting tasks that can use the capacity which agents
-        have freed.
+        """Return whether all blocked tasks have been checked against the capacity that agents recently freed.
+
+        If not, `which_may_fit` must be called again to continue the check.
         """
         return self._is_swept and not fleet.has_grown
 

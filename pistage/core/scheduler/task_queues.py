@@ -1,8 +1,8 @@
-"""The scheduler's task queues, organized so that the next task to place is found without scanning the others.
+"""The scheduler's task queues, organized so that the next task to assign is found without a full scan.
 
-A band holds the tasks of one project, user, queue and priority. Bands take turns, and within a band the oldest task
-goes first. A waiting line holds the tasks of a band that the scheduler treats alike, because they have the same
-concurrency group and demand.
+Queued tasks are grouped on two levels. A `Band` holds the tasks of one project, user, queue and priority. Bands take
+turns, and within a band the oldest task goes first. Each band is divided into internal queues (`WaitingLine`), whose
+tasks have the same concurrency group and the same requirements on an agent.
 """
 
 from __future__ import annotations
@@ -72,17 +72,15 @@ class Band(Mutable, kw_only=False):
         return of_queue + self.priority + max(0, now - self.served_at) // AGEING_MS
 
     def level_among_projects(self, now: int) -> int:
-        """Return the priority with which this group of queued tasks competes against the tasks of other projects.
+        """Return the priority with which this group of queued tasks competes against other projects' tasks.
 
-        It leaves out the priority of the runs. A project's editors can set that freely, so it counts only within the
-        project.
+        The runs' own priority is left out. A project's editors can set the priority of runs freely, so that priority
+        counts only within the project.
         """
         return self.level(now) - self.priority
 
     def all_lines(self) -> Iterator[WaitingLine]:
-        """Yield the internal queues that hold the tasks of this project, user, queue and priority, in no particular
-        order.
-        """
+        """Yield, in no particular order, the internal queues into which this group of queued tasks is divided."""
         for of_shape in self.lines.values():
             yield from of_shape.values()
 

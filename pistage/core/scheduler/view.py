@@ -252,7 +252,7 @@ class View:
             self._queue(tentative.task)
 
     def expire_again(self, task: TaskId) -> None:
-        """Report a task as timed out again in one second, because its expiry could not be committed."""
+        """Make a queued task time out again in one second, after Raft failed to commit its first timeout."""
         entry = self.entry(task)
         if entry is not None and entry.task.expires_at is not None:
             self._queue(replace(entry.task, expires_at=self._now + 1000))
@@ -335,9 +335,9 @@ class View:
         self._note_due_if_open((line,))
 
     def _note_due_if_open(self, lines: Iterable[WaitingLine]) -> None:
-        """Make the next scheduling pass try the tasks in these internal queues.
+        """Make the next scheduling pass try to assign the tasks in `lines`, the scheduler's internal queues.
 
-        A queue is left out if no agent has capacity for its tasks, or if a limit prevents their runs from starting.
+        A queue is skipped if no agent has capacity for its tasks, or if a limit prevents their runs from starting.
         """
         for line in lines:
             if not line.shape.is_blocked and self.gates.is_open(line.band, line.gate):
@@ -468,10 +468,10 @@ class View:
         self.held.note_growth(self.fleet.project_of(held.project))
 
     def _move_gang(self, gang: tuple[str, str]) -> None:
-        """Requeue the tasks that must share an agent, if the agent chosen for them has changed.
+        """Requeue a group of tasks that must share an agent, if a different agent is now chosen for the group.
 
-        `gang` is the run id and the name of this group of tasks. The scheduler queues tasks by the agent they require,
-        so they have to move to other internal queues.
+        `gang` identifies the group by run ID and name. Requeuing is needed because the scheduler has separate internal
+        queues for each required agent.
         """
         members = (entry for entry in self._waiting.get(gang[0], {}).values() if entry.task.gang == gang[1])
         self._requeue(

@@ -49,7 +49,10 @@ class PathExpression(Frozen, kw_only=False):
 
 
 class PathResult(Frozen, kw_only=False):
-    """The result of evaluating a payload expression. `is_absent` means that there is no value and no default."""
+    """The result of looking up a path in a webhook payload.
+
+    `is_absent` is true if the payload has no value at that path and the expression gives no default.
+    """
 
     value: object = None
     is_absent: bool = False

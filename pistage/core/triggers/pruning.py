@@ -1,6 +1,6 @@
-"""Reduces a large JSON webhook payload to the parts that expressions use, without decoding the rest.
+"""Extracts the fields that a webhook uses from a large JSON payload, without decoding the other fields.
 
-Decoding a 25 MB payload in Python would take ten times that much memory, and block the event loop for a second.
+Decoding all of a 25 MB payload in Python would take ten times that much memory, and block the event loop for a second.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ Tree = dict[str | int, "Tree"]
 
 
 class RepeatedKeyError(ValueError):
-    """A JSON object repeats a key that is on one of the requested paths. The exception's argument is the key."""
+    """Raised if a webhook's JSON payload has a duplicate key on the path to a value that the webhook uses.
+
+    The exception's argument is that key.
+    """
 
 
 def prune(payload: bytes, paths: Iterable[Path]) -> bytes:
@@ -54,7 +57,10 @@ class _Pruner:
         self._at = 0
 
     def value(self, tree: Tree) -> bytes:
-        """Read the next JSON value from the payload, and return its JSON with only the paths in `tree` retained."""
+        """Read the next JSON value of a webhook payload, and return a copy without the fields that are not needed.
+
+        `tree` holds the paths of the needed fields. The copy is JSON text.
+        """
         start = self.next()
         if start == b"{" and _ALL not in tree:
             return self._mapping(tree)

@@ -88,7 +88,7 @@ def parse_webhook(
 
 
 def reason_to_skip(webhook: Webhook, payload: Mapping[str, Any], event: str | None) -> str | None:
-    """Return the reason why a delivery starts no run, or None if it starts one."""
+    """Return why a webhook's filters reject an incoming request, or None if the request should start a run."""
     if webhook.events and event not in webhook.events:
         came = "no event" if event is None else f"the event {shortened(event, 40)!r}"
         return f"{came} is none of {', '.join(webhook.events)}"
@@ -165,9 +165,9 @@ def not_an_object(cause: str = "") -> PistageError:
 
 
 def inputs_from(webhook: Webhook, payload: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the run parameters for a delivery.
+    """Build the parameters of a run from a webhook's payload and its fixed parameters.
 
-    Raise an `invalid` error that lists every value missing from the payload.
+    Raise an `invalid` error that lists every required value that is missing from the payload.
     """
     lint_report = LintReport()
     report = lint_report.for_document()
@@ -249,7 +249,7 @@ def _is_scalar(value: object) -> bool:
 
 
 def _is_plain(value: object) -> bool:
-    """Return whether `value` is valid for an input: a scalar, or a list of scalars."""
+    """Return whether a value from a webhook payload can be a run's input: a scalar or a list of scalars."""
     return _is_scalar(value) or (isinstance(value, list) and all(_is_scalar(one) for one in value))
 
 
@@ -270,10 +270,11 @@ def _is_other_than(value: object, wanted: Sequence[Any]) -> bool:
 
 
 def _is_from_elsewhere(payload: Mapping[str, Any]) -> bool:
-    """Return whether a pull request comes from another repository, such as a fork's parent, or from no branch at all.
+    """Return whether a webhook's pull request comes from anywhere but a branch of the target repository.
 
-    In Gitea, anyone with read access can open a pull request by pushing to refs/for/BRANCH ("AGit"). Its label is then
-    empty.
+    The source may be another repository, such as the parent of a fork. There may also be no source branch: in Gitea,
+    anyone with read access can open a pull request by pushing to refs/for/BRANCH ("AGit"). The payload then has an
+    empty `label` for the source.
     """
     head, base, label = (find(PathExpression(path), payload).value for path in _ORIGIN)
     return head != base or label == ""

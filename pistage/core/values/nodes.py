@@ -72,12 +72,13 @@ NOT_IN_THE_DOCUMENT: Final = SourcePosition(line=0, column=0)
 
 
 class ScalarNode(SourcePosition):
-    """A scalar node. `text` is always the original spelling, whatever the scalar's type.
+    """A single value in a parsed YAML or JSON document, such as a string or number.
 
-    - `is_unknown`: the value is unknown because its template lacks a parameter.
-    - `is_skipped`: it was rendered for a step or task that does not run, so its value is not validated.
-    - `rows`: for an unquoted YAML scalar that spans several lines, those lines.
-    - `has_comment`: a comment ended an unquoted YAML scalar.
+    - `text`: the original spelling, whatever the value's type.
+    - `is_unknown`: the value comes from a template that could not be rendered because a parameter is missing.
+    - `is_skipped`: the value belongs to a step or task that does not run, and is therefore not validated.
+    - `rows`: the separate lines of an unquoted YAML value that spans several lines.
+    - `has_comment`: an unquoted YAML value was ended by a comment.
     """
 
     text: str

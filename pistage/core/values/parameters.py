@@ -15,7 +15,10 @@ from pistage.core.values.text import NoTextError, decode_text
 
 
 def value_of(node: Node) -> Any:
-    """Convert a node to Python values in which numbers and booleans keep their spelling."""
+    """Convert a parsed YAML or JSON node to dicts, lists and scalars.
+
+    Numbers and booleans remember their spelling, so that 3.10 does not become 3.1.
+    """
     match node:
         case ListNode():
             return [value_of(item) for item in node.items]

@@ -84,9 +84,10 @@ def _has_controls(text: str) -> bool:
 
 
 def _shortened(begun: re.Match[str]) -> str:
-    """Shorten an incomplete terminal escape sequence at the end of a log chunk, so that little has to be buffered.
+    """Replace an unfinished terminal escape sequence at the end of a log chunk with a short equivalent.
 
-    The result leaves the parser in the same state as the original, so the next chunk is stripped in the same way.
+    The sequence must be buffered until the next chunk arrives, and shortening it bounds that buffer. The short form
+    leaves the parser in the same state as the original would.
     """
     if begun["string"]:
         return f"\x1b]{begun['escape']}"

@@ -225,7 +225,7 @@ class _Reader(FlowReader):
         )
 
     def _after_indicator(self, column: int, path: Path, depth: int, *, is_named: bool = False) -> Node:
-        """Parse the node after a `-`, `?` or `:` indicator at the start of a line."""
+        """Parse the YAML value after a list item's `-`, or after the `?` or `:` of an explicit mapping entry."""
         at = skip_blanks(self.row, self.at + 1)
         if self.row.startswith("&", at) and (anchor := ANCHOR.match(self.row, at)):
             if _KEY.match(self.row, skip_blanks(self.row, anchor.end())):
@@ -247,7 +247,10 @@ class _Reader(FlowReader):
         return self._block(column, path, depth) if self.indent > column else null
 
     def _value(self, column: int, path: Path, depth: int, *, is_named: bool = False) -> Node:
-        """Parse the value of a key in the mapping at `column`, either on the same line or below it."""
+        """Parse the value that follows a YAML key, either on the same line or on the lines below.
+
+        `column` is the indentation of the key.
+        """
         row = self.row
         at = skip_blanks(row, self.at)
         if row.startswith("&", at) and (anchor := ANCHOR.match(row, at)):

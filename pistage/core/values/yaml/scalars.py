@@ -73,7 +73,10 @@ class ScalarReader(RowReader):
         )
 
     def seen(self, text: str, place: SourcePosition) -> str:
-        """Strip invisible characters from both ends of `text`, and warn if it is in typographic quotes."""
+        """Return an unquoted YAML string without the invisible characters at its start and end.
+
+        Also record a warning if the string is enclosed in typographic quotes, which YAML does not treat as quotes.
+        """
         if text.isascii():
             return text
         text = text.strip(_AROUND)
@@ -224,7 +227,7 @@ class ScalarReader(RowReader):
         self.next_row()
 
     def refused(self, path: Path) -> UnreadableError:
-        """Build the error for a value that starts with a YAML indicator character."""
+        """Build the error for an unquoted value that starts with a character that YAML reserves, such as `!`."""
         row, at = self.row, self.at
         sign, word = row[at], row[at:].split()[0]
         if sign in _PROPERTIES and (sign == "!" or _NAME.fullmatch(word, 1)):

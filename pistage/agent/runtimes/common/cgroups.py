@@ -25,7 +25,10 @@ class Cgroup:
         self.paths = Path(f"/proc/{pid}/cgroup").read_text(encoding="utf-8", errors="replace")
 
     def file(self, controller: str, of_version_1: str, of_version_2: str) -> Path | None:
-        """Return the path of a controller's file, given its names in cgroup v1 and v2."""
+        """Return the path of a file in this process's cgroup, for a `controller` such as `memory`.
+
+        `of_version_1` and `of_version_2` are the file's names in cgroup v1 and v2.
+        """
         groups = [line.split(":", 2) for line in self.paths.splitlines()]
         for _, controllers, path in groups:
             if controller in controllers.split(","):

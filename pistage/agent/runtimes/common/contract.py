@@ -281,10 +281,11 @@ class Executor(Protocol):
     pulls: AttemptPulls
 
     async def wait_for_place(self, tell: ReportWaiting) -> bool:
-        """Wait until the runtime has capacity for the attempt, reporting the reason for the wait through `tell`.
+        """Wait until the runtime has capacity to run the attempt.
 
-        Returns True if the task's timeout should start only at this point. Raises ExecutionError if capacity will never
-        be available. Each agent process calls this before `prepare`.
+        The callback `tell` receives the reason for the wait. Return True if the waiting time must not count toward the
+        task's timeout. Raises ExecutionError if capacity will never be available. The agent calls this before
+        `prepare`, and again after a restart.
         """
 
     async def resolve_tags(self) -> None:
@@ -312,12 +313,12 @@ class Executor(Protocol):
         """Start `command`, or reattach if an earlier agent process started it. Raises ExecutionError on failure."""
 
     async def shell(self, context: Context, command: StepCommand) -> ShellLauncher:
-        """Prepare an interactive debug shell with the container, user and environment that `start` would give to
-        `command`.
+        """Prepare an interactive debug shell in a step's container.
 
-        Pistage's step supervisor is started in its `shell` mode instead of the command. This is called only while a
-        step of that container (`context`) has started and not finished. `command` has a unique key and its own
-        `secret_files`, which the caller removes with `forget_secrets`. Raises ExecutionError on failure.
+        The shell gets the user and environment with which `command` would run. The command itself is not run: Pistage's
+        step supervisor is started in `shell` mode instead. The agent calls this only while a step of the container
+        `context` is in progress. `command` has a unique key and separate `secret_files`, which the caller removes with
+        `forget_secrets`. Raises ExecutionError on failure.
         """
 
     async def outputs(self, context: Context) -> Mapping[str, bytes]:
@@ -411,7 +412,10 @@ class Runtime(Protocol):
         """
 
     async def image_id(self, name: str) -> str | None:
-        """Return the id of the image that a step would get for `name`, or None if that requires a registry."""
+        """Return the id of the local image that a step would run for the image name `name`.
+
+        Return None if the id cannot be determined without contacting a registry.
+        """
 
     async def gpus(self) -> Sequence[Gpu]:
         """Return the GPUs of this machine that can be assigned to steps."""

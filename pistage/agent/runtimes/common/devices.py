@@ -80,7 +80,10 @@ class AttemptGpus:
 
 
 def release(pool: GpuPool, attempt_id: str) -> None:
-    """Return all GPUs of an attempt to `pool`. Use this if the attempt has no `AttemptGpus` object to do so."""
+    """Return all GPUs that an attempt has reserved to the agent's `pool`.
+
+    This is the equivalent of `AttemptGpus.release_all`, for callers that have only the attempt's id.
+    """
     for holder in pool.holders(f"{attempt_id}/"):
         pool.release(holder)
 

@@ -17,9 +17,10 @@ Contents = AsyncGenerator[bytes | bytearray, None]
 
 
 class FoundFiles(Frozen):
-    """The entries that match a selection, each directory before its contents.
+    """The result of searching a directory tree for files that match path patterns.
 
-    `others` lists special files like pipes.
+    `entries` lists the matching files, directories and links, with each directory before the files inside. `others`
+    lists the paths of special files, such as pipes.
     """
 
     entries: Sequence[BundleEntry]
@@ -42,7 +43,10 @@ class FileTree(Protocol):
         """List the files, directories and links that match the path patterns in `selection`."""
 
     async def look_at(self, paths: Sequence[str]) -> Sequence[BundleEntry]:
-        """Return the entries at exactly these paths, without descending into directories."""
+        """Return the metadata of the file, directory or link at each of `paths`.
+
+        The contents of directories are not listed.
+        """
 
     def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
         """Read `files` one after another, and yield their bytes as one stream, cut into chunks of the sizes in

@@ -54,7 +54,10 @@ class ImageQueryResponder:
         await run_concurrently(*(answer() for _ in range(_AT_ONCE)))
 
     async def _resolve(self, asked: AskImages) -> ImageIds:
-        """Resolve each name to the pinned image that a task would currently get."""
+        """Answer the leader's query `asked`: which exact image would a task get now for each image name?
+
+        The answer has an immutable reference (a digest or an image id) for each name that could be resolved.
+        """
         found: dict[str, ResolvedTag] = {}
         answer = ImageIds(question=asked.question, runtime=self._runtime.name, ids=None)
         try:

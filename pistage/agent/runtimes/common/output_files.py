@@ -36,7 +36,11 @@ def variables_directory(step_id: str) -> str:
 
 
 def with_directories(task: Task, command: StepCommand) -> StepCommand:
-    """Return `command` with PISTAGE_OUTPUTS and PISTAGE_ENV set to their container paths, where needed."""
+    """Return `command` with $PISTAGE_OUTPUTS and $PISTAGE_ENV added to its environment.
+
+    These variables name the directories in the container where a step writes task outputs and exports variables. Each
+    variable is set only if that feature is used.
+    """
     named = {VARIABLE: DIRECTORY} if task.outputs else {}
     named |= {ENV: variables_directory(command.variables_of)} if command.variables_of else {}
     return replace(command, env={**command.env, **named})
@@ -116,13 +120,19 @@ def refuse_if_too_many(count: int, variable: str = VARIABLE) -> None:
 
 
 def too_large(variable: str = VARIABLE) -> ExecutionError:
-    """Build the error for a tar archive that exceeds TAR_BYTES_MAX."""
+    """Build the error for steps that wrote too much data to $PISTAGE_OUTPUTS or $PISTAGE_ENV.
+
+    The limit is TAR_BYTES_MAX, for the tar archive of the directory. `variable` names the directory in the message.
+    """
     reason = f"the files in {variable} exceed {TAR_BYTES_MAX // limits.MIB} MiB: pass large files in a volume"
     return ExecutionError(FailureClass.FAILURE, reason)
 
 
 def empty_directory(paths: Sequence[str] = (DIRECTORY,)) -> bytes:
-    """Build a tar archive that creates these world-writable directories when unpacked at a container's root."""
+    """Build a tar archive that creates an empty, world-writable directory at each of `paths`.
+
+    The archive must be unpacked at a container's root.
+    """
     above = {str(parent): 0o755 for path in paths for parent in PurePosixPath(path).parents[:-1]}
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w", format=tarfile.PAX_FORMAT) as tar:

@@ -30,10 +30,10 @@ class Packages:
     async def ensure(
         self, key: str, holder: str, *, is_there: Callable[[], Awaitable[bool]], make: Callable[[], Awaitable[None]]
     ) -> None:
-        """Ensure that the packages with this cache `key` are installed, calling `make` to install them if they are not.
+        """Install a script's packages by calling `make`, unless the cache already has them under `key`.
 
-        The callback `is_there` confirms that a cached installation still exists. The packages are protected from
-        eviction until `let_go` is called for the attempt `holder`.
+        The callback `is_there` checks that a cached installation still exists. `holder` is the id of the attempt that
+        needs the packages. The packages cannot be evicted until `let_go` is called with that id.
         """
         self._holders.setdefault(key, set()).add(holder)
         async with self._locks.setdefault(key, asyncio.Lock()):

@@ -47,7 +47,10 @@ def files_of(program: Program) -> dict[str, bytes]:
 
 
 def script_command(program: Program, command: Sequence[str], directory: str) -> list[str]:
-    """Return the argv that runs the script from `directory`. Its stdin is the file from `input_of`."""
+    """Return the command line that runs a script step, whose files are in `directory`.
+
+    `command` is the interpreter's command line. The caller must connect stdin to the file that `input_of` returns.
+    """
     return [*command, f"{directory}/script{program.ending}", *program.args]
 
 
@@ -218,10 +221,10 @@ def unreadable(directory: Path, error: OSError) -> ExecutionError:
 async def install(
     program: Program, run: Callable[[Sink], Awaitable[Exit]], *, stop: Callable[[], Awaitable[None]] | None = None
 ) -> None:
-    """Install a script's packages within a time limit. Raises ExecutionError if the installation fails or times out.
+    """Install a script's packages by calling `run`, within a time limit.
 
-    The callback `run` runs the package manager and returns its exit status. On a timeout, the callback `stop` is called
-    first, if given.
+    The callback `run` runs the package manager and returns the exit status. Raises ExecutionError if the installation
+    fails or times out. After a timeout, the optional callback `stop` is called before the error is raised.
     """
     said = OutputTail()
     try:

@@ -13,9 +13,10 @@ KnownUser = Callable[[Step], Awaitable[str | None]]
 
 
 class StepUsers(StrEnum):
-    """Classifies who else, other than its owner, runs steps in a workspace: no one, only root, or other users.
+    """Describes which users, besides the workspace's owner, run steps in a task's workspace.
 
-    The owner is the user of the task's first step. The class determines which permissions the workspace needs.
+    The possibilities are no other user, only root, or other non-root users. The value determines which permissions the
+    workspace needs. The owner is the user of the task's first step.
     """
 
     NOBODY = "nobody"

@@ -19,8 +19,9 @@ RUN_RESOURCE_PREFIX: Final = "pistage-"
 def physical_volume(volume: Volume, run_id: str, index: int) -> str:
     """Return the actual name on this machine of a volume that the pipeline declares.
 
-    An external volume retains its name. Any other is named after the run and its `index` in the run's volumes. Raises
-    ExecutionError `refused` for an external name that is invalid or reserved for runs.
+    An external volume retains its declared name. Any other volume is named after the run id and `index`, the volume's
+    position in the run's list of volumes. Raises ExecutionError `refused` if an external volume's name is invalid, or
+    has the prefix that is reserved for the volumes of runs.
     """
     if volume.is_external:
         if volume.name.startswith(RUN_RESOURCE_PREFIX):

@@ -89,12 +89,11 @@ class BindPolicy:
         return known.st_dev, known.st_ino
 
     def _pinned(self, wish: _BindRequest, home: tuple[int, int] | None) -> str:
-        """Check the host path of a requested bind mount, and return a path to it that no task can swap for a symbolic
-        link.
+        """Check a requested bind mount, and return a source path that no task can replace with a symlink.
 
-        If necessary, the path is mounted again under a directory that the agent owns. This must run in the container
-        engine's mount namespace. `home` is that directory's device and inode as the agent sees them, and is used to
-        verify that the engine sees the same directory.
+        If necessary, the requested path is mounted again under a staging directory that the agent owns. Call this
+        method in the container engine's mount namespace. `home` is the staging directory's device and inode in the
+        agent's own namespace, which are used to verify that the engine sees the same directory.
         """
         descriptor = open_bind(wish.root, wish.path, wish.source)
         try:

@@ -124,7 +124,7 @@ class ContainerLog(Mutable, kw_only=False):
         await self._read(sink, is_following=True)
 
     async def complete(self, sink: Sink) -> None:
-        """Read the rest of the log after the container has ended."""
+        """Copy the remaining output from the container engine's log to `sink`, after the container exits."""
         last = [message async for message in self.engine.logs(self.container, is_following=False, tail=1)]
         if last[-1:] != [self._last]:
             await self._read(sink, is_following=False)

@@ -426,7 +426,10 @@ class DockerExecutor:
     async def _create_as(
         self, name: str, spec: policy.ContainerSpec, auth: RegistryAuth | None, vetted: Sequence[str]
     ) -> str | None:
-        """Create a container from the image that the attempt has pinned. The caller is responsible for removing it."""
+        """Create a container from the exact image version that the attempt chose for `spec.image`.
+
+        The caller is responsible for removing the container.
+        """
         image = await self._images.ensure(spec.image, auth)
         pin = self._images.reference_of(spec.image)
         # Prefer the tag, which is more useful than an id in `docker ps`, but check that it has not moved.

@@ -169,10 +169,11 @@ class MainProcess:
         self._is_oom = True
 
     def _outlive(self, now: float) -> None:
-        """Dismiss suspected outages of the container engine that started at least `_OUTLIVED_S` seconds ago.
+        """Dismiss suspected outages of the container engine that the arrival of new output disproves.
 
-        Call this when the container's output arrives. Output that long afterward proves that the engine did not stop,
-        and that only one connection to it broke.
+        Call this when output arrives from the container. An outage is dismissed if it seemed to start at least
+        `_OUTLIVED_S` seconds before `now`. Output after such a long time proves that the engine never stopped, and that
+        only one connection broke.
         """
         while absences := self._engine.absences_after(self._seen):
             if now - absences[0][1] < _OUTLIVED_S:
@@ -211,9 +212,10 @@ class MainProcess:
                 await self._engine.kill(self.container, f"SIG{name}")
 
     async def _has_signalled_all(self, name: str) -> bool:
-        """Send a signal to every process in the container.
+        """Send the signal `name` to every process in the container, and return True on success.
 
-        Return False if it was not sent, for example because the image's own init is responsible for forwarding signals.
+        Return False if the signal was not sent, for example because the image's own init program is responsible for
+        forwarding signals.
         """
         known = await self._engine.inspect(self.container) or {"HostConfig": {}, "Path": ""}
         has_init = bool(known["HostConfig"].get("Init"))

@@ -39,10 +39,10 @@ class OwnImages:
             self._pulled = msgspec.json.decode(file.read_bytes(), type=dict[str, tuple[set[str], int]])
 
     async def fetch_foreign_ids(self) -> set[str]:
-        """Return the ids of the container engine's images that this agent did not pull, and so must never remove.
+        """Return the ids of the container engine's images that this agent did not pull.
 
-        Call this before a pull. The pull may only add a name to one of these images, which does not make it the
-        agent's.
+        The agent must never remove those images. Call this before a pull. A pull sometimes only adds a new name to one
+        of those images, and the image must not then be recorded as pulled by the agent.
         """
         known = set(self._pulled)
         there = await self._engine.image_ids()

@@ -66,7 +66,10 @@ class DockerPackages:
         await self._engine.create_volume(body)
 
     async def removed(self, key: str) -> bool:
-        """Remove the volume for the package set. Return False if a container is using it."""
+        """Delete the volume that holds the installed script packages with this cache `key`.
+
+        Return True if the volume is gone, and False if a container is still using the volume.
+        """
         with translated_errors():
             try:
                 await self._engine.remove_volume(self.volume_of(key))

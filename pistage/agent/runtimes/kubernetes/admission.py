@@ -90,9 +90,10 @@ class PodAdmission:
         self._known.clear()
 
     async def _other_pull_secrets(self, pod: Manifest) -> list[Manifest]:
-        """Return the image pull secrets that admission would add to `pod`.
+        """Return the image pull secrets that Kubernetes would add to `pod`, as found by a dry run.
 
-        They must be listed explicitly, because a service account adds its secrets only to a pod that has none.
+        Kubernetes adds the service account's pull secrets only to a pod that lists none. A pod with pull secrets of its
+        own must therefore list the returned secrets too.
         """
         try:
             pod = await self._api.create("pods", pod, is_dry=True) or pod

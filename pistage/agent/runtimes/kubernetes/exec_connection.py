@@ -37,12 +37,11 @@ _SAID_BYTES: Final = 4_096
 
 
 class ContainerLink:
-    """A Kubernetes exec connection to the step supervisor, the helper process that runs commands inside a pod's
-    container.
+    """A Kubernetes exec connection to the step supervisor, which runs commands in a pod's container.
 
-    Reading from it also renews the pod's lease, the time for which commands may run without contact with the agent.
-    Methods raise `KubernetesGoneError` if the connection breaks. If the supervisor reports that the container no longer
-    runs commands, the callback `on_over` receives the reason.
+    Reading from the connection also renews the pod's lease, the time for which commands may run without contact with
+    the agent. Methods raise `KubernetesGoneError` if the connection breaks. If the supervisor reports that the
+    container no longer runs commands, the callback `on_over` receives the reason.
     """
 
     def __init__(

@@ -269,9 +269,10 @@ class PodPlacement:
         return name in self._throttled
 
     async def _reason_in_events(self, state: PodState) -> tuple[str, bool]:
-        """Return what the pod is waiting for, and whether that is a fault.
+        """Return a message that explains why the pod is not running yet, and whether that is a problem.
 
-        This reads the pod's events, because its status usually shows only that it is being created.
+        The explanation comes from the pod's Kubernetes events, because the pod's status usually shows only that the pod
+        is being created.
         """
         starting = f"its pod is starting on the node {state.node}"
         awaited = {one.name: state.containers.get(one.name, ContainerState()) for one in self._containers}

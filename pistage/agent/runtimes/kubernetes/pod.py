@@ -178,10 +178,10 @@ class AttemptPod:
     # --- lease ----------------------------------------------------------------------------------------------
 
     async def _keep_lease(self) -> None:
-        """Renew the pod's lease in the background, so that the pod does not conclude that the agent is gone and stop
-        its commands.
+        """Send heartbeats that renew the pod's lease, without which the pod would stop its commands.
 
-        A renewal is sent only when no other connection has sent one, such as between steps or while output is blocked.
+        This runs in the background. Other connections to the pod normally renew the lease. A heartbeat is sent only
+        when they have not done so, such as between steps or while output is blocked.
         """
         lease, tries = self._lease, 0
         while (now := self._loop.time()) < lease.over_at:

@@ -64,7 +64,10 @@ class PodLease:
         return self._now() + _DRIFT * grant_s + _KILL_S
 
     def give_up(self) -> None:
-        """Abort all waits for the pod, because it did not respond for the whole duration of its lease."""
+        """Treat the pod as unreachable, and make all pending waits for its responses time out at once.
+
+        Call this when the pod has not responded for the whole duration of its lease.
+        """
         self._is_given_up = True
         for wait in self._waits:
             if not wait.expired():

@@ -68,7 +68,11 @@ _DEFAULTS: Final[Manifest] = {
 
 
 class ObjectOwner(Frozen):
-    """Identifies the agent's owner Job, which owns all its Kubernetes objects, and the supervisor's ConfigMap."""
+    """Identifies the Kubernetes Job that owns all objects that the agent creates.
+
+    `job` and `uid` are the Job's name and uid. `program` and `program_uid` identify the ConfigMap that supplies pods
+    with the step supervisor's binaries.
+    """
 
     agent_id: str
     job: str
@@ -106,7 +110,10 @@ class PodContainer(Frozen):
 
     @property
     def asked(self) -> Context | Service:
-        """Return the plan's definition of this container: a `Context` if it runs steps, or a `Service`."""
+        """Return the pipeline's settings for this container, such as the image and resource limits.
+
+        The result is a `Context` for a container that runs steps, and a `Service` for a service container.
+        """
         return self.context or self.service or Context(id=self.name, image=self.image)
 
 
@@ -121,7 +128,10 @@ def pod_name(assign: Assign) -> str:
 
 
 def architecture_of(settings: AgentConfig, template: Manifest) -> str:
-    """Return the CPU architecture for a pod's node. It is chosen in advance, because the supervisor must match it."""
+    """Return the CPU architecture of the nodes on which a pod must run, such as `amd64`.
+
+    The agent chooses the architecture in advance, because the pod needs the matching binary of the step supervisor.
+    """
     chosen = template.get("spec", {}).get("nodeSelector", {}).get(_ARCH)
     return str(chosen or settings.labels.get("arch") or supervisor.of_this_machine().name)
 
@@ -209,7 +219,10 @@ def claims_of(assign: Assign, agent_id: str) -> dict[str, str]:
 
 
 def own_claims(assign: Assign, agent_id: str) -> list[str]:
-    """Return the names of the task's claims that the agent creates for the run, which excludes external volumes."""
+    """Return the names of the PersistentVolumeClaims that the agent must create for the task's volumes.
+
+    Volumes that the pipeline declares as external are omitted.
+    """
     return [claim for claim in claims_of(assign, agent_id).values() if claim.startswith(_OURS)]
 
 
@@ -246,9 +259,9 @@ def pod_of(
 ) -> Manifest:
     """Return the manifest of an attempt's pod.
 
-    `template` is the administrator's pod template for the task, and `logins` are the names of image pull Secrets.
-    `assigned` holds the user and group ids, such as `runAsUser`, that Kubernetes admission control fills in. The
-    manifest omits these fields, unless the task specifies a user.
+    `template` is the administrator's pod template for the task. `logins` names the image pull Secrets. `assigned` holds
+    the ids that admission control fills in, such as `runAsUser`. The manifest omits those ids, unless the task
+    specifies a user.
     """
     ids = _default_ids(settings, assigned or {})
     task, claims = assign.task, claims_of(assign, owner.agent_id)
@@ -373,10 +386,11 @@ def _mounts(container: PodContainer, task: Task, claimed: Sequence[str]) -> Iter
 
 
 def _volumes(mounted: set[str], sources: dict[str, Manifest], containers: Sequence[PodContainer]) -> list[Manifest]:
-    """Return the pod's volumes.
+    """Return the `volumes` list for the manifest of an attempt's pod.
 
-    A template can define volumes named `workspace`, `output` and `shm`. Their sources then replace the default
-    `emptyDir` for all volumes of that kind.
+    `sources` holds the volumes from the administrator's pod template, by name. Pistage's workspace, output and shared
+    memory volumes are `emptyDir` by default. A template volume named `workspace`, `output` or `shm` replaces that
+    default for all volumes of the same kind.
     """
     kinds: dict[str, Manifest] = {kind: {"emptyDir": {}} for kind in ("workspace", "output", "files")}
     kinds["shm"] = {"emptyDir": {"medium": "Memory", "sizeLimit": "64Mi"}}

@@ -115,7 +115,11 @@ def merged(base: Any, more: Any) -> Any:
 
 
 def _identity(item: Any) -> Any:
-    """Return the key by which list items are merged. Mounts use their path, since one volume may have several."""
+    """Return the key that identifies a list item when two Kubernetes manifests are merged.
+
+    The key is normally the item's name. A volume mount is identified by its path instead, since one volume may be
+    mounted several times.
+    """
     return item.get("mountPath") or item.get("name") or item if isinstance(item, dict) else item
 
 

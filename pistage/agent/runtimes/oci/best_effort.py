@@ -38,9 +38,9 @@ def possible_resources(wanted: Resources, machine: OciMachine) -> Resources:
 
 
 def with_possible_user(image: StoredImage, machine: OciMachine) -> StoredImage:
-    """Return the image with its user reset to root if best-effort mode is on and containers can only run as root.
+    """Return `image` changed to run as root, if this machine's containers cannot have other users.
 
-    Otherwise return it unchanged.
+    The change is made only if the `oci_best_effort` setting is on. In all other cases, `image` is returned unchanged.
     """
     if machine.settings.oci_best_effort and machine.privileges.has_only_root:
         return replace(image, configuration=replace(image.configuration, user=""))

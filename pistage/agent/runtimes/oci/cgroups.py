@@ -26,9 +26,10 @@ _NEEDED: Final = frozenset({"cpu", "memory", "pids"})
 
 
 class ContainerCgroups(Frozen):
-    """The location and capabilities of the cgroups for containers.
+    """Describes where the agent creates the cgroups of containers, and which limits those support.
 
-    They are created below `parent`, a path in the cgroup hierarchies that are mounted at `top`.
+    `top` is the mount point of the cgroup file system. `parent` is the cgroup under which each container gets a child
+    cgroup.
     """
 
     top: Path

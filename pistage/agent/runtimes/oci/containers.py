@@ -1,7 +1,8 @@
-"""Manages the OCI containers of one attempt, and ensures that each is created only once across agent restarts.
+"""Manages the OCI containers of one attempt, creating each only once even if the agent restarts.
 
-No container survives a reboot, and an attempt from before a reboot creates none. Journal entries therefore need not be
-flushed to disk before a container starts.
+The journal records which containers have been used. Those entries need not be flushed to disk before a container
+starts. Only a reboot could lose the entries, and after a reboot the attempt's containers are gone and no new ones are
+created.
 """
 
 from __future__ import annotations
@@ -123,7 +124,7 @@ async def stop_containers(machine: OciMachine, attempt_id: str, named: Callable[
 
 
 async def remove_attempt(machine: OciMachine, attempt_id: str, named: Callable[[str], OciContainer]) -> None:
-    """Stop an attempt's containers, and remove or release everything that it has on this machine."""
+    """Stop an attempt's containers, delete the attempt's files, and release its networks and images."""
     await stop_containers(machine, attempt_id, named)
     machine.networks.detach_attempt(attempt_id)
     await machine.remove(machine.attempts / attempt_id)

@@ -51,9 +51,9 @@ class NamespaceHolder(Frozen):
 
     @classmethod
     def find(cls, file: Path) -> NamespaceHolder | None:
-        """Find the process that keeps a namespace alive, from its PID file. Return None if it is not running.
+        """Find the process that keeps a Linux namespace alive, using the PID file `file`.
 
-        None is also returned if the file was copied from another agent's data directory.
+        Return None if the process is not running, or if the PID file was copied from another agent's data directory.
         """
         try:
             pid, birth, place = file.read_text(encoding="ascii").split()

@@ -216,9 +216,10 @@ class OciRuntime:
         return {one for one in found if one.cluster_id == cluster_id and one.agent_id != self._agent_id()}
 
     async def remove_owned(self, owner: WorkOwner) -> None:
-        """Stop another agent's orphaned containers.
+        """Stop the orphaned containers of another agent's attempt, which `owner` identifies.
 
-        Their files and volumes are in that agent's data directory, or were deleted with it.
+        No files or volumes are removed. Those are in the other agent's data directory, or were deleted along with that
+        directory.
         """
         await owners.end_containers(owner)
 
@@ -241,9 +242,9 @@ class OciRuntime:
 
 
 async def _with_working_program(machine: OciMachine, programs: Sequence[str]) -> OciMachine:
-    """Return `machine` with the first of `programs` that can start a container.
+    """Choose the first OCI runtime binary in `programs`, such as runc or crun, that can start a container.
 
-    Raise `PistageError` (`usage`) if none can.
+    Return a copy of `machine` that uses that binary. Raise `PistageError` (`usage`) if no binary works.
     """
     reasons = []
     for path in programs:

@@ -35,10 +35,10 @@ class OciPackages:
     async def mount_of(
         self, program: Program, image: StoredImage, holder: str, container: Callable[[str], OciContainer]
     ) -> DirectoryMount:
-        """Return a read-only mount of the packages that a script requires, installing them first if they are not
-        cached.
+        """Return a read-only mount of the packages that a script requires.
 
-        The installation runs in a temporary container, which is obtained by calling `container` with a name.
+        Packages that are not cached are first installed in a temporary container. The callback `container` takes a name
+        and returns the handle for that temporary container. `holder` is the id of the attempt that uses the packages.
         """
         key = self._key(program, image)
         directory = self._machine.packages / key

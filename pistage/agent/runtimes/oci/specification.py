@@ -51,10 +51,9 @@ _QUOTA_MIN_US: Final = 1_000
 class DirectoryMount(Frozen):
     """A host directory or file to mount into a container.
 
-    The path `source` is the agent's own, or has been checked as allowed.
-
-    If a task could swap part of that path after the check, `descriptor` is the already opened file. Only that exact
-    file is then mounted.
+    The path `source` either belongs to the agent or has passed the checks for bind mounts. A task might be able to
+    replace part of that path with a symlink after the check. In that case, `descriptor` is the file descriptor that was
+    opened during the check, and only that exact file is mounted.
     """
 
     source: Path

@@ -118,10 +118,10 @@ class SocketLink:
         return SupervisorCommandOutput(STDERR if kind is SupervisorAnswer.STDERR else STDOUT, data)
 
     async def has_rung(self) -> bool:
-        """Wait for a notification that the running command may have new output, and return True when one arrives.
+        """Wait until the running command may have new output, and then return True.
 
-        Return False once the wrapper process around the command has exited. Call this only after the `BEGUN` response
-        has confirmed the command's start.
+        Return False if the connection has closed, which happens when the wrapper process around the command exits. Call
+        this only after the step supervisor has confirmed the command's start with the `BEGUN` response.
         """
         try:
             return bool(await asyncio.get_running_loop().sock_recv(self.socket, _RECEIVED_BYTES))

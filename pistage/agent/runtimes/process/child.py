@@ -38,7 +38,8 @@ PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 class ProcessSpec(Frozen):
     """The argv, complete environment and working directory of a child process.
 
-    `depth` is 1 for a plain command, and higher if the first arguments wrap it in a sandbox (see `GuardedProcess`).
+    `depth` is the command's level in the new process tree. The level is 1 for a plain command, and higher if `argv`
+    starts with a sandbox wrapper (see `GuardedProcess`).
     """
 
     argv: Sequence[str]
@@ -116,13 +117,13 @@ class ChildProcess:
         return Exit(code=code, usage=self._process.usage)
 
     async def _drain(self, pumps: Sequence[asyncio.Task[None]]) -> None:
-        """Read the output that is left in the pipes after the command has exited.
+        """Read the output that is left in the stdout and stderr pipes after the command has exited.
 
-        Background processes may hold the pipes open. Reading therefore stops when the pipes are closed or silent, or
-        when more data has arrived than the command can have left in them.
+        Background processes may hold the pipes open forever. Reading therefore stops when the pipes are closed or
+        silent, or when more data has arrived than the pipes can have held at the exit.
 
-        After a kill, reading also stops once there has been no backlog for a while. Any later output comes from a
-        process that was not killed.
+        If the command was killed, reading also stops once the agent has been caught up with the output for a while. Any
+        later output comes from a process that survived the kill.
         """
         at_end, calm_s = self._bytes_read(), 0.0
         while pending := [pump for pump in pumps if not pump.done()]:

@@ -22,8 +22,8 @@ _KINDS: Final = {stat.S_IFREG: FileKind.FILE, stat.S_IFDIR: FileKind.DIRECTORY, 
 class DirectoryTree:
     """Lists, reads and writes a step's files in local directories. Implements `FileTree`.
 
-    Each of `places` maps a path that the step sees to a local directory. If several of them contain a file, the one
-    with the longest path is used.
+    Each item of `places` maps a path that the step sees to a local directory, like a mount. If several mapped paths are
+    prefixes of a file's path, the longest prefix wins.
     """
 
     def __init__(self, places: Sequence[MappedDirectory], *, names: Sequence[str], home: str) -> None:

@@ -181,7 +181,11 @@ class ProcessExecutor(ABC):
 
     @abstractmethod
     def refusals(self) -> Iterator[tuple[bool, str]]:
-        """Yield a pair for each unsupported feature: whether the task uses it, and the error message."""
+        """Check the task for features that this runtime does not support.
+
+        Yield one pair per unsupported feature: True if the task uses the feature, and the error message to report in
+        that case.
+        """
 
     async def resolve_tags(self) -> None:  # noqa: B027 - no subclass has images
         """Do nothing, since process runtimes have no images."""
@@ -335,9 +339,9 @@ class ProcessExecutor(ABC):
         self._resources.executors.discard(self)
 
     def _is_removed_as_empty(self) -> bool:
-        """Remove the attempt's directories if they are empty, which avoids using a thread.
+        """Try to remove the attempt's directories with `rmdir`, and return whether they are gone.
 
-        Return whether that worked.
+        This fast path works only for empty directories, and avoids a recursive removal in a thread.
         """
         contexts = [self._root / context.id for context in self._assign.task.contexts]
         try:

@@ -102,7 +102,10 @@ class OpenDirectories:
 
 @contextmanager
 def translate_read_errors(path: str) -> Iterator[None]:
-    """Convert OSError to ExecutionError, except for errors that mean the path no longer exists."""
+    """Re-raise an OSError from reading `path` in the `with` block as an ExecutionError.
+
+    FileNotFoundError and NotADirectoryError pass through unchanged, since they mean that the path no longer exists.
+    """
     try:
         yield
     except (FileNotFoundError, NotADirectoryError):

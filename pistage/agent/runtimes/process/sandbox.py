@@ -194,7 +194,10 @@ def _variables_of(command: StepCommand) -> dict[str, str]:
 
 
 def _in_directory(workdir: str, words: Sequence[str]) -> list[str]:
-    """Wrap a command to create and enter `workdir` inside the sandbox, where no link can escape the workspace."""
+    """Return a command line that creates the directory `workdir` and runs the command `words` there.
+
+    The directory is created from inside the sandbox, so that a symbolic link cannot lead out of the workspace.
+    """
     return ["/bin/sh", "-c", 'mkdir -p -- "$1" && cd -- "$1" && shift && exec "$@"', "sh", workdir, *words]
 
 

@@ -53,7 +53,10 @@ class ProcessPrograms:
     async def prepared(
         self, command: StepCommand, program: Program, directory: Path, *, holder: str, start: StartInstaller
     ) -> StepCommand:
-        """Install the script's requirements, write its files under `directory`, and return the command with an argv."""
+        """Convert a script step's `command` into an ordinary command that runs the script's interpreter.
+
+        The script's required packages are installed first, and the script's files are written under `directory`.
+        """
         words = self.interpreters.command_of(program.language)
         packages = ""
         binds: list[tuple[Path, str]] = []
@@ -125,7 +128,11 @@ class ProcessPrograms:
             await asyncio.to_thread(remove_tree, room)
 
     def _room(self, files: Path) -> Path:
-        """Create the package directory `files`, and return a new temporary directory for the installer."""
+        """Create the directories for installing a script's packages, and return the temporary one.
+
+        `files` is the directory that receives the packages. The result is a new scratch directory for the package
+        manager.
+        """
         files.mkdir(mode=0o700, parents=True)
         room = Path(tempfile.mkdtemp(dir=self._root, prefix="installing-"))
         for name in ("workspace", "tmp"):

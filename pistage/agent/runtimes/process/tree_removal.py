@@ -49,7 +49,11 @@ def _has_lifted(top: int) -> bool:
 
 
 def _lifted(name: str, top: int) -> int:
-    """Remove the files in `top`'s subdirectory `name`, move its directories into `top`, and return their count."""
+    """Empty a directory without recursion, as one stage of deleting a deep tree.
+
+    The directory is `name`, inside the open directory `top`. Files are deleted, and subdirectories are moved up into
+    `top`. Return the number of subdirectories that were moved.
+    """
     directory: int = _opened(name, top)
     count = 0
     try:

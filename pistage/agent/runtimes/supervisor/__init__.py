@@ -39,11 +39,11 @@ def of_this_machine() -> Path:
 
 @functools.cache
 def archive(architecture: str, *, is_ready: bool = False) -> bytes:
-    """Build a tar archive that installs the step supervisor's binary for `architecture` when unpacked at a container's
-    root.
+    """Build a tar archive that installs the step supervisor's binary for `architecture` in a container.
 
-    Commands normally wait for a marker file that shows that the container's directories have been created. Set
-    `is_ready` to include that file, if they were created in another way.
+    The archive must be unpacked at the container's root. Commands normally wait for a marker file, which signals that
+    the container's directories have been created. Set `is_ready` if the directories were created in another way. The
+    archive then includes the marker file.
     """
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w") as tar:

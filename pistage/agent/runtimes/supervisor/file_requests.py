@@ -30,7 +30,10 @@ class SupervisorLink(Protocol):
     """A connection to the supervisor in a container."""
 
     async def carry_out(self, *orders: bytes) -> None:
-        """Send requests and wait until all have been executed. Raises ExecutionError if one fails."""
+        """Send the encoded requests `orders` to the step supervisor, and wait until all are executed.
+
+        Raises ExecutionError if a request fails.
+        """
 
     async def turn_into(self, *words: str, before: bytes = b"") -> None:
         """Start a file operation in the container, such as `list`, and dedicate this connection to its input and
@@ -173,6 +176,9 @@ class _ContentCutter:
         return part
 
     async def finish(self) -> None:
-        """Read the stream of file contents to its end, so that its producer can run its final checks on the data."""
+        """Read the stream of file contents to the end, after all expected bytes have been taken.
+
+        This lets the generator that produces the stream run its final checks on the data.
+        """
         async for piece in self._contents:
             assert not piece, "there are more contents than files"

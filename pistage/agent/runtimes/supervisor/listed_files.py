@@ -19,7 +19,10 @@ _GROWING: Final = 1_000_000_000  # sent instead of the mtime's nanoseconds for a
 
 
 class OutputChunkLike(Protocol):
-    """The protocol for a chunk of a supervisor command's output, with its stream number."""
+    """A chunk of output from a subcommand of the step supervisor, such as a file listing.
+
+    `stream` is the number of the stream (stdout or stderr) that `data` came from.
+    """
 
     @property
     def stream(self) -> int: ...
@@ -36,7 +39,7 @@ class SupervisorCommandOutput(NamedTuple):
 
 
 class SupervisorCommandStreams(Protocol):
-    """The stdin and output streams of a running supervisor command."""
+    """The stdin and output of a running subcommand of the step supervisor, such as a file listing."""
 
     async def read_out(self) -> OutputChunkLike | None:
         """Return the command's next output, or None at the end."""
@@ -46,7 +49,11 @@ class SupervisorCommandStreams(Protocol):
 
 
 class ListedTree(ABC):
-    """The read-only methods of a `FileTree`, for the files under the absolute path `top` in a container."""
+    """Base class for listing and reading the files in a container, using the step supervisor.
+
+    The class implements the read-only methods of `FileTree`. `top` is the absolute path of the tree's root in the
+    container.
+    """
 
     def __init__(self, top: str) -> None:
         self._top = top.rstrip("/")
@@ -62,10 +69,10 @@ class ListedTree(ABC):
 
     @abstractmethod
     def reading(self, rows: bytes) -> AbstractAsyncContextManager[SupervisorCommandStreams]:
-        """Start reading files in the container, and return a context manager for the stream of their contents.
+        """Return a context manager that streams the contents of files in the container.
 
-        `rows` is the encoded list of files, for the step supervisor's `contents` command. That command is stopped when
-        the `with` block exits.
+        The files are read by the step supervisor's `contents` command, which is stopped when the `with` block exits.
+        `rows` is the list of files, encoded for that command.
         """
 
     @abstractmethod

@@ -100,12 +100,11 @@ class SupervisedService(ABC):
             raise await self._failure(f"was not ready within {limits.SERVICE_READY_TIMEOUT_S} s") from None
 
     async def _wait_until_healthy(self, check: HealthCheck, words: list[str], start_period_s: float) -> None:
-        """Run the service's health check until it passes.
+        """Run a service's health check, the command line `words`, repeatedly until the check passes.
 
-        Raises ExecutionError if the service exits or stays unhealthy.
-
-        A check that the pipeline file defines may fail only `check.retries` times, whereas the image's own check has no
-        such limit. As in Docker, failures during the image's start period do not count.
+        Raises ExecutionError if the service exits or stays unhealthy. A check from the pipeline file may fail only
+        `check.retries` times. The image's own HEALTHCHECK has no such limit. As in Docker, failures during the first
+        `start_period_s` seconds do not count.
         """
         uncounted = int(start_period_s / check.interval_s) if check.interval_s else 0
         codes: asyncio.Queue[int] = asyncio.Queue(1)  # results are consumed one at a time

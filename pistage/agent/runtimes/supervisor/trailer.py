@@ -1,6 +1,6 @@
-"""Trailers: markers that the supervisor appends to a command's output when the command exits.
+"""Finds a command's exit code in its output, where the step supervisor appends a marker ("trailer").
 
-A trailer carries the exit code. It is needed in a container that runs several commands.
+The marker is needed in a container that runs several commands.
 """
 
 from __future__ import annotations

@@ -33,9 +33,9 @@ class PulledImages(Protocol[Image_co]):
         """
 
     def progress_of(self, name: str) -> PullProgress:
-        """Return the progress object that `ensure` updates during a pull.
+        """Return the object that tracks the progress of pulling the image `name`.
 
-        It exists only while a caller references it.
+        `ensure` updates the object during a pull. The object exists only as long as a caller holds a reference.
         """
 
     def forget(self, name: str) -> None:
@@ -95,7 +95,10 @@ class AttemptImages(Generic[Image_co]):
         return await self._ensure(name, self.reference_of(name), auth)
 
     def reference_of(self, name: str) -> str:
-        """Return the reference by which the runtime finds the attempt's image. Call `ensure` first."""
+        """Return the digest reference, id or name with which to create a container from the image `name`.
+
+        Call `ensure` first, so that the attempt's version of the image has been chosen.
+        """
         pin = "" if self._tags is None else self._tags.pin_of(name)
         return pin if digest_in(pin) or (pin and self._takes_ids) else name
 
@@ -121,6 +124,10 @@ def require_image(name: str) -> None:
 
 
 def failed_pull(name: str, why: str, auth: RegistryAuth | None, *, is_shortage: bool = False) -> ExecutionError:
-    """Build the error for a failed pull. A resource shortage counts as lost, since another agent may succeed."""
+    """Build the error for a failed pull of the image `name`.
+
+    Set `is_shortage` if the machine ran out of a resource, such as disk space. The failure class is then `lost` instead
+    of `pull`, since another agent may succeed.
+    """
     failure = FailureClass.LOST if is_shortage else FailureClass.PULL
     return ExecutionError(failure, f"image {name} could not be pulled: {mask_password(why, auth)}")

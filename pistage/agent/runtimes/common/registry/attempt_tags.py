@@ -27,7 +27,10 @@ PIN: Final = "image:"
 
 
 class AttemptTags:
-    """The pinned images of one attempt. They are stored in the journal, so a restarted agent uses the same images."""
+    """Chooses one exact image version for each image name in an attempt, in case a tag moves.
+
+    The choices ("pins") are stored in the journal, so that a restarted agent uses the same images.
+    """
 
     def __init__(self, resolver: TagResolver, assign: Assign, notebook: AttemptNotes, fetch_login: FetchLogin) -> None:
         self._resolver, self._assign, self._notebook, self._fetch_login = resolver, assign, notebook, fetch_login

@@ -122,9 +122,10 @@ class RegistryClient:
     async def _find(
         self, reference: ImageReference, platform: ImagePlatform, auth: RegistryAuth | None
     ) -> ImageConfiguration | str:
-        """Fetch and return an image's configuration from its registry.
+        """Fetch and return an image's configuration from the registry.
 
-        On a registry error, return the error message instead of raising. Any password in it is masked.
+        If the request fails, return the error message as a string instead of raising. The registry password is masked
+        in that message.
         """
 
         async def fetch(repository: ImageRepository) -> ImageConfiguration:

@@ -146,7 +146,11 @@ class ImageManifest(Model):
 
 
 def read_document(kind: type[Document], what: str, content: bytes) -> Document:
-    """Parse JSON into `kind` with the semantics of Go's decoder. Raises RegistryError if it is invalid."""
+    """Parse a JSON document, such as an image manifest, into an instance of the class `kind`.
+
+    Parsing follows the rules of Go's JSON decoder, which container engines use. Raises RegistryError if the document is
+    invalid. `what` names the document in the error message.
+    """
     try:
         return validated(kind, decode_for(kind, content))
     except InvalidValueError as error:

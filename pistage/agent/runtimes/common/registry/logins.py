@@ -45,9 +45,10 @@ class AttemptLogins:
             return None
 
     def explained(self, failure: ExecutionError) -> ExecutionError:
-        """Return `failure`, extended with the reason why the masters withheld their stored registry login.
+        """Add a hint to a failed image pull: why the masters refused to supply their registry credentials.
 
-        It is returned unchanged if it is not a pull failure, or if no login was withheld.
+        Return a new error with the hint appended. Return `failure` unchanged if that error is not about a pull, or if
+        no credentials were refused.
         """
         if not self.refusal or failure.failure is not FailureClass.PULL:
             return failure
@@ -78,10 +79,10 @@ def auth_of(registry: str, login: RegistryLogin) -> RegistryAuth:
 
 
 def mask_password(message: str, auth: RegistryAuth | None) -> str:
-    """Hide a registry password in an error message, in case the registry echoed it or its Basic auth header.
+    """Return the error `message` with the registry password from `auth` masked.
 
-    The masking of the attempt's secrets would miss it, because the password is fetched only for a pull and may be
-    short.
+    A registry may echo the password or the Basic auth header. The usual masking of the attempt's secrets would miss the
+    password, which is fetched only for a pull and may be short.
     """
     if auth is None or not auth.password:
         return message

@@ -100,7 +100,10 @@ class ImageRepository:
         return int(length) if re.fullmatch(r"[0-9]{1,18}", length) else 0
 
     async def offers(self, layer: ImageLayer) -> bool:
-        """Return whether the registry would serve this layer to these credentials, using a HEAD request."""
+        """Return whether the registry allows this client's credentials to download `layer`.
+
+        Only a HEAD request is sent.
+        """
         try:
             await self._fetch(f"blobs/{layer.digest}", _Request(method="HEAD"))
         except RegistryError:
@@ -139,9 +142,11 @@ class ImageRepository:
         return answer
 
     async def _challenge_behind(self, refusal: _Answer) -> _Answer | None:
-        """Return the response that contains the authentication challenge, or None.
+        """Find out how to authenticate to the registry, after the registry rejected a request.
 
-        Some registries send it only at `/v2/`, which Docker always requests first.
+        Return a 401 response that contains the authentication challenge, or None. That may be the rejection itself,
+        `refusal`. Some registries send the challenge only at `/v2/`, which Docker always requests first, so that path
+        is tried too.
         """
         if refusal.status == 401 and refusal.challenges:
             return refusal
@@ -185,9 +190,10 @@ class ImageRepository:
         raise RegistryError(f"{first.host} redirects more than {_REDIRECTS_MAX} times")
 
     def _next(self, source: URL, text: str) -> URL:
-        """Resolve and validate a URL from a response.
+        """Convert `text`, a URL in a registry's response such as a redirect, into a safe absolute URL.
 
-        Plain HTTP is allowed only if the registry itself uses it and the URL points to the same machine.
+        A relative URL is resolved against `source`. Raises RegistryError if the URL is not allowed. Plain HTTP is
+        allowed only if the registry itself uses plain HTTP and the URL points to the registry's machine.
         """
         with suppress(ValueError):
             # Object stores sign the URL's exact encoding.

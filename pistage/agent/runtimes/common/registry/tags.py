@@ -137,10 +137,10 @@ class TagResolver:
         return ResolvedTag(pin=fallback, problem=problem)
 
     async def _ask(self, name: str, auth: RegistryAuth | None, local: str, answered: asyncio.Event) -> str | Exception:
-        """Look up an image in its registry, and return its immutable reference or the error.
+        """Ask the registry which image `name` refers to, and return an immutable reference or the exception.
 
-        The reference is saved for later tasks, since the current task may have stopped waiting. Otherwise a tag in a
-        slow registry would never be updated.
+        The reference is also saved for later tasks, because the current task may have timed out before the response
+        arrived. Without that, an image from a slow registry would never be updated.
         """
 
         def on_answer() -> None:
@@ -168,10 +168,11 @@ class ResolvingRuntime(Protocol):
 
 
 def _pause_after(status: int, spent_s: float) -> float:
-    """Return for how many seconds to skip tag lookups in a registry after a request to it failed.
+    """Return how many seconds to back off from tag lookups in a registry after a failed request.
 
-    A rate limit gets the longest pause, and other 4xx statuses get none. Otherwise the pause grows with `spent_s`, the
-    time that the request took, so a registry that fails fast during a restart is retried soon.
+    HTTP 429 (rate limit) gets the longest backoff, and other 4xx statuses get none. For any other failure, the backoff
+    grows with `spent_s`, the duration of the request. A registry that fails fast during a restart is therefore retried
+    soon.
     """
     if status == HTTPStatus.TOO_MANY_REQUESTS:
         return _OUTAGE_S

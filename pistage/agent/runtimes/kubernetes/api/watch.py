@@ -68,7 +68,7 @@ class PodWatch:
         self._watched.pop(name, None)
 
     def is_followed(self, name: str) -> bool:
-        """Return whether an attempt is following the named pod."""
+        """Return whether any attempt is currently tracking the status of the pod `name`."""
         return name in self._watched
 
     def note_created(self, pod: Manifest) -> None:

@@ -87,7 +87,7 @@ class ImageArchive:
                 self._enter(listed, _names_of(listed, path))
 
     async def contents(self, reference: ImageReference, platform: ImagePlatform) -> ImageContents | None:
-        """Return the contents of the referenced image, or None if the archive does not have it."""
+        """Return the configuration and layer list of an image in the archive, or None if there is no such image."""
         if reference not in self._contents and reference in self._entries:
             entry = self._entries[reference][0]
             if isinstance(entry, _Saved):

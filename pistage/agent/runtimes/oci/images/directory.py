@@ -63,9 +63,10 @@ class _Hold(Model):
 
 
 class ImageDirectory:
-    """Reads and writes the files of the image store. Methods raise `OSError`.
+    """Reads and writes the on-disk cache of unpacked container images, under `root`.
 
-    `holds` is the directory in which this agent records the images that its attempts use.
+    Methods raise `OSError`. In the directory `holds`, this agent records which images its attempts are using, so that
+    those images are not evicted.
     """
 
     def __init__(self, root: Path, holds: Path) -> None:
@@ -132,7 +133,10 @@ class ImageDirectory:
 
     @asynccontextmanager
     async def workplace(self) -> AsyncIterator[Path]:
-        """Yield an empty directory to unpack a layer into. Anything left in it afterwards becomes garbage."""
+        """Yield an empty temporary directory in which to unpack an image layer.
+
+        Files that remain there after the `with` block are deleted by a later cleanup.
+        """
         place = self._work / new_id()
         async with self.locked():
             place.mkdir()

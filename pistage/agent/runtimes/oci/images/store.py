@@ -341,8 +341,10 @@ class ImageStore:
             await wait_at_most(self._has_changed, _TIDY_EVERY_S)
 
     async def _without_registry(self, holder: str, reference: ImageReference) -> StoredImage | None:
-        """Return the image if no registry is needed: the attempt already has it, an archive has it, or it is cached and
-        public.
+        """Return an image that is available without contacting a registry, or None.
+
+        There are three such cases: the attempt with the id `holder` already uses the image, a local image archive
+        contains the image, or the image is cached from a pull without credentials.
         """
         given = self._directory.given_to(holder).get(str(reference))
         if given is not None and (image := self._assembled(given)) is not None:
@@ -393,10 +395,11 @@ class ImageStore:
     async def _fetch(
         self, holder: str, reference: ImageReference, contents: ImageContents, source: LayerSource
     ) -> StoredImage:
-        """Download the image's layers from `source`, and return the stored image.
+        """Download and unpack an image's layers from `source`, and return the image, ready to mount.
 
-        A cached layer is not downloaded again if `source` confirms that this caller may access it. The largest layers
-        start first, because they take longest.
+        `holder` is the id of the attempt that needs the image. A cached layer is reused if `source`, a registry or an
+        archive, confirms that the attempt may access that layer. The largest downloads start first, because they take
+        longest.
         """
         if not 0 < len(contents.layers) <= LAYERS_MAX:
             raise RegistryError(f"it has {len(contents.layers)} layers; an image may have 1 to {LAYERS_MAX}")
@@ -429,10 +432,11 @@ class ImageStore:
     async def _fetch_layer(
         self, source: LayerSource, layer: ImageLayer, disk_bytes_max: int, progress: PullProgress
     ) -> int:
-        """Download and unpack an image layer, and return its size on disk.
+        """Ensure that an image layer is unpacked in the store, and return the layer's size on disk.
 
-        A cached copy is reused only if `source` confirms that it would send the layer. If `source` is a registry, it
-        must also have sent that layer before.
+        The layer is downloaded from `source`, unless a cached copy may be reused. Reuse requires `source` to confirm
+        that the caller could download the layer. If `source` is a registry, that registry must also have sent the same
+        layer before.
         """
         known, sender = self._directory.layer(layer), f"{source.origin} {layer.digest}"
         if known is not None and (not source.origin or sender in known.sources) and await source.offers(layer):

@@ -88,7 +88,10 @@ class _RefusalError(Exception):
 
 
 def _ahead(pieces: Iterator[bytes]) -> Iterator[bytes]:
-    """Prefetch the next chunk in a thread, because decompressing, hashing and writing take about equally long."""
+    """Yield the chunks of `pieces`, while a background thread prefetches the next chunk.
+
+    This lets the decompression, hashing and writing of an image layer overlap. Those stages take about equally long.
+    """
     with ThreadPoolExecutor(1) as thread:
         coming = thread.submit(next, pieces, None)
         while (piece := coming.result()) is not None:

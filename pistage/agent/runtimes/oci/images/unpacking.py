@@ -28,7 +28,10 @@ class LayerSource(Protocol):
         """Return the registry that serves the layers, or "" for a trusted source from the agent's settings."""
 
     async def offers(self, layer: ImageLayer) -> bool:
-        """Return whether the source confirms that it would send the layer."""
+        """Return whether the registry or archive would allow `layer` to be downloaded.
+
+        This is the access check before a cached copy of the layer is reused.
+        """
 
     async def send(self, layer: ImageLayer, write: WriteChunk) -> None:
         """Pass the layer's data to `write` in chunks, without decompressing it."""

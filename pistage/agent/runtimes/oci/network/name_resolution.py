@@ -39,11 +39,11 @@ def remove_host(hosts: Path, address: str) -> None:
 
 
 def resolver_settings(of_machine: str, forwarder: str) -> str:
-    """Return a container's resolv.conf, derived from the machine's.
+    """Return the text of a container's resolv.conf, given the text of the machine's, `of_machine`.
 
-    `forwarder` replaces the machine's first IPv4 name server, which may be on loopback and may change. The other
-    servers are retained if a container can reach them. If `forwarder` is "", the first server is treated like the
-    others.
+    `forwarder` is the address of a DNS proxy. That address replaces the machine's first IPv4 name server, which may be
+    on loopback and may change. Each other server is retained if a container can reach that server. If `forwarder` is
+    "", the first server is treated like the others.
     """
     lines = [line.split() for line in of_machine.splitlines()]
     servers = []
@@ -59,10 +59,10 @@ def resolver_settings(of_machine: str, forwarder: str) -> str:
 
 
 def container_resolver_settings(forwarder: str, root: Path = Path("/")) -> str:
-    """Return a container's resolv.conf, derived from the machine's file below `root`.
+    """Read the machine's /etc/resolv.conf (under `root`), and return a version for a container.
 
-    slirp4netns sees only /etc and /run, so it cannot forward DNS if resolv.conf is a symlink to another place, as in
-    WSL.
+    `forwarder` is the address of slirp4netns's DNS proxy. The proxy is not used if resolv.conf is a symlink to a file
+    outside /etc and /run, as in WSL, because slirp4netns can see only those two directories.
     """
     try:
         file = (root / "etc/resolv.conf").resolve()

@@ -84,11 +84,11 @@ class Backfill(Frozen):
         return replace(fresh, resumed_at=max(self.cursor, self.resumed_at or self.cursor))
 
     def chooses(self, state: TimeState, nominal: int | None = None) -> bool:
-        """Return whether the backfill includes the scheduled time `nominal`, given the `state` of that time's latest
-        run.
+        """Return whether a backfill (a run of a schedule for past dates) includes the time `nominal`.
 
-        A resumed backfill has already been through the times up to `resumed_at`. Among those, it omits the ones that
-        succeeded, and includes the ones still running in order to wait for their result.
+        `state` is the outcome of the latest run for that scheduled time. A resumed backfill has already processed the
+        times up to `resumed_at`. It omits those that succeeded, and includes those still running in order to wait for
+        their result.
         """
         if nominal is None or self.resumed_at is None or nominal > self.resumed_at:
             return state in _CHOSEN[self.only]

@@ -60,7 +60,10 @@ def day_of(schedule: Schedule, at: int) -> date:
 
 
 def bounds_of(schedule: Schedule, first: date, last: date) -> tuple[int, int]:
-    """Return the last instant before the day `first` and the last instant of the day `last`."""
+    """Return the time range that covers the days from `first` to `last` in the schedule's time zone.
+
+    The range is a pair of instants: the millisecond before `first` starts, and the final millisecond of `last`.
+    """
     zone, days = zone_named(schedule.timezone), ((first - FIRST_DAY).days, (last - FIRST_DAY).days + 1)
     return first_instant_at(zone, days[0] * _DAY_S) * 1000 - 1, first_instant_at(zone, days[1] * _DAY_S) * 1000 - 1
 
@@ -68,7 +71,7 @@ def bounds_of(schedule: Schedule, first: date, last: date) -> tuple[int, int]:
 def slots_between(schedule: Schedule, after: int, until: int) -> Iterator[Slot]:
     """Yield each time in (`after`, `until`] at which the schedule fires, in order.
 
-    Each comes as a `Slot`, which adds its local date and the part of that date that it covers.
+    Each result is a `Slot`: the time, its local date, and the part of that day that the time's run covers.
     """
     cron, zone = parse_cron(schedule.cron), zone_named(schedule.timezone)
     at = next_after(cron, zone, after)
@@ -106,10 +109,10 @@ def parse_scheduled_time(schedule: Schedule, text: str) -> int:
 
 
 def logical_time(schedule: Schedule | None, at: int) -> ScheduledTime:
-    """Return the logical date (the date that a run is for) of a run at the instant `at`, which need not be a scheduled
-    time.
+    """Return the `ScheduledTime` (the date that a run is for) of a run at any instant `at`.
 
-    Without a schedule, the date is in UTC and there is no previous scheduled time.
+    `at` need not be a time at which the schedule fires. If `schedule` is None, the date is in UTC and the result has no
+    previous scheduled time.
     """
     if schedule is None:
         return ScheduledTime(at=local_time(at, "UTC"))

@@ -112,9 +112,10 @@ def _nearest_weekday(day: int, first: int, last: int) -> int:
 
 
 def _on_weekdays(bits: int, first: int) -> int:
-    """Return the days of a month that fall on the weekdays in `bits`, as a bit set up to day 35.
+    """Return the days of a month that fall on given weekdays, as a bit set in which bit 1 is day 1.
 
-    The month starts on the weekday `first`.
+    `bits` is the bit set of the wanted weekdays, and `first` is the weekday on which the month starts. The result
+    covers five full weeks, so it can include days up to 35.
     """
     return ((bits >> first | bits << (7 - first)) & 127) * _EVERY_WEEK << 1
 

@@ -69,10 +69,10 @@ class Schedule(Frozen):
 
     @property
     def catch_up_bounds(self) -> tuple[int, int]:
-        """Return the effective catch-up `limit` and `window_ms`.
+        """Return how many missed times may still run (`limit`), and how old they may be (`window_ms`).
 
-        Release 0.3.0 stored the wrong defaults for the catch-up mode `all`, namely those of the other modes. Such
-        values are replaced with the defaults of `all`.
+        This also corrects schedules stored by release 0.3.0, which gave `catch_up: all` the default bounds of the other
+        modes. Such schedules get the default bounds of `all` instead.
         """
         bounds = (self.limit, self.window_ms)
         return default_bounds(self.catch_up) if bounds == default_bounds(CatchUp.NONE) else bounds
@@ -131,9 +131,10 @@ class Timer(Frozen, kw_only=False):
         return None if nominal is None else nominal + self.delay_ms
 
     def due(self, decided_until: int, now: int) -> DueOccurrences:
-        """Return the scheduled times that are due by `now`, split into missed times and times to run.
+        """Decide which times of a schedule should start a run at `now`, and which count as missed.
 
-        Times up to `decided_until` have already been handled and are left out.
+        The schedule's catch-up policy decides how many overdue times still run. Times up to `decided_until` were
+        handled earlier and are left out.
         """
         until = now - self.delay_ms
         first = next_after(self.cron, self.zone, decided_until)

@@ -106,11 +106,10 @@ class Period(Frozen, kw_only=False):
     run_id: str = ""
 
     def scheduled_time(self, schedule_id: str, *, is_backfill: bool = False, is_stored: bool = True) -> ScheduledTime:
-        """Return the logical date (the date that a run is for) to attach to the run that covers this period of a
-        schedule.
+        """Build the `ScheduledTime` that records which date and interval a run for this period covers.
 
-        If `is_stored` is false, the cron expression and the separate `day` are omitted, because masters of version 5
-        cannot read them.
+        Pass `is_stored=False` for compatibility with masters of version 5. The fields `cron` and `day` are then
+        omitted, because those masters cannot read them.
         """
         zone = self.recurrence.timezone
         time = ScheduledTime(
@@ -126,12 +125,13 @@ class Period(Frozen, kw_only=False):
 
 
 class Timeline:
-    """Divides a schedule's history into periods.
+    """Divides a schedule's history into periods, one for each scheduled time, whether or not a run exists.
 
-    A period is the time interval that one occurrence covers, whether or not it has a run.
+    A period is the time interval that the run for one scheduled time covers.
 
-    `stored` holds consecutive periods that were saved with their runs, in order. The gaps between them are filled by
-    computation. Results outside the stored range are correct only if the history has no further periods there.
+    `stored` holds the periods that were saved with their runs, in order and with none left out between the first and
+    the last. The periods between them are computed from the cron expression. Results before or after `stored` are
+    correct only if no further periods were saved there.
 
     `retimed_at` is when the cron expression or the time zone last changed. Run results up to `forgotten_until` have
     been deleted.
@@ -188,13 +188,13 @@ class Timeline:
             self.stored.insert(index, period)
 
     def gaps(self, after: int, until: int, count: int | None = None) -> list[Period]:
-        """Return the intervals of a schedule's history whose run is missing or did not succeed.
+        """Return the time intervals for which a schedule has no run, or has a run that did not succeed.
 
-        Runs that are unfinished, or whose result is no longer known, do not count. The search starts at the first run,
-        or at `after`.
+        The search starts at the schedule's first run or at `after`, and ends at `until`. Runs that are unfinished, or
+        whose result is no longer known, are not reported.
 
         Adjacent intervals with the same outcome are merged. With `count`, only that many of the latest intervals are
-        computed.
+        returned.
         """
         found: list[Period] = []
         for index in range(len(self.stored), -1, -1):
@@ -254,14 +254,14 @@ class Timeline:
                 since = nominal
 
     def _start_of_gap(self, left: Period, right: Period | None) -> tuple[list[tuple[int, date]], int]:
-        """Compute the first periods of a gap in a schedule's history, so that they join up with `left`, the stored
-        period before the gap.
+        """Compute the first periods after the stored period `left`, so that no date is repeated or lost.
 
-        A period is the interval and date that one run covers. These first ones can deviate from the cron expression in
-        two ways. A daily time is dropped if `left` already covers its date. A later date whose time falls within `left`
-        gets a period of one second.
+        A period is the time interval and the date that one run of a schedule covers. `right` is the next stored period,
+        if any. The new periods can deviate from the cron expression in two ways. A daily time is dropped if `left`
+        already covers its date. A later date whose scheduled time falls within `left` gets a period of one second.
 
-        Return the end and the date of each, and the instant after which the cron expression applies normally.
+        Return the end and the date of each new period, and the instant after which the cron expression applies
+        normally.
         """
         head: list[tuple[int, date]] = []
         start, shown = left.nominal, self.recurrence.local_date(left.nominal)
@@ -337,9 +337,10 @@ def _is_daily(period: Period) -> bool:
 
 
 def _first_date(period: Period) -> date:
-    """Return the first date that one occurrence of a schedule covers.
+    """Return the first date in the range of dates that one scheduled run is responsible for.
 
-    For example, a weekly occurrence covers its own date and the six dates before it.
+    For example, the run of a weekly schedule covers its own date and the six dates before. If the schedule does not
+    fire exactly once on the period's date, the result is that date itself.
     """
     if (time := _only_time(period.recurrence, period.day)) is None:
         return period.day

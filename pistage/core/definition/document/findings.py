@@ -80,14 +80,14 @@ class StopError(Exception):
 
 
 class LintReport:
-    """The ordered, deduplicated diagnostics for a pipeline file and the actions that it uses.
+    """Collects the errors and warnings for a pipeline file and its actions, in order and without duplicates.
 
-    A probable mistake ("slip"), such as a misspelled key, is normally an error.
+    A probable mistake ("slip"), such as a misspelled key, is normally an error. The constructor's options are:
 
-    - `is_stored`: the file was already accepted, possibly by an earlier version, so probable mistakes are only
-      warnings.
+    - `is_stored`: the server already stores the file, so probable mistakes are only warnings. An earlier version may
+      have accepted them.
     - `rejects_unknown_keys`: every ignored key counts as a probable mistake, as in a strict project.
-    - `homes` gives the valid levels of each key. Without it, a misplaced key is reported as unknown.
+    - `homes`: where each key is valid (file, task or step). If omitted, a misplaced key is reported as unknown.
     """
 
     def __init__(
@@ -191,10 +191,10 @@ class DocumentReport:
     def slip(
         self, at: SourcePosition, code: str, message: str, hint: str | None = None, *, effect: str = "; it is ignored"
     ) -> None:
-        """Report a probable mistake, such as a misspelled key.
+        """Report a probable mistake in a pipeline file, such as a misspelled key.
 
-        It is an error in a newly submitted file. It is only a warning in a file that was already accepted and stored,
-        or in a called action.
+        The mistake is an error in a newly submitted file. It is only a warning in a file that the server has already
+        stored, or in a called action. `effect` is appended to the message of a warning.
         """
         if self.forgives_slips:
             self._add("warning", at, code, f"{message}{effect}", hint)

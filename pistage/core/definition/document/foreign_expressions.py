@@ -22,7 +22,10 @@ _IN_A_SCRIPT: Final = "in a script, use"
 
 
 class Translation(Frozen, kw_only=False):
-    """A translated expression: its Pistage form (None if there is none), and notes on the remaining manual changes."""
+    """The result of translating another CI tool's expression to Pistage syntax.
+
+    `text` is None if Pistage has no equivalent. `notes` lists the changes that the user must still make by hand.
+    """
 
     text: str | None
     notes: tuple[str, ...]

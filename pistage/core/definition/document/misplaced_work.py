@@ -97,7 +97,8 @@ def check_values(report: DocumentReport, node: MapNode, level: Level) -> None:
 def _check_names(report: DocumentReport, parent: str, names: MapNode, level: Level) -> None:
     """Report pipeline keys that were accidentally indented into a free-form mapping such as `env`.
 
-    Only a key that starts its own line and follows another entry can be such a mistake.
+    For example, a `when` under `env` defines a variable instead of a condition. A key is reported only if it starts its
+    own line and follows another entry of the mapping.
     """
     source = report.source
     for name, value in list(names.entries.items())[1:]:

@@ -131,7 +131,10 @@ def refer(name: str) -> Schema:
 
 
 def absent_or(schema: Schema) -> Schema:
-    """Extend a schema to accept null, which counts as absent. References are unchanged: their targets allow null."""
+    """Return `schema` extended to accept null, since a null value in a pipeline file means an absent key.
+
+    A `$ref` schema is returned unchanged, because the schemas that it can refer to already accept null.
+    """
     match schema:
         case {"type": str() as kind}:
             return schema | {"type": [kind, "null"]}

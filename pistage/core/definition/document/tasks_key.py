@@ -12,11 +12,11 @@ _OTHER_WORK: Final = ("run", "script", "command", "entrypoint", "dep", "settings
 
 
 def tasks_key_of(root: MapNode) -> str | None:
-    """Return the key that holds a file's tasks (`tasks` or `uses`), or None for a single-step file or pipeline JSON.
+    """Return the key that holds a file's tasks (`tasks` or `uses`), or None if the file has neither.
 
-    `tasks` is ignored if another key, such as `run`, defines what to run, because releases before 0.4.0 ignore it there
-    too. Those releases reject a file that has only `tasks`. So a stored file never runs differently under leaders of
-    different releases.
+    The result is None for a single-step file and for pipeline JSON. `tasks` is ignored if another key, such as `run`,
+    defines what to run. This matches releases before 0.4.0, which ignore `tasks` in such a file and reject a file that
+    has only `tasks`. A stored file therefore never runs differently depending on the leader's release.
     """
     if root.get("uses") is not None or ("uses" in root.entries and not root.entries.keys() & {"run", "script"}):
         return "uses"

@@ -119,9 +119,10 @@ def _misspelt_key(key: str, level: Level, value: str, homes: Mapping[str, KeyHom
 
 
 def _key_of_another_level(key: str, level: Level, homes: Mapping[str, KeyHome]) -> UnknownKey:
-    """Return the diagnostic for an unknown key that does not resemble any valid key of `level`.
+    """Return the diagnostic for an unknown key that is not a misspelling of a key of `level`.
 
-    It is only a warning, unless the key appears to belong at another level.
+    `level` is the kind of mapping that contains the key: a file, a task or a step. A key that appears to belong in
+    another kind of mapping is reported as a probable mistake. Any other key gets only a warning.
     """
     unrecognized = f"the key '{shortened(key)}' is not recognized in {level.what}"
     if (home := homes.get(key)) and home.level and not home.is_minor and key not in _ALSO_NOTES:

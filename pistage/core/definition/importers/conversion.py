@@ -116,9 +116,9 @@ class Conversion(Mutable, kw_only=False):
 
     @contextmanager
     def attempt(self, draft: Draft, at: SourcePosition, label: str) -> Iterator[None]:
-        """Let the import continue if the code in the `with` block cannot convert something.
+        """Catch a `NotConvertedError` in the `with` block, so that the rest of the file is still imported.
 
-        Its `NotConvertedError` becomes a `todo` note in `draft`, the output being built.
+        The error is added to `draft`, the generated pipeline, as a `todo` note for the user to resolve.
         """
         try:
             yield
@@ -248,7 +248,10 @@ def has_command(script: str, names: str) -> bool:
 
 
 def read_foreign(text: str) -> MapNode:
-    """Parse the first YAML document in another tool's file. Unlike pipeline files, it may contain YAML tags."""
+    """Parse the first YAML document in a file of another CI tool.
+
+    YAML tags such as GitLab's `!reference` are accepted here, although Pistage's own files cannot contain them.
+    """
     try:
         roots, faults = read_all_yaml(with_newlines(text.removeprefix("\ufeff")))
         for fault in (one for one in faults if one.code != "tag"):

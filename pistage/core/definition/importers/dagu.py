@@ -26,7 +26,7 @@ from pistage.core.values.nodes import MapNode, Node, shortened
 
 
 def ported_dag(root: MapNode, report: DocumentReport) -> Node:
-    """Report the changes that a Dagu DAG needs, and return the pipeline that results from them."""
+    """Translate a workflow of the Dagu scheduler to a Pistage pipeline, reporting each change needed."""
     return ported(root, _TOP, report)
 
 

@@ -272,10 +272,10 @@ def _pre_commit(step: ActionStep) -> str:
 
 
 def _cache(step: ActionStep) -> None:
-    """Convert `actions/cache`, or drop it if that would be unsafe.
+    """Convert a GitHub `actions/cache` step to a Pistage `cache`, or drop the step if that is unsafe.
 
-    Pistage restores an older cache if there is no exact match. That is safe only for download caches, or if the step
-    has `restore-keys`.
+    Unlike GitHub, Pistage always restores an older cache when no key matches exactly. Older contents are safe only in a
+    cache of downloads, or if the step already accepts them through `restore-keys`.
     """
     key, paths, may_be_older = step.source("key"), step.source("path"), step.source("restore-keys")
     if re.search(r"github\.(?:sha|run_id|run_number)", key) and not may_be_older:

@@ -166,10 +166,11 @@ def _why_not(name: str) -> str:
 
 
 def converted_script(text: str, scope: ExpressionScope) -> str:
-    """Replace the GitHub expressions in a script with shell variables or constants.
+    """Replace the GitHub `${{ }}` expressions in a script with shell variables or literal text.
 
-    GitHub pastes values directly into the script. A shell variable is equivalent unless the value contains shell
-    syntax. The conversion pastes such a value too, but only if it is written in the workflow itself.
+    GitHub pastes each value directly into the script. Reading a shell variable has the same effect, unless the value
+    contains shell syntax. A value with shell syntax is therefore pasted as literal text, but only if the workflow file
+    itself contains the value.
 
     Raise `VariesError` if a value must be pasted and differs between matrix jobs.
     """
@@ -205,12 +206,11 @@ def _in_script(term: Term, scope: ExpressionScope, quoting: str, before: str, af
 
 
 def _quoting_in(script: str) -> Iterator[str]:
-    """Yield the shell quoting that surrounds each expression in a GitHub script.
+    """Yield the kind of shell quoting around each `${{ }}` expression in a GitHub Actions script.
 
-    The caller has replaced each expression with a NUL character.
-
-    The result is `'` inside single quotes, `closed` elsewhere that the shell expands no variables (as in a quoted
-    here-document), and some other string where it does expand them.
+    In `script`, the caller has replaced each expression with a NUL character. The result is `'` inside single quotes.
+    It is `closed` in other places where the shell expands no variables, such as a quoted here-document. Any other
+    result means that variables are expanded.
     """
     stack, documents, at = [""], [], 0
     while found := _OF_SHELL.search(script, at):

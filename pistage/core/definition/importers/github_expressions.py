@@ -67,10 +67,10 @@ class PlannedTerm(Frozen, kw_only=False):
 
 
 class RunningTerm(Frozen, kw_only=False):
-    """A GitHub Actions value that is known only while a step runs, such as a secret. It is represented as shell code.
+    """A GitHub Actions value that is known only while a step runs, such as a secret, translated to shell code.
 
-    `word` expands to the value inside double quotes, and is None if the value is not a string. `test` is a bash command
-    that succeeds if the value is true.
+    `word` is shell text, such as a variable reference, that expands to the value when placed inside double quotes.
+    `word` is None if the value is not a string. `test` is a bash command that succeeds if the value is true.
     """
 
     word: str | None
@@ -101,7 +101,7 @@ def planned_text(expression: str, variable: str = "") -> PlannedTerm:
 
 
 def planned_condition(condition: str) -> PlannedTerm:
-    """Represent a converted GitHub value as the Pistage template expression `condition`, which yields true or false."""
+    """Wrap the Pistage template expression `condition` as the translation of a boolean GitHub Actions value."""
     return PlannedTerm(condition, condition, cases={True: condition, False: negated(condition)})
 
 
@@ -113,10 +113,11 @@ def running_variable(name: str) -> RunningTerm:
 
 
 class ExpressionScope(Frozen):
-    """Evaluates the `${{ }}` expressions at one point in a GitHub Actions workflow that is being imported.
+    """Evaluates the `${{ }}` expressions of a GitHub Actions workflow that is being imported.
 
-    Values are computed for each matrix job in `jobs`. If an expression becomes shell code that needs an environment
-    variable, the variable is added to `step`, the Pistage step being generated.
+    Each instance serves one position in the workflow, such as a step. It computes a separate value for each matrix job
+    in `jobs`. Some expressions become shell code that reads an environment variable. That variable is added to `step`,
+    the Pistage step being generated.
     """
 
     conversion: Conversion
@@ -130,7 +131,7 @@ class ExpressionScope(Frozen):
         return KnownTerm(dict.fromkeys(self.jobs, value))
 
     def terms(self, text: str) -> list[Term]:
-        """Split `text` into literal parts and expressions, and evaluate each."""
+        """Split a GitHub Actions string into literal text and `${{ }}` expressions, and return each part's value."""
         self.conversion.spend(len(text) * len(self.jobs) // 100)
         return [self.constant(part) if isinstance(part, str) else self.evaluate(part) for part in parts_of(text)]
 

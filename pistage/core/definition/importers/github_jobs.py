@@ -76,11 +76,10 @@ class WorkflowJobs(Mutable):
         return {name: self._tasks[name] for name in jobs.entries if name in self._tasks}
 
     def _passed_on(self, need: str) -> Iterable[str]:
-        """Return the indirect dependencies that a converted job must list explicitly because it depends on the job
-        `need`.
+        """Return the extra dependencies that a converted GitHub job must list because it needs the job `need`.
 
-        If `need` was dropped, or runs even after failures, waiting for it does not show that its own dependencies
-        passed, so those are returned. Otherwise the result is empty.
+        Normally there are none: the success of `need` implies that the jobs before it passed. That does not hold if the
+        import dropped `need`, or if `need` runs even after failures. The dependencies of `need` are then returned.
         """
         return self._earlier[need] if self._tasks.get(need, {"when": "always"}).get("when") == "always" else ()
 

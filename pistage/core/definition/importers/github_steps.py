@@ -182,9 +182,9 @@ def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]
 
 
 def _exports(env: dict[str, str], of_job: ExpressionScope) -> list[str]:
-    """Convert a step's `env`, and return the `export` lines that its script needs.
+    """Convert the `env` of a GitHub Actions step, and return the `export` lines that the step's script needs.
 
-    The expressions in it can read the job's variables, but not the step's own.
+    Expressions in `env` are evaluated in `of_job`, so they can read the job's variables but not those of the step.
     """
     lines = {name: of_job.set_variable(name, text) for name, text in env.items()}
     exported = " ".join(filter(None, lines.values()))
@@ -276,11 +276,11 @@ def _check(script: str, variables: set[str]) -> None:
 
 
 def _note_script(job: JobDraft, step: Draft, script: str, *, is_own: bool) -> None:
-    """Record that a converted step of a GitHub job runs `script`.
+    """Record that a step converted from GitHub Actions runs `script`, and update the job's cache and artifacts.
 
-    `is_own` means that the user wrote the script, as opposed to the importer generating it for an action. The step then
-    gets the cache of a preceding cache action. Artifacts that the job uploaded earlier are flagged, because Pistage
-    uploads them after the last step and the script could change them.
+    The updates happen only with `is_own`, which means that the user wrote the script and the importer did not generate
+    it. The step then takes over the cache of a preceding `actions/cache` step. The job's earlier artifact uploads are
+    also flagged: Pistage uploads only after the last step, so the script could change their files.
     """
     job.scripts.append(script)
     if not is_own:

@@ -34,7 +34,10 @@ def whole_document(root: MapNode, conversion: Conversion, draft: Draft) -> MapNo
 
 
 def _merged(far: MapNode, near: MapNode, conversion: Conversion) -> MapNode:
-    """Merge `near` over `far` as GitLab does: mappings are merged recursively, and lists are replaced."""
+    """Merge two YAML mappings as GitLab does, with the entries of `near` overriding those of `far`.
+
+    Nested mappings are merged recursively. Lists are replaced, not concatenated.
+    """
     conversion.spend(len(far.entries) + len(near.entries))
     entries = dict(far.entries)
     for name, node in near.entries.items():

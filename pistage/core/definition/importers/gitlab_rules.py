@@ -218,9 +218,10 @@ def rule_of(node: Node, variables: JobVariables, *, usual: str) -> JobRule:
 
 
 def refs_rule_of(job: MapNode, variables: JobVariables, *, has_workflow: bool) -> JobRule:
-    """Convert a GitLab job's `only` and `except`.
+    """Convert the `only` and `except` keys of a GitLab job to a Pistage condition and path filter.
 
-    By default a job runs for branches and tags, unless `workflow` rules take the place of `only`.
+    As in GitLab, a job without `only` runs for branches and tags but not for merge requests. That default does not
+    apply if the file has `workflow` rules (`has_workflow`).
     """
     parts: dict[str, list[str]] = {}
     for key in ("only", "except"):

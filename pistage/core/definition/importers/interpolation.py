@@ -25,9 +25,10 @@ from pistage.value import Frozen, replace
 
 
 class _Use(Enum):
-    """The role of a string in a pipeline file, such as a script, a name or literal text.
+    """What a string in a pipeline file is for: a script, a name, literal text, and so on.
 
-    The role determines whether variable syntax such as `$HOME` in the string is ever expanded.
+    This determines whether a variable in the string is expanded. For example, a shell expands `$HOME` in a script, but
+    nothing expands `$HOME` in literal text.
     """
 
     OTHER = auto()

@@ -18,7 +18,10 @@ ByJob = Mapping[int, str]
 
 
 class MatrixRows:
-    """The values of an imported matrix, with one row per job. Columns that are equal in all rows are omitted."""
+    """The build matrix of a job imported from another CI tool, as a table with one row per matrix job.
+
+    Each column is a matrix variable. Variables that have the same value in all rows are omitted.
+    """
 
     def __init__(self, rows: Sequence[Mapping[str, str]]) -> None:
         names = dict.fromkeys(name for row in rows for name in row)

@@ -146,7 +146,7 @@ def node_at(node: Node | None, *keys: str) -> Node | None:
 
 
 def text_at(node: Node | None, *keys: str) -> str:
-    """Return the scalar at the path `keys`, or "" if there is none."""
+    """Follow `keys` through nested YAML mappings, and return the text found there, or "" if it is no scalar."""
     found = node_at(node, *keys)
     return found.text if isinstance(found, ScalarNode) else ""
 
@@ -209,7 +209,10 @@ def ask_for_events(at: SourcePosition, tool: str, events: str, report: DocumentR
 
 
 def workdir(key: ForeignKey) -> Entries:
-    """Port a working directory that is relative to the repository root to `workdir`."""
+    """Convert another CI tool's working directory key to Pistage's `workdir`, and report the change.
+
+    A path relative to the repository root becomes an absolute path under /workspace.
+    """
     path = key.text if key.text.startswith("/") else f"/workspace/{key.text.removeprefix('./')}".removesuffix("/.")
     if "$" in path:
         return key.is_called(

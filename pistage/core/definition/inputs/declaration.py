@@ -55,16 +55,16 @@ class InputDomain(Frozen):
 
     @property
     def is_matched(self) -> bool:
-        """Return whether values, or their items, are matched against a pattern."""
+        """Return whether the input, or each item of a list input, must match a regular expression."""
         return self.pattern is not None or (self.items is not None and self.items.is_matched)
 
 
 class Input(Frozen, not_compared="declared"):
-    """A declared input of a pipeline.
+    """An input that a pipeline declares: a typed parameter that is supplied when a run starts.
 
-    `domain` is the input's type with its constraints. `declared` holds the same as JSON, for validating values during
-    the run. `default` is a valid value or None, and `place` is the position of the name in the file. The value of an
-    input with `is_secret` is never stored in plans or pipeline files.
+    `domain` is the input's type with its constraints. `declared` holds the type and constraints as JSON, for validating
+    values during the run. `default` is a valid value or None. `place` is the position of the input's name in the file.
+    If `is_secret` is set, the value is never stored in plans or pipeline files.
     """
 
     name: str
@@ -81,10 +81,10 @@ class Input(Frozen, not_compared="declared"):
 
 
 class Inputs(Frozen):
-    """The declared inputs of a pipeline, by name and in order.
+    """The inputs that a pipeline declares, keyed by name, in the order of the file.
 
-    `own_names` are the names in the pipeline's `with`, which callers cannot set. `is_sound` is false if the declaration
-    has errors, in which case no values are validated against it.
+    `own_names` holds the parameters that the pipeline sets in its own `with` key, which callers cannot set. `is_sound`
+    is false if the `inputs` key has errors. Supplied values are then not validated.
     """
 
     entries: Mapping[str, Input] = field(default_factory=dict)

@@ -36,10 +36,10 @@ def _is_of_plan(key: KeySpec) -> bool:
 
 
 def _home_of(name: str) -> str:
-    """Describe where a key is valid, such as "a task or a step", for the error about a misplaced key.
+    """Describe where the key `name` is valid, such as "a task or a step", for an error about a misplaced key.
 
-    The description is normally derived from the places that read the key. If none reads it, or files, tasks and steps
-    all do, the `home` text of its declaration is used, which is usually "".
+    The description normally lists the levels (file, task, step) at which the key is read. If the key is read at no
+    level or at all three, the result is the `home` text of the key's declaration, which is usually "".
     """
     keys = [key for key in KEYS if key.name == name]
     places = [both for both in (ROOTS, TASKS, STEPS) if any(key.read and key.places & both for key in keys)]

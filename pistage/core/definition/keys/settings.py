@@ -38,12 +38,12 @@ _REACHING_IN = {key.sets: key.name for key in KEYS if key.sets is not None and k
 
 
 class SharedSettings(Frozen):
-    """The settings that one file, task or step declares and that steps inherit, such as `env` and `timeout`.
+    """The inheritable settings of one file, task or step, such as `env` and `timeout`.
 
-    Absent keys are None or empty.
+    Steps inherit these settings from their task and file. An absent key is None or empty.
 
-    `fields` holds the settings that are copied directly to a field of the plan (see `KeySpec.sets`). The others have
-    attributes of their own, because they are merged or split first.
+    Settings that are copied unchanged into the plan are in `fields` (see `KeySpec.sets`). Settings that must first be
+    merged or split each have their own attribute.
     """
 
     fields: Mapping[PlanField, Any] = field(default_factory=dict)
@@ -115,9 +115,9 @@ class SharedSettings(Frozen):
         return {name: value for (owner, name), value in self.fields.items() if owner is kind}
 
     def asked_by(self, action: str) -> SharedSettings:
-        """Return a copy of the settings in which each secret records that `action` requests it.
+        """Return a copy of the settings in which each secret is labeled as requested by `action`.
 
-        Secrets that are restricted to an action are released only with this mark.
+        A step can get a secret that is restricted to an action only if the request carries that action's label.
         """
         secrets = {name: replace(one, action=action) for name, one in self.secrets.items()}
         return replace(self, secrets=secrets) if secrets else self
@@ -129,7 +129,10 @@ class SharedSettings(Frozen):
         )
 
     def over(self, far: SharedSettings) -> SharedSettings:
-        """Merge these settings with the outer settings `far`. These settings take precedence."""
+        """Merge these settings with `far`, the inherited settings of the enclosing task or file.
+
+        Where both set the same thing, the value in `self` wins.
+        """
         if far == _NONE:
             return self
         services = (*far.services, *_with_default_pull(self.services, far.pull))

@@ -54,10 +54,10 @@ class CallSite(Frozen):
 
     @property
     def is_alone(self) -> bool:
-        """Return whether this is a call of an action in which the caller passes nothing that could expose the action's
-        secrets.
+        """Return whether this is an action call whose arguments cannot expose the action's secrets to the caller.
 
-        Parameters, resources and time limits are harmless.
+        Passing parameters, resources and time limits is harmless. Passing an image, for example, is not. The result is
+        false for the root file.
         """
         return not self.is_root and not self.given_by_caller
 
@@ -74,11 +74,11 @@ class CallSite(Frozen):
         return self.beside.key_that_reaches_in or self.far.key_that_reaches_in
 
     def asking(self, settings: SharedSettings) -> SharedSettings:
-        """Return the settings with each secret marked as requested by the called action, which grants access to secrets
-        that are restricted to that action.
+        """Label each secret in `settings` with the called action, and return the new settings.
 
-        The `isolation` module removes the mark later if the caller could read those secrets, for example through a
-        shared container.
+        A secret can be restricted to one action, and a step gets such a secret only with this label. The `isolation`
+        module removes the label later if the action's caller could read the secret, for example through a shared
+        container.
         """
         return settings if self.is_root or self.is_file else settings.asked_by(self.chain[-1])
 

@@ -179,7 +179,11 @@ class Expander(Mutable, kw_only=False):
             task.add_approval(approval, *(use.caller or (report, group.node)))
 
     def _images_of(self, use: CallSite, group: TaskSource) -> InheritedImages:
-        """Return the images for a task's first step: the image on the `dep` step, else that of the task or the file."""
+        """Return the container images that the first step of the task `group` inherits.
+
+        An image set by the step that calls this action takes precedence. Next comes the task's `image`, then the
+        file's.
+        """
         for node in (group.image, use.definition.image):
             if node is not None:
                 own = self._image(node, use.scope, use)
@@ -395,7 +399,7 @@ class Expander(Mutable, kw_only=False):
         definition: Definition | None,
         verdict: ConditionResult,
     ) -> CallSite | None:
-        """Collect the parameters, settings and image that a step passes to an action, as rendered for the caller."""
+        """Render the parameters, settings and image that `step` passes to the action that it calls."""
         report = use.definition.report
         scope = replace(use.scope, is_skipped=use.scope.is_skipped or verdict.skip_reason is not None)
         assert step.dep is not None, "a step without a dep was expanded as one"
@@ -456,10 +460,10 @@ class Expander(Mutable, kw_only=False):
     def _reject_untrusted_inputs(
         self, action: str, with_: MapNode, given: Scope, scope: Scope, report: DocumentReport
     ) -> None:
-        """Report an error if a step passes a run's free-text input to a built-in action, where it could select code to
-        run.
+        """Report an error if a step passes free text from the user who started the run to a built-in action.
 
-        The action inputs in `MESSAGE_INPUTS` are exempt, because they are only message text.
+        The text could otherwise select the code that the action runs. The action inputs in `MESSAGE_INPUTS` are exempt,
+        because they are only message text.
         """
         for key, item in with_.entries.items():
             if key not in MESSAGE_INPUTS and key in given.entries and given.entries[key].input_text:

@@ -19,7 +19,11 @@ def needs_of(groups: Iterable[TaskSource], report: DocumentReport) -> Needs:
 
 
 def checked_needs(asked: Mapping[str, Sequence[ScalarNode]], report: DocumentReport, what: str) -> Needs:
-    """Validate and deduplicate the dependencies of each name. Unknown names and cycles are reported and omitted."""
+    """Validate a dependency graph of tasks, and return each task's dependencies without duplicates.
+
+    `asked` maps each task to the dependencies written in the file. An unknown dependency is reported and omitted. A
+    cycle is reported too, and all dependencies are then omitted.
+    """
     needs: dict[str, tuple[str, ...]] = {}
     for name, nodes in asked.items():
         known = []

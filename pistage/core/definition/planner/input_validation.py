@@ -92,9 +92,9 @@ def reject_env_injection(inputs: Inputs | None, admitted: Scope, report: Documen
 
 
 def _given_texts(inputs: Inputs | None, admitted: Scope) -> dict[str, Value]:
-    """Return the free-text input values that the user who started the run chose.
+    """Return the values that the user entered for free-text inputs when starting the run, by input name.
 
-    Values equal to the default are omitted, since the file's author chose those.
+    A value equal to the input's default is omitted, since the author of the pipeline file chose that value.
     """
     defaults = {} if inputs is None else {name: one.default for name, one in inputs.entries.items()}
     return {
@@ -282,7 +282,10 @@ def _valid_values(
 
 
 def _chars_to_match(inputs: Inputs, given: Mapping[str, Value]) -> int:
-    """Return the total length of the strings that will be matched against patterns."""
+    """Return the total length of the supplied input values that must match a regular expression.
+
+    The length is a measure of how much work validating the inputs will take.
+    """
     matched = [name for name, one in inputs.entries.items() if one.domain.is_matched and name in given]
     return sum(chars_in(given[name]) for name in matched)
 

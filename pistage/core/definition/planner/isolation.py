@@ -21,8 +21,8 @@ Storage = tuple[str, str]
 class ActionUse(Frozen):
     """One call of an action within a task, recorded to check that the action is isolated from its caller.
 
-    `steps` are the numbers of the steps that the call expanded to. `given` describes anything that the caller passed
-    and that breaks isolation, such as an image. It is empty if there is nothing of the kind.
+    `steps` holds the numbers of the steps that the call expanded to. If the caller broke the isolation by passing
+    something such as an image, `given` describes what was passed. Otherwise `given` is empty.
     """
 
     action: str
@@ -34,11 +34,11 @@ class ActionUse(Frozen):
 def with_isolation_checked(
     tasks: tuple[Task, ...], uses: Sequence[ActionUse], declared_in: Mapping[Storage, tuple[str, ...]]
 ) -> tuple[Task, ...]:
-    """Return the tasks without access to an action's secrets wherever the action's caller could read them.
+    """Return the tasks, with an action's secrets withheld from each call in which the caller could read them.
 
-    A secret can be restricted to one action. A call of that action loses such secrets if it is not isolated from its
-    caller, for example because they share a container. This is done by removing the mark that identifies the action as
-    the secret's requester.
+    A secret can be restricted to one action. The caller could read such a secret if the call is not isolated, for
+    example because caller and action share a container. The secret then loses the label that names the action as its
+    requester, and with that label its access.
 
     `declared_in` maps each declared volume and network to the chain of actions that declared it.
     """
@@ -66,11 +66,11 @@ def _unbound(shared: Mapping[tuple[str, str], str], step: Step) -> Step:
 
 
 class _Others:
-    """The containers, caches, volumes and networks that steps outside one action use.
+    """The containers, caches, volumes and networks that are used by the steps outside one action.
 
-    It is used to check that the action shares none of them.
+    The action counts as isolated, and gets its restricted secrets, only if it shares none of these resources.
 
-    A call of the action itself counts as outside if its caller passed something that breaks isolation, such as an
+    The action's own steps count as outside steps in any call that already breaks isolation, for example by passing an
     image.
     """
 

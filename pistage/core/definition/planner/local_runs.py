@@ -1,4 +1,7 @@
-"""Skipping in local runs: steps that need unavailable secrets, and tasks that `--only` does not select."""
+"""Skips the parts of a plan that a local run should not execute.
+
+These are the steps that need unavailable secrets, and the tasks that the option `--only` does not select.
+"""
 
 from __future__ import annotations
 
@@ -24,10 +27,11 @@ from pistage.value import replace
 def skip_steps_without_secrets(
     planned: PlanningResult, known: Container[str], reserved: Container[str] = ()
 ) -> PlanningResult:
-    """Skip the steps that need a secret that is not in `known`, and add a warning for each missing secret.
+    """Skip the steps of a local run that need an unavailable secret, and warn about each such secret.
 
-    `reserved` lists secrets that exist, but that only runs of repositories may use. They must not be in `known`. Raise
-    PistageError `invalid` if a task selected by `--only` ends up being skipped.
+    `known` holds the names of the available secrets. `reserved` lists secrets that exist, but that only runs of
+    repositories may use. The two must not overlap. Raise PistageError `invalid` if a task selected by `--only` ends up
+    being skipped.
     """
     tasks, warnings = [], {}
     for task in planned.plan.tasks:

@@ -52,11 +52,10 @@ def check_legs(
 
 
 def _late_lists(task: Task) -> dict[str, list[str]] | None:
-    """Return dummy values for the matrix lists that are known only during the run, so that the planner can count a
-    minimum number of matrix jobs.
+    """Return one-item dummy lists in place of the matrix lists that are known only during the run.
 
-    Each dummy list has one item, the fewest that yields any jobs. Return None if `exclude` could remove an unknown
-    number of jobs.
+    With these, the planner can compute a lower bound on the number of matrix jobs. Return None if no bound can be
+    computed, because `exclude` could remove an unknown number of jobs.
     """
     assert task.matrix is not None, "only a matrix has lists"
     names = {one.name for one in task.late if one.kind is LateKind.MATRIX}

@@ -20,11 +20,11 @@ def check_nested_group(
     action: str,
     task: TaskBuilder,
 ) -> None:
-    """Report the features of an action that cannot work once it is inlined into the calling task, such as a matrix or
-    an output that the caller does not declare.
+    """Report the features of a called action that stop working when its steps are inlined into a task.
 
-    `group` is one task of the action, `own` holds its settings, and `far` holds the caller's. Diagnostics point to
-    `caller`, the calling step in the top-level file.
+    Examples are a matrix, or an output that the calling task does not declare. `group` is the action's task to check,
+    and `own` holds that task's settings. `far` holds the settings of the calling task. Diagnostics point to `caller`,
+    the calling step in the top-level file.
     """
     report, at = caller
     name = shortened(action, 40)

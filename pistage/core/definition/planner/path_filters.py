@@ -24,12 +24,12 @@ _READ_BY_GIT: Final = ("**/.gitattributes", ".gitmodules")  # these files affect
 
 
 class LastResult(Frozen):
-    """How a task, or a whole pipeline file, last ended on a Git ref.
+    """The latest result of a task, or of a whole pipeline file, on one Git ref.
 
-    Path filters use this to decide whether it can be skipped.
+    A `paths` filter uses this result to decide whether a new run can skip the task or file.
 
-    The result comes from the last run in which the task was due to run. `commit` is a commit in which the task's
-    relevant files are the same as in that run.
+    The result comes from the last run in which the task was supposed to run. In the commit `commit`, the files that
+    affect the task are the same as in that run.
     """
 
     run_id: str
@@ -75,14 +75,13 @@ def commits_to_compare(plan: Plan, results: Mapping[str, LastResult]) -> list[st
 
 
 def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str, Commit]) -> Plan:
-    """Apply the `paths` filters to a plan: skip each task that passed earlier and has not been affected by any change
-    since.
+    """Apply the `paths` filters to a plan: skip each task that passed earlier and whose files are unchanged.
 
-    A skipped task produces no data, so a task is not skipped if a running task needs its data. For each skipped task,
+    A task is not skipped if another task that will run needs its files or outputs. For each skipped task,
     `plan.fingerprints` records the earlier run that justifies the skip.
 
-    `since` maps each commit from `commits_to_compare` to the plan's commit, with the files that changed between the
-    two.
+    `results` holds the last result of each task. The keys of `since` are the earlier commits from `commits_to_compare`.
+    Each value is the plan's commit, with the files that changed since that earlier commit.
     """
     flow, filters = DataFlow.of(plan), {one.task: NameFilter(one.paths) for one in plan.fingerprints if one.paths}
     holding = _holding(plan, flow, filters, results, since)
@@ -128,20 +127,18 @@ def _holding(
         return changes[commit].reason_to_skip(files) is not None
 
     def compared_for(name: str) -> frozenset[str]:
-        """Return the tasks whose files must be unchanged before a path filter can reuse the last result of the task
-        `name`.
+        """Return the tasks whose repository files must be unchanged for the task `name` to be skipped.
 
-        These are the tasks from which it gets data, plus the task itself if it has a `paths` filter. A task without
+        These are the tasks from which `name` gets data, plus `name` itself if it has a `paths` filter. A task without
         `paths` always runs.
         """
         return flow.all_sources_of({name} - {WHOLE_FILE}) | ({name} & filters.keys())
 
     def required_for(name: str) -> frozenset[str]:
-        """Return the other tasks that must have succeeded in an earlier run before a path filter can reuse that run's
-        result for the task `name`.
+        """Return the other tasks that must have succeeded in an earlier run for that run to justify skipping `name`.
 
-        The task's own success is not enough: with `may_fail` or `when: always`, it can pass although its dependencies
-        failed.
+        The success of the task `name` alone is not enough. With `may_fail` or `when: always`, a task can pass although
+        its dependencies failed.
         """
         if name == WHOLE_FILE:
             return flow.all_sources_of(flow.tasks) | {task.name for task in flow.tasks.values() if task.deploys}
@@ -165,11 +162,12 @@ def _files_without_paths(task: Task) -> NameFilter:
 
 
 def _of_same_definition(fingerprint: Fingerprint, results: Mapping[str, LastResult]) -> LastResult | None:
-    """Return a task's last result if a path filter may rely on it.
+    """Return a task's last result if that result can justify skipping the task, otherwise None.
 
-    Return None if the task failed, or if `fingerprint` shows that its definition has changed since.
+    The result is unusable if the task failed, or if the hashes in `fingerprint` show that the task's definition has
+    changed since.
 
-    The result of a whole pipeline file remains usable if that run had additional tasks.
+    The last result of a whole pipeline file stays usable even if tasks were removed from the file afterward.
     """
     last = results.get(fingerprint.task)
     is_good = last is not None and (last.has_passed or last.was_not_needed)
@@ -208,9 +206,10 @@ def _joins(task: Task, network: str) -> bool:
 
 
 class DataFlow(Frozen):
-    """The flow of files and outputs between the `tasks` that the plan does not skip.
+    """A graph of which tasks of a plan get files or outputs from which other tasks.
 
-    The two are tracked separately because the outputs of a skipped task have defaults, while its files do not.
+    Tasks that the plan already skips are left out. Files and outputs are tracked separately, because a skipped task
+    still provides default values for its outputs, but provides no files.
     """
 
     tasks: Mapping[str, Task]

@@ -172,7 +172,7 @@ class _Pipeline(Frozen, kw_only=False):
     ) -> Task:
         """Plan one task of a pipeline JSON file, with its steps.
 
-        `far` holds the file's settings, and `late` lists the outputs of other tasks that its templates may read.
+        `far` holds the settings inherited from the file. `late` lists other tasks' outputs that templates may read.
         """
         report = self.report
         matrix, lists = self._matrix(node, late)

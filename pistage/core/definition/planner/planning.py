@@ -330,10 +330,11 @@ class _Planner:
             return None
 
     def dated(self, plan: Plan) -> Plan:
-        """Store the run's logical date (the date that the run is for) in the plan, if the plan depends on it.
+        """Return the plan with the date that the run is for, if the plan's templates or scripts read that date.
 
-        A plan without the date is valid for any time (see `Plan.for_time`). A manual run of a file that has a schedule
-        always gets the date, since scripts inside its images may read it from environment variables.
+        Otherwise the date is left out, which makes the plan valid for any time (see `Plan.for_time`). As an exception,
+        a manual run of a file that has a schedule always gets the date, since scripts inside container images may read
+        the date from environment variables.
         """
         is_dated = self.renderer.is_dated or names_schedule(plan)
         return replace(plan, scheduled=self.renderer.time) if is_dated or (self.now_ms and self.schedules) else plan
@@ -414,7 +415,10 @@ class _Planner:
         return Scope(entries, open_names=self.foreign)
 
     def _check_usage(self, root: MapNode, report: DocumentReport, names: Collection[str]) -> None:
-        """Report unused parameters. If the file has `inputs`, parameters are validated against those instead."""
+        """Report the parameters that the run or a schedule supplies but that the pipeline file never uses.
+
+        A file that declares `inputs` is not checked here, because input validation already covers its parameters.
+        """
         if self.dialect is None or root.get("inputs") is not None:
             return
         check_given(root, names, self.renderer, report.warn if self._is_unattended else report.error, report.warn)
@@ -512,12 +516,12 @@ class _Planner:
 
 
 def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprints: bool) -> Plan:
-    """Finish a plan by restricting its secrets if necessary, and adding the data for path filters.
+    """Finish a plan: withhold restricted secrets if a parameter injects code, and add task hashes.
 
-    If a parameter supplied to the run becomes shell code or selects an image, the plan loses access to secrets that are
-    restricted to an action.
+    A parameter supplied to the run injects code if it becomes shell syntax or selects an image. The plan then loses
+    access to the secrets that are restricted to an action.
 
-    With `has_fingerprints`, hashes of the task definitions are added, from which path filters detect changed tasks.
+    The hashes are added only with `has_fingerprints`. Path filters use them to detect tasks whose definition changed.
     """
     commit = planner.library.commit
     code = next((one for one in planner.renderer.scripts.injected if one.giver is not ValueSupplier.CALLER), None)

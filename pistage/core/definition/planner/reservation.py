@@ -43,10 +43,9 @@ def _held(node: Node, weights: dict[str, int]) -> frozenset[str]:
 
 
 def _peak(node: Node, weights: dict[str, int]) -> frozenset[str]:
-    """Return the containers that exist together at the point where a step or group of steps, `node`, uses the most
-    resources.
+    """Return the ids of the containers that exist together when resource usage in `node` is highest.
 
-    `weights` gives each container's resource usage.
+    `node` is a step or a block of steps. `weights` maps each container to its usage of the resource, such as memory.
     """
     match node:
         case Step():

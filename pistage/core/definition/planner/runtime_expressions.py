@@ -184,10 +184,10 @@ def _is_shared_parameter(one: LateValue) -> bool:
 
 
 def _checked(one: LateValue, text: str) -> str:
-    """Validate the result of a template that was evaluated during the run, according to its purpose, such as an image
-    name or a cache key.
+    """Validate `text`, the result of a template that was evaluated during the run, and return it normalized.
 
-    Return it normalized, or raise ResolutionError.
+    `one.kind` specifies what the text must be, such as an image name or a cache key. Raise ResolutionError if the text
+    is invalid.
     """
     if one.kind is LateKind.IMAGE and not can_be_image(text := strip_invisible(text)):
         raise ResolutionError(f"{shortened(text)!r} is not a valid image name")

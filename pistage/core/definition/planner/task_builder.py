@@ -75,7 +75,10 @@ class PlanBudget(Mutable, kw_only=False):
     arguments: ArgumentSizeChecker = field(default_factory=ArgumentSizeChecker)
 
     def spend_step(self, step: Step, report: DocumentReport, at: SourcePosition) -> None:
-        """Charge a step to the budget. Report an error and raise StopError if the plan becomes too large."""
+        """Count `step` and its size in bytes against the size limits of the plan.
+
+        Report an error and raise StopError if the plan now has too many steps or bytes.
+        """
         self.steps -= 1
         texts = (
             step.name,
@@ -231,9 +234,9 @@ class TaskBuilder(Mutable, kw_only=False):
         return Cache(key=str(cache.key), paths=paths, files=files)
 
     def shared_parameters(self) -> tuple[Parameter, ...]:
-        """Return the parameters that the steps have in common, which the plan stores once on the task.
+        """Return the parameters that all steps of the task share, so that the plan stores only one copy.
 
-        Call this only once, after all steps are built.
+        Call this method only once, after all steps are built.
         """
         return self._with_plain_texts(self.shared.parameters, "")
 
@@ -243,11 +246,11 @@ class TaskBuilder(Mutable, kw_only=False):
         return tuple(replace(one, value=str(one.value)) for one in parameters) if late else parameters
 
     def add_constraints(self, constraints: _Constraints | None, conditions: tuple[RuntimeString, ...] = ()) -> None:
-        """Add a step's requirements on agent labels to its task, which runs on one agent that must satisfy all its
-        steps.
+        """Add a step's requirements on agent labels to the task being built.
 
-        If the step has `conditions` that are evaluated only during the run, its requirements are deferred until
-        `settle_constraints`.
+        All steps of a task run on one agent, so that agent must meet the requirements of every step. `conditions` holds
+        the step's `when` conditions that can be evaluated only during the run. If there are any, the requirements are
+        set aside for `settle_constraints`.
         """
         if constraints and conditions:
             self._conditional.append((constraints, conditions))

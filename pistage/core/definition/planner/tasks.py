@@ -96,10 +96,10 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
 
 
 def _check_effects(definition: Definition, tasks: Sequence[Task], scope: Scope, renderer: Renderer) -> None:
-    """Report a pipeline that declares side effects (`effects`) although every task may be replaced by a stored result
-    (`reuse`).
+    """Report a pipeline that declares side effects (`effects`) although all its tasks have `reuse`.
 
-    The side effects could then be skipped.
+    With `reuse`, a run can take a task's stored result instead of running the task, so the side effects might never
+    happen.
     """
     node, report = definition.node.get("effects"), definition.report
     if node is not None and evaluate_effects(node, scope, renderer, report) and all(task.reuse for task in tasks):

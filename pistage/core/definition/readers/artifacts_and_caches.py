@@ -90,7 +90,11 @@ def artifact_schema() -> Schema:
 
 
 class TaskFileSettings(Frozen):
-    """The parsed `artifacts`, `files` and `reports` of a task. Runtime patterns appear as their templates."""
+    """The parsed `artifacts`, `files` and `reports` keys of a task.
+
+    A file pattern that can be evaluated only during the run is stored as its template text, and is also listed in
+    `late`.
+    """
 
     artifacts: tuple[Artifact, ...] = ()
     files: tuple[FilesFrom, ...] = ()
@@ -157,7 +161,10 @@ class FilesReader(Frozen, kw_only=False):
         )
 
     def of_step(self, node: Node | None) -> Cache | None:
-        """Read the `cache` of a step. Runtime expressions in it become LateString values."""
+        """Read the `cache` key of a step, or return None if there is no such mapping.
+
+        Templates that can be evaluated only during the run stay unevaluated in the result, as `RuntimeString` values.
+        """
         cache = map_field(self.report, node, "cache", "a mapping with 'paths' and 'key'")
         if cache is None:
             return None
@@ -341,9 +348,9 @@ def _entries_of(mapping: MapNode | None) -> Iterator[tuple[str, SourcePosition, 
 
 
 def _plain(patterns: tuple[str, ...], late: dict[str, LateValue]) -> tuple[str, ...]:
-    """Prepare file patterns for storage in a plan by converting them to plain strings.
+    """Convert file patterns to plain strings, so that a plan can store them.
 
-    Patterns that must be evaluated during the run are also recorded in `late`.
+    Patterns that must be evaluated during the run are also added to the dict `late`, which is modified in place.
     """
     late |= runtime_patterns(patterns)
     return tuple(map(str, patterns))

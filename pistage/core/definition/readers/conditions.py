@@ -30,13 +30,13 @@ _HINT = "a condition refers to known parameters, as in .branch == 'main'"
 
 
 class ConditionResult(Frozen, kw_only=False):
-    """The result of evaluating `when` during planning.
+    """The result of evaluating the `when` condition of a task or step before the run starts.
 
     - `when` holds a keyword such as `failure` or `always`, which takes effect during the run.
     - `skip_reason` is set if the condition is false.
-    - `late` holds a condition that can be evaluated only during the run.
+    - `late` holds a condition that must wait for the run, for example because it reads another task's output.
 
-    All three are None if the key is absent or its condition is true.
+    All three are None if there is no condition or the condition is true.
     """
 
     when: When | None = None
@@ -134,9 +134,9 @@ def _suggestion(text: str) -> str:
 
 
 def _may_be_given_later(scope: Scope, renderer: Renderer) -> bool:
-    """Return whether a missing parameter may still be supplied when a run starts.
+    """Return whether a parameter without a value could still get one when a run starts.
 
-    This is true when linting the root file.
+    That is possible only during `lint`, and only in the top-level file rather than in a called action.
     """
     return scope.is_root and not renderer.is_strict
 

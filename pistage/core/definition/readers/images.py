@@ -29,10 +29,10 @@ _CONTEXT_KEYS = ("resources", "shm_size", "pull", "volumes", "networks")
 
 
 class InheritedImages(Frozen):
-    """The images that a task's first step inherits.
+    """The container images that the first step of a task can inherit from outer levels.
 
-    `replacement` comes from the `dep` step and overrides the step's own image. `fallback` applies only if the step has
-    none.
+    `replacement` is set by the step that calls the task's action with `dep`, and overrides the first step's own image.
+    `fallback` applies only if the first step has no image.
     """
 
     replacement: str | None = None
@@ -62,10 +62,10 @@ def container_left_by(exits: Mapping[str, PreviousContainer]) -> PreviousContain
 
 
 def inherited_context(previous: PreviousContainer, node: MapNode, report: DocumentReport) -> str:
-    """Return the id of the container in which a step without an image runs.
+    """Return the id of the container in which to run a step that has no image of its own.
 
-    This is the previous step's container. If the previous step called an action, the step's `from` key can select the
-    container of one of that action's tasks.
+    Such a step continues in the previous step's container. If the previous step called an action with several tasks,
+    each task leaves a container, and the key `from` in the step `node` selects among them.
     """
     wanted = node.get("from")
     if wanted is not None:

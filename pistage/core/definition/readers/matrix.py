@@ -138,7 +138,10 @@ class MatrixReader(Frozen, kw_only=False):
         return ("", False) if self.scope.is_skipped and has_template(node) else (value, is_known)
 
     def _check_excluded(self, matrix: MapNode) -> None:
-        """Warn about a value in `exclude` that does not occur in its literal list."""
+        """Warn about each value under a matrix's `exclude` that the matrix variable never has.
+
+        Such an entry excludes nothing. Only variables whose values are listed literally are checked.
+        """
         excluded = matrix.get(_EXCLUDE)
         rows = [row for row in excluded.items if isinstance(row, MapNode)] if isinstance(excluded, ListNode) else []
         written = {name: _texts_in(one.items) for name, one in matrix.entries.items() if isinstance(one, ListNode)}
@@ -282,9 +285,9 @@ def legs_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tuple[list[L
 
 
 def problem_of_labels(labels: Sequence[str], legs: Sequence[LegValues]) -> str | None:
-    """Check that each of `labels`, such as `3.12`, identifies one of the matrix jobs in `legs`.
+    """Return an error message for the first of `labels` that names no matrix job, or None if all are valid.
 
-    Return an error message for the first that does not, or None.
+    A label is the short name of a matrix job, such as `3.12`. `legs` lists the jobs of the matrix.
     """
     known = [leg.label for leg in legs] if labels else []
     wrong = next((label for label in labels if label not in known), None)

@@ -102,9 +102,10 @@ def _secret(report: DocumentReport, variable: str, node: Node) -> dict[str, Step
 
 
 def _packed_value_of(node: Node) -> Value:
-    """Convert a plugin setting from pipeline JSON, whose templates were already processed, to a plain value.
+    """Convert the node of a plugin setting in a JSON pipeline file to a plain value.
 
-    A list or mapping that contains runtime expressions is wrapped as a single runtime expression.
+    The caller has already processed the node's templates. A list or mapping may contain templates that must wait for
+    the run. The whole list or mapping is then wrapped, to be evaluated during the run as one value.
     """
     value: Value = value_of(node)
     return value if isinstance(node, ScalarNode) else runtime_structure(value) or value

@@ -30,10 +30,10 @@ FUEL_PER_CHAR: Final = 32  # cost of pattern matching: most patterns run at 100 
 
 
 def as_input(text: RuntimeString, label: str, declared: str) -> RuntimeString:
-    """Attach an input's declaration to a template that is evaluated during the run, so that its result is then
-    validated and converted like any value of that input.
+    """Mark a template as the value of an input, so that its result is type-checked during the run.
 
-    `declared` is the declaration as JSON.
+    This is for templates that cannot be evaluated earlier, such as those that read another task's output. The result is
+    validated and converted according to `declared`, the input's declaration as JSON.
     """
     return _noted(text, _INPUT, [label, declared])
 

@@ -121,12 +121,10 @@ def schedules_field(
 
 
 def dropped_times(schedule: Schedule, group: Concurrency | None) -> tuple[str, str] | None:
-    """Return a warning and a hint if `catch_up: all` cannot run every missed time because another setting prevents it,
-    such as `limit: 1`.
+    """Return a warning and a hint if another setting stops `catch_up: all` from running every missed time.
 
-    Otherwise return None.
-
-    `group` is the pipeline's `concurrency` setting, which can also prevent it.
+    An example is `limit: 1`. The conflicting setting can be in the schedule or in `group`, the pipeline's
+    `concurrency`. Return None if there is no conflict.
     """
     if schedule.catch_up is not CatchUp.ALL:
         return None

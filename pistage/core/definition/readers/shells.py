@@ -23,9 +23,9 @@ class ShellSetting(Frozen):
     compat: Compat | None = None
 
     def over(self, far: ShellSetting) -> ShellSetting:
-        """Merge these `shell` and `compat` settings with those of an enclosing task or file, `far`.
+        """Return a copy in which an unset `shell` or `compat` is inherited from `far`.
 
-        These settings take precedence.
+        `far` holds the settings of the enclosing task or file.
         """
         return ShellSetting(shell=self.shell or far.shell, compat=self.compat or far.compat)
 

@@ -68,7 +68,11 @@ def network_schema() -> Schema:
 
 
 def declared_schema(label: str, used: Schema) -> Schema:
-    """Return the schema of top-level `volumes` or `networks`: a mapping by name, or a list of declarations and uses."""
+    """Return the JSON Schema of a file's top-level `volumes` or `networks` key, as selected by `label`.
+
+    The value is a mapping of declarations by name, or a list. The list may also contain items that mount a volume or
+    join a network, whose schema is `used`.
+    """
     listed = schemas.list_of(schemas.any_of(schemas.text(), schemas.mapping(DECLARED[label], "name"), used))
     return schemas.any_of(listed, schemas.map_of(schemas.absent_or(schemas.mapping(DECLARED[label]))))
 
@@ -164,10 +168,10 @@ def queue_field(report: DocumentReport, node: Node, label: str) -> str | None:
 
 
 def mounts_field(report: DocumentReport, node: Node | None, *, declares: bool = False) -> tuple[Mount, ...]:
-    """Read the volumes and host directories that a `volumes` key mounts.
+    """Read the mounts in a `volumes` key: which volumes and host directories a container gets, and where.
 
-    The same key can also declare volumes, as at the top of a file. Set `declares` there, so that declarations are
-    skipped instead of being read as mounts.
+    At the top of a file, `volumes` can also declare new volumes. Pass `declares=True` for that position, so that the
+    declarations are skipped instead of being read as mounts.
     """
     if declares and isinstance(node, MapNode):
         return ()

@@ -101,7 +101,11 @@ def events_schema(*, is_of_step_too: bool = False) -> Schema:
 
 
 def parts_of_on(root: MapNode) -> tuple[Node | None, Node | None]:
-    """Split the top-level `on` into its repository events and, for a single-step file, the step's failure hooks."""
+    """Split a file's top-level `on` key into its triggers and its failure hooks. Either may be None.
+
+    `on` has two meanings. For a file, it lists the repository events that trigger a run. For a step, it lists scripts
+    to run after a failure. A file that consists of a single step can use both.
+    """
     node = root.get("on")
     if root.get("uses") is not None or tasks_key_of(root) == "tasks" or not isinstance(node, MapNode):
         return node, None

@@ -1,4 +1,7 @@
-"""Reader for `reuse` (result reuse), and validation that the task's result can be reused."""
+"""Reader for `reuse`, which lets a run take a task's stored result instead of running the task again.
+
+It also checks that the task is suitable for result reuse.
+"""
 
 from __future__ import annotations
 
@@ -38,9 +41,9 @@ def reuse_schema() -> Schema:
 def with_reuse(
     task: Task, node: Node | None, report: DocumentReport, *, actions_with_effects: Sequence[str] = ()
 ) -> Task:
-    """Read the `reuse` key from `node`, and return the task with that setting.
+    """Return `task` with its `reuse` setting, which lets a run use an earlier result instead of running the task.
 
-    Report an error if the task cannot be replaced by a stored result.
+    `node` is the value of the `reuse` key. Report an error if the task is not suitable for reuse.
     """
     if node is None or (reuse := _reuse_field(report, node)) is None:
         return task

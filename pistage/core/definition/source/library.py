@@ -118,7 +118,10 @@ def _note_no_dialect(root: MapNode, report: DocumentReport) -> None:
 
 
 class Library(Mutable, kw_only=False):
-    """Loads and caches the actions used by one plan. Without `is_strict`, as in lint, a missing action is a warning."""
+    """Loads and caches the actions (reusable pipelines) that a pipeline calls, while that pipeline is planned.
+
+    A missing action is an error if `is_strict` is set. Otherwise, as in `lint`, it is a warning.
+    """
 
     actions: Actions | None
     lint_report: LintReport

@@ -40,7 +40,11 @@ def inputs_schema(text: str | bytes) -> dict[str, object]:
 
 
 def form_schema(text: str | bytes) -> dict[str, object]:
-    """Return `inputs_schema` extended for a form. If no inputs are declared, it lists the parameters in `with`."""
+    """Return a JSON Schema of a pipeline's parameters, for generating the form that starts a run.
+
+    The schema is that of `inputs_schema`, plus the file's description. If the file declares no `inputs`, the schema
+    lists the parameters in its `with` key instead.
+    """
     schema = inputs_schema(text)
     if said := file_description(text if isinstance(text, str) else text.decode(errors="replace")):
         schema["description"] = said

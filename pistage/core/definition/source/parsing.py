@@ -153,11 +153,10 @@ def parse_pistages(
 
 
 def _is_left_to_do(node: MapNode, report: DocumentReport, *, has_work: bool) -> bool:
-    """Report the `todo` key of `node`, which marks unfinished work, and return whether it takes the place of a command
-    or steps.
+    """Report any `todo` key in `node`, and return whether the node is only a placeholder for unfinished work.
 
-    `has_work` is whether the node also has a command or steps. If so, the `todo` is only a warning. Otherwise it is an
-    error, in every release.
+    `has_work` is true if the node also has a command or steps. The `todo` is then only a warning, and the result is
+    false. Otherwise the `todo` is an error, in every release.
     """
     todo = node.entries.get("todo")
     tell = report.warn if has_work else report.error

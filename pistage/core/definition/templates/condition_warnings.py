@@ -25,7 +25,10 @@ _LIKE_A_CONDITION: Final = re.compile(r"^\s*(?:not )?\.\w|[=!]=")
 
 
 class ConditionProblem(NamedTuple):
-    """A problem found in a condition, with a hint. `is_slip` means that it is certainly a mistake."""
+    """A problem found in a `when` condition, with a hint on how to fix it.
+
+    `is_slip` is true if the condition is certainly wrong, and false if it is only suspicious.
+    """
 
     what: str
     hint: str

@@ -1,4 +1,7 @@
-"""The filters and tests available in templates. Each filter spends fuel for its output before it produces it."""
+"""The filters and tests available in templates.
+
+Rendering has a size budget ("fuel"). Each filter charges its output to that budget before producing the output.
+"""
 
 from __future__ import annotations
 
@@ -97,7 +100,10 @@ def _float(fuel: Fuel, value: Value) -> Value:
 
 
 def _on_text(change: Callable[[str], str], growth: int = 3) -> Filter:
-    """Build a filter that transforms a string. `growth` limits the factor by which it may grow (`ß` becomes `SS`)."""
+    """Wrap the string function `change` as a template filter that charges the rendering budget.
+
+    The output may be up to `growth` times as long as the input. For example, upper-casing turns `ß` into `SS`.
+    """
 
     def apply(fuel: Fuel, value: Value) -> Value:
         text = text_of(value, fuel)

@@ -89,7 +89,7 @@ def free_texts_in(
 
 
 def paths_printed_in(segments: Sequence[Segment]) -> Iterator[tuple[str, ...]]:
-    """Yield the paths of all values that can appear in a template's output."""
+    """Yield each value that can appear in a template's output, as a tuple of names such as ("git", "branch")."""
     return (path for one in printed_in(segments) for path in _printed_by(one.tree))
 
 

@@ -38,7 +38,7 @@ class NoticeContent(Frozen):
     schedule: Mapping[str, object] | None = None  # the schedule that missed runs
 
     def to_plain(self) -> dict[str, object]:
-        """Return the content in the form of the default JSON body."""
+        """Return the notification as a dict, in the layout of the JSON body that is sent by default."""
         about = {"approval": self.approval, "schedule": self.schedule}
         return {
             "event": self.event,

@@ -9,7 +9,10 @@ from pistage.core.definition.templates.chats import ChatMessage
 
 
 def message_of(content: Mapping[str, Any]) -> ChatMessage:
-    """Build a chat message from `NoticeContent.to_plain()`. The most important lines come first."""
+    """Summarize a notification as a chat message, with the most important lines first.
+
+    `content` is the notification as a dict, as returned by `NoticeContent.to_plain()`.
+    """
     run, approval = content["run"], content.get("approval") or {}
     if schedule := content.get("schedule"):
         headline = f"Schedule {schedule['name']} did not run"

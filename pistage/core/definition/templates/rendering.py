@@ -113,12 +113,13 @@ class _ParametersOfSteps(Frozen, kw_only=False):
 
 
 class Renderer(Mutable, kw_only=False, dict=True):
-    """Renders the templates in the nodes of a pipeline file.
+    """Renders the templates in a pipeline file.
 
     One renderer serves a whole plan, so that all templates share one budget for time and memory (`fuel`).
 
-    With `is_strict`, a missing parameter is an error. Otherwise, as in lint, the rendered value counts as unknown. The
-    parameter is then added to `needed` in the root file, or reported as a warning in an action.
+    With `is_strict`, a parameter without a value is an error. Without `is_strict`, as in lint, the template's result is
+    marked as unknown. If the template is in the top-level file, the parameter is recorded in `needed`, since a run must
+    supply it. If the template is in an action, a warning is reported.
     """
 
     is_strict: bool
@@ -391,7 +392,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
             self.refuse_git_parameter(with_.keys[GIT], report)
 
     def refuse_git_parameter(self, at: SourcePosition, report: DocumentReport) -> None:
-        """Report a parameter that would shadow the Git context."""
+        """Report an error for a parameter named `git`, which would hide the commit's `.git` value from templates."""
         message = f"a parameter cannot be named '{GIT}' in the run of a commit: '.{GIT}' is the Git context"
         report.error(at, "hidden-name", message, "rename it")
 
@@ -502,11 +503,12 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def _special_text(
         self, node: ScalarNode, template: Template, scope: Scope, report: DocumentReport, may_have: SpecialValues
     ) -> ScalarNode | None:
-        """Render a template that uses secrets or values known only during the run.
+        """Render a template that reads secrets, or defer one that reads values known only during the run.
 
-        Report an error if `may_have` does not allow such values in this key.
+        `may_have` specifies which of these two kinds of value the current pipeline key allows. Any other use is
+        reported as an error.
 
-        Return None for an ordinary template, which the caller then renders normally.
+        Return None if the template uses neither kind. The caller then renders it normally.
         """
         names = template.names | template.optional
         problems = list(unknown_git_fields(template.segments)) if self.git is not None and GIT in names else []
@@ -539,8 +541,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
     ) -> ScalarNode:
         """Defer a template that reads values known only during the run, such as another task's outputs.
 
-        Return `node` with the template and the known parameters packed for later evaluation. After an error, the node
-        is marked as unknown instead.
+        Return a copy of `node` that stores the template together with the current values of its other parameters, so
+        that the template can be evaluated later. After an error, return a placeholder node that is marked as unknown.
         """
         unknown = _unknown(node)
         if template.names - late - scope.entries.keys():
@@ -565,10 +567,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def _secret_text(
         self, node: ScalarNode, template: Template, secret: frozenset[str], scope: Scope, report: DocumentReport
     ) -> str | None:
-        """Render a template that uses secret parameters, whose names are in `secret`. Return None after an error.
+        """Render a template that reads the secret parameters named in `secret`. Return None after an error.
 
-        The result is marked as secret (SecretText), unless the run supplied none of those parameters. Their defaults
-        are public, so it is then a plain string.
+        The result is normally a `SecretText`, which marks it as secret. It is a plain string if the run supplied none
+        of those parameters, because their default values are public.
         """
         name = shortened(sorted(secret)[0], 40)
         text = text_with_secrets(template, scope.values, name, self.fuel)

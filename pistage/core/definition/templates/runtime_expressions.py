@@ -64,9 +64,10 @@ def names_of_group(
     *,
     may_have_legs: Iterable[str] = (),
 ) -> RuntimeNames:
-    """Return the runtime values that a task's templates can read.
+    """Return the names of the task outputs and matrix variables that a task's templates may read.
 
-    `needed` maps each of the task's dependencies to its outputs, and `matrix` holds the names in the task's matrix.
+    `needed` maps each dependency of the task to the outputs that the dependency declares. `matrix` holds the names of
+    the task's matrix variables.
     """
     outputs = {name: frozenset(one.name for one in outputs) for name, outputs in needed.items()}
     return RuntimeNames(

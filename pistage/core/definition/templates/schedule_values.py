@@ -28,10 +28,10 @@ SAMPLE_TIME: Final = ScheduledTime(at="2026-03-01T02:30:00+01:00", previous="202
 def schedule_parameter(
     time: ScheduledTime | None, name: str = "", *, days: int = 0, is_date: bool = False
 ) -> ScopedParameter:
-    """Return the template value `.schedule`, which describes the run's logical date, or only its field `name`.
+    """Build the value that templates read as `.schedule`: the date and time that the run is for.
 
-    `days` shifts the field by that many days, and `is_date` reduces it to a date. If `time` is None, as in lint, the
-    value is marked as unknown.
+    If `name` is given, build only that field. `days` shifts the field by that many days, and `is_date` removes its time
+    of day. If `time` is None, as in lint, the value is marked as unknown.
     """
     if time is None:
         return ScopedParameter("", _ORIGIN, is_unknown=True)
@@ -43,17 +43,23 @@ def schedule_parameter(
 
 
 def has_time(scope: Scope) -> bool:
-    """Return whether `.schedule` in this scope is the logical date rather than an ordinary parameter."""
+    """Return whether `.schedule` in `scope` is the built-in value that holds the run's scheduled date.
+
+    The result is false if the name is undefined, or refers to an ordinary parameter called `schedule`.
+    """
     return SCHEDULE in scope.entries and scope.entries[SCHEDULE].origin == _ORIGIN
 
 
 def reads_schedule(node: Node) -> bool:
-    """Return whether any string in `node` may read the logical date."""
+    """Return whether any template in `node` may read `.schedule`, the date and time that the run is for."""
     return any(isinstance(one, ScalarNode) and _READS.search(one.text) for one in walk_nodes(node))
 
 
 def name_alone_in(node: Node | None) -> str:
-    """Return NAME if `node` is exactly `{{ .schedule.NAME }}`, optionally plus or minus days. Otherwise return ""."""
+    """Return the field name from a template that only reads one field of `.schedule`, otherwise "".
+
+    For example, both `{{ .schedule.date }}` and `{{ .schedule.date - 1 }}` give "date".
+    """
     found = _ALONE.fullmatch(node.text) if isinstance(node, ScalarNode) else None
     return "" if found is None else found[1]
 

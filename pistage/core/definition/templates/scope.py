@@ -36,10 +36,9 @@ class ValueSupplier(Enum):
 class TaintedText(Frozen):
     """An untrusted ("tainted") string, tracked through template rendering in order to detect script injection.
 
-    See `taint`.
-
-    `text` is the string that was supplied as the parameter `name`. `printed` is how it appears in the rendered value,
-    after any filters, and `at` is its offset there. `printed` is None if the position is unknown.
+    `text` is the string that was supplied as the parameter `name`. `printed` is the same string after any template
+    filters, and `at` is the offset of `printed` in the rendered template. `printed` is None if that offset is unknown.
+    See the module `taint`.
     """
 
     name: str
@@ -53,10 +52,10 @@ class TaintedText(Frozen):
 
 
 class ScopedParameter(Frozen, kw_only=False):
-    """A parameter as templates see it: its value, where it was set, and which parts of it are untrusted.
+    """A parameter that templates can read: its value, where it was set, and which parts are untrusted.
 
-    With `is_binding`, inner levels cannot override it. For example, a value that a caller passes to an action wins over
-    the `with` of the action's own steps.
+    If `is_binding` is set, a nested `with` key cannot override the parameter. For example, a value that a caller passes
+    to an action wins over the `with` of the action's own steps.
     """
 
     value: Value
@@ -141,7 +140,10 @@ class Scope(Frozen, kw_only=False):
 
 
 class _Values(Mapping[str, Value]):
-    """A lazy view of a scope's known values, so that rendering costs only as much as the names that it uses."""
+    """A read-only mapping from parameter names to values, for rendering templates.
+
+    Parameters whose value is not known yet are hidden. Values are fetched on demand, so unused parameters cost nothing.
+    """
 
     def __init__(self, entries: Mapping[str, ScopedParameter]) -> None:
         self._entries = entries

@@ -17,10 +17,10 @@ from pistage.value import Mutable, field, replace
 
 
 class ScriptChecks(Mutable, kw_only=False):
-    """Finds untrusted parameter values that would become shell code, or choose an image, in one plan.
+    """Detects script injection in one plan: untrusted parameters that become shell code or select an image.
 
-    `segments_of` is the function that parses a template. `injected` collects the values that do become code but are
-    allowed to.
+    `segments_of` is the function that parses a template. `injected` collects the values that become code without being
+    an error, for example because a trusted user supplied them.
     """
 
     segments_of: Callable[[str], Sequence[Segment]]
@@ -53,12 +53,13 @@ class ScriptChecks(Mutable, kw_only=False):
                 report.warn(line, "unquoted-input", message, _how_to_read(name))
 
     def check(self, node: Node, scope: Scope, report: DocumentReport, words_before: Sequence[str] | None) -> None:
-        """Check the script or command in `node` for supplied values that would become shell code.
+        """Check the script or command in `node` for parameter values that would run as shell code.
 
-        Such a value is an error if it comes from a webhook payload or a user with the runner role. Values from other
-        sources, such as an editor, are allowed and recorded in `injected`.
+        Such a value is an error if it comes from a webhook payload, or from a user with the runner role, who cannot
+        edit pipelines. A value from a more trusted source, such as a user with the editor role, is allowed and recorded
+        in `injected`.
 
-        `words_before` is None for a script. For a command, it holds the words of the entrypoint.
+        `words_before` is None for a script. For a command, pass the words of the entrypoint.
         """
         if not any(one.has_syntax for entry in scope.entries.values() for one in entry.foreign):
             return
@@ -72,10 +73,10 @@ class ScriptChecks(Mutable, kw_only=False):
                     self.injected.append(one)
 
     def check_image(self, node: Node | None, scope: Scope, report: DocumentReport) -> None:
-        """Record the untrusted parameters that could choose the publisher of a container image, such as its registry or
-        namespace.
+        """Record the untrusted parameters that could select the registry or namespace of a container image.
 
-        Nothing is reported yet: `refuse_chosen_images` decides later whether they are errors.
+        Such a parameter could substitute an image from another publisher. Nothing is reported yet:
+        `refuse_chosen_images` decides later whether the recorded parameters are errors.
         """
         if not isinstance(node, ScalarNode) or scope.is_skipped:
             return
@@ -122,12 +123,12 @@ class ScriptChecks(Mutable, kw_only=False):
 
 
 def _scripts_in(node: Node, words_before: Sequence[str] | None) -> Iterator[tuple[str, list[ScalarNode]]]:
-    """Yield the parts of a script or command that are run as code, for the script injection check.
+    """Yield the parts of a script or command that run as code, for the script injection check.
 
-    In a command, only an argument such as the one after `sh -c` counts.
+    A script is code throughout. In a command, only an argument such as the one after `sh -c` is code.
 
-    Each result is a prefix and a list of lines. The prefix is shell text to prepend during the analysis, so that it
-    follows the quoting rules of the program that reads the code.
+    Each result is a pair (prefix, lines). The check prepends the prefix to the lines before analyzing their quoting.
+    The prefix is empty for shell code. For another language, the prefix makes the check treat the quoting as unknown.
     """
     if words_before is None or not isinstance(node, ListNode):
         yield "", _scalars_in(node)

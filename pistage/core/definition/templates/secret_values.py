@@ -22,11 +22,11 @@ HIDDEN: Final = "***"
 
 
 class SecretText(str):
-    """A secret string that must not appear in a plan. An empty string is not treated as secret.
+    """A string that is marked as secret, so that its value is never written into a plan.
 
-    If `name` is set, the string is only a placeholder for the stored secret of that name. Otherwise it is the secret
-    value itself. `is_exposed` means that the stored secret was chosen by the user who supplied the parameter, not by
-    the file that uses it.
+    If `name` is set, the string is only a placeholder for the stored secret of that name. Otherwise the string is the
+    secret value itself. `is_exposed` is true if the stored secret was named by the user who supplied the parameter,
+    rather than by the pipeline file. An empty string is not treated as secret.
     """
 
     name: str
@@ -96,12 +96,18 @@ def packed(structure: list[Value] | dict[str, Value], fuel: Fuel | None = None) 
 
 
 def unpacked(value: Value) -> Value:
-    """Return the list or mapping inside a SecretStructure. Any other value is returned unchanged."""
+    """Remove the `SecretStructure` wrapper, which marks a list or mapping as containing secrets.
+
+    A value without that wrapper is returned unchanged.
+    """
     return value.value if isinstance(value, SecretStructure) else value
 
 
 def with_stored_secrets(value: Value, *, is_exposed: bool = False) -> Value:
-    """Replace each `{from_secret: NAME}` in a value, at any depth, with a SecretText."""
+    """Replace each `{from_secret: NAME}` in `value`, at any depth, with a placeholder for that stored secret.
+
+    The placeholder is a `SecretText`.
+    """
     if isinstance(value, list):
         return packed([with_stored_secrets(item, is_exposed=is_exposed) for item in value])
     if not isinstance(value, Mapping):
@@ -146,7 +152,10 @@ class SecretNames(Mutable, kw_only=False):
         return name
 
     def hide(self, step: Step, parameters: Mapping[str, SecretText]) -> Step:
-        """Replace the secret values in a step's variables and in `parameters` with secret references."""
+        """Return `step` with its secret values replaced by references to named secrets, so that a plan can store it.
+
+        This covers the step's environment variables and `parameters`, the step's secret parameters.
+        """
         variables = dict(self._secrets_in(step.env)) | dict(
             self._secrets_in({variable_of(name): value for name, value in parameters.items()})
         )

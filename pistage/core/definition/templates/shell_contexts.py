@@ -47,13 +47,13 @@ _COMMAND_CHARS_MAX: Final = 400  # characters examined at each end of a command
 
 
 class QuotingContext(Frozen, kw_only=False):
-    """The quoting rules in effect at one position of a shell script, such as inside double quotes.
+    """The quoting rules at one position of a shell script, such as inside double quotes.
 
-    They determine whether a value inserted there could run as code.
+    The rules determine whether a value inserted at that position could run as code.
 
-    `syntax` matches the characters that the shell interprets at that position. `unquoted` matches those that it would
-    interpret if the enclosing quotes were closed. `trusts_quoting` is true if the quoting filter `q` makes a value safe
-    there.
+    `syntax` matches the characters that the shell interprets there. `unquoted` matches the characters that the shell
+    would interpret after the enclosing quotes are closed. `trusts_quoting` is true if the shell-quoting filter `q`
+    makes a value safe there.
     """
 
     syntax: re.Pattern[str] = SYNTAX
@@ -64,10 +64,9 @@ class QuotingContext(Frozen, kw_only=False):
 def script_for(words: list[str]) -> str | None:
     """Determine whether the command line `words` runs its next argument as code, as `sh -c` does.
 
-    Return None if it does not.
-
-    Otherwise return text to prepend to that argument for quoting analysis. It is "" for shell code. For another
-    language, it makes the analysis treat the quoting as unknown.
+    Return None if the argument is not code. Otherwise return a prefix that the script injection check prepends to the
+    argument. The prefix is "" for shell code. For another language, the prefix makes the check treat the quoting as
+    unknown.
     """
     before = "".join(f"{word} " for word in words)[-_COMMAND_CHARS_MAX:]
     if not _EVALUATES.search(before):

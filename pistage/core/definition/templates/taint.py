@@ -21,9 +21,10 @@ _PLACE_FUEL_BYTES: Final = 256  # cost of locating a string in its script
 
 
 def mark_tainted(name: str, entry: ScopedParameter, giver: ValueSupplier) -> ScopedParameter:
-    """Return the parameter with its whole value marked as untrusted, so that script injection checks trace it.
+    """Return the parameter `entry` with its whole value marked as untrusted.
 
-    `giver` is its source, such as a webhook payload.
+    The script injection checks can then trace the value into scripts. `giver` identifies who supplied the value, such
+    as a webhook payload.
     """
     if not (text := " ".join(texts_in(entry.value))):
         return entry
@@ -80,9 +81,9 @@ def _parts_of(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> Iterator
 
 
 def publishers_in(image: str, texts: Sequence[TaintedText]) -> Iterator[TaintedText]:
-    """Yield the untrusted strings in `texts` that could make the name `image` refer to another publisher's image.
+    """Yield the untrusted strings in `texts` that control who publishes the container image `image`.
 
-    These are the strings at the start of the name, or in its registry or namespace.
+    A string has that control if it was inserted at the start of the image name, or into the registry or namespace part.
     """
     for one in texts:
         at = one.at + max((one.printed or "").find(one.text), 0)

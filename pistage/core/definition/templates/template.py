@@ -66,7 +66,10 @@ def has_template(node: Node) -> bool:
 
 
 def parse_template(text: str, fuel: Fuel | None = None) -> Template:
-    """Parse a template, spending fuel. Raise TemplateError if it is invalid."""
+    """Parse a template, charging the work to the rendering budget `fuel`.
+
+    Raise TemplateError if the template is invalid or too long.
+    """
     if len(text) > limits.TEMPLATE_BYTES_MAX:
         raise TemplateError(
             f"a string with templates has {len(text)} characters; the limit is {limits.TEMPLATE_BYTES_MAX}",

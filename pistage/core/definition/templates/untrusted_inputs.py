@@ -34,7 +34,11 @@ _CHOOSES_CODE: Final = re.compile(
 
 
 def input_texts_in(segments: Sequence[Segment], scope: Scope) -> Iterator[str]:
-    """Yield the names of the free-text inputs and outputs that a template prints. Comparisons are ignored."""
+    """Yield the names of the values in a template's output that may hold arbitrary text from a user.
+
+    These values are the run's free-text inputs, and the task outputs into which a step could have copied such an input.
+    Values that the template only compares are ignored.
+    """
     for path in paths_printed_in(segments):
         if (entry := scope.entries.get(path[0])) is not None:
             yield from filter(None, [entry.input_text])

@@ -1,4 +1,7 @@
-"""Template values, their conversion to strings, and the fuel budget that limits all templates of a plan."""
+"""The values that templates work with, their conversion to strings, and the rendering budget.
+
+The budget ("fuel") limits the total time and memory that all templates of one plan may use.
+"""
 
 from __future__ import annotations
 
@@ -128,7 +131,10 @@ def text_of(value: Value, fuel: Fuel) -> str:
 
 
 def setting_of(value: Value, fuel: Fuel) -> str:
-    """Format a value for a plugin: a list of scalars is joined with commas, and the rest is as in `text_of`."""
+    """Format a plugin setting as the string for its environment variable.
+
+    A list of scalars is joined with commas. Any other value is formatted by `text_of`, as in a template.
+    """
     if isinstance(value, list) and not any(isinstance(one, list | Mapping) for one in value):
         return ",".join(text_of(one, fuel) for one in value)
     return text_of(value, fuel)

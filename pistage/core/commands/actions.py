@@ -28,9 +28,10 @@ class PutAction(Tagged, tag="put_action"):
 
 
 class AcceptAction(Tagged, tag="accept_action", since=5):
-    """Accept the latest version of an action, which allows it to use bound secrets.
+    """Mark the latest version of a registered action (a reusable pipeline) as reviewed and accepted.
 
-    Rejected unless the text of that version has this SHA-256.
+    Only an accepted version may use restricted (bound) secrets. The command is rejected unless the hash of that
+    version's text is `sha256`.
     """
 
     at: int = 0

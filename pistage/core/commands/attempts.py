@@ -17,9 +17,10 @@ class Assignment(Frozen):
 
 
 class AssignTasks(Tagged, tag="assign_tasks"):
-    """Assign queued tasks to agents. The Raft log index of this command becomes the fencing token of each attempt.
+    """Assign queued tasks to agents, creating an attempt for each task.
 
-    An individual assignment is rejected if the state it was based on has changed. The result lists the reasons.
+    The command's Raft log index becomes each attempt's fencing token, which identifies outdated reports from agents. An
+    assignment is rejected if the scheduler's choice is no longer valid, and the result lists the reasons.
     """
 
     at: int = 0

@@ -6,10 +6,10 @@ from pistage.value import Tagged
 
 
 class ResumeTask(Tagged, tag="resume_task", since=4):
-    """Rerun the paused steps of a task, or only `step`. With `is_failed`, let the steps fail instead.
+    """Rerun the steps of a task that are paused for debugging, or let them fail if `is_failed` is set.
 
-    Rejected if no step is paused. Repeating a `request_key` has no effect, because the step may have paused again by
-    then.
+    `step` limits the command to one step. The command is rejected if no step is paused. A request that repeats an
+    earlier `request_key` is ignored, so that it cannot resume a step that has paused again.
     """
 
     at: int = 0

@@ -162,12 +162,13 @@ class RecordStatus(Tagged, tag="record_status", since=4):
 
 
 class IdentifyRepository(Tagged, tag="identify_repository", since=5):
-    """Record the Git provider's id for a repository, to detect whether another repository takes over the same URL.
+    """Record the Git provider's id for a repository, to detect whether another repository takes over the URL.
 
-    The first recorded id is never replaced. In the result, `standing` indicates whether the repository is still the
-    original one. `forge_id` is "" if refs are changing but the provider reports no id.
+    The first recorded id is never replaced. In the result, `standing` indicates whether the URL still leads to the
+    original repository. `forge_id` is the provider's id, or "" if refs are changing but the provider reports no id.
 
-    The command is rejected if the repository has changed since the leader read it, which `fence` detects.
+    `fence` identifies the version of the repository's record that the leader read. The command is rejected if the
+    record has changed since.
     """
 
     at: int = 0

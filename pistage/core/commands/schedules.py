@@ -95,9 +95,10 @@ class Fire(Frozen):
 
 
 class FirePlan(Frozen):
-    """A plan for the runs of one or more schedule occurrences in a `FireSchedules` command.
+    """The expanded pipeline (plan) to execute for one or more scheduled runs in a `FireSchedules` command.
 
-    `source` is the text of the pipeline file that it was made from, or "" if that is the file stored with the schedule.
+    `source` is the text of the pipeline file from which the plan was made. `source` is "" if the schedule already
+    stores that file.
     """
 
     plan: Plan
@@ -105,7 +106,11 @@ class FirePlan(Frozen):
 
 
 class FireSchedules(Tagged, tag="fire_schedules"):
-    """Process occurrences of schedules. Each can be rejected individually, for example if it was already processed."""
+    """Create the runs of schedules whose time has come, or record why a scheduled time gets no run.
+
+    Each entry of `fires` is the leader's decision for a scheduled time. An entry can be rejected individually, for
+    example if that time was already processed.
+    """
 
     at: int = 0
     plans: tuple[FirePlan, ...]

@@ -19,8 +19,8 @@ class PutSecret(Tagged, tag="put_secret", since=2):
     The command is rejected unless `secret` has the next version number, and is encrypted with either `new_key` or a
     stored data key.
 
-    A secret that is restricted to a repository or branch is suspended there if that name may have been reused.
-    `is_renewal` lifts these suspensions.
+    A secret can be restricted to a repository or branch. If the name of that repository or branch may have been reused,
+    its runs stop receiving the secret. Set `is_renewal` to let them receive the secret again.
     """
 
     at: int = 0
@@ -84,12 +84,10 @@ class TextOf(StrEnum):
 
 
 class StoredText(Frozen):
-    """A stored source text, such as a run's pipeline file, with its plaintext secrets redacted.
+    """A redacted replacement for a stored text, such as a pipeline file, that contained plaintext secrets.
 
-    It replaces the original.
-
-    `of` is the kind of record that holds the text, and `key` identifies the record. The key stops matching if the text
-    has changed in the meantime.
+    `of` is the kind of record that holds the original text, and `key` identifies that record. If the original has
+    changed in the meantime, the key no longer matches.
     """
 
     of: TextOf

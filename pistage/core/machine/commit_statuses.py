@@ -128,7 +128,7 @@ def note_cancelled(tx: Transaction, run_id: str) -> None:
 
 
 def record(tx: Transaction, command: c.RecordStatus) -> dict[str, object]:
-    """Record an attempt to post a commit status."""
+    """Record whether a run's commit status was posted to the Git provider, with the error if posting failed."""
     problem = command.problem[: limits.REASON_CHARS_MAX]
     if (shown := tx.db.execute(_WITH_OTHER_PROBLEM, (command.run_id, problem)).fetchone()) is not None:
         tx.subjects.append(Subject("repository", *shown))

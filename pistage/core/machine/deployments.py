@@ -196,9 +196,9 @@ def note_approval(tx: Transaction, key: TaskKey) -> bool:
 
     Return False if the task is not a deployment.
 
-    If it was unclear whether the deployment is newer than the environment's others, the approval is only an admin's
-    confirmation to go ahead. Such an approval is deleted, so that it gives the task no access to secrets and the task's
-    own approval can be requested next.
+    An admin must confirm a deployment that might be older than what the environment already runs. That confirmation is
+    also stored as an approval, and is deleted here. The confirmation thus gives no access to secrets, and the approval
+    that the pipeline file requires can be requested next.
     """
     if (row := tx.db.execute(_STATE, key.id).fetchone()) is None:
         return False

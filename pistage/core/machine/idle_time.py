@@ -40,8 +40,9 @@ def begin(tx: Transaction, run_id: str) -> None:
 
 
 def end(tx: Transaction, run_id: str, since: int) -> None:
-    """Stop measuring the time in which a run only waits for approval, and add the wait that started at `since` to its
-    total.
+    """End a run's wait for approval, and add the time since `since` to the run's total idle time.
+
+    Idle time is the time in which a run does nothing but wait for approval.
     """
     tx.db.execute(_END, {"run_id": run_id, "ms": max(0, tx.at - since)})
 

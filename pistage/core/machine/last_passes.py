@@ -92,9 +92,10 @@ UPDATE task_key SET files = 'incomplete' WHERE (run_id, position) IN (
 
 
 def record(tx: Transaction, task: TaskKey) -> None:
-    """Record this as the task's last success, against which its file patterns are later checked for having gone stale.
+    """Record that a task has just passed, as the baseline for detecting outdated file patterns.
 
-    Reusing an earlier result counts as a success. Only tasks of a commit or working tree are recorded.
+    A file pattern of the task is outdated if it matched files in the baseline run and later matches none. Reusing an
+    earlier result counts as passing. Only tasks that run on a commit or a local working tree are recorded.
     """
     if sum(tx.db.execute(statement, task.id).rowcount for statement in (_FOR_PATHS, _FOR_REUSE)):
         tx.db.execute(_FOR_ANY_REF, task.id)

@@ -168,7 +168,8 @@ class _Due(Frozen, kw_only=False):
 class _Subject(Frozen):
     """The run or schedule that a notification is about.
 
-    `occasions` lists what happened to it, in the terms that a notification's key `on` subscribes to, such as `failed`.
+    `occasions` names the events that occurred, such as `failed`. A pipeline file subscribes to these events with the
+    key `on`.
     """
 
     id: str
@@ -270,9 +271,10 @@ def _is_meant(tx: Transaction, about: _Subject) -> bool:
 
 
 def _due(pipeline: str, about: _Subject, receivers: dict[str, Receiver]) -> Iterator[_Due]:
-    """Yield the notifications that the pipeline file requests, then those for other subscribed channels.
+    """Yield the notifications to send about a run or schedule.
 
-    A channel that the file already notifies is not notified again.
+    Those that the pipeline file requests come first. Then each notification channel that subscribes to the pipeline
+    gets a notification, unless the file has already named that channel.
     """
     told: set[str] = set()
     for number, notify in enumerate(about.notifies):

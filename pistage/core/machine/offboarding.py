@@ -101,10 +101,10 @@ def _note_lapse(tx: Transaction, before: Account, after: Account, lost: list[Dep
 
 
 def _refuse_for_leaver(tx: Transaction, command: c.Command) -> None:
-    """Reject a command if the user who sent it lost the required role while the command was in flight.
+    """Raise PistageError `forbidden` if a command's sender has lost the required role since sending it.
 
-    Also reject a retry if the user who submitted the original run has lost their role, unless an editor requests the
-    retry.
+    A retry is also rejected if the user who submitted the original run may no longer start runs. Only an editor may
+    retry such a run.
     """
     match command:
         case c.SubmitRun() | c.SubmitRuns():

@@ -97,10 +97,11 @@ class AttemptTiming(Frozen, kw_only=False):
 
 
 class Outcome(Frozen):
-    """The result and side effects of applying a command. If `error` is set, the state is unchanged.
+    """The result and side effects of applying a Raft command. If `error` is set, the state is unchanged.
 
-    It is safe to lose `effects` and `changes` when the leader fails, because a new leader derives them from the state.
-    Losing `dropped` is also safe: each master compares its files with the state at startup and periodically.
+    The side effects need not survive a crash. A new leader derives the instructions for agents (`effects`) and the
+    scheduler updates (`changes`) from the state. Logs to delete (`dropped`) are found again too, because each master
+    compares its files with the state at startup and periodically.
     """
 
     value: Mapping[str, object] = field(default_factory=dict)

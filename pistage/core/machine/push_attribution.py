@@ -71,18 +71,18 @@ def of_pull_request(db: sqlite3.Connection, repository_id: str, about: PullReque
 
 
 def of_last_push(db: sqlite3.Connection, repository_id: str, ref: str, commit: str, at: int) -> Causes:
-    """Return who pushed `commit` to `ref`, considering only the last push.
+    """Return who made the push that moved `ref` to `commit`, ignoring earlier pushes to the ref.
 
-    Use this when the ref's previous commit is unknown, so that earlier pushes cannot be traced.
+    Use this function when the ref's previous commit is unknown, because earlier pushes cannot be traced then.
     """
     return _of_span(db, repository_id, RefSpan(ref=ref, before=UNTOLD, after=commit), at)
 
 
 def merge_causes(own: Causes, earlier: Causes) -> Causes:
-    """Combine the record of who pushed a commit (`own`) with that of earlier commits on the ref (`earlier`).
+    """Combine the record of who pushed a commit (`own`) with the record for earlier commits (`earlier`).
 
-    The result lists the accounts from both. It retains an earlier ref update only if some of its pushes are still
-    unknown, so that later reports can complete it.
+    The result lists the accounts from both records. A commit range from `earlier` is retained only if some pushes in
+    that range are still unknown, so that later reports from the Git provider can add them.
     """
     spans = tuple(dict.fromkeys((*own.spans, *(span for span in earlier.spans if not span.is_traced))))
     has_gap = own.has_gap or earlier.has_gap or len(spans) > _SPANS_MAX
@@ -113,11 +113,10 @@ def _of_span(db: sqlite3.Connection, repository_id: str, span: RefSpan, at: int)
 def _trace(
     db: sqlite3.Connection, repository_id: str, span: RefSpan, accounts: set[ForgeAccount], authors: set[ForgeAccount]
 ) -> bool:
-    """Find out who pushed the commits between `span.before` and `span.after`, and return whether all these pushes are
-    known.
+    """Collect the accounts whose pushes moved a ref from the commit `span.before` to `span.after`.
 
-    The recorded pushes are followed backwards from `span.after`. The accounts that pushed are added to `accounts`, and
-    the authors of merged pull requests to `authors`.
+    Return whether all of those pushes are known. The recorded pushes are followed backwards from `span.after`. The
+    accounts that pushed are added to `accounts`, and the authors of merged pull requests to `authors`.
     """
     is_pull_request, is_traced = span.ref.startswith(PULL_REQUESTS), False
     if is_pull_request:

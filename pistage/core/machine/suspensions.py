@@ -29,10 +29,10 @@ _RENEW: Final = "UPDATE suspension SET renewed_at = ? WHERE project = ? AND secr
 
 
 def suspend(tx: Transaction, repository_id: str, ref: str, reason: str) -> None:
-    """Stop giving secrets that are restricted to the branch `ref` to its runs, because its name may have been reused.
+    """Withhold the secrets that are restricted to the branch `ref`, because the branch name may have been reused.
 
-    If `ref` is "", do the same for secrets that are restricted to the whole repository. Each suspension is added to the
-    audit log.
+    Runs of that branch stop receiving those secrets. If `ref` is "", the secrets that are restricted to the whole
+    repository are withheld instead. Each affected secret gets an audit log entry.
     """
     if not ref or ref.startswith(BRANCHES):
         given = {"id": repository_id, "branch": ref.removeprefix(BRANCHES), "reason": reason}

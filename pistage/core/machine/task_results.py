@@ -1,10 +1,11 @@
 """Records the task results that let later runs skip a task.
 
-For `paths` filters, this is the latest run of each task. It is recorded when the run is created, and counts as a result
-once the task finishes, whether by running or by reuse. For `reuse`, it is each success, stored under its reuse key.
+For `paths` filters, the latest run of each task is recorded when that run is created. The record counts as a result
+once the task has finished, either by running or by reusing a result. For `reuse`, each success is recorded under its
+reuse key, a digest of the task's inputs.
 
-A record only refers to its run. It therefore becomes invalid if a user later opens a debug shell in that run, and is
-deleted with the run.
+A record holds only a reference to a run. The record therefore becomes invalid if a user later opens a debug shell in
+that run, and is deleted with the run.
 """
 
 from __future__ import annotations
@@ -114,13 +115,13 @@ DELETE FROM task_result WHERE key != '' AND ? = (
 
 
 def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None = None) -> None:
-    """Record a new run as the baseline for the `paths` filters of later runs, which skip tasks whose files have not
-    changed.
+    """Record a new run as the baseline with which the `paths` filters of later runs compare their files.
 
-    The run is recorded for each task that it does not skip. Nothing is recorded for a deleted ref.
+    A later run can skip a task whose files have not changed since the baseline. The baseline is recorded for each task
+    that the new run does not skip. Nothing is recorded for a deleted ref.
 
-    Two kinds of run never let a later run skip a task. One is the retry of an older run, which must not hide a later
-    failure and may have undone a later deployment. The other is a manual run, whose inputs differ from those of a push.
+    Two kinds of run never let a later run skip a task. The retry of an older run must not hide a later failure, and may
+    have undone a later deployment. A manual run has inputs that differ from those of a push.
     """
     if plan.git is None or not plan.fingerprints or (head := tx.db.execute(_WITH_HEAD, (run_id,)).fetchone()) is None:
         return
@@ -138,10 +139,10 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
 
 
 def note_skips(tx: Transaction, ref: str, commit: str, skipped: Iterable[Fingerprint]) -> None:
-    """Record on `ref` the earlier successes because of which `paths` filters skipped tasks for `commit`.
+    """Remember the earlier successful results that allowed `paths` filters to skip tasks for `commit`.
 
-    Later commits on the ref are compared with these copies. The copies remain when the default branch gets newer
-    results, which keeps the diffs small.
+    The results in `skipped` are copied to `ref`, as the baseline with which later commits on that ref are compared. The
+    copies remain when the default branch gets newer results, which keeps the diffs small.
     """
     tx.db.executemany(_RELIES, [{"ref": ref, "commit": commit} | _values_of(one) for one in skipped])
 
@@ -199,7 +200,7 @@ def note_end(tx: Transaction, task: TaskKey, state: State, observed: ObservedInp
 
 
 def forget_key(tx: Transaction, key: str, ref: str) -> int:
-    """Delete the results with this reuse key from one ref, and return how many were deleted."""
+    """Delete a Git ref's reusable task results for the input digest `key`, and return how many were deleted."""
     return tx.db.execute(f"{_WITH_KEY} AND ref = ?", (key, ref)).rowcount
 
 

@@ -29,12 +29,13 @@ IIF(EXISTS (SELECT 1 {_PINS}), json_array(
 
 
 def influencing_actions(unaccepted: str | None, task: str, *, is_isolated: bool = False) -> dict[str, str]:
-    """Return the registered actions that can influence `task` although no admin has accepted them.
+    """Return the actions (reusable pipelines) that can influence `task` but that no admin has accepted.
 
-    The result maps each action's name to its SHA-256. `task` may be a matrix.
+    The result maps each action's name to its SHA-256. `task` is the name of a task or matrix. `unaccepted` is JSON with
+    the run's unaccepted actions and its tasks, or None.
 
-    Set `is_isolated` when asking on behalf of an action inside the task that shares nothing with its caller. Other
-    tasks are then ignored, because they can only pass parameters to that action.
+    Set `is_isolated` to ask about an action that runs inside the task but shares nothing with its caller. Other tasks
+    are then ignored, because they can only pass parameters to that action.
     """
     if unaccepted is None:
         return {}

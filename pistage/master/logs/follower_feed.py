@@ -169,7 +169,7 @@ class FollowerFeed:
         self._sent_alone = ""
 
     def offer(self, run: ReplicatedRun) -> None:
-        """Schedule sending this follower the records that it lacks from a run's log."""
+        """Queue a run for replication, so that this follower is sent the missing part of the run's log."""
         self.due[run.run_id] = run
         self._has_due.set()
 

@@ -146,7 +146,7 @@ class ReplicationLeader:
         return max(run.found_count, run.replicated_count)
 
     def drop(self, run_ids: Sequence[str]) -> None:
-        """Stop replicating these runs, because their logs were dropped."""
+        """Stop sending the logs of these runs to other masters, because the logs were deleted."""
         for run_id in run_ids:
             self._feed_policy.forget(run_id)
             if (run := self._runs.get(run_id)) and run.is_idle and run_id not in self._to_survey:

@@ -247,7 +247,7 @@ def is_preceded_by(index: Path, number: int, expected: bytes) -> bool:
 
 
 def equal_count(ours: bytes, theirs: bytes) -> int:
-    """Return the number of leading records that are equal in both encoded sequences."""
+    """Return the length, in records, of the common prefix of two encoded log indexes."""
     if theirs.startswith(ours):
         return len(ours) // RECORD_BYTES
     starts = range(0, len(ours), RECORD_BYTES)

@@ -150,10 +150,10 @@ class OpenRun(Mutable, kw_only=False):
         self.term = term
 
     def take_new_blocks(self) -> bytes:
-        """Return the encoded summaries of newly completed groups of log index records, for writing to disk, and clear
-        them from memory.
+        """Return the log index summaries that have not been saved yet, encoded for writing to disk.
 
-        The records that they summarize must already be in the index file.
+        Each summary describes one complete group of index records. Those records must already be in the index file. The
+        returned summaries are removed from memory.
         """
         packed, number = b"", self.count // BLOCK_RECORDS - len(self.new_blocks)
         for block in self.new_blocks:

@@ -56,7 +56,7 @@ class AppendResult(Frozen, kw_only=False, not_compared="count"):
     - `missing`: how many of those bytes were omitted or lost, and so are not stored.
     - `is_gap`: the chunk started past the end of the stream.
     - `is_full`: a size limit was reached, so only the last part of the remaining output will be stored.
-    - `count`: once this many index records of the run are replicated, so is the stream up to `length`.
+    - `count`: how many of the run's index records must be replicated for the first `length` bytes to be replicated.
     """
 
     length: int
@@ -197,10 +197,10 @@ class OutputWriter:
         self.term = term
 
     def survey(self, term: int, run_ids: Sequence[str]) -> tuple[Extent, ...]:
-        """Report to the leader of Raft term `term` how much of each run's log this master has: the number of index
-        records, and the term of the last one.
+        """Return how much of each run's log this master has, so that the leader can find the most complete copy.
 
-        This master first promises durably to reject the leaders of earlier terms.
+        Each result holds the number of index records, and the Raft term of the last record. `term` is the leader's
+        term. Before answering, this master records on disk that it rejects the leaders of earlier terms.
         """
         self.promise(term)
         known = (run_id for run_id in run_ids if ids.is_id(run_id))
@@ -378,7 +378,7 @@ class OutputWriter:
                     file.write(run.take_new_blocks())
 
     def _sync(self, fds: Sequence[int]) -> None:
-        """Sync files in parallel, so that the file system writes one journal entry for all of them."""
+        """Flush files to disk in parallel, so that the file system can commit them in one journal write."""
         if len(fds) == 1:
             os.fdatasync(fds[0])
             return
@@ -439,7 +439,10 @@ class OutputWriter:
         self._close_below(self._directory / run_id)
 
     def has_open(self, run_id: str) -> bool:
-        """Return whether the run has cached state or open files that `close_run` would release."""
+        """Return whether the log writer has files open for a run, or has the run's state in memory.
+
+        `close_run` releases both.
+        """
         return run_id in self._runs or bool(self._files and self._open_below(self._directory / run_id))
 
     def _close_below(self, directory: Path) -> None:

@@ -38,14 +38,14 @@ DELETE FROM linked_account WHERE user = ? AND provider = ? AND ? IN ('', account
 
 
 def users_of(db: sqlite3.Connection, *, forge_url: str, account_id: str | int | None, login: str) -> frozenset[str]:
-    """Return the names of all users who might own this Git provider account.
+    """Return the names of all users who might own a Git provider account.
 
-    The id or the login may be empty if unknown.
+    The result may include too many users, so use it only to exclude users, never to grant access. `account_id` or
+    `login` may be empty if unknown.
 
-    This includes users linked to the id, also through single sign-on at that provider, and users whose name, former
-    name or linked login matches the login. Matching ignores case, the domain of an email address, and the numeric
-    suffix that releases up to 0.3 added. The result may include too many users, so use it only to exclude users, never
-    to grant access.
+    A user matches by id if they are linked to `account_id`, directly or through single sign-on at that provider. A user
+    matches by name if `login` equals their name, a former name or a linked login. That comparison ignores case, the
+    domain of an email address, and the numeric suffix that releases up to 0.3 added.
     """
     place, known_id = provider_of(forge_url).partition("://")[2], str(account_id or "")
     asked = {"place": place, "id": known_id, "subject": f"{place} {known_id}".lower(), "login": login.lower()}
@@ -83,8 +83,8 @@ def link(tx: Transaction, command: c.LinkAccount) -> None:
 def note(tx: Transaction, user: str, provider: str, account_id: str, login: str) -> None:
     """Link an account at a Git provider or single sign-on provider to a user, unless the link exists.
 
-    Raise PistageError `conflict` if the user has too many links. Old links are never evicted instead, because a user
-    could then hide an account by logging in under many new names.
+    Raise PistageError `conflict` if the user has too many links. Evicting old links would be unsafe: a user could then
+    hide one of their accounts by logging in under many new names.
     """
     tx.db.execute(_LINK, (user, provider_of(provider), account_id, login.lower(), tx.at))
     count = tx.db.execute("SELECT COUNT(*) FROM linked_account WHERE user = ?", (user,)).fetchone()[0]

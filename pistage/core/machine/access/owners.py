@@ -122,10 +122,10 @@ class Dependent(Frozen, kw_only=False):
 
 
 def stopped_dependents(found: Iterable[Sequence[Any]], before: Account, after: Account | None) -> list[Dependent]:
-    """Return the objects, such as schedules and webhooks, that stop working because their creator loses a role.
+    """Return a user's schedules, webhooks and other objects that stop working when the user loses a role.
 
-    `found` holds the user's rows of the `DEPENDENTS` query. `before` and `after` are the user's account before and
-    after the change; `after` is None if the user is removed.
+    `found` lists the candidate objects, as rows of the `DEPENDENTS` query. `before` is the user's current account.
+    `after` is the account with the reduced roles, or None if the user is removed.
     """
     return [
         one
@@ -177,10 +177,10 @@ def disown(tx: Transaction, name: str) -> None:
 
 
 def move(tx: Transaction, name: str, new: str, also: Sequence[str] = ()) -> None:
-    """Replace the user name `name` with `new` wherever the user owns an object or is known to have seen its credential.
+    """Transfer a user's objects, such as schedules and webhooks, from the user name `name` to `new`.
 
-    The name is also replaced in the `approved_by` lists of secrets. `also` lists further database columns to update, as
-    `table.column`.
+    The name is also replaced in the lists of users who have seen a credential, and in the approver lists of secrets
+    (`approved_by`). `also` lists further database columns to update, as `table.column`.
     """
     for table, column in (one.split(".") for one in (*OF_DEPENDENT, *OF_SETTING, *also)):
         tx.db.execute(f"UPDATE {table} SET {column} = ? WHERE {column} = ?", (new, name))

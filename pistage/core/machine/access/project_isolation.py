@@ -1,7 +1,7 @@
 """Tracks whether projects are isolated, with separate external volumes, networks and queue counts.
 
-Isolation starts when the first user or project is added by a command. Until then, the projects in the masters'
-configuration share these resources, because their pipeline files may rely on that.
+Isolation starts when a Raft command adds the first user or project. Until then, the only projects are those in the
+masters' configuration. These projects share the resources, because their pipeline files may rely on the sharing.
 """
 
 from __future__ import annotations

@@ -142,7 +142,11 @@ def set_agent_projects(tx: Transaction, agent_id: str, projects: Iterable[str] |
 
 
 def remove(tx: Transaction, command: c.RemoveAgent) -> dict[str, object]:
-    """Remove an agent. Its attempts remain in their runs, and it has the same projects if it registers again."""
+    """Remove an agent from the cluster, and return the ids of the attempts that are lost as a result.
+
+    The agent's past attempts remain in the history of their runs. Its assignment to projects is retained, in case the
+    agent registers again.
+    """
     row = tx.db.execute("SELECT name, epoch FROM agent WHERE id = ?", (command.agent_id,)).fetchone()
     if row is None:
         raise _unknown(command.agent_id)

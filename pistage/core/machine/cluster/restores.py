@@ -122,7 +122,10 @@ def cancel_unfinished(db: sqlite3.Connection, index: int, at: int, *, is_all: bo
 
 
 def note_archived(db: sqlite3.Connection, run_id: str, url: str, place: str) -> None:
-    """Record in a state that is being restored from a backup that a run's logs were archived after that backup."""
+    """Add the archive location of a run's logs to a state database that is being restored from a backup.
+
+    The backup lacks this location if the logs were archived after the backup was taken.
+    """
     row = (run_id, url, place, meta.position(db).at)
     db.execute("INSERT INTO archived (run_id, url, place, at) VALUES (?, ?, ?, ?)", row)
 

@@ -1,7 +1,10 @@
-"""The part of the state machine that handles Git repositories and environments.
+"""The part of the state machine that handles Git repositories and deployment environments.
 
 `commands` dispatches to `setup` (Git providers and repositories), `heads` (ref updates), `identities` (repository ids
 and pushes) and `file_schedules`. `head_runs` creates the runs for a ref update, and `rows` loads repositories.
-`environments` applies deployment verdicts. See docs/internals/decisions/0025-repositories.md and
-docs/internals/decisions/0033-environments.md.
+
+`environments` stores environments, and applies the leader's decision on whether each waiting deployment may proceed,
+must wait longer, or is stopped.
+
+See docs/internals/decisions/0025-repositories.md and docs/internals/decisions/0033-environments.md.
 """

@@ -156,10 +156,10 @@ def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
 
 
 def _advance(tx: Transaction, own: _Deployment, verdict: c.DeploymentVerdict) -> DeploymentState:
-    """Move a deployment that the leader has allowed towards starting, and return its new state.
+    """Start a deployment that the leader has allowed, or make it wait. Return the deployment's new state.
 
-    The deployment stops at the first thing that it must wait for: an admin's confirmation that it is the newest, its
-    own approval, or the environment's lock. If nothing blocks it, it takes the lock and starts.
+    A deployment can wait for three things, in this order: an admin's confirmation that no newer version is deployed,
+    the task's approval, and the environment's lock.
     """
     key, row = own.key, tx.db.execute(_LAST, own.place).fetchone()
     last = None if row is None else _Deployment(*row)

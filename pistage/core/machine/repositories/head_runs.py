@@ -57,9 +57,9 @@ def _cancel_older(tx: Transaction, repository: StoredRepository, move: c.HeadMov
 
     Runs of the default branch are never cancelled.
 
-    A run that a push to the pull request's branch started is cancelled only if the newer commit runs the same pipeline
-    file. It is not cancelled when the pull request is closed, because any user who can read the repository can open and
-    close one.
+    Runs that were triggered by a push to the pull request's branch follow stricter rules. A newer commit cancels such a
+    run only if that commit runs the same pipeline file. Closing the pull request does not cancel such a run, because
+    any user who can read the repository can open and close a pull request.
     """
     files = {run.plan.git.file for run in move.runs if run.plan.git is not None}
     about = (repository.project, repository.id, BRANCHES + repository.default_branch)

@@ -124,11 +124,10 @@ def _put(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Non
 
 
 def _claim_skips(tx: Transaction, repository: StoredRepository) -> None:
-    """After a restore, post the commit statuses again for pipeline files that were skipped because they had already
-    passed.
+    """After a restore from backup, post the commit statuses of skipped pipeline files again.
 
-    Each status comes from the earlier run that passed. This is needed because a run that started after the backup, and
-    is now lost, may have left the status pending.
+    These files were skipped because an earlier run had already passed, and that run provides the status. A run that
+    started after the backup, and is now lost, may have left the status pending at the Git provider.
     """
     for ref, commit, pull_request, file, run_id in tx.db.execute(_RELIED_ON, (repository.id,)).fetchall():
         git = GitFacts(

@@ -55,12 +55,13 @@ def carry_out(tx: Transaction, command: c.IdentityCommand) -> dict[str, object]:
 
 
 def note_deletion(tx: Transaction, repository: StoredRepository, ref: str, at: int | None = None) -> None:
-    """Record that a ref was deleted, so that a new ref with the same name inherits nothing.
+    """Record that a Git ref was deleted, so that a new ref with the same name inherits nothing.
 
-    Secrets that are restricted to the ref are suspended for it, and its reusable results and caches are invalidated.
+    Runs of that name stop receiving the secrets that were restricted to the ref. The ref's caches and reusable task
+    results are invalidated.
 
-    `at` is the deletion time if it comes from the Git provider's history. Nothing is invalidated if that deletion is
-    already known, or happened before the ref's current commit arrived.
+    Pass the deletion time `at` if the deletion was found in the Git provider's history. Such a deletion invalidates
+    nothing if it is already known, or happened before the ref's current commit arrived.
     """
     if at is None or tx.db.execute(_IS_NEWS, (repository.id, ref, at)).fetchone() is not None:
         suspensions.suspend(tx, repository.id, ref, f"{ref_text(ref)} was deleted or renamed")
@@ -70,10 +71,10 @@ def note_deletion(tx: Transaction, repository: StoredRepository, ref: str, at: i
 
 
 def note_default_branch(tx: Transaction, repository: StoredRepository, name: str) -> None:
-    """Treat the repository's old default branch as deleted if it appears to have been renamed to `name`.
+    """Detect a rename of the default branch to `name`, and record the old branch as deleted in that case.
 
-    A rename is assumed if the default branch changes to a branch that is not known yet. The old name is then free to be
-    reused.
+    A rename is assumed if the new default branch is not a known branch yet. Anyone could then create a branch with the
+    old name, and that branch must inherit nothing.
     """
     former = repository.default_branch
     if former and name not in {"", former} and not tx.db.execute(_HEAD_AT, (repository.id, BRANCHES + name)).fetchone():
@@ -100,10 +101,10 @@ def _identify(tx: Transaction, repository: StoredRepository, command: c.Identify
 
 
 def _note(tx: Transaction, repository: StoredRepository, push: Push) -> bool:
-    """Record which account pushed a commit to a ref, and return whether that was not known before.
+    """Record which account pushed a commit to a ref, and return whether this information is new.
 
-    Existing runs of the commit that do not name who pushed get the account's login. A push that deletes the ref is
-    recorded as a deletion, and gives False.
+    If runs of the commit already exist without a known pusher, the account's login is added to those runs. If the push
+    deleted the ref, record the deletion and return False.
     """
     if not push.after:
         note_deletion(tx, repository, push.ref, push.at)

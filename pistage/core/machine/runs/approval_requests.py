@@ -203,9 +203,10 @@ def review_all(tx: Transaction, project: str, repository_id: str, refs: Collecti
 
 
 def _late_message(db: sqlite3.Connection, task: Task, first: TaskKey) -> str:
-    """Return the evaluated message of a task's approval request, or "" if the message is not a runtime expression.
+    """Return the message for a task's approvers, if the message is a template evaluated during the run.
 
-    The value is read from `first`, which is the task itself or one of its matrix jobs.
+    Return "" for any other message. `first` identifies the task that stores the evaluated text: `task` itself or, for a
+    matrix, one of its jobs.
     """
     row = db.execute(_LATE, first.id).fetchone()
     values = zip(task.late, json.loads(row[0]) if row else (), strict=False)

@@ -61,7 +61,11 @@ def store_artifact(tx: Transaction, event: c.ArtifactStored, *, run_id: str, tas
 
 
 def store_cache(tx: Transaction, event: c.CacheStored, *, run_id: str) -> None:
-    """Record a cache for later runs. Caches of debugged runs, manual runs and deleted refs are ignored."""
+    """Record a cache that a task has uploaded, so that later runs can restore the cache.
+
+    Nothing is recorded if the run was started manually, if a user opened a debug shell in the run, or if the run's Git
+    ref was deleted.
+    """
     if load_mark(tx.db, run_id) is not None or tx.db.execute(_IS_MANUAL, (run_id,)).fetchone():
         return
     owner = cache_owner(tx.db.execute(OWNER_OF_ATTEMPT, (event.attempt_id,)).fetchone())

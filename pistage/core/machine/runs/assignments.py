@@ -45,7 +45,10 @@ SELECT id, state FROM agent WHERE id = (SELECT {COLOCATION_AGENT} FROM (SELECT ?
 
 
 def assign(tx: Transaction, command: c.AssignTasks) -> dict[str, object]:
-    """Apply each assignment that is still valid. In the result, `refused` maps rejected attempts to reasons."""
+    """Assign queued tasks to the agents that the scheduler chose, unless a choice is no longer valid.
+
+    In the result, `refused` maps the attempt id of each rejected assignment to the reason.
+    """
     rooms: dict[str, _Room] = {}
     gangs: dict[tuple[str, str], str | None] = {}
     projects: dict[str, RemainingQuota] = {}
@@ -75,11 +78,11 @@ class _Room:
         self.given_to: list[str] | None = None if projects is None else json.loads(projects)
 
     def refuse_unless_free(self, epoch: int, wanted: tuple[int, int, int]) -> None:
-        """Raise PistageError `conflict` unless the agent can take a task that requests `wanted`: millicores, bytes of
-        memory, and GPUs.
+        """Raise PistageError `conflict` unless the agent can take another task.
 
-        The agent must be up, not draining, and have these resources free. It must also still have the given `epoch`,
-        which changes when it restarts or returns after being lost.
+        `wanted` is the task's request: CPU in millicores, memory in bytes, and the number of GPUs. The agent must be
+        up, not draining, and have these resources free. The agent must also still have the given `epoch`, a counter
+        that increases when the agent restarts or returns after being lost.
         """
         agent = self._agent
         if agent is None or agent[0] != epoch or agent[1] != "up" or agent[2]:

@@ -104,11 +104,15 @@ def _apart_by(
     gated_source: str | None = None,
     doubted_run: str | None = None,
 ) -> dict[str, object]:
-    """Return the security properties that separate this task's caches from those of other tasks of its pipeline.
+    """Return the extra parts of a task's cache identity that protect privileged tasks from cache poisoning.
 
-    Two tasks share caches only if these properties are equal. For an approved task, they include the approver and the
-    approved secrets, because an editor can approve their own task. In a submitted run with an approval, the other tasks
-    can pass files to the approved task. They therefore share caches only with runs of an identical pipeline file.
+    Two tasks of a pipeline share caches only if these parts are equal. One part lists the actions that influence the
+    task although no admin has accepted them.
+
+    An approved task adds its approver and its secrets, because an editor can approve their own task.
+
+    In a submitted run that contains an approval, the other tasks can pass files to the approved task. These other tasks
+    therefore share caches only with runs of an identical pipeline file.
     """
     secrets = sorted({use.name for use in secret_uses_of(task, None) if ":" not in use.name})
     parts = {

@@ -86,7 +86,10 @@ def _failed(states: Mapping[str, State], needs: Mapping[str, Sequence[str]]) -> 
 
 
 def _held(states: Mapping[str, State], needs: Mapping[str, Sequence[str]]) -> Set[str]:
-    """Return the cancelled tasks that depend, directly or indirectly, on a task that has not finished yet."""
+    """Return the cancelled tasks that still block their dependents, because an upstream task is unfinished.
+
+    For example, if C needs B, B needs A, and B is cancelled while A runs, then C must still wait for A.
+    """
     if State.CANCELLED not in states.values():
         return frozenset()
     unended = [name for name, state in states.items() if not state.is_terminal]

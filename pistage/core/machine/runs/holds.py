@@ -91,7 +91,7 @@ def end_with_attempt(tx: Transaction, attempt_id: str) -> None:
 
 
 def drain(tx: Transaction, agent_id: str) -> None:
-    """Fail all paused steps on an agent that is being drained."""
+    """Fail the steps that are paused for debugging on an agent, because the agent is being drained."""
     for hold in _holds(tx, _OF_AGENT, agent_id):
         _order(tx, hold, HoldOutcome.DRAINED)
 

@@ -47,10 +47,10 @@ class Starters(Frozen, kw_only=False):
 
 
 def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: bool = False) -> Starters:
-    """Return the users who caused a run (its initiators), and who therefore cannot be its independent approver.
+    """Return the users who caused a run, so that approval rules can stop them from approving their own run.
 
-    Set `is_of_fork` if the approval is for running a fork's commit. Only the pull request's author then counts. The
-    user who added a repository owns its runs, but is not their initiator.
+    If the approval is for running a fork's commit, set `is_of_fork`: only the pull request's author then counts. Adding
+    a repository makes a user the owner of the repository's runs, but does not count as causing them.
     """
     owner, earlier_owners, kind, facts = db.execute(_STARTED, (run_id,)).fetchone()
     names, logins = {owner, *json.loads(earlier_owners or "[]")}, set()
@@ -79,10 +79,10 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: boo
 
 
 def causes_of(db: sqlite3.Connection, run_id: str) -> Causes | None:
-    """Return what is known so far about the pushes that caused a run, including the accounts that made them.
+    """Return the Git pushes known to have caused a run, with the accounts that made those pushes.
 
-    A webhook run without such a record counts as caused by an unknown account. Return None if only Pistage users caused
-    the run, or if the cluster does not record pushes yet.
+    If no pushes are recorded for a run that a webhook started, the result states that an unknown account caused the
+    run. Return None if only Pistage users caused the run, or if the cluster does not record pushes yet.
     """
     if command_version(db) < versions.PUSHES_SINCE:
         return None
@@ -122,7 +122,10 @@ def note_schedule(tx: Transaction, run_id: str, name: str) -> None:
 
 
 def note_manual_start(tx: Transaction, run_id: str) -> None:
-    """Record the accounts that pushed a manual run's commit as initiators, as well as the user who started it."""
+    """Record that the accounts which pushed a manual run's commit are among those who caused the run.
+
+    Like the user who started the run, these accounts then cannot be the run's independent approver.
+    """
     _, _, repository_id, ref, commit, _ = tx.db.execute(_CAUSES, (run_id,)).fetchone()
     note_causes(tx, run_id, pushes.of_past_commit(tx.db, repository_id, ref, commit))
 

@@ -94,10 +94,10 @@ def delete_retention(tx: Transaction, command: c.DeleteRetention) -> dict[str, o
 
 
 def drop(tx: Transaction, command: c.DropOutput) -> dict[str, object]:
-    """Mark the logs of the command's runs as deleted.
+    """Mark the logs of the runs that the command lists as deleted, so that every master removes the files.
 
-    A run is skipped if it has changed since the leader chose it for deletion. The result lists the runs that were
-    marked under `dropped`.
+    A run is skipped if it has changed since the leader chose its logs for deletion. In the result, `dropped` lists the
+    runs that were marked.
     """
     for one in command.drops:
         for (output_bytes,) in tx.db.execute(_DROP, (tx.at, one.reason, one.run_id)).fetchall():

@@ -133,9 +133,9 @@ class _Demands:
 
 
 def demand_with(db: sqlite3.Connection, key: TaskKey, constraints: tuple[Constraint, ...]) -> str | None:
-    """Return a task's requirements on an agent as JSON, with the label `constraints` added to those in the run's plan.
+    """Return, as JSON, what a task requires of an agent once the label `constraints` are added.
 
-    Return None if the stored plan is corrupt.
+    The other requirements come from the run's stored plan. Return None if that plan is corrupt.
     """
     rows = db.execute(_SPECS_OF_GANG, (key.run_id, key.position)).fetchall()
     tasks: dict[int, Task | None] = {position: codec.from_json_or_none(Task, spec) for position, spec in rows}

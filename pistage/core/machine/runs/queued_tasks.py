@@ -62,9 +62,9 @@ def expiry(ready_at: int, timeout_ms: int | None) -> int | None:
 
 
 def announce(tx: Transaction, run_id: str, position: int, *, not_before: int = 0) -> None:
-    """Inform the scheduler about a queued task, which it must not start before the time `not_before`.
+    """Hand a queued task to the scheduler, optionally with the earliest time at which the task may start.
 
-    That time is not stored, so after a change of leader the task may start earlier.
+    That time, `not_before`, is held only in memory. A new leader may therefore start the task earlier.
     """
     row = tx.db.execute(WAITING + " WHERE task.run_id = ? AND task.position = ?", (run_id, position)).fetchone()
     tried_on = _tried_on(tx.db, run_id, position) if row[-1] else ()

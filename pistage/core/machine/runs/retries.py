@@ -136,10 +136,10 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
 
 
 def _skip_beside_rollback(tx: Transaction, rollback: TaskKey | None, others: list[TaskKey]) -> None:
-    """Skip the tasks in `others`, which deploy to other environments, so that a rollback run changes only its own.
+    """Skip a rollback run's deployments to other environments, so that only one environment is changed.
 
-    `rollback` is the task that rolls back. A skipped deployment that this task depends on counts as a satisfied
-    dependency, so that the rollback can run. The other skipped deployments do not.
+    `rollback` is the task that performs the rollback, and `others` are the tasks to skip. If the rollback task depends
+    on a skipped task, that dependency counts as satisfied. The remaining skipped tasks do not satisfy their dependents.
     """
     if rollback is None:
         return
@@ -178,10 +178,10 @@ def _set_hold(tx: Transaction, command: c.RetryRun) -> None:
 
 
 def _split_again(tx: Transaction, command: c.RetryRun) -> list[int]:
-    """Return the positions of the matrix tasks for which a retry can use the same matrix jobs as the original run.
+    """Return the positions of the matrix tasks whose jobs a retry can copy from the original run.
 
-    A matrix qualifies if none of its dependencies runs again: each is carried over or skipped by the plan. Other
-    matrices must be expanded into jobs again.
+    The jobs can be copied only if no dependency of the matrix runs again. Each dependency must either retain its
+    earlier result or be skipped by the plan. Other matrices must be expanded into jobs again.
     """
     settled = {*command.kept, *(name for (name,) in tx.db.execute(_PLANNED_SKIPS, (command.retry_of,)).fetchall())}
     rows = tx.db.execute(_MATRICES, (command.retry_of,)).fetchall()

@@ -93,9 +93,7 @@ class _TaskRow(NamedTuple):
 
     @property
     def is_split(self) -> bool:
-        """Return whether this is a matrix task whose jobs have been created, and which is waiting for them to
-        finish.
-        """
+        """Return whether this task is a matrix that has been expanded into jobs and is waiting for those jobs."""
         return self.legs_max is not None and self.late_state == "known" and self.state == State.PENDING
 
 
@@ -151,7 +149,8 @@ def _state_for_others(state: State, may_fail: int | None) -> State:
 def _settle_matrix(tx: Transaction, key: TaskKey, may_fail: int | None) -> State:
     """Finish a matrix task if all its jobs have finished, or else queue as many of its jobs as may run now.
 
-    Return the state that the tasks which depend on the matrix should act on. It takes `may_fail` into account.
+    Return the state of the matrix as dependent tasks should see it. That state can differ from the real one if the
+    matrix is allowed to fail (`may_fail`).
     """
     ended = matrix.end_of(tx, key)
     if ended is None:

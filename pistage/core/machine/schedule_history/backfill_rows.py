@@ -48,6 +48,9 @@ def save(tx: Transaction, record: Backfill) -> None:
 
 
 def stop(tx: Transaction, schedule_id: str, reason: str) -> None:
-    """Stop a running backfill from starting more runs. Runs that it has already started continue."""
+    """Stop a schedule's backfill, which runs the schedule for past dates, from starting more runs.
+
+    Runs that have already started continue.
+    """
     if (record := load(tx.db, schedule_id)) is not None and record.state is BackfillState.RUNNING:
         save(tx, replace(record, state=BackfillState.STOPPED, reason=reason))

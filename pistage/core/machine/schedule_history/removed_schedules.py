@@ -101,10 +101,9 @@ def identity_of(name: str, definition: str, spec: str, repository_id: str | None
 
 
 def keep(tx: Transaction, schedule_id: str) -> None:
-    """Preserve the history of a schedule that is about to be deleted, so that a schedule that replaces it can inherit
-    it.
+    """Save a schedule's history before the schedule is deleted, so that a successor can inherit the history.
 
-    Only the most recently removed schedules of each project are preserved.
+    Each project retains the histories of only its most recently deleted schedules.
     """
     sql = "SELECT name, definition, spec, repository_id, source FROM schedule WHERE id = ?"
     identity = codec.to_json(ScheduleIdentity, identity_of(*tx.db.execute(sql, (schedule_id,)).fetchone()))
@@ -129,8 +128,8 @@ def find(tx: Transaction, project: str, identity: ScheduleIdentity) -> str | Non
 def revive(tx: Transaction, schedule_id: str) -> str:
     """Copy a removed schedule's counters to the new schedule that inherits its id and history.
 
-    If the same command removed the old schedule, the schedule was only renamed. In that case, return the reason why it
-    was paused, if it was. Otherwise return "".
+    If a paused schedule was only renamed, return the reason for the pause, so that the caller can preserve the pause.
+    Otherwise return "". A rename is assumed if the current command also removed the old schedule.
     """
     tx.db.execute(_REVIVE, (schedule_id, tx.at))
     ((removed_at, paused_reason),) = tx.db.execute(_DELETE, (schedule_id,)).fetchall()

@@ -51,10 +51,10 @@ def is_due_key(run_id: str) -> bool:
 
 
 def hand_over(tx: Transaction, former: str, run_id: str) -> None:
-    """Make the new downstream run `run_id` count towards the result of a schedule occurrence, in place of `former`.
+    """Make the downstream run `run_id` replace `former` in the overall result of a scheduled execution.
 
-    `former` is the id of the run that it retries, or the placeholder id that was used until the run was created. The
-    records of runs further downstream are deleted.
+    For a retry, `former` is the id of the original run. Otherwise `former` is the placeholder id that was used while
+    the downstream run did not exist yet. Runs further downstream of `former` no longer count towards the result.
     """
     for schedule_id, nominal, path in tx.db.execute(_HAND_OVER, (run_id, former, is_due_key(former))).fetchall():
         tx.db.execute(_DELETE_BELOW, (schedule_id, nominal, f"{path}/"))
@@ -64,13 +64,14 @@ def hand_over(tx: Transaction, former: str, run_id: str) -> None:
 def note_end(
     tx: Transaction, run_id: str, state: str, afters: Sequence[tuple[str, bool]]
 ) -> tuple[TimeKey, str] | None:
-    """Record that a scheduled run, or a run downstream of it, has finished.
+    """Record a finished run as part of the overall result of one scheduled execution (an occurrence).
 
-    `afters` lists the `after` triggers that the run activated, each with True if it will start a run or False if it
-    failed.
+    The run is either the scheduled run itself, or a downstream run that an `after` trigger started. `afters` has a pair
+    for each `after` trigger that the finished run activated: the trigger's id, and True if the trigger will start a run
+    or False if the trigger failed.
 
-    Return the schedule occurrence that the run belongs to, and the combined result of that occurrence's runs so far.
-    Return None if the run belongs to no occurrence.
+    Return the occurrence's key and the combined state of its runs so far. Return None if the run belongs to no
+    occurrence.
     """
     if (place := tx.db.execute(_PLACE, (run_id,)).fetchone()) is None:
         return None

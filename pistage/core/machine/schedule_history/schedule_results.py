@@ -72,19 +72,20 @@ _ADOPT: Final = (
 
 
 def refuse_if_running(tx: Transaction, time: ScheduledTime | None) -> None:
-    """Raise PistageError `conflict` if a new run for the past scheduled time `time` would overlap with another run.
+    """Raise PistageError `conflict` if a new run for a past scheduled time would duplicate another run's work.
 
-    Two runs that process the same time interval could write the same data concurrently.
+    Each scheduled run processes the data of one time interval, such as a day. Two runs whose intervals overlap could
+    write the same data concurrently.
     """
     if reason := reason_to_wait(tx, time):
         raise PistageError(Code.CONFLICT, reason, hint="wait for it, or cancel it")
 
 
 def reason_to_wait(tx: Transaction, time: ScheduledTime | None) -> str:
-    """Return why a new run for the scheduled time `time` must not start yet, or "" if it may start.
+    """Return why a new run for the scheduled time `time` must not start yet, or "" if the run may start.
 
-    It must not start while another run for that time is unfinished. Nor may it start if the time interval that it would
-    process overlaps one that another run has covered.
+    The new run must wait while another run for the same scheduled time is unfinished. Each scheduled run processes the
+    data of one time interval, and the new run's interval must not overlap the interval of another run.
     """
     if time is None:
         return ""

@@ -86,7 +86,10 @@ def put(tx: Transaction, command: c.PutAfter) -> dict[str, object]:
 
 
 def delete(tx: Transaction, command: c.DeleteAfter) -> dict[str, object]:
-    """Delete an `after` trigger with its due runs and its history."""
+    """Delete an `after` trigger, which runs one pipeline when another finishes, and the trigger's history.
+
+    Downstream runs that the trigger has not created yet are never created.
+    """
     known = _id_of(tx, command.project, command.definition)
     if known is None:
         raise PistageError(Code.NOT_FOUND, f"{command.definition!r} comes after nothing", hint="see pistage after ls")
@@ -103,9 +106,10 @@ def delete(tx: Transaction, command: c.DeleteAfter) -> dict[str, object]:
 
 
 def fire(tx: Transaction, command: c.FireAfters) -> dict[str, object]:
-    """Create the downstream runs that an `after` trigger has yet to start for finished upstream runs.
+    """Create the downstream runs that an `after` trigger owes to upstream runs that have finished.
 
-    The result has one string for each under `verdicts`: "" if it was processed, or else the reason why not.
+    In the result, `verdicts` has one string for each upstream run in the command: "" if that run was processed, or else
+    the reason for rejecting it.
     """
     draft = None if command.plan is None else draft_of(tx, command.plan)
     verdicts = []

@@ -48,10 +48,10 @@ def refused(tx: Transaction, draft: Draft, refusal: str) -> Draft:
 def fail_unless_authorized(
     tx: Transaction, project: str, maker: str, draft: Draft, trigger: tuple[DependentKind, str] | None = None
 ) -> Draft:
-    """Make the run that a trigger is about to start fail if the trigger's creator (`maker`) has lost the required role.
+    """Return the run to create for a trigger: `draft`, or a failing run if the trigger is not authorized.
 
-    `draft` is the prepared run. Return it unchanged if the creator is still authorized, or else a replacement that
-    fails immediately.
+    `draft` is the prepared run. A trigger, such as a schedule or webhook, is authorized only while its creator, the
+    user `maker`, still has the required role. The replacement run fails immediately.
     """
     refusal = refusal_of(tx, project, maker, trigger)
     return refused(tx, draft, refusal) if refusal else draft

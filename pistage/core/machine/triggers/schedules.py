@@ -215,9 +215,10 @@ def enable(tx: Transaction, command: c.EnableSchedule) -> dict[str, object]:
 
 
 def fire(tx: Transaction, command: c.FireSchedules) -> dict[str, object]:
-    """Apply the leader's decisions on due occurrences of schedules, and create their runs.
+    """Create the runs of schedules whose time has come, following the leader's decisions in the command.
 
-    The result has one string for each occurrence under `verdicts`: "" if it was processed, or else the reason why not.
+    In the result, `verdicts` has one string for each decision: "" if the decision was applied, or else the reason for
+    rejecting it.
     """
     drafts = [draft_of(tx, one.plan) for one in command.plans]
     sources = [one.source for one in command.plans]

@@ -19,10 +19,11 @@ Key = tuple[int, StreamKey]  # source and stream
 
 
 class LineSpan(Frozen, kw_only=False):
-    """A log line without its newline: `length` stored bytes of a stream, starting at file offset `place`.
+    """One log line, described by its location in a stream's file, and optionally with its content.
 
-    `record` is the index record that holds the end of the line. `data` is None if the line must be read from the file.
-    `is_open` means that the line is not terminated by a newline.
+    The line starts at the file offset `place` and has `length` bytes, not counting the newline. `data` is the content,
+    or None if the content must be read from the file. `record` is the log index record that holds the end of the line.
+    `is_open` means that no newline terminates the line.
     """
 
     number: int
@@ -74,9 +75,10 @@ class LineSplitter:
         return found
 
     def set_line_starts(self, source: int, line_starts: Mapping[StreamKey, LineStart]) -> None:
-        """Set where the current line of each log stream starts, when reading starts in the middle of those streams.
+        """Register the partial lines that precede the read position, so that these lines are returned whole.
 
-        `source` is the index of the run that holds the streams.
+        `line_starts` gives the start of the current line of each log stream. A reader may combine the logs of several
+        runs, and `source` is the list position of the run that holds these streams.
         """
         for key, line_start in line_starts.items():
             self._open_lines[source, key] = _OpenLine(

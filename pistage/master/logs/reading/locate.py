@@ -95,9 +95,10 @@ class SelectionLayout:
     # --- positions ----------------------------------------------------------------------------------------------
 
     def find(self, unit: OutputUnit, number: int) -> tuple[OutputPosition, int]:
-        """Return the position where byte, chunk or line `number` starts.
+        """Seek to a byte, chunk or line of the selected logs, and return its read position and a shortfall.
 
-        The second value is how many bytes or lines must still be printed to reach it, or 0 if it exists already.
+        `unit` determines what `number` counts. The shortfall is how many more bytes or lines the run must print before
+        the target exists. It is 0 if the target exists already.
         """
         if unit is OutputUnit.PIECE:
             return self._find_record(*divmod(number, SOURCE_RECORDS_MAX)), 0
@@ -203,9 +204,10 @@ class SelectionLayout:
         return _BlockSum(size, lines, block.at_min, block.at_max)
 
     def _amount(self, unit: OutputUnit, source: int, number: int) -> int:
-        """Count the bytes or lines that match the query, including its time range, in one group of log index records.
+        """Count the bytes or lines that the client's query selects within one group of log index records.
 
-        `source` is the index of the run, and `number` is the index of the group.
+        The query's time range is applied too. `source` is the run's position among the runs being read, and `number` is
+        the group's position in that run's log index.
         """
         part, query = self._sums[source][number], self._selection.query
         if part.at_max < query.since or part.at_min >= query.until:
@@ -253,9 +255,10 @@ class SelectionLayout:
         return self.end
 
     def _find_record(self, source: int, record: int) -> OutputPosition:
-        """Convert a log index record number into a read position, including its line number.
+        """Convert a log index record number into a read position, including the line number there.
 
-        `source` is the index of the run that holds the record. The record does not have to exist yet.
+        A reader may combine the logs of several runs. `source` is the list position of the run that holds the record.
+        The record does not have to exist yet.
         """
         if source >= len(self.counts):
             return self.end

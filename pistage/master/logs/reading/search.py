@@ -112,10 +112,9 @@ class _Chunk(Frozen, kw_only=False):
         return found
 
     def _newlines(self, data: bytes, places: Sequence[int]) -> Iterator[_Newline]:
-        """Locate newlines for line numbering: for each offset in `places`, yield the log chunk that contains that
-        newline, and its position there.
+        """Yield the location of each given newline within its log chunk, from which line numbers are computed.
 
-        The offsets refer to `data` and must be in ascending order.
+        `places` lists the offsets of the newlines in `data`, in ascending order.
         """
         starts = array("Q", (piece.place - self.place for piece in self.pieces))
         here, at, count = -1, 0, 0
@@ -152,9 +151,11 @@ class _Newline(Frozen, kw_only=False):
 class _ChunkMatches(Mutable, kw_only=False):
     """The result of searching one range of log data for matching lines.
 
-    `lines` holds the matches among the complete lines. The range may start and end in the middle of a line, so those
-    fragments are returned for the caller to join: `before` is the data up to the first newline (`first`), and `after`
-    is the data past the last one. Each is None if it is too long.
+    `lines` holds the matches among the complete lines.
+
+    The range may start and end in the middle of a line. The caller must join these fragments with the adjacent ranges.
+    `before` is the data up to the first newline, and `first` is the location of that newline. `after` is the data past
+    the last newline. A fragment that is too long to buffer is None.
 
     `more` is the offset at which the search must continue, or None if the whole range was searched.
     """
@@ -377,10 +378,10 @@ class LineSearch:
         return open_line.is_match
 
     async def _search_ahead(self, source: int, open_line: _OpenLine, size: int) -> None:
-        """Search a log line that is too long to buffer, in segments of `size` bytes.
+        """Search the part of a very long log line that has arrived so far, `size` bytes at a time.
 
-        This stops at the first match, or when at most `size` bytes remain unsearched. The progress and result are
-        stored in `open_line`.
+        `open_line` is the line, which is too long to buffer, and receives the progress and the result. The search stops
+        at the first match, or when at most `size` bytes remain unsearched.
         """
         while open_line.length - open_line.searched > size and not open_line.is_match:
             end = open_line.searched + size
@@ -405,10 +406,10 @@ class LineSearch:
 
 
 class _SearchTask:
-    """One batch of log data to search for a pattern.
+    """One batch of log data that several threads search for a pattern in parallel.
 
-    The batch is split into contiguous ranges that threads search in parallel, and markers for missing output. Their
-    order within each stream is preserved.
+    The batch is split into contiguous ranges, each of which one thread searches. `steps` lists these ranges and any
+    markers for missing output, in their original order within each log stream.
     """
 
     def __init__(self, pieces: PieceBatch, directory: Path) -> None:

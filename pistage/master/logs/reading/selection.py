@@ -69,13 +69,17 @@ class StreamSelection:
         return self.sources[source] == self.run_id == self.sources[-1]
 
     def origin(self, attempt_id: str) -> AttemptOrigin:
-        """Return an attempt's task and number. An unknown attempt has an empty name and the number 0."""
+        """Look up which task an attempt belongs to, and which try of that task it is.
+
+        For an unknown attempt, the task name is empty and the attempt number is 0.
+        """
         return self.attempts.get(attempt_id, _UNKNOWN)
 
     def includes(self, source: int, key: StreamKey) -> bool:
         """Return whether the log stream `key` matches the client's query.
 
-        `source` is the index of the run that holds the stream.
+        A reader may combine the logs of several runs. `source` is the position in `sources` of the run that holds the
+        stream.
         """
         is_included = self._included.get(key)
         if is_included is None:

@@ -47,7 +47,7 @@ class OutputPiece(Frozen, kw_only=False):
 
     @property
     def place(self) -> int:
-        """Return the offset at which the chunk starts in its stream's stored bytes."""
+        """Return the byte offset of this log chunk within the stored data of its stream, such as a step's stdout."""
         return self.record.place + self.skip
 
 
@@ -55,7 +55,10 @@ class LiveRuns(Protocol):
     """The information about runs that a log reader needs, provided by the API layer."""
 
     def news(self, run_id: str) -> asyncio.Event:
-        """Return an event that is set when the run gets more logs or finishes. Get it before checking for logs."""
+        """Return an event that is set when the run gets more logs or finishes.
+
+        Call this method before checking for logs, so that no wake-up is missed.
+        """
 
     async def readable(self, run_id: str) -> int:
         """Return how many records of the run's log index may currently be shown to clients."""
@@ -167,9 +170,11 @@ class RecordWalk(Mutable, kw_only=False):
     def _select(
         self, source: int, number: int, records: Sequence[FrameRecord], lines: int, skipped: OutputPosition
     ) -> tuple[PieceBatch, int]:
-        """Filter log index records by the client's query, and return the matching ones as chunks to read.
+        """Return the log chunks that match the client's query among `records`, and the updated line count.
 
-        Also returns the running line count: `lines` plus the newlines that these records add to the selected streams.
+        `records` are consecutive records of a run's log index, starting at record `number`. `lines` is the number of
+        newlines in the selected streams before these records. The returned count also includes the newlines in the
+        records.
         """
         batch: PieceBatch = []
         query = self.selection.query

@@ -147,13 +147,15 @@ def _read_files(data_dir: Path, log: RaftLog) -> MasterFiles:
 
 
 def join(data_dir: Path, group: GroupDescription, *, is_replaced: bool) -> PreparedMaster:
-    """Prepare a data directory so that a new master in it joins the existing cluster `group` when it starts.
+    """Prepare a data directory for a new master that will join an existing cluster on startup.
 
-    The caller must have locked the directory with `hold`.
+    `group` describes that cluster. The caller must have locked the directory with `hold`.
 
-    The files of a previous master are moved aside. If that master is undamaged and `is_replaced` is not set, there are
-    two exceptions. If it has the same group id and no members yet, it is already prepared to join, so it is returned
-    unchanged. If it belongs to another cluster, or is still a member of this one, PistageError `conflict` is raised.
+    The files of a previous master are moved aside. An undamaged previous master is treated differently in two cases,
+    unless `is_replaced` is set:
+
+    - If it is already prepared to join this cluster (same group id, no members yet), nothing is changed.
+    - If it belongs to another cluster, or is still a member of `group`, PistageError `conflict` is raised.
     """
     try:
         files = inspect_directory(data_dir)
@@ -309,9 +311,10 @@ def _unpack(snapshot: Path, to: Path) -> None:
 
 
 def _found_new_group(path: Path, url: str, *, term: int, choices: RestoreChoices) -> tuple[Identity, raft.Base]:
-    """Turn the state at `path` into the initial state of a new single-master cluster, with a Raft term above `term`.
+    """Convert a restored state database into the initial state of a new single-master cluster.
 
-    Returns the master's identity and the base of its Raft log.
+    `path` is the database file. The new cluster starts with a Raft term above `term`. Returns the new master's
+    identity, and the position at which its Raft log starts.
     """
     node_id = wire.new_id()
     config = raft.Membership(voters=(node_id,))
@@ -336,14 +339,13 @@ def _found_new_group(path: Path, url: str, *, term: int, choices: RestoreChoices
 
 
 def _beyond(last: int, then_ms: int, now_ms: int) -> int:
-    """Choose the Raft index or term from which a restored cluster continues.
+    """Choose a Raft index or term for a restored cluster that the original cluster cannot have reached.
 
-    It is higher than any that the original cluster can have reached.
+    `last` is the index or term at the time `then_ms`. It is assumed to have grown by at most one per millisecond since.
+    The result is also above the current time in milliseconds, so restoring the same backup again, or an older backup,
+    gives a still higher result.
 
-    `last` is the index or term at the time `then_ms`, and is assumed to have grown by at most one per millisecond
-    since. Using the clock ensures this even if the same backup, or an older one, is restored again.
-
-    Skipping ahead ensures that an index remembered by a client never refers to a different entry. It also lets masters
+    Skipping ahead has two purposes. An index that a client remembers never refers to a different entry. And masters
     that still have their step logs accept logs from the new term.
     """
     return max(now_ms, last + now_ms - then_ms) + 1

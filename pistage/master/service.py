@@ -282,9 +282,9 @@ class Master:
         return listening([*served(self.routes), *console], middlewares, host, port, port_tls)
 
     async def _leader_work(self, context: ApiContext) -> list[_Work]:
-        """Return the leader's background services for result reuse and trace export.
+        """Return two background jobs that only the leader runs: result reuse and, if enabled, trace export.
 
-        No HTTP route uses them, so they are not part of the `ApiContext`.
+        Neither is part of the `ApiContext`, because no HTTP route uses them.
         """
         work: list[_Work] = [self._reuser(context).serve]
         if self._collector is not None:
@@ -302,8 +302,8 @@ class Master:
     def _key_proofs(self) -> tuple[str, ...]:
         """Return, for each cluster key, a value that proves to other masters that this master has the key.
 
-        The values also depend on the cluster token. If they and the token were ever exposed on an unencrypted network,
-        changing the token is thus enough to replace them all.
+        Each value is derived from both the key and the cluster token. If the values are ever exposed on an unencrypted
+        network, along with the token, changing the token is therefore enough to replace them all.
         """
         return tuple(key.derive(f"masters {credential_of(self._token)}").hex() for key in self._cluster_keys)
 

@@ -121,7 +121,10 @@ class ClientGate:
             self._readers.discard(admission)
 
     async def serve(self) -> None:
-        """Periodically disconnect readers whose credential has expired or cannot be checked, until cancelled."""
+        """Periodically recheck the credentials of clients that are reading a streamed response.
+
+        A client is disconnected if its credential has expired or cannot be checked. Runs until cancelled.
+        """
         while True:
             await asyncio.sleep(_EXPIRY_LOOK_S)
             self._hang_up_on_refused()
@@ -191,9 +194,9 @@ class ClientGate:
             )
 
     def is_outsider(self, request: web.Request) -> bool:
-        """Return whether the request's session cookie belongs to a user without a role in the default project.
+        """Return whether the request comes from a logged-in user who has no role in the default project.
 
-        This is not an access check.
+        Only the session cookie is examined, and its expiry is not checked, so do not use the result to grant access.
         """
         secret = request.cookies.get(self._logins.cookie, "")
         session = self._directory.sessions.get(self._logins.digest_of(secret)) if secret.isascii() else None

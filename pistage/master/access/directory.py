@@ -45,9 +45,10 @@ class Directory:
         self._listeners.append(listener)
 
     async def load(self) -> None:
-        """Load all users, tokens, sessions and projects from the state.
+        """Fill this cache with all users, API tokens, login sessions and projects from the state database.
 
-        Changes committed during the load are applied afterwards. Applying a change twice is harmless.
+        Changes that are committed during the load are applied to the cache afterwards. The loaded data may already
+        include some of them, which is harmless.
         """
         index = self._replica.applied_index
         async with self._replica.reader.single():  # prevents a Raft snapshot from replacing the file

@@ -28,10 +28,10 @@ class Grant(Frozen):
 
     @property
     def allows(self) -> str | None:
-        """Return the highest access that the token currently grants.
+        """Return the highest level of access that the new API token gives its holder.
 
-        The result is "operator" for a cluster administrator, otherwise the token's highest role, or None if it has
-        none.
+        The result is "operator" for cluster administrator rights. Otherwise it is the highest project role that the
+        token grants, or None if the token grants no role.
         """
         if self.account.is_operator and self.project is None and self.role is None:
             return "operator"

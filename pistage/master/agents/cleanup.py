@@ -24,13 +24,13 @@ _SEEN_EVERY_MS = 86_400_000
 
 
 class Cleanup:
-    """Removes runs that exceed the history retention limits, and agents that have been lost for a long time or have
-    left.
+    """Removes old runs and departed agents from the cluster's state.
 
-    Run `serve` while this master is the leader.
+    A run is removed once it exceeds the history retention limits. An agent is removed once it has left, or has been
+    lost for a long time. Run `serve` while this master is the leader.
 
-    Age is measured with `earliest_ms`, which returns a lower bound on the current time (ms UTC), however wrong the
-    clocks are.
+    The callback `earliest_ms` returns a lower bound on the current time (ms UTC). Age is measured against that bound,
+    so that a wrong clock removes nothing early.
     """
 
     def __init__(

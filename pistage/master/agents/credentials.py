@@ -110,11 +110,13 @@ class AgentCredentials:
         return agent_id
 
     async def former(self, agent_id: str, invitation: str, proof: str) -> str | None:
-        """Check whether an agent that joins again under the same id can prove that it held an earlier credential for
-        that id.
+        """Verify that an agent which joins under an existing id is the previous owner of that id.
 
-        Returns the digest of the valid credential that `proof` was made with, or "" if there is none. Returns None if
-        `proof` was made with the cluster token, which may claim any agent id.
+        `proof` is a value that the agent computed from its previous credential. The result is:
+
+        - the digest of that credential, if it is a valid credential of `agent_id`;
+        - None if the agent used the cluster token, which may claim any agent id;
+        - "" if `proof` matches neither.
         """
         async with self._replica.reader.single() as snapshot:
             credentials = await invitation_queries.credentials_of(snapshot, agent_id)

@@ -216,7 +216,10 @@ class Dispatcher:
     # --- decisions ----------------------------------------------------------------------------------------------
 
     def _decide(self, view: View, group: asyncio.TaskGroup) -> float:
-        """Assign the tasks that can be placed, and return the seconds to wait before retrying if nothing changes."""
+        """Run one round of scheduling: assign queued tasks to the agents that can take them.
+
+        Returns the number of seconds until the next round is needed, if the state does not change before then.
+        """
         if self._is_assigning:
             # The result of the pending assignment command wakes the loop. Until then, tasks accumulate for the next
             # command.

@@ -31,10 +31,11 @@ _PAUSES_APART = 3
 
 
 def patience_s(lease_s: float) -> float:
-    """Return how long an agent may be silent before it is declared lost.
+    """Return how many seconds an agent may be silent before the leader declares it lost.
 
-    By that time an agent that is still alive has stopped its work. The formula allows for its clock running 10 % slower
-    than the master's, and for a quarter of the lease to kill its steps (see `pistage.agent.session.lease`).
+    An agent without contact stops its tasks after `lease_s` seconds, and the result is long enough for that to have
+    happened. It allows for the agent's clock running 10 % slower than the master's, and for a further quarter of
+    `lease_s` to kill the steps (see `pistage.agent.session.lease`).
     """
     return 1.1 * 1.25 * lease_s + _MARGIN_S
 

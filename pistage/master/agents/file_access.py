@@ -142,7 +142,11 @@ class AgentFileAccess:
         await self._blocks.put(block_of(receipt).digest, receipt)
 
     async def missing(self, agent: InvitedAgent, digests: Sequence[bytes]) -> list[bytes]:
-        """Return the digests of the blocks that the agent must upload, without revealing what others have stored."""
+        """Return the digests of those artifact or cache data blocks that the agent still has to upload.
+
+        A block that only other agents have uploaded is reported as missing too. The result therefore does not reveal
+        what others have stored.
+        """
         receipts = await self._blocks.run(self._receipts, agent, digests)
         unsent = set(await self._blocks.missing(receipts.values()))
         sent = {digest for digest, receipt in receipts.items() if receipt not in unsent}
@@ -235,8 +239,10 @@ class AgentFileAccess:
             return await assignment_queries.task_of_attempt(snapshot, attempt_id)
 
     async def _digests_in(self, bundle: str) -> list[bytes]:
-        """Return the digests of all blocks of a bundle, including its root, or an empty list if the bundle does not
-        exist.
+        """Return the digests of all data blocks of one stored artifact or cache.
+
+        `bundle` is the hex digest of its root block, which lists the other blocks and is included in the result.
+        Returns an empty list if there is no such root block.
         """
         try:
             digest = bytes.fromhex(bundle)

@@ -22,7 +22,10 @@ _NOTED_CHARS: Final = 500
 
 
 class Grants:
-    """Applies the name and labels granted by a join token to an agent's self-description. Used on the leader."""
+    """Restricts the name and labels that an agent claims to those that its join token allows.
+
+    Used on the leader.
+    """
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica

@@ -20,7 +20,11 @@ log = logging.getLogger(__name__)
 
 
 class Retirement(Mutable, kw_only=False):
-    """Removes idle and one-task agents and asks them to exit. The failure detector calls `check` in each round."""
+    """Removes agents that are no longer needed from the cluster, and asks them to exit.
+
+    These are agents that have been idle for their `exit_when_idle` time, and agents that were started for a single task
+    and have finished it. The failure detector calls `check` periodically.
+    """
 
     replica: Replica
     sessions: Sessions

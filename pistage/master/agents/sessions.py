@@ -79,14 +79,17 @@ class Sessions:
         self._on_left = listener
 
     def open(self) -> None:
-        """Start a term as leader: every agent gets a full lease period to connect before it counts as silent."""
+        """Reset the last-contact times of all agents, because this master has just become the leader.
+
+        Every agent then has a full lease period to connect before it can be declared lost.
+        """
         self._listening_since = self.opened_at = time.monotonic()
         self._last_heard.clear()
 
     async def close(self, *, leader: str = "") -> None:
-        """Close every session and redirect the agents to the URL `leader`.
+        """Close the connections of all agents, and redirect the agents to another master.
 
-        If it is empty, they find a master themselves.
+        `leader` is the URL of the new leader. If no URL is given, the agents find a master themselves.
         """
         for session in self._sessions.values():
             session.leader = leader

@@ -76,7 +76,7 @@ class ShellRelay:
         self._shells[shell.order.shell_id] = shell
 
     def drop(self, shell: RequestedShell) -> None:
-        """Remove a shell and mark it as finished."""
+        """Stop tracking a debug shell, and wake everything that is waiting for the shell to finish."""
         self._shells.pop(shell.order.shell_id, None)
         shell.is_over.set()
 
@@ -92,9 +92,10 @@ class ShellRelay:
         raise PistageError(Code.NOT_FOUND, message, hint="request a new shell")
 
     async def carry(self, shell: RequestedShell, person: ShellConnection) -> ShellFrame:
-        """Start a shell on its agent and relay its frames. Return the final frame without sending it to the user.
+        """Start a debug shell on its agent, and relay messages between the agent and the user until it ends.
 
-        Raises PistageError if the shell is cut short.
+        `person` is the user's connection. The agent's final message is returned instead of being sent to the user.
+        Raises PistageError if the shell is interrupted.
         """
         shell.agent_line = asyncio.get_running_loop().create_future()
         try:
@@ -116,9 +117,10 @@ class ShellRelay:
     async def attach(
         self, shell_id: str, agent_id: str | None, accept: Callable[[RequestedShell], Awaitable[ShellConnection]]
     ) -> None:
-        """Accept the agent's socket for a shell by calling `accept`, and return when the shell has finished.
+        """Connect an agent's WebSocket to the debug shell that is waiting for it, and wait until the shell ends.
 
-        `agent_id` must be the shell's agent; None matches any agent.
+        The callback `accept` completes the WebSocket handshake. Raises PistageError `not_found` unless the shell is
+        waiting for the agent `agent_id`. An `agent_id` of None matches any agent.
         """
         shell = self._shells.get(shell_id)
         if shell is None or shell.agent_line is None or agent_id not in {None, shell.agent_id}:

@@ -252,9 +252,10 @@ class SessionTraffic:
         return attempt_id in self._session.run_of or await self._looked_up(attempt_id) is not None
 
     async def _live_run_of(self, attempt_id: str) -> str | None:
-        """Return the run id of a running attempt of this agent.
+        """Return the id of the run to which one of this agent's running attempts belongs.
 
-        Returns None for a finished attempt, because all its logs were acknowledged before it finished.
+        Returns None if the attempt has finished. No more log data is expected then, because an attempt finishes only
+        after all its logs were acknowledged.
         """
         known = self._session.run_of
         if attempt_id not in known:

@@ -187,7 +187,10 @@ def _details_of_kind(command: c.Command) -> Details:  # noqa: PLR0911 - one bran
 
 @cache
 def _shown_fields(kind: type) -> list[tuple[str, tuple[str, ...], object]]:
-    """Return the label, attribute path and default of each recorded field of a command class."""
+    """Return the fields of a Raft command class that are recorded in the audit log.
+
+    Each item holds the field's label in the audit log, its attribute path in the command, and its default value.
+    """
     found: list[tuple[str, tuple[str, ...], object]] = []
     for dotted, label in _SHOWN.items():
         path = tuple(dotted.split("."))

@@ -52,10 +52,10 @@ class RequestAuditEntry:
         self.written: AuditEntry | None = None
 
     def entry_for(self, command: Command) -> AuditEntry | None:
-        """Return the audit log entry to store with a Raft command that this request proposes, or None if the command is
-        not audited.
+        """Return the audit log entry to store together with a Raft command that an HTTP request proposes.
 
-        If the request has already written an entry, the details of both are merged.
+        Returns None if the command is not audited. If an earlier command of the same request has stored an entry, the
+        new entry includes the earlier details and replaces that entry.
         """
         if isinstance(command, KeepGiven | RecordAudit):  # these commands only prepare or record a change
             return None
@@ -177,7 +177,11 @@ class AuditRecorder:
             self._has_news.set()
 
     async def serve(self) -> None:
-        """Write the buffered entries that are due, with at most one command per second, until cancelled."""
+        """Write the audit log entries that are buffered in memory, until cancelled.
+
+        Counts of repeated rejections are written only after their waiting period. At most one Raft command is proposed
+        per second.
+        """
         is_failing = False
         while True:
             if not self._refusals and not self._late:

@@ -25,7 +25,11 @@ PAUSE_MAX_MS: Final = 600_000
 
 
 class _Pool(Enum):
-    """A class of senders with its own capacity, so that unauthenticated senders cannot use up the capacity of users."""
+    """A category of clients whose rejected requests are counted for the audit log.
+
+    Each category has its own limit on counters, so that unauthenticated clients cannot use up the counters for
+    authenticated users.
+    """
 
     CALLERS = auto()  # authenticated callers, by name
     NAMES = auto()  # unauthenticated, by the user or webhook name that they failed to authenticate as
@@ -95,9 +99,10 @@ class RejectionCounter:
         ]
 
     def written(self, entries: Sequence[AuditEntry], now_ms: int) -> None:
-        """Mark the counted rejections in `entries` as written to the audit log, so that they are not reported again.
+        """Note that counts of rejected requests are now in the audit log, so they are not reported twice.
 
-        `entries` must be the result of calling `due` with the same `now_ms`.
+        `entries` are the audit log entries that were written. They must come from a call of `due` with the same
+        `now_ms`.
         """
         for entry in entries:
             tally = self._tallies[_kind_of(entry)]

@@ -97,9 +97,9 @@ def entry_of(request: web.Request, action: str) -> AuditEntry:
 
 
 def row_of_agent(request: web.Request, info: AgentInfo) -> RequestAuditEntry:
-    """Prepare the audit log entry for an agent's connection.
+    """Prepare the audit log entry that records an agent's connection to the cluster.
 
-    The entry is written only if the agent is new or its description has changed.
+    The entry is written only if the agent is new, or if its description, such as its name or labels, has changed.
     """
     is_invited = AGENT in request  # an agent with a join token was already audited when it joined
     entry = entry_of_agent(request, "agents.register" if is_invited else AGENT_JOIN_ACTION, info.name)
@@ -131,7 +131,11 @@ class _AuditedRequest(Mutable, kw_only=False):
     route: AuditedRoute
 
     async def record(self, row: RequestAuditEntry, status: int) -> None:
-        """Record the request's outcome in the audit log, unless its Raft commands have already done so."""
+        """Record in the audit log whether an HTTP request succeeded, failed or was rejected.
+
+        If the request has changed the state, its audit log entry `row` was stored with that change. That entry is then
+        only corrected, if the HTTP `status` is an error.
+        """
         request, route = self.request, self.route
         is_foreign_project = status == 404 and CALLER in request and CONFIRM not in request
         is_refused = status in _REFUSING or is_foreign_project

@@ -40,7 +40,10 @@ class AuditRetention:
             await asyncio.sleep(max(_CHECK_EVERY_MIN_S, min(self._kept_s, _CHECK_EVERY_S)))
 
     async def remove_old_rows(self) -> None:
-        """Delete expired audit log entries in batches, unless a restore is still unconfirmed."""
+        """Delete expired audit log entries, in batches.
+
+        After a restore from backup, nothing is deleted until an administrator has confirmed the restore.
+        """
         if await unconfirmed_restore(self._replica.reader):
             return
         before = round(max(0, self._earliest_ms() - self._kept_s * 1000))

@@ -30,9 +30,10 @@ def handout_entries(request: web.Request, attempt: Row, names: Iterable[str]) ->
 
 
 def note_refused(request: web.Request, attempt: Row, reasons: Mapping[str, str]) -> None:
-    """Attach an audit log entry for each denied secret to the request, to be written when the request is rejected.
+    """Prepare one audit log entry for each secret that was denied to an attempt.
 
-    `reasons` maps secret names to the reason for denial.
+    The entries are attached to the HTTP request, and are written when that request is rejected. `reasons` maps the name
+    of each secret to the reason for the denial.
     """
     entry = request[REFUSED_AS] = _entry_of_attempt(request, attempt)
     refused = replace(entry, outcome=AuditOutcome.REFUSED)
@@ -49,11 +50,13 @@ async def refusal_noted(
     asked: SecretsRequest | RegistryLoginRequest,
     explain: Callable[[Row], Awaitable[Mapping[str, str]]] | None = None,
 ) -> AsyncIterator[None]:
-    """Audit the secrets that the body of the `async with` statement denies to an attempt.
+    """Audit any denial of secrets to an attempt that occurs inside the `async with` statement.
 
-    If the body raises PistageError `forbidden`, one audit log entry per denied secret is attached to the request, and
-    the error is re-raised. Each entry names the attempt's project and run. The optional callback `explain` returns the
-    denied secrets with their reasons. Without it, the secret's name is taken from the error's `secret` detail.
+    A denial is a PistageError `forbidden`. For each denied secret, an audit log entry that names the attempt's project
+    and run is attached to the request. The error is then re-raised.
+
+    The optional callback `explain` returns the denied secrets with their reasons. By default, the secret's name is
+    taken from the error's `secret` detail.
     """
     try:
         yield

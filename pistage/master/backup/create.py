@@ -99,7 +99,10 @@ def _alone_in(directory: Path) -> Iterator[None]:
 
 
 class _Backup:
-    """A backup that is being written to `path`. It reuses the blocks that an interrupted attempt left there."""
+    """Writes one backup of the cluster's state, logs and artifacts to the directory `path`.
+
+    If an interrupted backup has left artifact data in that directory, the data is reused.
+    """
 
     def __init__(self, client: Client, path: Path, previous: Path | None) -> None:
         self._client, self._calls = client, BackupCalls(client)

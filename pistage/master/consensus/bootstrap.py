@@ -233,9 +233,10 @@ async def _fetch_founder(session: aiohttp.ClientSession, url: str, ours: PeerHel
 
 
 def _group_of_another_founder(founder: Founder, hello: PeerHello, known: Mapping[str, PeerHello]) -> Identity | None:
-    """Return this master's identity in a cluster that a peer has already formed, or None if there is none.
+    """Adopt the cluster that a peer has already formed, while this master is starting for the first time.
 
-    The master must be one of that cluster's founders, or be allowed to join it.
+    Returns this master's identity in that cluster, or None if no peer has formed a cluster. Raises PistageError
+    `conflict` unless this master is one of the cluster's initial members or is allowed to join it.
     """
     if founder.may_join and len({one.group_id for one in known.values()} - {""}) > 1:
         raise PistageError(

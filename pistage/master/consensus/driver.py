@@ -76,7 +76,11 @@ class Observer(Protocol):
 
 
 class RaftTiming(Frozen):
-    """The length of a Raft tick in seconds, and the core's settings, which are measured in ticks."""
+    """The timing of Raft elections and heartbeats.
+
+    The Raft algorithm counts time in ticks. `tick_s` is the length of a tick in seconds, and `settings` holds the
+    intervals in ticks.
+    """
 
     tick_s: float = 0.6 / _ELECTION_TICKS
     settings: raft.RaftSettings = field(
@@ -334,10 +338,10 @@ class Driver:
                     assert_never(action)
 
     def call_when_log_idle(self, call: Callable[[], None]) -> None:
-        """Run `call` now, unless this master is the leader and a Raft log write is in progress.
+        """Run the callback `call` now, or after the Raft log write that the leader currently has in progress.
 
-        In that case, `call` runs after the write, so that the proposals which arrive in the meantime share the next
-        write.
+        The delay lets all proposals that arrive during one write share the next write. On a master that is not the
+        leader, `call` always runs at once.
         """
         self._deferred_calls.append(call)
         if not self._writing or self.node.leadership is None:
@@ -404,14 +408,14 @@ class Driver:
         asyncio.get_running_loop().call_soon(self._prepare, batch, self._applying_since)
 
     def _prepare(self, batch: Sequence[raft.Entry], queued_at: float) -> None:
-        """Start applying a batch of committed Raft entries: apply small commands on the event loop, then pass the batch
-        to the apply thread.
+        """Start applying a batch of committed Raft entries to the state database.
 
-        Small commands are cheaper on the event loop, because on a thread each SQL statement would release and reacquire
-        the GIL.
+        Small commands are applied on the event loop, and the batch is then passed to a worker thread to finish. Small
+        commands are cheaper on the event loop, because on a thread each SQL statement would release and reacquire the
+        GIL.
 
-        The work on the event loop is split into time slices. Each slice lasts about as long as it had to wait for its
-        turn, so that new requests cannot starve the batch.
+        The work on the event loop is split into time slices. The longer a slice has waited to be scheduled, the longer
+        it may run, so that new requests cannot starve the batch.
         """
         if self.is_closed:
             return

@@ -80,9 +80,10 @@ def why_unreachable(error: Exception) -> str:
 
 
 def key_mismatch_error(ours: PeerHello, theirs: PeerHello) -> PistageError | None:
-    """Return an error if both masters have cluster keys but share none.
+    """Return an error if two masters have different cluster keys, with no key in common; otherwise None.
 
-    A master without a key is accepted, because masters get their first key one at a time.
+    `ours` and `theirs` are their handshake messages. A master that has no key at all is accepted, because a cluster's
+    first key is installed on one master at a time.
     """
     if not ours.cluster_keys or not theirs.cluster_keys or set(ours.cluster_keys) & set(theirs.cluster_keys):
         return None

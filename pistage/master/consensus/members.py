@@ -87,10 +87,11 @@ class Members:
                 await self._pause(index)
 
     async def _pause(self, index: int) -> None:
-        """Wait until the next membership check is due. `index` is the Raft index at which the last check was made.
+        """Sleep between two checks of the cluster's membership.
 
-        Normally this sleeps for a fixed interval. The leader of a single-master cluster need not poll if nothing was
-        applied since `index`, so it waits for a role or membership change instead.
+        Normally this sleeps for a fixed interval. `index` is the Raft index at the previous check. If this master leads
+        a single-master cluster and has applied nothing since `index`, polling is pointless. The sleep then lasts until
+        this master's role or the membership changes.
         """
         replica = self._replica
         if replica.is_leading and len(replica.membership.members) == 1 and replica.applied_index == index:
@@ -237,7 +238,7 @@ class Members:
             self.registered = {**self.registered, node_id: current}
 
     async def until_known(self) -> None:
-        """Wait briefly until a new leader knows the command versions of all members."""
+        """Wait briefly until a newly elected leader knows which Raft command version each master supports."""
         if self._is_introduced.is_set():
             return
         await wait_at_most(self._is_introduced, _INTRODUCTION_S)
@@ -251,7 +252,10 @@ class Members:
         await asyncio.sleep(self._replica.elapsed_ms(node.now - node.settings.election_ticks) / 1000)
 
     def _common_version(self) -> int | None:
-        """Return the newest command version that all members support, or None until all are registered."""
+        """Return the newest version of the Raft command format that all masters support.
+
+        Returns None until every master has recorded its version in the replicated state.
+        """
         members = self._replica.membership.members
         if not all(node_id in self.registered for node_id in members):
             return None

@@ -20,7 +20,10 @@ _WAITERS_MIN: Final = 64
 
 
 class Proposal(Mutable, kw_only=False):
-    """A command that is being proposed. `answer` completes when it is applied or known to be lost."""
+    """An encoded command that is waiting to be committed through Raft.
+
+    The future `answer` completes when the command has been applied to the state, or is known to be lost.
+    """
 
     payload: bytes
     answer: asyncio.Future[Outcome]
@@ -131,7 +134,10 @@ class PendingRequests:
                 waiter.future.set_result(None)
 
     def fail_unapplied(self, term: int) -> None:
-        """Fail proposals from terms up to `term` as "outcome unknown", because they may still be committed."""
+        """Fail the waiting Raft proposals that were logged in `term` or earlier and have not been applied.
+
+        The error is "outcome unknown", because a later leader may still commit them.
+        """
         for index in [index for index, placed in self._logged.items() if placed.term <= term]:
             fail_future(self._logged.pop(index).proposal.answer, outcome_unknown())
 

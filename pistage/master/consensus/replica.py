@@ -81,21 +81,25 @@ class LogClock:
         return newest_ms
 
     def turn_back(self, to_ms: int, was_ms: int) -> None:
-        """Set this clock back to `to_ms`, because the Raft log's newest timestamp, `was_ms`, is wrongly in the
-        future.
+        """Set the clock for Raft command timestamps back to `to_ms`, to undo the effect of a wrong clock.
+
+        `was_ms` is the wrong timestamp: the newest in the Raft log, which lies in the future.
         """
         self._newest_ms, self._since_s, self._least_ms = to_ms, self._monotonic_s(), to_ms
         self._void_ms = (to_ms + was_ms) // 2
 
 
 class AuditEntrySource(Protocol):
-    """Supplies the audit log entry for the commands that one asyncio task proposes."""
+    """The interface through which a request supplies audit log entries for the changes that it makes.
+
+    An instance covers the Raft commands that one asyncio task proposes.
+    """
 
     def entry_for(self, command: Command) -> AuditEntry | None:
         """Return the audit log entry to replicate together with `command`, if any."""
 
     def applied(self, index: int) -> None:
-        """Record that the audited command was applied at this Raft log index."""
+        """Note that a Raft command and its attached audit log entry were applied at log index `index`."""
 
 
 class NoPeers:
@@ -270,9 +274,10 @@ class Replica:
         return self._driver.lag_s
 
     def on_applied(self, listener: Listener) -> None:
-        """Register `listener` to be called with each applied outcome, in order, on the event loop.
+        """Register a callback that receives the outcome of each applied Raft command, in log order.
 
-        It must not block. After a snapshot is installed, it receives an empty outcome with the snapshot's index.
+        `listener` is called on the event loop, and must not block. When a Raft snapshot replaces the state, `listener`
+        receives an empty outcome with the snapshot's index.
         """
         self._listeners.append(listener)
 
@@ -361,9 +366,10 @@ class Replica:
                 self._witnesses[task] = outer
 
     def now_ms(self) -> int:
-        """Return the timestamp for commands in UTC milliseconds. Only a `TurnBack` can make it decrease.
+        """Return the current time for timestamping Raft commands, in UTC milliseconds.
 
-        If an earlier leader's clock was ahead, time continues from there until this clock has caught up.
+        The result never decreases, unless a `TurnBack` command corrects the log's time. If an earlier leader's clock
+        was ahead, the result continues from that leader's last timestamp until this master's clock has caught up.
         """
         return self._clock.now_ms(self.newest_ms)
 

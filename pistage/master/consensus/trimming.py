@@ -31,10 +31,11 @@ class LogTrimming:
         self._grown_bytes = self._bytes_kept
 
     def cut(self, log: Log, applied: Sequence[raft.Entry], *, durable: int, forgotten: int) -> int | None:
-        """Return the index up to which old Raft log entries should be deleted, or None if no compaction is due.
+        """Return the index up to which old Raft log entries should be deleted now, or None to delete nothing.
 
-        `applied` holds the entries that were just applied. `durable` is the index up to which the state is safely on
-        disk. Entries up to the index `forgotten` must be deleted regardless of the size limits.
+        `applied` holds the entries that were just applied to the state. `durable` is the index up to which the state is
+        safely on disk. `forgotten` forces a deletion: entries up to that index are deleted even if the log is within
+        its size limits.
         """
         self._grown_bytes += sum(len(entry.payload) for entry in applied)
         base, through = log.base.index, durable - self._entries_kept

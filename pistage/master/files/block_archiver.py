@@ -37,7 +37,10 @@ class BlockArchiver:
         self._there: dict[bytes, float] = {}  # blocks known to be in the archive, with their upload times
 
     async def lead(self) -> None:
-        """Archive new artifacts every minute, and reconcile the whole archive every hour, until cancelled."""
+        """Copy new artifacts to the archive (an object store) every minute, until cancelled.
+
+        Once an hour, the whole archive is checked: missing data is uploaded, and old unreferenced data is deleted.
+        """
         compare_at_s, last_error = 0.0, ""
         while self._url:
             try:

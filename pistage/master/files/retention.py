@@ -23,9 +23,10 @@ _USE_KNOWN_MS: Final = 6 * 3_600_000  # a cache's use is recorded at most once i
 
 
 class FileRetention:
-    """Removes expired artifacts and least recently used caches. Run `serve` while this master is the leader.
+    """Removes expired artifacts, and evicts the least recently used caches when caches exceed their quota.
 
-    Expiry is checked against `earliest_ms`, which returns a lower bound on the current time (ms UTC).
+    Run `serve` while this master is the leader. The callback `earliest_ms` returns a lower bound on the current time
+    (ms UTC). Expiry is checked against that bound, so that a wrong clock deletes nothing early.
     """
 
     def __init__(self, replica: Replica, quotas: FileQuotas, earliest_ms: Callable[[], int]) -> None:

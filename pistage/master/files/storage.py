@@ -26,10 +26,10 @@ from pistage.master.state.layout import MasterPath
 class FileStorage:
     """A master's artifact and cache storage.
 
-    The constructor opens the data directory's block storage; call `close` on shutdown.
+    The constructor opens the storage in the data directory. Call `close` on shutdown.
 
-    Artifacts expire by the time from `earliest_ms`, which returns a lower bound on the current time (ms UTC), however
-    wrong the clocks are.
+    The callback `earliest_ms` returns a lower bound on the current time (ms UTC). Expiry is checked against that bound,
+    so that a wrong clock deletes no artifact early.
     """
 
     def __init__(self, settings: MasterConfig, replica: Replica, peers: Peers, earliest_ms: Callable[[], int]) -> None:

@@ -57,9 +57,10 @@ class BlockTransport(Protocol):
 
 
 class BlockStore:
-    """Reads and writes blocks across all masters, with the `archive`, if any, as a fallback.
+    """Replicated storage for artifact and cache data, as blocks that are addressed by their digests.
 
-    Call `close` on shutdown.
+    Blocks are written to and read from the masters' disks. If no master has a block, it is read from the object store
+    `archive`, if one is configured. Call `close` on shutdown.
     """
 
     def __init__(
@@ -120,10 +121,12 @@ class BlockStore:
         raise refusal
 
     async def get(self, digest: bytes) -> bytes:
-        """Read a block from this master, another master or the archive. Restore the local copy if it is missing.
+        """Read a block of artifact or cache data from this master, another master or the archive.
 
-        Raises PistageError `not_found` if the block is lost, or `unavailable` if a source that may have it does not
-        respond.
+        If the local copy is missing, it is restored only if this master is responsible for storing the block.
+
+        Raises PistageError `not_found` if the block is lost, or `unavailable` if a source that may have the block does
+        not respond.
         """
         if (data := await self.get_here(digest)) is not None:
             return data
@@ -229,7 +232,10 @@ class BlockStore:
             return ()
 
     def _in_order(self, digest: bytes) -> list[str]:
-        """Return all masters in order of preference for the block, with recently unresponsive masters last."""
+        """Return all masters in the order in which to try them when storing or reading a block of file data.
+
+        Masters that recently failed to respond come last.
+        """
         return sorted(placement_of(digest, self._group.membership.members), key=self._is_away)
 
     def _is_away(self, node_id: str) -> bool:
@@ -281,10 +287,11 @@ class BlockStore:
         return await self.run(self._files.present, digests)
 
     async def remove_here(self, before_s: float, marked_s: float | None = None) -> int:
-        """Garbage collect blocks of artifact and cache data on this master's disk, and return how many were deleted.
+        """Delete unused artifact and cache data from this master's disk; return the number of blocks deleted.
 
-        A block is deleted if its last upload was before `before_s`, and it was last marked as referenced before
-        `marked_s`. Both are Unix times; see `BlockFiles.remove_before`.
+        A block of data is unused if both conditions hold: no upload has needed it since `before_s`, and garbage
+        collection has not found a reference to it since `marked_s`. Both are Unix times; see
+        `BlockFiles.remove_before`.
         """
         return await self.run(self._files.remove_before, before_s, marked_s)
 
@@ -296,7 +303,7 @@ class BlockStore:
 
 
 def _by_master(members: Sequence[str], digests: Sequence[bytes]) -> dict[str, list[bytes]]:
-    """Group the digests by the masters that should store them."""
+    """Map each master's node id to the digests of the file data blocks that the master should store."""
     wanted: dict[str, list[bytes]] = {}
     for digest in digests:
         for node_id in placement_of(digest, members)[:COPIES]:

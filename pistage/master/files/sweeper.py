@@ -61,10 +61,10 @@ class BlockSweeper:
             self._has_new_members.set()
 
     async def serve(self) -> None:
-        """Sweep periodically until cancelled.
+        """Periodically garbage collect and repair this master's artifact and cache data, until cancelled.
 
-        Sweeps happen sooner if the grace period is short or the membership changes, and frequently while disk space is
-        low.
+        The interval is never longer than the grace period for uploads. A change of the cluster's membership triggers a
+        pass at once, and passes are frequent while disk space is low.
         """
         due_s = 0.0
         while True:
@@ -116,10 +116,10 @@ class BlockSweeper:
         return not unread
 
     async def _uploading_s(self) -> float:
-        """Return an upper bound, in seconds, on the age of any upload that is still in progress.
+        """Return how many seconds ago, at most, any unfinished artifact or cache upload has started.
 
-        Only running attempts that store artifacts or caches can be uploading, so the bound is derived from the oldest
-        of them.
+        Newer data may belong to such an upload, and must not be garbage collected. The bound is the age of the oldest
+        running attempt that stores artifacts or caches.
         """
         async with self._replica.reader.single() as snapshot:
             first_ms = await file_queries.storing_since(snapshot)
@@ -232,7 +232,10 @@ class _WallClock:
 
 
 def _split(node_id: str, members: Sequence[str], digests: Sequence[bytes]) -> tuple[list[bytes], list[bytes]]:
-    """Split digests into the blocks that this master should store and all other blocks."""
+    """Split the digests of file data blocks by whether the master `node_id` should store them.
+
+    Returns two lists: the blocks that belong on that master, and the rest.
+    """
     ours: list[bytes] = []
     others: list[bytes] = []
     for digest in digests:

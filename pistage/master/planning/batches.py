@@ -48,7 +48,11 @@ class BatchRequest(Frozen, kw_only=False):
 
 
 class Batch(Frozen, kw_only=False):
-    """A planned batch: the distinct plans, the index of each run's plan, and the source of the pipeline file."""
+    """The plans for many runs of one pipeline file that were submitted in a single request.
+
+    Runs with equal inputs share a plan. `plan_of` holds, for each run, the index of its plan in `plans`. `source` is
+    the text of the pipeline file.
+    """
 
     plans: tuple[Plan, ...]
     plan_of: tuple[int, ...]
@@ -76,8 +80,9 @@ def parse_batch(body: bytes) -> BatchRequest:
 def plan_batch(source: str, runs: Sequence[RunInput], plan: Callable[..., PlanningResult]) -> Batch:
     """Plan many runs of one pipeline file. Runs with identical inputs share a plan.
 
-    `plan` is `make_plan` with all arguments bound except `parameters` and `start_node`. Raises PistageError `invalid`
-    naming the first invalid run, or `too_large` naming the exceeded limit.
+    The callback `plan` builds one plan from the keyword arguments `parameters` and `start_node`.
+
+    Raises PistageError `invalid`, which names the first invalid run, or `too_large`, which names the exceeded limit.
     """
     builder = _BatchBuilder(source)
     planned: dict[str, int] = {}
@@ -163,8 +168,9 @@ class _BatchBuilder:
             raise _too_large(f"the runs have more than {limits.BATCH_TASKS_MAX:,} tasks together")
 
     def refuse_unless_plannable(self, times: int) -> None:
-        """Limit the planning work for a batch of runs: raise PistageError `too_large` if the size of the pipeline file,
-        multiplied by `times`, exceeds the limit.
+        """Raise PistageError `too_large` if planning the pipeline file `times` times would be too much work.
+
+        The work is estimated as the size of the file multiplied by `times`.
         """
         _refuse_over(times * self._source_bytes, limits.BATCH_TEXT_BYTES_MAX, "of pipeline text to plan")
 

@@ -41,10 +41,12 @@ _NAME_CHARS_MAX: Final = limits.NAME_CHARS_MAX - 10
 
 
 async def plan_file(planner: Planner, commit: Commit, project: str) -> FileRun | str:
-    """Return the run that an event creates from `commit.git.file`, or the reason why it creates none.
+    """Plan the run that a Git event, such as a push, starts from the pipeline file `commit.git.file`.
 
-    Only the event in `commit.git` is considered: a push does not match `on.pull_request`, even if its branch has a pull
-    request. Raises only PistageError `unavailable`.
+    If the event starts no run, the reason is returned as a string. Only the event in `commit.git` is considered: a push
+    does not match `on.pull_request`, even if the pushed branch has a pull request.
+
+    An invalid file yields a run that fails. The only PistageError raised is `unavailable`.
     """
     reason = await asyncio.to_thread(reason_for_no_run, commit)
     submission = submission_of(commit)

@@ -137,7 +137,11 @@ class Submission(Frozen, kw_only=False):
 
     @property
     def is_for_one_run(self) -> bool:
-        """Return whether the submission has options that apply only to a single run, not to a trigger's runs."""
+        """Return whether the request uses options that only a directly started run can have.
+
+        These options are: running as untrusted, pausing failed steps, running only some tasks, and not reusing results.
+        They do not apply to runs that a trigger, such as a schedule, starts.
+        """
         return self.is_untrusted or bool(self.hold_s or self.only or self.is_fresh)
 
     @property
@@ -336,16 +340,19 @@ class Planner:
         return replace(planned, plan=self._for_masters(plan, keeps_date=bool(submission.scheduled))), text
 
     def _for_masters(self, plan: Plan, *, keeps_date: bool = False) -> Plan:
-        """Downgrade a plan while some master is too old to support result reuse and logical dates, by removing both
-        from it.
+        """Remove the features from a plan that masters of an older version in the cluster do not support.
 
-        Both features came with the same command version as task fingerprints, so that version is checked. If
-        `keeps_date` is set, the logical date is not removed.
+        These features are result reuse and the logical date, which is the date that a scheduled run is for. The date is
+        retained if `keeps_date` is set. Support is detected by testing for task fingerprints, which were introduced in
+        the same Raft command version.
         """
         return plan if self._knows_fingerprints() else without_reuse(plan if keeps_date else without_date(plan))
 
     def _tree_of(self, text: str) -> YamlText:
-        """Parse YAML, with caching. The tree depends only on the text and is never modified, so it cannot go stale."""
+        """Parse YAML text into a tree, and cache the result.
+
+        A cached tree cannot become outdated, because it depends only on the text and is never modified.
+        """
         if (tree := self._trees.get(text)) is None:
             self._trees.keep(text, tree := read_tree(text), len(text))
         return tree
@@ -394,7 +401,11 @@ class Planner:
     async def plan_batch(
         self, body: bytes, project: str, owner: str = _UNATTENDED, *, is_of_runner: bool = False
     ) -> Batch:
-        """Plan a batch submission. A PistageError names the first invalid run, or the exceeded limit."""
+        """Plan all runs of a request that submits many runs of one pipeline at once.
+
+        Raises PistageError if a run is invalid or a limit is exceeded. The error names the first invalid run, or the
+        limit.
+        """
 
         batch = await self._with_actions(project, lambda _: parse_batch(body), size=len(body))
         if is_of_runner and batch.action is None:
@@ -482,7 +493,8 @@ class Planner:
     def _begin(self) -> None:
         """Start worker threads for the queued planning jobs, up to the thread limit.
 
-        Small jobs are batched. That saves thread switches, and lets their runs often share one Raft log write.
+        Several small jobs are given to one thread together. That saves thread switches, and often lets the planned runs
+        be stored with a single Raft log write.
         """
         while self._waiting and self._running < _THREADS:
             jobs = [self._waiting.popleft()]

@@ -22,10 +22,12 @@ from pistage.master.state.queries import run_queries
 async def plan_for(
     refusal: PistageError, submission: Submission, *, project: str, name: str, planner: Planner, replica: Replica
 ) -> Plan | None:
-    """Return the plan of a run that fails with the error `refusal`, or None while a master is too old for such plans.
+    """Build a placeholder plan for a pipeline that could not be planned, so that users see a failed run.
 
-    The run is named after the pipeline file, or else the action, or else `name`. If the pipeline file no longer exists,
-    the notification settings of its last run are used.
+    The run fails with the error `refusal`. It is named after the pipeline file, or else the action, or else `name`. If
+    the pipeline file no longer exists, the notification settings of the pipeline's last run are used.
+
+    Returns None while some master is too old to support such plans.
     """
     if replica.command_version == versions.FIRST:
         return None

@@ -84,7 +84,7 @@ class RuntimeExpressionResolver:
         )
 
     async def serve(self) -> None:
-        """Evaluate the runtime expressions of due tasks, until cancelled."""
+        """Evaluate each task's runtime expressions once the outputs that they read exist, until cancelled."""
         await self._work.serve()
 
     async def _resolve_due(self) -> bool:

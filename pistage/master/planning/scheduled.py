@@ -33,7 +33,11 @@ _DRIFT: Final = timedelta(days=2)  # maximum difference between a period's date 
 
 
 async def load_schedule(replica: Replica, project: str, name: str) -> tuple[Row, Schedule]:
-    """Return a schedule's row, including `source`, and its settings. Raises PistageError `not_found`."""
+    """Load a schedule by name, and return its database row and its parsed settings.
+
+    The row includes `source`, the text of the pipeline file. Raises PistageError `not_found` if there is no such
+    schedule.
+    """
     async with replica.reader.snapshot() as snapshot:
         row = await schedule_queries.schedule(snapshot, project, name, with_source=True)
     return row, codec.from_json(Schedule, row["spec"])
@@ -84,10 +88,10 @@ def requested_time(row: Row, schedule: Schedule, at: str | None) -> ScheduledTim
 
 
 async def load_requested_time(replica: Replica, project: str, name: str, at: str | None) -> ScheduledTime:
-    """Return the logical date for a run of a schedule that a user starts manually.
+    """Determine which date a manually started run of a schedule is for (its logical date).
 
-    If `at` is None, that is the current time. Otherwise, `at` is looked up in the schedule's stored history of periods.
-    Raises PistageError `invalid` if it does not identify a past period.
+    `at` is the past date or time that the user requested, or None for the current time. A requested time is looked up
+    in the schedule's stored history of periods. Raises PistageError `invalid` if `at` matches no past period.
     """
     row, schedule = await load_schedule(replica, project, name)
     if at is None:
@@ -134,13 +138,13 @@ def past_time(replica: Replica, schedule_id: str, period: Period) -> ScheduledTi
 
 
 async def load_backfill(replica: Replica, record: Backfill, schedule: Schedule) -> tuple[Backfill, list[Period]]:
-    """Prepare a new backfill, which runs a schedule for past dates.
+    """Work out which past periods of a schedule a new backfill will run.
 
-    Returns `record` with its exact time range and run count filled in, and the schedule periods that will run. On
-    input, `record.until` is the latest scheduled time that may be backfilled.
+    `record` describes the requested backfill, and `record.until` is the latest scheduled time that it may include.
+    Returns a copy of `record` with the exact time range and the number of runs, and the list of periods to run.
 
-    Raises PistageError if the range is too long, or if `--only` is used to select periods whose earlier results have
-    been deleted.
+    Raises PistageError if the range is too long. It is also raised if `--only` selects periods by their earlier
+    results, and those results have been deleted.
     """
     first, last = date.fromisoformat(record.first_day), date.fromisoformat(record.last_day)
     async with replica.reader.single() as snapshot:
@@ -178,10 +182,11 @@ async def with_user_parameters(
 
 
 def plan_for_manual_run(replica: Replica, submission: Submission, plan: Plan) -> Plan:
-    """Adapt a schedule's plan for a run that a user starts manually, by applying the requested logical date.
+    """Adapt a schedule's plan for a manually started run, by setting the date that the run is for.
 
-    If the user overrode parameters of a repository's pipeline, the run must not affect later runs of the branch. Its
-    caches are then removed, and so are the fingerprints with which later runs could skip tasks.
+    If the pipeline comes from a repository and the user has overridden parameters, the run must not affect later runs
+    of the branch. The returned plan then uses no caches, and records no task fingerprints, which later runs could use
+    to skip tasks.
     """
     if submission.from_payload and submission.commit is not None:
         plan = replace(without_caches(plan), fingerprints=())

@@ -16,7 +16,10 @@ from pistage.value import Frozen, field, replace
 
 
 class CommitReader(Frozen):
-    """Reads commits from a repository's mirror for one poll. `seen` holds the refs that the poll found."""
+    """Reads the commits that one poll of a repository has found, from this master's local Git clone.
+
+    `seen` maps each branch, tag and pull request that the poll found to its latest commit.
+    """
 
     name: str
     mirror: MasterMirror
@@ -31,8 +34,9 @@ class CommitReader(Frozen):
     is_rereading: bool = False  # no ref has moved, so only a missing commit is fetched
 
     def facts_of(self, event: RepositoryEvent, move: HeadMove) -> GitFacts:
-        """Return the repository, ref, commit and event information for the run of a ref update, as far as it is known
-        without reading the commit itself.
+        """Build the Git context (repository, ref, commit and event) for the run that a ref update starts.
+
+        The commit is not read, so its message and author are not filled in.
         """
         kind, forge = kind_of(move.ref), self.at_forge
         facts = GitFacts(

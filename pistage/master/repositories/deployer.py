@@ -18,9 +18,10 @@ _Place = tuple[str, str]  # project and environment
 
 
 class Deployer:
-    """Decides on waiting deployments. Run `serve` while this master is the leader.
+    """Decides whether each task that is waiting to deploy to an environment may proceed.
 
-    Each environment has its own asyncio task, so a slow Git server does not stall other environments.
+    Run `serve` while this master is the leader. Each environment has its own asyncio task, so a slow Git server does
+    not stall other environments.
     """
 
     def __init__(self, replica: Replica, ancestry_of: Callable[[StoredRepository], Ancestry]) -> None:

@@ -99,10 +99,11 @@ def _allowing_command(case: DeploymentCase) -> str:
 
 
 async def _as_named_now(case: DeploymentCase, ancestry: Ancestry | None) -> list[OrderedDeployment]:
-    """Return the environment's started deployments, with former names of this run's repository replaced by its current
-    name.
+    """Return an environment's started deployments, adjusted for renames of this run's repository.
 
-    A name counts as a former name if its last deployed commit is in the history of this repository's default branch.
+    Deployments that were recorded under a former repository name get the current name, so that their commits can be
+    compared with this run's commit. A name counts as a former name if the last commit deployed under that name is in
+    the history of the repository's default branch.
     """
     own, same = case.own.repository, set()
     if ancestry is not None and case.default_head is not None:
@@ -112,11 +113,11 @@ async def _as_named_now(case: DeploymentCase, ancestry: Ancestry | None) -> list
 
 
 async def _may_precede_unknown(case: DeploymentCase, rivals: Sequence[OrderedDeployment], ancestry: Ancestry) -> bool:
-    """Return whether this deployment could revert a newer one that is no longer on record.
+    """Return whether deploying a commit could undo a newer deployment whose record has been deleted.
 
-    The environment's deployments are known only from the time `case.known_since`. The commit cannot be older than an
-    unknown deployment if it was committed after that time. Nor can it be if it descends from a commit that was deployed
-    after that time, because that commit has passed this same check.
+    The environment's deployment records go back only to the time `case.known_since`. The commit is safe to deploy if it
+    was committed after that time. The commit is also safe if one of its ancestors was deployed after that time, because
+    the ancestor has passed this same check.
     """
     own, known = case.own, [one for one in rivals if one.begun_at >= case.known_since]
     if not (case.known_since and case.begun) or any(one.is_rollback for one in (own, *known)):

@@ -51,11 +51,12 @@ async def with_runs(
     commits: Sequence[Commit],
     skipper: PathFilter | None = None,
 ) -> list[HeadMove]:
-    """Plan the runs for a repository event, such as a push, and return the ref updates `moves` with those runs
-    attached.
+    """Plan the runs for a repository event, such as a push.
 
-    `skipper` applies `paths` filters; without it, they are ignored. Raises PistageError `unavailable` if a later retry
-    may succeed.
+    `moves` are the event's ref updates. They are returned with the planned runs attached. The optional `skipper` skips
+    tasks whose `paths` have not changed. If `skipper` is None, `paths` filters are ignored.
+
+    Raises PistageError `unavailable` if a later retry may succeed.
     """
     made: defaultdict[str, list[FileRun | FileSkip]] = defaultdict(list)
     reasons = [] if commits[0].pipelines else [f"it has no file {DIRECTORY}/*.yaml"]
@@ -87,12 +88,15 @@ async def _plan(
     skipper: PathFilter | None,
     made: Mapping[str, list[FileRun | FileSkip]],
 ) -> str:
-    """Plan one pipeline file for a repository event. Return "" if it gets a run, otherwise the reason why not.
+    """Plan the run of one pipeline file for a repository event, such as a push.
 
-    An event can affect several refs, and `commits` has one item for each. The resulting run, or a record that the file
-    was skipped, is appended to that ref's list in `made`.
+    Returns "" if the file gets a run, otherwise the reason why not.
 
-    The run for a push also counts for the pull requests of its branch, unless their conditions select additional steps.
+    An event can affect several refs, and `commits` has one item for each ref. `made` collects the results by ref:
+    either the planned run, or a record that the file was skipped.
+
+    A pull request of a pushed branch gets no run of its own, unless that run would have more steps than the run for the
+    push.
     """
     push: FileRun | None = None
     outcomes: list[FileRun | FileSkip] = []
@@ -137,7 +141,11 @@ def with_failed_runs(moves: Sequence[HeadMove], refusal: str) -> list[HeadMove]:
 
 
 def with_unreadable_run(moves: Sequence[HeadMove], git: GitFacts, refusal: str) -> list[HeadMove]:
-    """Return the ref updates for a commit whose pipeline files cannot be read, with one failed run for all files."""
+    """Create one failed run to report that the pipeline files of a commit could not be read.
+
+    The run fails with the message `refusal`. `moves` are the ref updates that led to the commit. They are returned with
+    the run attached to the first.
+    """
     plan = Plan(name=git.repository, dialect="pistages", tasks=(), refusal=refusal[: limits.REASON_CHARS_MAX], git=git)
     moves = [replace(move, files=(git.file,)) for move in moves]
     return [replace(moves[0], runs=(FileRun(run_id=wire.new_id(), plan=plan, source=""),)), *moves[1:]]

@@ -99,9 +99,9 @@ class MasterMirror:
         )
 
     async def definitions_of(self, commit: str) -> dict[str, bytes]:
-        """Return the contents of a commit's pipeline files by path.
+        """Return the contents of a commit's pipeline files, by path.
 
-        Raises PistageError `too_large` above the limits.
+        Raises PistageError `too_large` if the files exceed the limits for pipeline files.
         """
         listed = await self._read(
             "ls-tree", "-r", "-l", "-z", commit, "--", f"{DIRECTORY}/", output_bytes_max=limits.MIB
@@ -130,9 +130,9 @@ class MasterMirror:
         return await self._git("ls-tree", "-r", "-z", commit, output_bytes_max=limits.BUNDLE_FILES_MAX * _CHANGE_BYTES)
 
     async def list_earlier_files(self, commit: str, other: str | None) -> bytes:
-        """Return the `git ls-tree` listing of `commit`, which is fetched if necessary.
+        """List the files of an earlier commit, as `git ls-tree` output. The commit is fetched if necessary.
 
-        If the commit `other` is given, list the merge base of the two instead.
+        If a second commit `other` is given, the merge base of `commit` and `other` is listed instead.
         """
         await self._ensure(commit)
         return await self.list_files(commit if other is None else await self.merge_base(commit, other))

@@ -25,10 +25,12 @@ _COMPARED_MAX: Final = 20  # commits compared per event; usually all tasks share
 
 
 class PathFilter:
-    """Applies `paths` filters to the runs of one commit: a task is skipped if the files that it selects are unchanged.
+    """Skips the tasks of a commit's runs whose input files, as listed in `paths`, have not changed.
 
-    The commit must already be in `mirror`, this master's clone of the repository. If `may_skip` is False, no task is
-    skipped, and the filter only checks for stale patterns, which used to match files but no longer do.
+    The commit must already be in `mirror`, this master's clone of the repository.
+
+    The filter also detects stale patterns, which used to match files but no longer do. If `may_skip` is False, only
+    that check is made, and no task is skipped.
     """
 
     def __init__(self, replica: Replica, repository_id: str, mirror: MasterMirror, *, may_skip: bool = True) -> None:

@@ -63,7 +63,7 @@ class PollContext(Frozen, dict=True):
         return MirrorSpace(self.mirrors, self.free_bytes_min, self.mirror_locks)
 
     def mirror_of(self, repository: StoredRepository, remote: GitRemote) -> MasterMirror:
-        """Return the mirror of a repository, set up to fetch from `remote`."""
+        """Return this master's local Git clone of a repository, set up to fetch from `remote`."""
         return MasterMirror(
             self.mirrors / repository.id, remote, self.mirror_bytes_max, self.free_bytes_min, self.mirror_space
         )
@@ -116,7 +116,10 @@ class RepositoryPoller:
         return await (await self._reader_of(repository, await self._sight_of(repository))).read_default_branch()
 
     async def last_reader(self, repository: StoredRepository) -> CommitReader:
-        """Return a `CommitReader` for the refs that the last poll saw. It is valid until the next poll."""
+        """Return a reader for the branches, tags and pull requests that the last poll of the repository found.
+
+        The reader is valid until the next poll.
+        """
         assert self._sight is not None, "a repository was read before it was looked at"
         return await self._with_distrust(repository, await self._reader_of(repository, self._sight))
 

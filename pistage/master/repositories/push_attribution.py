@@ -36,9 +36,10 @@ class PushTracker:
         self.is_replaced = False
 
     async def identify(self, repository: StoredRepository, at_forge: ForgeRepository) -> PistageError | None:
-        """Check that the provider's id for the repository is the recorded one.
+        """Check that the repository has not been replaced by a different one with the same address.
 
-        Returns None if it is, or the error if the provider did not report an id. Raises PistageError if the id differs.
+        The id that the Git provider reports is compared with the recorded id. Returns None if the ids match, and raises
+        PistageError if they differ. If the provider cannot report the id, the provider's error is returned.
         """
         try:
             found = await at_forge.fetch_id()
@@ -70,10 +71,10 @@ class PushTracker:
     async def hear(
         self, repository_id: str, at_forge: ForgeRepository, *, pages: int = 1, beside: Sequence[Push] = ()
     ) -> None:
-        """Fetch the latest pushes and merges from the Git provider, and record who made them.
+        """Fetch the latest pushes and merges from the Git provider, and record which users made them.
 
-        `beside` lists further pushes that the caller already knows of, which are recorded too. Errors from the provider
-        are ignored, so the users behind the affected pushes remain unknown.
+        `beside` lists further pushes to record, which the caller already knows of. If a request to the provider fails,
+        no error is raised, and the authors of those pushes remain unknown.
         """
         told = list(beside)
         for is_merges in (False, True):
@@ -87,9 +88,10 @@ class PushTracker:
 
 
 async def ask_who_pushed(replica: Replica, remotes: Remotes, run_id: str, task: str) -> None:
-    """Query the Git provider for who caused a run, before one of its tasks is approved.
+    """Ask the Git provider which users caused a run, for example by pushing, and record the answer.
 
-    Retries for as long as the provider may still report that information.
+    This is done before `task` is approved. Providers report pushes with a delay, so the query is repeated for as long
+    as the information may still arrive.
     """
     witness, pages = PushTracker(replica), 0
     while replica.command_version >= versions.PUSHES_SINCE:

@@ -71,7 +71,10 @@ class Remotes:
         return credentials
 
     async def remote_of(self, repository: StoredRepository) -> GitRemote:
-        """Return the Git remote for masters and agents, with the least privileged credentials available."""
+        """Return the URL and credentials with which masters and agents fetch a repository.
+
+        The least privileged credentials available are used.
+        """
         settings = repository.settings
         if settings.forge:
             forge = await self.load_forge(repository.project, settings.forge)

@@ -24,8 +24,9 @@ ListEarlierFiles = Callable[[str, str | None], Awaitable[bytes]]
 
 
 class StalePatterns:
-    """Detects stale path patterns in a run: those that match no file in its commit, but did when the task last passed.
+    """Detects path patterns that have stopped matching files, for example because a directory has moved.
 
+    A task's pattern is stale if it matches no file in the run's commit, but matched files when the task last passed.
     `passes` records the commits in which tasks last passed. The files of each such commit are listed at most once.
     """
 
@@ -58,10 +59,12 @@ class StalePatterns:
         return ""
 
     def failure_if_unknown(self, key: str, patterns: Sequence[str], problem: PistageError) -> str:
-        """Return the error message for a task whose path patterns could not be checked for staleness because of the
-        error `problem`.
+        """Return the error message with which a task fails when its path patterns could not be checked.
 
-        Returns "" if none of the patterns can be stale anyway, for example because no task has passed before.
+        The check detects stale patterns, which matched files when the task last passed but match none now. `problem` is
+        the error that prevented the check.
+
+        Returns "" if no pattern can be stale anyway, for example because no task has passed before.
         """
         if not self._passes or not checked_patterns(patterns):
             return ""

@@ -33,10 +33,10 @@ _UNDER_WAY: Final = (StatusState.PENDING, StatusState.RUNNING)
 
 
 class _Due(Frozen, kw_only=False):
-    """The commit statuses to post for one pipeline on one commit: the pipeline's own status, and those of its
-    deployments.
+    """The commit statuses to post to the Git provider for one pipeline on one commit.
 
-    Several runs can contribute to the same status. `parts` holds those whose final result has not been posted yet.
+    `status` is the pipeline's own status, and `deployments` has the statuses of its deployments. Several runs can
+    contribute to the same status. `parts` has an item for each such run whose final result has not been posted yet.
     """
 
     status: CommitStatus
@@ -84,8 +84,7 @@ class StatusPoster:
         self._replica, self._remotes, self._url_of = replica, remotes, url_of
 
     async def load(self, repository: StoredRepository) -> list[OpenStatus]:
-        """Load the repository's runs whose commit status at the Git provider may still need an update, with the data
-        for that status.
+        """Load the data of each run in the repository whose commit status may still have to be posted.
 
         After a restore from backup, the list is empty until a poll has compared the repository's refs with the restored
         state.
@@ -115,9 +114,10 @@ class StatusPoster:
             raise refusal
 
     async def _batches(self, repository: StoredRepository, statuses: list[OpenStatus]) -> Iterable[list[_Due]]:
-        """Compute the commit statuses to post, in groups that the Git provider may combine into one overall result.
+        """Compute the commit statuses to post, grouped by commit.
 
-        A group holds the statuses of one commit, or on GitLab those of one commit and ref.
+        A Git provider may combine the statuses of a group into one overall result. On GitLab, the statuses are grouped
+        by both commit and ref.
         """
         has_pipelines = bool(statuses) and await self._has_pipelines(repository)
         shared: defaultdict[tuple[str, str, str], list[OpenStatus]] = defaultdict(list)
@@ -143,10 +143,13 @@ class StatusPoster:
     def _deployments(
         self, repository: StoredRepository, check: CommitStatus, parts: list[OpenStatus], *, has_pipelines: bool
     ) -> list[CommitStatus]:
-        """Return a deployment status for each environment, from the newest run that deploys to it.
+        """Build one commit status for each environment to which a pipeline deploys a commit.
 
-        On GitLab, any status other than success blocks the pipeline. There, a deployment status is therefore posted
-        only for a success, or for a failure that also fails the check.
+        Each status describes the newest run that deploys to the environment. `check` is the pipeline's own commit
+        status.
+
+        On GitLab (`has_pipelines`), any status other than success blocks the commit's GitLab pipeline. There, only
+        successful deployments are reported, and failed ones whose failure also fails `check`.
         """
         found = {}
         for part in parts:
@@ -228,10 +231,11 @@ def _is_outage(error: PistageError) -> bool:
 
 
 def _must_announce_last(due: list[_Due]) -> bool:
-    """Return whether a pending status must be posted first, to prevent a commit from turning green too early.
+    """Return whether a "pending" commit status is needed to stop a commit from turning green too early.
 
-    This applies if several statuses are due, all are successes, and posting the first would turn the commit green
-    before the rest have arrived. The last one in `due` is then posted as pending before the others.
+    `due` lists the statuses that are about to be posted for the commit, one at a time. If all are successes, the first
+    alone could turn the commit green before the rest have arrived. To prevent that, the caller first posts the last
+    status of the list as pending.
     """
     if len(due) < 2 or due[0].status.state is not StatusState.SUCCESS:
         return False

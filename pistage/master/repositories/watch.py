@@ -99,11 +99,12 @@ class Watch:
         return answer
 
     async def read(self, read: Read[T], *, is_viewer: bool) -> T:
-        """Poll the repository for its current refs, then call `read` to get data from its commits, and return the
-        result.
+        """Poll the repository, then return the data that the callback `read` gets from its current commits.
 
-        Raises PistageError `unavailable` if too many callers are waiting. Set `is_viewer` for requests that change
-        nothing. Those are served one at a time, and reuse the last poll if it is recent.
+        Set `is_viewer` for a request that only displays data. Such requests are served one at a time, and reuse a
+        recent poll instead of starting another.
+
+        Raises PistageError `unavailable` if too many callers are waiting.
         """
         if self._readers >= limits.REPOSITORY_READERS_MAX:
             message = f"{self._readers} requests are already waiting to read {self._repository.name}"
@@ -115,16 +116,19 @@ class Watch:
             self._readers -= 1
 
     async def refresh(self) -> None:
-        """Request an immediate poll of the repository, and wait until its results are recorded.
+        """Request an immediate poll of the repository, and wait until the poll's results are recorded.
 
-        If the previous poll was slow, this returns without waiting.
+        The wait is skipped if the previous poll was slow.
         """
         self._must_look.set()
         if not self._is_slow:
             await self._next_look_is_over.wait()
 
     def note_change(self, repository: StoredRepository) -> None:
-        """Handle a change to the repository's settings, refs or runs in the state."""
+        """Take over the repository's updated record after its settings, refs or runs have changed.
+
+        This triggers an update of its commit statuses. If the settings have changed, it also triggers a poll.
+        """
         if repository.fence != self._repository.fence:
             self._must_look.set()
         self._repository = repository
@@ -251,9 +255,9 @@ class Watch:
 
 
 async def _answer(asker: asyncio.Future[T], reading: Awaitable[T]) -> None:
-    """Await a read from a Git repository, and pass its result or error to the future `asker`.
+    """Await `reading`, a read from a Git repository, and pass its result or error to the future `asker`.
 
-    An error goes only to that caller. It is not recorded as a problem of the repository.
+    A failed read is reported only through that future. It is not recorded as a problem of the repository.
     """
     try:
         found = await reading

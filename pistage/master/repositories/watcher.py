@@ -60,7 +60,10 @@ class Watcher:
         return await self.read_now(repository_id, CommitReader.read_default_branch)
 
     async def read_now(self, repository_id: str, read: Read[T], *, is_viewer: bool = False) -> T:
-        """Poll a repository on the leader, and return the result of `read`. Raises PistageError if either fails."""
+        """Poll a repository, then return the data that the callback `read` gets from its current commits.
+
+        Call this on the leader. Raises PistageError if the poll or the callback fails.
+        """
         # The leader's services start only after the election.
         while self._replica.is_leading and not self._is_settled.is_set():
             await wait_at_most(self._is_settled, 1)
@@ -85,9 +88,10 @@ class Watcher:
         return CommitHistory(self._parts, repository)
 
     async def sweep(self) -> None:
-        """Delete unneeded mirrors until cancelled.
+        """Periodically delete local Git clones that this master no longer needs, until cancelled.
 
-        A former leader retains its mirrors, unless logs, artifacts or the state need the disk space.
+        Losing leadership does not make a clone unneeded. A former leader retains its clones, unless logs, artifacts or
+        the state need the disk space.
         """
         async with running(self._keep_space_free()):
             while True:

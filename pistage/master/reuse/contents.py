@@ -66,9 +66,10 @@ class ContentDigests:
     async def selections(
         self, repository: StoredRepository, commit: str, wanted: Sequence[Patterns]
     ) -> list[SelectedFiles]:
-        """Match path patterns against the files of a commit, which are listed at most once.
+        """Hash the files that path patterns select in a commit, to detect changes to a task's input files.
 
-        For each pattern list in `wanted`, returns a digest of the matching files and the patterns that match none.
+        `wanted` holds several lists of patterns. For each list, the result has a digest of the matching files, and the
+        patterns that match no file. The commit's files are listed at most once.
         """
         known = [self._selections.get((repository.id, commit, one)) for one in wanted]
         if None not in known:
@@ -84,9 +85,9 @@ class ContentDigests:
         return found
 
     async def list_earlier_files(self, repository: StoredRepository, commit: str, other: str | None) -> bytes:
-        """Return the `git ls-tree` listing of `commit`.
+        """List the files of an earlier commit, as `git ls-tree` output, to compare with a run's files.
 
-        If the commit `other` is given, list the merge base of the two instead.
+        If a second commit `other` is given, the merge base of `commit` and `other` is listed instead.
         """
         return await self._history_of(repository).list_earlier_files(commit, other)
 

@@ -35,11 +35,12 @@ _CONNECT_S, _OWN_CONNECT_S = 3.0, 15.0
 
 
 class ImageCheck:
-    """Checks whether the container images of an earlier task result have changed, before that result is reused.
+    """Checks that a task's container images are unchanged, before an earlier result of the task is reused.
 
-    Agents' responses are cached for one round of reuse decisions. If the agent that produced the result is
-    disconnected, its local images are assumed to be unchanged. That assumption is not made in a single user's local
-    cluster (`is_personal`).
+    Agents are asked for the current image ids, and their responses are cached for the lifetime of this object.
+
+    An image that exists only on an agent cannot be checked while that agent is disconnected. The image is then assumed
+    to be unchanged, except in a single user's local cluster (`is_personal`).
     """
 
     def __init__(self, sessions: Sessions, *, is_personal: bool, lookups: TagLookups | None = None) -> None:

@@ -110,7 +110,10 @@ class KeyMaker:
         return files.selecting, ""
 
     async def keyed(self, due: Row, task: Task) -> KeyedTask:
-        """Compute a task's reuse key. Raises PistageError, with a message for users, if the task cannot have one."""
+        """Compute a task's reuse key: a hash of its inputs, by which a reusable earlier result is found.
+
+        Raises PistageError, with a message for users, if the task cannot reuse results.
+        """
         run = self._run.row
         if (obstacle := next(obstacles_of(task), None)) is not None:
             raise PistageError(Code.CONFLICT, obstacle.reason)

@@ -38,9 +38,10 @@ _COMMAND_BYTES_MAX: Final = limits.MIB  # above this size, the remaining due tas
 
 
 class ReuseDecider:
-    """Decides which tasks can reuse an earlier result. Run `serve` while this master is the leader.
+    """Decides for each ready task whether an earlier result can be reused instead of running the task.
 
-    After a leader change, the new leader continues with the tasks that are still due.
+    Run `serve` while this master is the leader. After a leader change, the new leader continues with the tasks that are
+    still undecided.
     """
 
     def __init__(self, replica: Replica, contents: ContentDigests, new_image_check: Callable[[], ImageCheck]) -> None:

@@ -210,9 +210,10 @@ async def _refuse_unless_allowed(snapshot: Snapshot, row: Row, use: StepSecret, 
 
 
 def how_to_run_trusted(row: Row) -> str:
-    """Return the hint for an untrusted run that needs a credential.
+    """Return advice on how to get a trusted run, for the error when an untrusted run is denied a secret.
 
-    It never suggests `--untrusted` on the credential, which would give it to every fork.
+    The advice never suggests allowing the secret for untrusted runs (`--untrusted`), because every fork could then read
+    it.
     """
     if row["git"] is None:
         return "start a trusted run; this one was marked untrusted by its submitter, its webhook or an earlier run"

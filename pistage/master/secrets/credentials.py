@@ -50,9 +50,9 @@ class Credentials:
         self._replica, self._store = replica, store
 
     async def put_webhook(self, command: PutWebhook) -> Outcome:
-        """Create or update a webhook through Raft.
+        """Create or update a webhook through Raft, and encrypt its signing secret if possible.
 
-        Its signing secret is encrypted, provided that every master can decrypt it.
+        The secret is stored in plain text unless every master is known to have the cluster key.
         """
         async with self._store.sealing(command.project, SECRET_OF_WEBHOOK + command.name) as seal:
             if seal is None:

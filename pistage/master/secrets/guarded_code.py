@@ -21,12 +21,13 @@ from pistage.master.state.queries import action_queries, approval_queries
 
 
 async def refuse_unless_guarded(snapshot: Snapshot, attempt: Row, use: StepSecret, rule: SecretRule) -> None:
-    """Deny a restricted secret to a task that could be influenced by an action version that no admin has accepted.
+    """Raise PistageError `forbidden` if unreviewed action code could get access to a restricted secret.
 
-    Raises PistageError `forbidden` in that case.
+    An action is a reusable pipeline. Editors can register new versions of it, and an admin accepts a version after
+    review. A task is denied the secret if a version that no admin has accepted can influence the task. Without this
+    check, an editor alone could choose the code that runs with the secret.
 
-    This applies to secrets that are bound to repositories or actions. Without the check, an editor alone could choose
-    the code that runs with such a secret.
+    Only secrets that are restricted to certain repositories or actions are checked.
     """
     if not rule.repositories and not rule.actions:
         return
@@ -54,7 +55,10 @@ async def action_for_token(snapshot: Snapshot, attempt: Row, use: StepSecret) ->
 
 
 async def refuse_unless_as_approved(snapshot: Snapshot, attempt: Row) -> None:
-    """Raise PistageError `forbidden` if one of the task's secrets has changed since its approval was requested."""
+    """Ensure that a task gets its secrets only in the state in which they were approved.
+
+    Raises PistageError `forbidden` if one of the secrets has changed since approval for the task was requested.
+    """
     if change := await approval_queries.change_since_request(snapshot, attempt["run_id"], attempt["task_name"]):
         hint = "pistage retry RUN --failed asks again"
         raise PistageError(Code.FORBIDDEN, f"{change}, so that approval does not cover it", hint=hint)

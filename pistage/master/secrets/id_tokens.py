@@ -66,7 +66,7 @@ class IdTokenSigner:
         self._rsa_keys = rsa_keys if issuer else None
 
     async def serve(self) -> None:
-        """Wait until the RSA key has been loaded, then return."""
+        """Load the RSA key for signing identity tokens, retrying until the key is available."""
         if self._rsa_keys is not None:
             await self._rsa_keys.serve()
 

@@ -29,10 +29,12 @@ async def store_registry_login(
     owner: str,
     check: Callable[[SecretRule, SecretRule], None] = lambda old, new: None,
 ) -> None:
-    """Store or replace a registry's credentials. Call this on the leader.
+    """Store or replace the credentials for a container registry. Call this on the leader.
 
-    `check` receives the old and the new rule, and can raise to prevent the change. Raises PistageError `conflict`
-    without a cluster key.
+    The callback `check` receives the old and the new access rule of the credentials, and can raise an error to prevent
+    the change.
+
+    Raises PistageError `conflict` if this master has no cluster key to encrypt with.
     """
     sealed, rule = codec.to_json(RegistryLogin, login).encode(), SecretRule(allows_untrusted=allows_untrusted)
 

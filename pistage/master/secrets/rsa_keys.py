@@ -30,7 +30,11 @@ _LOOK_EVERY_S: Final = 1.0
 
 
 class RsaKeys:
-    """Loads, and on the leader generates, the RSA signing key of each cluster key. Run `serve` on every master."""
+    """Provides the RSA keys with which the masters sign identity tokens (OIDC) for steps.
+
+    There is one RSA key for each cluster key. The leader generates it, and every master loads it from the replicated
+    state. Run `serve` on every master.
+    """
 
     def __init__(self, replica: Replica, store: SecretStore, cluster_keys: Sequence[ClusterKey]) -> None:
         self._replica, self._store = replica, store
@@ -39,7 +43,10 @@ class RsaKeys:
 
     @property
     def loaded(self) -> list[RSAPrivateKey]:
-        """Return the keys that this master has loaded, starting with that of the current cluster key."""
+        """Return the RSA keys for identity tokens that this master has loaded so far.
+
+        The RSA key that belongs to the current cluster key comes first.
+        """
         return [key for key in self._keys.values() if key is not None]
 
     async def serve(self) -> None:

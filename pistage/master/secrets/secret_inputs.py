@@ -106,9 +106,9 @@ class SecretInputStore:
                 log.info("deleting unused secret inputs failed; will retry: %s", error)
 
     async def forget(self, since: int) -> None:
-        """Delete the submitted secret values that no run or pipeline file refers to any more.
+        """Delete secret values that were submitted with a run or pipeline file and are no longer referenced.
 
-        Values submitted after the time `since` are retained.
+        Values that were submitted after the time `since` are retained.
         """
         async with self._replica.reader.single() as snapshot:
             old = await secret_queries.given_until(snapshot, since)

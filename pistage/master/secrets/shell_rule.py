@@ -35,7 +35,10 @@ _ANEW: Final = (
 
 
 async def refuse_shell(snapshot: Snapshot, attempt: Row, person: str) -> None:
-    """Raise PistageError `forbidden` if a shell in this attempt could reach a secret that the user may not use."""
+    """Prevent a user from reading secrets through a debug shell that they could not otherwise use.
+
+    Raises PistageError `forbidden` if a shell in `attempt` could reach a secret that the user `person` may not use.
+    """
     for task in await shell_queries.reachable_tasks(snapshot, attempt["run_id"], attempt["position"]):
         for use in secret_uses_of(json.loads(task["spec"]), task["late"]):
             if what := await _closed_to(snapshot, attempt, use, person, given_since=task["began_at"]):

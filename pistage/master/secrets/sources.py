@@ -89,7 +89,10 @@ class SecretSources:
 
 
 def _document(place: str) -> str:
-    """Strip the `#FIELD` suffix from a Vault source."""
+    """Strip the field from the address of a Vault secret: `vault:team/app#password` gives `vault:team/app`.
+
+    Addresses of other secret sources are returned unchanged.
+    """
     return place.partition("#")[0] if place.startswith("vault:") else place
 
 

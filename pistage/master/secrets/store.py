@@ -102,8 +102,10 @@ class SecretStore:
     ) -> None:
         """Create or update a secret. Call this on the leader.
 
-        If `value` is None, the existing value is retained. `rule` maps the current rule to the new one. Raises
-        PistageError `conflict` without a cluster key, and `not_found` if a new secret has no value.
+        If `value` is None, the existing value is retained. The callback `rule` receives the secret's current access
+        rule and returns the new access rule.
+
+        Raises PistageError `conflict` if this master has no cluster key, and `not_found` if a new secret has no value.
         """
         self.refuse_unless_ready()
         keeps_value = value is None and self._replica.command_version >= versions.GUARDED_CODE_SINCE
@@ -144,9 +146,10 @@ class SecretStore:
             await self._replica.propose(DeleteSecret(project=project, name=name))
 
     async def keep_given(self, project: str, values: Mapping[str, str], owner: str) -> None:
-        """Store secret inputs under names that are derived from their values (see `name_given`).
+        """Encrypt and store secret values that were submitted with a run. Call this on the leader.
 
-        Call this on the leader. Raises PistageError `conflict` without a cluster key.
+        `values` maps storage names, which come from `name_given`, to the values. Raises PistageError `conflict` if this
+        master has no cluster key.
         """
         self.refuse_unless_ready(since=versions.SINCE[KeepGiven])
         async with self._changing:
@@ -209,9 +212,9 @@ class SecretStore:
         return seal_next
 
     async def rotate_key(self) -> int:
-        """Re-encrypt all secrets with a new data key under the current cluster key, and return their number.
+        """Re-encrypt all secrets with a newly generated key, and return how many were re-encrypted.
 
-        Call this on the leader.
+        The new key is itself encrypted with the current cluster key. Call this on the leader.
         """
         self.refuse_unless_ready()
         if not self.is_shared:

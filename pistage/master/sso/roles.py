@@ -19,10 +19,10 @@ _LETTERS: Final = str.maketrans(dict(zip("æðđıłøœþ", ("ae", "d", "d", "i
 
 
 def sync_command(settings: SingleSignOn, user: ProviderUser, projects: Container[str]) -> SyncSsoUser:
-    """Build the Raft command that synchronizes a user at login.
+    """Build the Raft command that updates a user's groups and roles from the identity provider at login.
 
-    The highest of several roles in a project applies, and unknown projects are ignored. Raises PistageError `forbidden`
-    if the user has too many groups to store.
+    If the user's groups grant several roles in one project, the highest role applies. Roles in unknown projects are
+    ignored. Raises PistageError `forbidden` if the user has too many groups to store.
     """
     roles: dict[str, Role] = {}
     for group in user.groups:

@@ -78,10 +78,10 @@ class TraceExporter:
             self._status.is_failing = False  # only the leader reports export failures
 
     async def _record(self) -> bool:
-        """Save the progress of the trace export (an event id) in the replicated state, and return whether that
-        succeeded.
+        """Save how far the trace export has progressed, so that a new leader can continue from there.
 
-        The export continues either way.
+        The position is an event id, and is saved in the replicated state. Returns whether it was saved. A failure does
+        not stop the export.
         """
         if self._replica.command_version < versions.SINCE[RecordTraced]:
             return False

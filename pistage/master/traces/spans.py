@@ -73,7 +73,10 @@ async def load_spans(reader: Reader, run_id: str, url_of_run: Callable[[str, str
 async def _below_task(
     reader: Reader, task: TraceSpan, attempts: Sequence[Row], step_names: Mapping[str, str]
 ) -> AsyncIterator[TraceSpan]:
-    """Yield the spans of a task's steps, grouped under attempt spans if there were several attempts."""
+    """Yield the trace spans for the steps of a task.
+
+    If the task had several attempts, each attempt also gets a span, which is the parent of that attempt's step spans.
+    """
     for attempt in attempts:
         parent = task
         if len(attempts) > 1:

@@ -29,14 +29,14 @@ class Backlog:
         self._room: dict[str, int] = {}  # free capacity by concurrency group, which schedules may share
 
     async def admit(self, about: EnabledSchedule, plan: Plan, *, is_late: bool) -> Plan:
-        """Prepare to start a schedule's due runs, and return the plan that they should use.
+        """Determine how many runs a schedule can still queue, and return the plan that those runs should use.
 
         Call this before `has_room` and `take`.
 
-        The plan changes only for a schedule that has both `catch_up: all` and `overlap: skip`, which release 0.3.0
-        stored by default. Skipping would drop all missed runs except the first. While such a schedule catches up, its
-        plan therefore gets a concurrency group that queues the runs. Catching up starts with the first overdue run
-        (`is_late`) and lasts until the queue is empty.
+        Normally `plan` is returned unchanged. The exception is a schedule with both `catch_up: all` and `overlap:
+        skip`, which release 0.3.0 stored by default. Skipping overlapping runs would drop all missed runs except the
+        first. While such a schedule catches up, the plan therefore gets a concurrency group that queues the runs.
+        Catching up starts with the first overdue run (`is_late`) and lasts until the queue is empty.
         """
         overlap = about.schedule.overlap
         if about.schedule.catch_up is not CatchUp.ALL or plan.refusal:

@@ -155,7 +155,11 @@ class Notifier:
             tasks.create_task(self._deliver(key, found[1]))
 
     def _next(self) -> tuple[int, str] | None:
-        """Return the due time and channel of the next notification that the concurrency limits allow, or None."""
+        """Find the notification to send next, and return its scheduled send time and its channel.
+
+        Channels that have reached a limit on concurrent deliveries are passed over. Returns None if no notification is
+        eligible.
+        """
         if len(self._in_flight) >= limits.NOTICES_AT_ONCE:
             return None
         best: tuple[int, str] | None = None

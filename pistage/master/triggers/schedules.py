@@ -95,8 +95,9 @@ class _Batch(Mutable, kw_only=False):
         self.tasks += len(made.plan.plan.tasks)
 
     def has_room(self, made: _SizedPlan | None) -> bool:
-        """Return whether one more scheduled run, with the plan `made`, can be added without exceeding the limits of one
-        Raft command.
+        """Return whether the batch can take one more scheduled run and still be sent as one Raft command.
+
+        `made` is the plan of that run, if there is one.
         """
         size, tasks = (0, 0) if made is None else (made.size, len(made.plan.plan.tasks))
         return not self.fires or (
@@ -155,7 +156,7 @@ class CronTrigger:
             self._has_new.set()
 
     async def serve(self) -> None:
-        """Start the runs of due schedules, until cancelled."""
+        """Start the runs of cron schedules when their scheduled times arrive, until cancelled."""
         self._entries.clear()
         self._queue.clear()
         self._changed.clear()
@@ -277,7 +278,10 @@ class CronTrigger:
     async def _planned(
         self, due: Sequence[tuple[_Entry, DueOccurrences]], timelines: dict[str, Timeline], now: int
     ) -> dict[str, _SizedPlan | PistageError]:
-        """Return, for each schedule, the plan for its first due occurrence or the error that prevented planning."""
+        """Plan the next run of each schedule whose time has come, and return the plans by schedule id.
+
+        If a schedule cannot be planned, the error takes the place of its plan.
+        """
         by_key = {_key_of(entry.about): (entry.about, one.fires[0] if one.fires else now) for entry, one in due}
         times = [
             (about, self._time_of(about, timelines[about.id].regular_period(at), at)) for about, at in by_key.values()
@@ -373,10 +377,10 @@ class CronTrigger:
     async def _dated(
         self, about: EnabledSchedule, timeline: Timeline, fire: Fire, made: _SizedPlan | None
     ) -> tuple[Fire, _SizedPlan | None]:
-        """Assign the logical date to a scheduled run (`fire`) that is about to start, and return that run with its
-        plan.
+        """Set the logical date of a scheduled run that is about to start, that is, the date that it is for.
 
-        If the plan `made` was built for another date, it is rebuilt for this one and retains its concurrency group.
+        `fire` describes the run and `made` is its plan. Both are returned, updated. A plan that was built for another
+        date is rebuilt, and retains its concurrency group.
         """
         if made is None:
             return fire, None
@@ -432,8 +436,9 @@ class CronTrigger:
     ) -> tuple[Fire, _SizedPlan | None]:
         """Build the history record for a range of times at which a schedule should have run, but did not.
 
-        Also returns a plan, normally None. For a schedule with `catch_up: all` and default limits, it is the plan of a
-        run that fails at once, to alert users to the lost runs.
+        Returns the record and an optional plan. There is a plan only if the schedule is set to run all missed times
+        (`catch_up: all`) with the default limits. That plan creates a run that fails at once, to alert users to the
+        missed runs.
         """
         fire = replace(known, nominal=missed.first, until=missed.last, count=missed.count)
         if isinstance(made, _SizedPlan) and self._replica.command_version >= versions.CHATS_SINCE:

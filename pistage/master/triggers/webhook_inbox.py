@@ -70,12 +70,12 @@ class WebhookInbox:
         self._is_empty.clear()
 
     async def serve(self, forward: Callable[[AcceptedDelivery], Awaitable[object]]) -> None:
-        """Pass each stored webhook delivery to `forward`, until cancelled.
+        """Pass each webhook delivery in the inbox to the callback `forward`, until cancelled.
 
-        `forward` creates the run, or records why there is none.
+        `forward` creates the delivery's run, or records why there is no run.
 
-        A delivery that is permanently rejected is removed from the inbox. If the cause was an internal error, its file
-        stays on disk.
+        A delivery is retried after a temporary error, and removed from the inbox after any other error. After an
+        internal error, the delivery's file stays on disk with the suffix `.failed`.
         """
         while True:
             if not self._waiting:

@@ -111,7 +111,11 @@ class ForgeHttp:
         self._pages: OrderedDict[str, _Page] = OrderedDict()
 
     def with_own_limit(self) -> ForgeHttp:
-        """Return a copy for credentials that have a separate rate limit. The limit on concurrent requests is shared."""
+        """Return a copy of this HTTP client for other credentials, which the provider rate limits separately.
+
+        When one of the two clients is paused by a rate limit, the other continues. Both share one limit on concurrent
+        requests.
+        """
         other = copy(self)
         other._paused_until = 0.0
         return other
@@ -121,9 +125,10 @@ class ForgeHttp:
         return self._parsed(kind, path, await self._ask("GET" if body is None else "POST", path, token, body))
 
     async def send(self, method: str, path: str, token: str, body: object = None, *, pauses: bool = True) -> None:
-        """Send a request and ignore the response body.
+        """Send a request to the Git provider's API, and ignore the response body.
 
-        Pass `pauses=False` for a path with its own rate limit, so that hitting it does not pause other requests.
+        Normally, a rate limit response pauses all requests of this client. Pass `pauses=False` to prevent that for an
+        API path that has a separate rate limit.
         """
         await self._ask(method, path, token, body, pauses=pauses)
 
@@ -220,9 +225,9 @@ class ForgeHttp:
         return RateLimitedError(f"the rate limit of {self._origin} is used up", wait_s)
 
     def _silence(self, error: Exception) -> PistageError:
-        """Convert a connection error to a PistageError.
+        """Convert a failed connection to the Git provider into a PistageError that is safe to show to users.
 
-        Its own message is omitted: it may name a proxy or quote a response.
+        The message of the original `error` is omitted, because that message may name a proxy or quote a response.
         """
         reason, hint = "the connection broke, or the response was not HTTP", None
         if isinstance(error, aiohttp.ClientConnectorCertificateError):
